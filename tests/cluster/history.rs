@@ -73,6 +73,7 @@ async fn execute(
         Operation::Read => return read(&http, key, "?consistent").await,
         Operation::ReadLeased => return read(&http, key, "").await,
     };
+
     match write_result {
         Ok(_) => OperationOutcome::Done,
         Err(RequestError::Connect { .. }) => OperationOutcome::Rejected,
@@ -91,9 +92,8 @@ async fn execute(
 /// mode, such as `?stale`.
 async fn read(http: &HttpClient, key: &str, mode: &str) -> OperationOutcome {
     let path = format!("/v1/catalog/service/{key}{mode}");
-    let instances: Vec<Value> = match http.get(&path).await {
-        Ok(instances) => instances,
-        Err(_) => return OperationOutcome::Unknown,
+    let Ok(instances) = http.get::<Vec<Value>>(&path).await else {
+        return OperationOutcome::Unknown;
     };
     assert!(instances.len() <= 1, "{instances:?}");
     OperationOutcome::Saw(instances.first().map(|instance| {
@@ -104,6 +104,24 @@ async fn read(http: &HttpClient, key: &str, mode: &str) -> OperationOutcome {
 
 /// The name under which wipes are counted.
 const WIPED: &str = "a server wiped";
+
+/// A fault other than a wipe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Kill,
+    Freeze,
+    Terminate,
+    KillAll,
+    Partition,
+}
+
+/// How the target of a fault is chosen.
+#[derive(Clone, Copy)]
+enum Target {
+    Leader,
+    /// A random server, which may happen to be the leader.
+    Any,
+}
 
 /// Injects faults one at a time, and counts them by kind.
 struct Faults {
@@ -117,15 +135,26 @@ impl Faults {
         tokio::time::sleep(Duration::from_millis(delay)).await;
     }
 
+    fn random_fault(&mut self) -> Fault {
+        match self.random.random_range(0..9) {
+            0 | 1 => Fault::Kill,
+            2 | 3 => Fault::Freeze,
+            4 | 5 => Fault::Terminate,
+            6 => Fault::KillAll,
+            _ => Fault::Partition,
+        }
+    }
+
     /// Injects one fault and undoes it. Two times in three, waits for a leader and targets it.
     /// Otherwise targets a random server, without waiting for the cluster to recover from the
     /// previous fault.
     async fn inject_next(&mut self, cluster: &mut TestCluster, network: Option<&Network>) {
-        let (victim, index) = if self.random.random_range(0..3) > 0 {
-            ("the leader", cluster.wait_for_leader().await)
-        } else {
-            ("a server", self.random.random_range(0..cluster.servers.len()))
+        let target = if self.random.random_range(0..3) > 0 { Target::Leader } else { Target::Any };
+        let index = match target {
+            Target::Leader => cluster.wait_for_leader().await,
+            Target::Any => self.random.random_range(0..cluster.servers.len()),
         };
+
         let partition_ms =
             env_number("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
         let force_partition = partition_ms.is_some() && self.counts.is_empty();
@@ -134,50 +163,52 @@ impl Faults {
         if !force_partition && (is_wipe_due || self.random.random_range(0..8) == 0) {
             return self.wipe(cluster, index, network).await;
         }
+
+        let mut fault = if force_partition { Fault::Partition } else { self.random_fault() };
+        if fault == Fault::Partition && network.is_none() {
+            fault = Fault::Kill;
+        }
+
         let server = &mut cluster.servers[index];
-        // Kinds 0 and 1 kill the server, 2 and 3 freeze it, 4 and 5 terminate it, and 6 kills all
-        // servers. Kinds 7 and 8 partition the server, or kill it if there is no `network`.
-        let kind = if force_partition { 8 } else { self.random.random_range(0..9) };
-        let fault = match (kind, network) {
-            (7.., Some(network)) => {
-                network.partition(
-                    index,
-                    [Partition::Full, Partition::Inbound][self.random.random_range(0..2)],
-                );
-                self.random_delay(partition_ms.map_or(1_000..2_500, |it| it..it + 500)).await;
-                network.heal(index);
-                "cut off"
-            }
-            (0..2 | 7.., _) => {
+        match fault {
+            Fault::Kill => {
                 server.kill();
                 self.random_delay(0..1_500).await;
                 server.start();
-                "killed"
             }
-            (2..4, _) => {
+            Fault::Freeze => {
                 server.signal(Signal::SIGSTOP);
                 self.random_delay(1_000..2_000).await;
                 server.signal(Signal::SIGCONT);
-                "stopped"
             }
-            (4 | 5, _) => {
+            Fault::Terminate => {
                 server.terminate().await;
                 self.random_delay(0..1_000).await;
                 server.start();
-                "ended"
             }
-            _ => {
+            Fault::KillAll => {
                 cluster.servers.iter_mut().for_each(Server::kill);
                 cluster.servers.iter_mut().for_each(Server::start);
-                "killed with all others"
             }
-        };
-        *self.counts.entry(count_name(fault, victim)).or_default() += 1;
+            Fault::Partition => {
+                let network = network.expect("without a network, the server is killed instead");
+                let kinds = [Partition::Full, Partition::Inbound];
+                network.partition(index, kinds[self.random.random_range(0..kinds.len())]);
+                let length_ms = match partition_ms {
+                    Some(minimum) => minimum..minimum + 500,
+                    None => 1_000..2_500,
+                };
+                self.random_delay(length_ms).await;
+                network.heal(index);
+            }
+        }
+
+        *self.counts.entry(count_name(fault, target)).or_default() += 1;
         self.random_delay(100..1_000).await;
     }
 
-    /// Restarts a server without its Raft directory. With a `network`, another server is cut off
-    /// beforehand, and returns to find the wiped one.
+    /// Restarts a server without its Raft directory. With a `network`, another server is
+    /// partitioned before the wipe, and reconnected after it.
     async fn wipe(&mut self, cluster: &mut TestCluster, index: usize, network: Option<&Network>) {
         // Raft survives the loss of only one log out of three. A server answers DNS queries only once
         // its log is complete, so this waits for the end of the previous wipe.
@@ -185,6 +216,7 @@ impl Faults {
             let addresses = async || server.try_addresses("consul").await.unwrap_or_default();
             wait_until(async || !addresses().await.is_empty()).await;
         }
+
         let other = (index + self.random.random_range(1..3)) % cluster.servers.len();
         if let Some(network) = network {
             network.partition(other, Partition::Full);
@@ -197,23 +229,24 @@ impl Faults {
         if let Some(network) = network {
             network.heal(other);
         }
+
         *self.counts.entry(WIPED).or_default() += 1;
         self.random_delay(100..1_000).await;
     }
 }
 
 /// Returns the name under which a fault is counted.
-fn count_name(fault: &str, victim: &str) -> &'static str {
-    match (fault, victim) {
-        ("killed", "the leader") => "the leader killed",
-        ("stopped", "the leader") => "the leader stopped",
-        ("ended", "the leader") => "the leader ended",
-        ("cut off", "the leader") => "the leader cut off",
-        ("cut off", _) => "a server cut off",
-        ("killed", _) => "a server killed",
-        ("stopped", _) => "a server stopped",
-        ("ended", _) => "a server ended",
-        _ => "all killed",
+fn count_name(fault: Fault, target: Target) -> &'static str {
+    match (fault, target) {
+        (Fault::Kill, Target::Leader) => "the leader killed",
+        (Fault::Kill, Target::Any) => "a server killed",
+        (Fault::Freeze, Target::Leader) => "the leader stopped",
+        (Fault::Freeze, Target::Any) => "a server stopped",
+        (Fault::Terminate, Target::Leader) => "the leader ended",
+        (Fault::Terminate, Target::Any) => "a server ended",
+        (Fault::Partition, Target::Leader) => "the leader cut off",
+        (Fault::Partition, Target::Any) => "a server cut off",
+        (Fault::KillAll, _) => "all killed",
     }
 }
 
@@ -228,12 +261,14 @@ fn env_number(name: &str) -> Option<u64> {
 async fn run(
     cluster: &mut TestCluster,
     network: Option<&Network>,
-    (seed, duration): (u64, Duration),
+    seed: u64,
+    duration: Duration,
     keys: &[Keys],
     locks: &Locks,
 ) -> Faults {
     let ips: Vec<_> = cluster.servers.iter().map(|server| server.client).collect();
     let running = Cell::new(true);
+
     let clients = (0..keys.len() * CLIENTS).map(|number| {
         let random = StdRng::seed_from_u64(seed.wrapping_add(1 + number as u64));
         let run_operation = async |random: &mut StdRng, key: &str, operation| {
@@ -249,10 +284,12 @@ async fn run(
         let keys = &keys[number % keys.len()];
         client(number, keys, random, || running.get(), run_operation)
     });
+
     let contenders = (1..=CLIENTS as u64).map(|number| {
         let random = StdRng::seed_from_u64(seed.wrapping_sub(number));
         locks.client(&ips, random, || running.get())
     });
+
     let mut faults = Faults { random: StdRng::seed_from_u64(seed), counts: BTreeMap::new() };
     let inject_faults = async {
         let until = clock::now() + duration;
@@ -265,6 +302,7 @@ async fn run(
         wait_until(async || locks.has_seen_contention()).await;
         running.set(false);
     };
+
     let watchers = Watchers::default();
     let watch = Box::pin(watchers.run(&ips, || running.get()));
     tokio::join!(inject_faults, join_all(clients), join_all(contenders), watch);
@@ -305,20 +343,24 @@ async fn check_history(network: Option<Network>) {
     let seed = env_number("HERALD_HISTORY_SEED").unwrap_or_else(|| rand::random::<u32>().into());
     let seconds = env_number("HERALD_HISTORY_SECONDS").unwrap_or(12);
     eprintln!("HERALD_HISTORY_SEED={seed} HERALD_HISTORY_SECONDS={seconds}");
+
     let mut cluster = TestCluster::empty();
-    match &network {
-        Some(network) => cluster = network.cluster_with(3, &[locks::MIN_TTL_FLAG]).await,
-        None => (1..=3).for_each(|number| {
-            _ = cluster.add(number, &["-bootstrap-expect=3", locks::MIN_TTL_FLAG]);
-        }),
+    if let Some(network) = &network {
+        cluster = network.cluster_with(3, &[locks::MIN_TTL_FLAG]).await;
+    } else {
+        for number in 1..=3 {
+            cluster.add(number, &["-bootstrap-expect=3", locks::MIN_TTL_FLAG]);
+        }
     }
     let node = json!({"Node": locks::NODE, "Address": "10.0.0.1"});
     wait_until(async || cluster.servers[0].put("/v1/catalog/register", &node).await.is_ok()).await;
+
     let locks = Locks::default();
     let keys: Vec<_> = (0..KEYS).map(|number| Keys::new(&format!("key{number}"))).collect();
     let duration = Duration::from_secs(seconds);
-    let faults = run(&mut cluster, network.as_ref(), (seed, duration), &keys, &locks).await;
+    let faults = run(&mut cluster, network.as_ref(), seed, duration, &keys, &locks).await;
     read_all(&cluster, &keys).await;
+
     let counts: OperationCounts = assert_linearizable(&keys);
     locks.assert_linearizable(&cluster.servers[0].http()).await;
     eprintln!("{counts:?}\n{:?}", faults.counts);
@@ -335,15 +377,19 @@ async fn checker_detects_a_stale_read() {
     let mut cluster = TestCluster::start(3).await;
     let leader = cluster.wait_for_leader().await;
     let isolated = (leader + 1) % 3;
+    let key = "key";
+
     // Record the same writes in two histories. One ends with a consistent read, the other with a
     // stale read.
-    let (key, consistent, stale) = ("key", History::default(), History::default());
+    let consistent = History::default();
+    let stale = History::default();
     let record = async |server: &Server, operation| {
         wait_until(async || {
-            let numbers = [&consistent, &stale].map(|history| history.record_call(operation, 0));
+            let consistent_call = consistent.record_call(operation, 0);
+            let stale_call = stale.record_call(operation, 0);
             let outcome = execute(server.ip, LONG_TIMEOUT, key, operation).await;
-            consistent.record_outcome(numbers[0], outcome);
-            stale.record_outcome(numbers[1], outcome);
+            consistent.record_outcome(consistent_call, outcome);
+            stale.record_outcome(stale_call, outcome);
             outcome == OperationOutcome::Done
         })
         .await;
@@ -351,27 +397,30 @@ async fn checker_detects_a_stale_read() {
     record(&cluster.servers[leader], Operation::Register(1)).await;
     // A server persists that a Raft entry is committed only when it appends the next entry, so
     // write once more.
-    let later = cluster.servers[leader].register("later", Ipv4Addr::LOCALHOST);
-    later.await.unwrap();
+    cluster.servers[leader].register("later", Ipv4Addr::LOCALHOST).await.unwrap();
     cluster.wait_for_same_catalog().await;
+
     // One server misses the second write, and later runs alone.
     cluster.servers[isolated].kill();
     record(&cluster.servers[leader], Operation::Register(2)).await;
-    cluster.servers.iter_mut().filter(|it| it.is_running()).for_each(Server::kill);
+    cluster.servers.iter_mut().filter(|server| server.is_running()).for_each(Server::kill);
     cluster.servers[isolated].start();
+
     let address = SocketAddr::from((cluster.servers[isolated].ip, 8500)).to_string();
     let http = HttpClient::new(address.parse().unwrap(), None, LONG_TIMEOUT);
     let number = stale.record_call(Operation::Read, 1);
     wait_until(async || {
         let outcome = read(&http, key, "?stale").await;
-        if outcome != OperationOutcome::Unknown {
-            stale.record_outcome(number, outcome);
+        if outcome == OperationOutcome::Unknown {
+            return false;
         }
-        outcome != OperationOutcome::Unknown
+        stale.record_outcome(number, outcome);
+        true
     })
     .await;
     let number = consistent.record_call(Operation::Read, 1);
     consistent.record_outcome(number, read(&http, key, "?consistent").await);
+
     // The consistent read got no answer, which is no violation. The stale read saw the old port.
     // The argument of `check` says whether leased reads (default-mode reads, which rely on the
     // leader's lease) are included.
@@ -410,6 +459,7 @@ fn linearizable_histories_are_accepted() {
     ]);
     // The argument of `check` says whether leased reads (default-mode reads) are included.
     reversed.check(true).unwrap();
+
     // A write with an unknown outcome may be applied late, or never.
     let late = history([
         (Register(1), Unknown, 0, 1),

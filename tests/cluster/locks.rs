@@ -25,10 +25,13 @@ pub(super) const NODE: &str = "node-locks";
 /// The flag that makes servers accept [`TTL`].
 pub(super) const MIN_TTL_FLAG: &str = r#"-hcl=session_ttl_min = "500ms""#;
 const TTL: Duration = Duration::from_millis(500);
-/// The maximum numbers of calls, of calls with an unknown outcome, and of sessions in a [`Round`],
-/// which is the history of one key. When any of them is reached, the clients move to a new key,
-/// because the linearizability search is exponential in the number of pending operations.
-const ROUND_LIMITS: [usize; 3] = [80, 3, 6];
+
+// The limits of a `Round`, which is the history of one key. When any of them is reached, the
+// clients move to a new key, because the linearizability search is exponential in the number of
+// pending operations.
+const MAX_CALLS: usize = 80;
+const MAX_UNKNOWN_OUTCOMES: usize = 3;
+const MAX_SESSIONS: usize = 6;
 
 /// A request to a server. `Acquire` and `Release` contain a session number and a value, `Write`
 /// contains a value, and `Renew` and `Invalidate` contain a session number. A session number is a
@@ -50,66 +53,136 @@ enum Outcome {
     Done,
     Rejected,
     NoSession,
-    Saw(Key),
+    /// A read returned this entry, or `None` if the key did not exist.
+    Saw(Option<Entry>),
 }
 
-/// The state of the key: its value and the number of the session that holds the lock, if any.
-/// `None` if the key does not exist.
-type Key = Option<(usize, Option<usize>)>;
+/// The KV entry of the key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Entry {
+    value: usize,
+    /// The number of the session that holds the lock.
+    holder: Option<usize>,
+}
 
-/// A request and its outcome. If the outcome is unknown (`None`), the request may be applied at any
-/// later time, or never.
+/// A request and its response.
 #[derive(Clone, Copy, Debug)]
 struct Call {
     request: Request,
     sent: Instant,
-    outcome: Option<(Outcome, Instant)>,
+    /// `None` if the outcome is unknown. The request may then be applied at any later time, or
+    /// never.
+    response: Option<Response>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Response {
+    outcome: Outcome,
+    received: Instant,
+}
+
+/// The state of the sequential model.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct LockState {
+    /// `None` if the key does not exist.
+    entry: Option<Entry>,
+    /// One bit per invalidated session.
+    invalidated: u64,
+}
+
+impl LockState {
+    /// Applies `request`, and returns the outcome that a correct server reports.
+    fn apply(&mut self, request: Request) -> Outcome {
+        let holder = self.entry.and_then(|entry| entry.holder);
+        match request {
+            Request::Acquire(session, _) | Request::Renew(session)
+                if self.is_invalidated(session) =>
+            {
+                Outcome::NoSession
+            }
+            Request::Acquire(session, value) if holder.is_none() || holder == Some(session) => {
+                self.entry = Some(Entry { value, holder: Some(session) });
+                Outcome::Done
+            }
+            Request::Release(session, value) if holder == Some(session) => {
+                self.entry = Some(Entry { value, holder: None });
+                Outcome::Done
+            }
+            Request::Acquire(..) | Request::Release(..) => Outcome::Rejected,
+            Request::Write(value) => {
+                self.entry = Some(Entry { value, holder });
+                Outcome::Done
+            }
+            Request::Read => Outcome::Saw(self.entry),
+            Request::Renew(_) => Outcome::Done,
+            Request::Invalidate(session) => {
+                self.invalidate(session);
+                Outcome::Done
+            }
+        }
+    }
+
+    fn is_invalidated(&self, session: usize) -> bool {
+        self.invalidated & (1 << session) != 0
+    }
+
+    fn invalidate(&mut self, session: usize) {
+        self.invalidated |= 1 << session;
+        if let Some(entry) = self.entry
+            && entry.holder == Some(session)
+        {
+            self.entry = match Behavior::of_session(session) {
+                Behavior::Release => Some(Entry { holder: None, ..entry }),
+                Behavior::Delete => None,
+            };
+        }
+    }
+}
+
+/// What the invalidation of a session does to the key whose lock it holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Behavior {
+    Release,
+    Delete,
+}
+
+impl Behavior {
+    /// Returns the behaviour of a session, which the test encodes in the parity of its number.
+    fn of_session(session: usize) -> Self {
+        if session.is_multiple_of(2) { Self::Release } else { Self::Delete }
+    }
 }
 
 /// The sequential model of a lock, against which histories are checked.
 struct Lock;
 
 impl Specification for Lock {
-    /// The key, and one bit per invalidated session.
-    type State = (Key, u64);
+    type State = LockState;
     type Operation = Call;
 
     fn init() -> Self::State {
-        (None, 0)
+        LockState::default()
     }
 
     /// Returns whether the model agrees with the call's outcome, and the state after the call.
-    fn apply(call: &Call, &(key, invalidated): &Self::State) -> (bool, Self::State) {
-        let holder = key.and_then(|(_, holder)| holder);
-        let (outcome, key) = match call.request {
-            Request::Acquire(session, _) | Request::Renew(session)
-                if invalidated & (1 << session) != 0 =>
-            {
-                (Outcome::NoSession, key)
-            }
-            Request::Acquire(session, value) if holder.is_none_or(|it| it == session) => {
-                (Outcome::Done, Some((value, Some(session))))
-            }
-            Request::Release(session, value) if holder == Some(session) => {
-                (Outcome::Done, Some((value, None)))
-            }
-            Request::Acquire(..) | Request::Release(..) => (Outcome::Rejected, key),
-            Request::Write(value) => (Outcome::Done, Some((value, holder))),
-            Request::Read => (Outcome::Saw(key), key),
-            // The test gives odd-numbered sessions the behaviour `delete`, so invalidating one
-            // deletes the key that it holds. Invalidating an even-numbered session only releases
-            // the lock.
-            Request::Invalidate(session) if holder == Some(session) => {
-                (Outcome::Done, key.filter(|_| session % 2 == 0).map(|(value, _)| (value, None)))
-            }
-            Request::Renew(_) | Request::Invalidate(_) => (Outcome::Done, key),
-        };
-        let invalidated_bit =
-            if let Request::Invalidate(session) = call.request { 1 << session } else { 0 };
-        (
-            call.outcome.is_none_or(|(observed, _)| observed == outcome),
-            (key, invalidated | invalidated_bit),
-        )
+    fn apply(call: &Call, state: &Self::State) -> (bool, Self::State) {
+        let mut next_state = *state;
+        let expected = next_state.apply(call.request);
+        let agrees = call.response.is_none_or(|response| response.outcome == expected);
+        (agrees, next_state)
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Session {
+    id: String,
+    /// The time at which its creation or its last accepted renewal was sent.
+    renewed: Instant,
+}
+
+impl Session {
+    fn earliest_expiry(&self) -> Instant {
+        self.renewed + 2 * TTL
     }
 }
 
@@ -117,48 +190,61 @@ impl Specification for Lock {
 #[derive(Debug, Default)]
 struct Round {
     number: usize,
-    /// The ID of each session, and the time at which its creation or its last accepted renewal was
-    /// sent. A session's number is its position in this list.
-    sessions: Vec<(String, Instant)>,
+    /// A session's number is its position in this list.
+    sessions: Vec<Session>,
     calls: Vec<Call>,
     /// The most recent value that a client has chosen to write. Each request gets the next number
     /// as its value.
-    values: usize,
+    last_value: usize,
 }
 
 impl Round {
     fn is_full(&self) -> bool {
-        let unknown = self.calls.iter().filter(|call| call.outcome.is_none());
-        let counts = [self.calls.len(), unknown.count(), self.sessions.len()];
-        counts.into_iter().zip(ROUND_LIMITS).any(|(count, max)| count >= max)
+        let unknown_outcomes = self.calls.iter().filter(|call| call.response.is_none()).count();
+        self.calls.len() >= MAX_CALLS
+            || unknown_outcomes >= MAX_UNKNOWN_OUTCOMES
+            || self.sessions.len() >= MAX_SESSIONS
     }
 
     fn is_linearizable(&self) -> bool {
         // Model each session's expiry as a call with an unknown outcome, sent at the earliest time
         // at which the session may expire.
-        let expiries = self.sessions.iter().enumerate().map(|(session, (_, renewed))| Call {
-            request: Request::Invalidate(session),
-            sent: *renewed + 2 * TTL,
-            outcome: None,
+        let expiries = self.sessions.iter().enumerate().map(|(number, session)| Call {
+            request: Request::Invalidate(number),
+            sent: session.earliest_expiry(),
+            response: None,
         });
-        // The sort key is (has no response, time), so that calls without a response complete last.
-        let mut actions = Vec::new();
+
+        let mut timeline = Vec::new();
+        let mut unanswered = Vec::new();
         for (number, call) in self.calls.iter().copied().chain(expiries).enumerate() {
-            let completed_at = call.outcome.map(|(_, time)| time);
-            actions.push(((false, Some(call.sent)), (number, Action::Call(call))));
-            actions
-                .push(((completed_at.is_none(), completed_at), (number, Action::Response(call))));
+            let start = (number, Action::Call(call));
+            let end = (number, Action::Response(call));
+            timeline.push((call.sent, start));
+            match call.response {
+                Some(response) => timeline.push((response.received, end)),
+                None => unanswered.push(end),
+            }
         }
-        actions.sort_by_key(|(time, _)| *time);
-        let actions: Vec<_> = actions.into_iter().map(|(_, action)| action).collect();
+        timeline.sort_by_key(|(time, _)| *time);
+
+        // Calls without a response end last, so that they may take effect at any later time.
+        let actions: Vec<_> =
+            timeline.into_iter().map(|(_, action)| action).chain(unanswered).collect();
         actions.is_empty() || WGLChecker::<Lock>::is_linearizable(History::from_actions(actions))
     }
 }
 
-/// The rounds of a test run. Clients use the key of the last round until it reaches
-/// [`ROUND_LIMITS`].
+/// The rounds of a test run. Clients use the key of the last round until that round is full.
 #[derive(Debug, Default)]
 pub(super) struct Locks(RefCell<Vec<Rc<RefCell<Round>>>>);
+
+/// The session that a client is using.
+#[derive(Clone, Copy)]
+struct CurrentSession {
+    round_number: usize,
+    session: usize,
+}
 
 impl Locks {
     fn current(&self) -> Rc<RefCell<Round>> {
@@ -177,24 +263,29 @@ impl Locks {
         mut random: StdRng,
         keep_running: impl Fn() -> bool,
     ) {
-        // This holds the number of a round, and the number of this client's session in that round.
-        let mut current_session = None;
+        let mut current_session: Option<CurrentSession> = None;
         while keep_running() {
             tokio::time::sleep(Duration::from_millis(random.random_range(0..50))).await;
             let address = format!("{}:8500", ips[random.random_range(0..ips.len())]);
             let timeout = Duration::from_millis([300, 1_500, 5_000][random.random_range(0..3)]);
             let http = HttpClient::new(address.parse().unwrap(), None, timeout);
+
             let round = self.current();
-            let number = round.borrow().number;
-            let Some((_, session)) =
-                current_session.filter(|(round_number, _)| *round_number == number)
-            else {
-                current_session =
-                    create(&http, &round, random.random()).await.map(|session| (number, session));
-                continue;
+            let round_number = round.borrow().number;
+            let session = match current_session {
+                Some(current) if current.round_number == round_number => current.session,
+                _ => {
+                    let behavior =
+                        if random.random() { Behavior::Delete } else { Behavior::Release };
+                    let created = create_session(&http, &round, behavior).await;
+                    current_session =
+                        created.map(|session| CurrentSession { round_number, session });
+                    continue;
+                }
             };
-            round.borrow_mut().values += 1;
-            let value = round.borrow().values;
+
+            round.borrow_mut().last_value += 1;
+            let value = round.borrow().last_value;
             let request = match random.random_range(0..40) {
                 0..12 => Request::Acquire(session, value),
                 12..18 => Request::Release(session, value),
@@ -216,14 +307,17 @@ impl Locks {
 
     /// Returns whether one acquisition has succeeded and another has failed.
     pub(super) fn has_seen_contention(&self) -> bool {
-        [Outcome::Done, Outcome::Rejected].into_iter().all(|expected| {
-            let is_match = |call: &Call| {
-                matches!(call.request, Request::Acquire(..))
-                    && call.outcome.is_some_and(|(outcome, _)| outcome == expected)
-            };
-            let rounds = self.0.borrow();
-            rounds.iter().any(|it| it.borrow().calls.iter().any(is_match))
-        })
+        self.has_acquisition(Outcome::Done) && self.has_acquisition(Outcome::Rejected)
+    }
+
+    /// Returns whether an attempt to acquire the lock has had this outcome.
+    fn has_acquisition(&self, outcome: Outcome) -> bool {
+        let is_match = |call: &Call| {
+            matches!(call.request, Request::Acquire(..))
+                && call.response.is_some_and(|response| response.outcome == outcome)
+        };
+        let rounds = self.0.borrow();
+        rounds.iter().any(|round| round.borrow().calls.iter().any(is_match))
     }
 
     /// Reads each key once more, and asserts that every history is linearizable.
@@ -237,13 +331,12 @@ impl Locks {
             let round = round.take();
             assert!(round.is_linearizable(), "not linearizable: {round:#?}");
             for call in round.calls {
-                let variant_name = |text: String| text.split('(').next().unwrap().to_owned();
-                let outcome = call
-                    .outcome
-                    .map_or("Unknown".to_owned(), |it| variant_name(format!("{:?}", it.0)));
-                *counts
-                    .entry(format!("{} {outcome}", variant_name(format!("{:?}", call.request))))
-                    .or_default() += 1;
+                let outcome = match call.response {
+                    Some(response) => variant_name(&response.outcome),
+                    None => "Unknown".to_owned(),
+                };
+                let label = format!("{} {outcome}", variant_name(&call.request));
+                *counts.entry(label).or_default() += 1;
             }
         }
         eprintln!("locks: {counts:?}");
@@ -251,23 +344,37 @@ impl Locks {
     }
 }
 
-/// Creates a session and returns its number, or `None` if the request fails. If `deletes` is true,
-/// the session has the behaviour `delete` and an odd number.
-async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Option<usize> {
-    let behavior = if deletes { "delete" } else { "release" };
+/// Returns the name of an enum's variant, without its fields.
+fn variant_name(variant: &impl std::fmt::Debug) -> String {
+    let text = format!("{variant:?}");
+    text.split('(').next().unwrap().to_owned()
+}
+
+/// Creates a session and returns its number, or `None` if the request fails.
+async fn create_session(
+    http: &HttpClient,
+    round: &RefCell<Round>,
+    behavior: Behavior,
+) -> Option<usize> {
+    let behavior_name = match behavior {
+        Behavior::Release => "release",
+        Behavior::Delete => "delete",
+    };
     let ttl = format!("{TTL:?}");
     let body =
-        json!({"Node": NODE, "Checks": [], "TTL": ttl, "LockDelay": 0, "Behavior": behavior});
+        json!({"Node": NODE, "Checks": [], "TTL": ttl, "LockDelay": 0, "Behavior": behavior_name});
     let sent = clock::now();
     let response = http.put("/v1/session/create", &body).await.ok()?;
-    let id = serde_json::from_slice::<Value>(&response.body).unwrap()["ID"].take();
+    let created: Value = serde_json::from_slice(&response.body).unwrap();
+    let id = created["ID"].as_str().unwrap().to_owned();
+
     let sessions = &mut round.borrow_mut().sessions;
-    if (sessions.len() % 2 == 1) != deletes {
-        // The next number has the wrong parity for `deletes`. Skip it by adding a placeholder
+    if Behavior::of_session(sessions.len()) != behavior {
+        // The next number has the wrong parity for `behavior`. Skip it by adding a placeholder
         // session that does not expire during the test.
-        sessions.push((String::new(), sent + Duration::from_secs(86_400)));
+        sessions.push(Session { id: String::new(), renewed: sent + Duration::from_secs(86_400) });
     }
-    sessions.push((id.as_str().unwrap().to_owned(), sent));
+    sessions.push(Session { id, renewed: sent });
     Some(sessions.len() - 1)
 }
 
@@ -275,7 +382,7 @@ async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Opt
 /// recorded in `round` if it may have had an effect or if its response reveals the state.
 async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Option<Outcome> {
     let key = format!("/v1/kv/lock{}", round.borrow().number);
-    let id = |session: usize| round.borrow().sessions[session].0.clone();
+    let id = |session: usize| round.borrow().sessions[session].id.clone();
     let (method, path, value) = match request {
         Request::Acquire(session, value) => {
             (Method::PUT, format!("{key}?acquire={}", id(session)), value)
@@ -291,23 +398,25 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
         }
     };
     let sent = clock::now();
-    let reply = http.send(method, &path, value.to_string().into()).await;
+    let result = http.send(method, &path, value.to_string().into()).await;
+
     let round = &mut *round.borrow_mut();
-    let outcome = match (request, reply.map(|it| (it.status.as_u16(), it.text()))) {
+    let status_and_text = result.map(|reply| (reply.status.as_u16(), reply.text()));
+    let outcome = match (request, status_and_text) {
         (Request::Read, Ok((404, _))) => Some(Outcome::Saw(None)),
         (Request::Read, Ok((200, text))) => Some(parse_read(&text, round)),
         (Request::Renew(session), Ok((200, _))) => {
-            round.sessions[session].1 = sent;
+            round.sessions[session].renewed = sent;
             Some(Outcome::Done)
         }
         (Request::Renew(session), Ok((404, _))) => {
             // The leader returns 404 as soon as the session's deadline has passed, but the
             // invalidation may reach the Raft log later, or never. So only check that the 404 is
             // justified, and do not record the call.
-            assert!(
-                clock::now() >= round.sessions[session].1 + 2 * TTL
-                    || round.calls.iter().any(|it| it.request == Request::Invalidate(session))
-            );
+            let may_have_expired = clock::now() >= round.sessions[session].earliest_expiry();
+            let may_be_destroyed =
+                round.calls.iter().any(|call| call.request == Request::Invalidate(session));
+            assert!(may_have_expired || may_be_destroyed);
             return Some(Outcome::NoSession);
         }
         (Request::Read | Request::Renew(_), _) | (_, Err(RequestError::Connect { .. })) => {
@@ -320,21 +429,23 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
         (_, Ok((500, _)) | Err(_)) => None,
         (_, Ok(other)) => panic!("{request:?} got the response {other:?}"),
     };
-    round.calls.push(Call {
-        request,
-        sent,
-        outcome: outcome.map(|outcome| (outcome, clock::now())),
-    });
+
+    let response = outcome.map(|outcome| Response { outcome, received: clock::now() });
+    round.calls.push(Call { request, sent, response });
     outcome
 }
 
 /// Parses the response to a read into the key's value and the number of its holder's session.
 fn parse_read(text: &str, round: &Round) -> Outcome {
-    let entry = serde_json::from_str::<Value>(text).unwrap()[0].take();
-    let value = data_encoding::BASE64.decode(entry["Value"].as_str().unwrap().as_bytes());
-    let value = String::from_utf8(value.unwrap()).unwrap().parse().unwrap();
-    let number = |id| round.sessions.iter().position(|it| it.0 == id).unwrap();
-    Outcome::Saw(Some((value, entry["Session"].as_str().map(number))))
+    let entries: Value = serde_json::from_str(text).unwrap();
+    let encoded_value = entries[0]["Value"].as_str().unwrap();
+    let value_bytes = data_encoding::BASE64.decode(encoded_value.as_bytes()).unwrap();
+    let value = String::from_utf8(value_bytes).unwrap().parse().unwrap();
+
+    let session_number =
+        |id: &str| round.sessions.iter().position(|session| session.id == id).unwrap();
+    let holder = entries[0]["Session"].as_str().map(session_number);
+    Outcome::Saw(Some(Entry { value, holder }))
 }
 
 #[test]
@@ -345,16 +456,17 @@ fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
         let start = clock::now();
         let call = |&(request, outcome, milliseconds)| {
             let sent = start + Duration::from_millis(milliseconds);
-            let outcome = Some((outcome, sent + Duration::from_micros(1)));
-            Call { request, sent, outcome }
+            let received = sent + Duration::from_micros(1);
+            Call { request, sent, response: Some(Response { outcome, received }) }
         };
         let round = Round {
-            sessions: vec![(String::new(), start); 2],
+            sessions: vec![Session { id: String::new(), renewed: start }; 2],
             calls: calls.iter().map(call).collect(),
             ..Round::default()
         };
         round.is_linearizable()
     };
+
     let first = (Acquire(0, 1), Done, 1);
     assert!(is_linearizable(&[first, (Acquire(1, 2), Rejected, 2)]));
     // Session 0 may expire after 1000 ms (twice its TTL), but no earlier.
@@ -363,5 +475,6 @@ fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
     // The acquired key has been lost.
     assert!(!is_linearizable(&[first, (Read, Saw(None), 2)]));
     // The value 7 was never written.
-    assert!(!is_linearizable(&[first, (Read, Saw(Some((7, Some(0)))), 2)]));
+    let invented = Entry { value: 7, holder: Some(0) };
+    assert!(!is_linearizable(&[first, (Read, Saw(Some(invented)), 2)]));
 }

@@ -70,11 +70,18 @@ struct Query {
     ended: Instant,
 }
 
+/// A modify index of the key.
+#[derive(Debug)]
+struct Commit {
+    index: u64,
+    /// A time by which `index` had been committed.
+    observed: Instant,
+}
+
 /// The history of one key that is written continuously and watched on every agent.
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
-    /// Modify indexes of the key, each with a time by which it had been committed.
-    commits: RefCell<Vec<(u64, Instant)>>,
+    commits: RefCell<Vec<Commit>>,
     queries: RefCell<Vec<Query>>,
 }
 
@@ -87,17 +94,21 @@ impl Watchers {
         let final_index = std::cell::Cell::new(None);
         let writer = async {
             for ip in ips.iter().cycle() {
-                let commit = write(*ip).await.map(|index| (index, clock::now()));
-                self.commits.borrow_mut().extend(commit);
-                if let Some((index, _)) = commit.filter(|_| !keep_running()) {
-                    // Write once more, to wake the watchers that have already seen `index` and are
-                    // blocked again.
-                    final_index.set(Some(index));
-                    return wait_until(async || write(*ip).await.is_some()).await;
+                let written = write(*ip).await;
+                if let Some(index) = written {
+                    self.commits.borrow_mut().push(Commit { index, observed: clock::now() });
+                    if !keep_running() {
+                        final_index.set(Some(index));
+                        // Write once more, to wake the watchers that have already seen `index` and
+                        // are blocked again.
+                        wait_until(async || write(*ip).await.is_some()).await;
+                        return;
+                    }
                 }
                 sleep(INTERVAL).await;
             }
         };
+
         let watch = async |ip: Ipv4Addr, mode: &str| {
             let mut index = 0;
             while final_index.get().is_none_or(|target| index < target) {
@@ -111,18 +122,20 @@ impl Watchers {
                 }
             }
         };
+
         let watchers = ips.iter().flat_map(|ip| ["", "consistent"].map(|mode| watch(*ip, mode)));
         tokio::join!(writer, join_all(watchers));
     }
 
     /// Asserts that each query returned, with a result or an error, soon after a newer commit.
     pub(super) fn assert_no_missed_writes(self) {
-        let (commits, queries) = (self.commits.take(), self.queries.take());
+        let commits = self.commits.take();
+        let queries = self.queries.take();
         // Returns how long a query kept waiting although a newer commit existed, and the agent's
         // address.
         let lag = |query: &Query| {
-            let (_, committed) = commits.iter().find(|(index, _)| *index > query.index)?;
-            let due = query.sent.max(*committed);
+            let newer = commits.iter().find(|commit| commit.index > query.index)?;
+            let due = query.sent.max(newer.observed);
             Some((query.ended.saturating_duration_since(due), query.ip))
         };
         let (longest, ip) = queries.iter().filter_map(lag).max().unwrap();
@@ -138,7 +151,8 @@ impl Watchers {
 /// Awaits `queries`, and injects `fault` once `count` blocking queries are waiting on `agent`.
 /// Panics if the queries do not return within [`MAX_LAG`] after the fault.
 fn with_fault<T>(
-    (agent, count): (&Server, u64),
+    agent: &Server,
+    count: u64,
     queries: impl Future<Output = T>,
     fault: impl Future<Output = ()>,
 ) -> impl Future<Output = T> {
@@ -150,14 +164,11 @@ fn with_fault<T>(
         fault.await;
     });
     async move {
-        let early = tokio::select! {
-            results = &mut queries => Some(results),
-            () = inject => None,
-        };
-        match early {
-            Some(results) => results,
-            None => timeout(MAX_LAG, queries).await.expect("the queries return after the fault"),
+        tokio::select! {
+            results = &mut queries => return results,
+            () = inject => {}
         }
+        timeout(MAX_LAG, queries).await.expect("the queries return after the fault")
     }
 }
 
@@ -172,16 +183,23 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
         let position = (cluster.wait_for_leader().await + offset) % 3;
         let survivor = cluster.servers.remove(position);
         let index = write_eventually(&survivor).await;
+
         let stale = async {
             let path = format!("{KEY}?stale&index={index}&wait=60s");
             let result = survivor.http().send_and_decode::<Value>(Method::GET, &path, "").await;
-            result.unwrap().0["x-consul-knownleader"].clone()
+            let (headers, _) = result.unwrap();
+            headers["x-consul-knownleader"].clone()
         };
-        let (ip, others) = (survivor.client, cluster.servers.iter());
+        let ip = survivor.client;
         let queries =
             async { tokio::join!(read(ip, "", index), read(ip, "consistent", index), stale) };
-        let freeze = async { others.for_each(|server| server.signal(Signal::SIGSTOP)) };
-        let (default, consistent, known_leader) = with_fault((&survivor, 3), queries, freeze).await;
+        let freeze = async {
+            for server in &cluster.servers {
+                server.signal(Signal::SIGSTOP);
+            }
+        };
+        let (default, consistent, known_leader) = with_fault(&survivor, 3, queries, freeze).await;
+
         // A new read, such as a lock holder would send after the error, must not hang either.
         let new_read = timeout(MAX_LAG, read(ip, "consistent", 0)).await.unwrap();
         for result in [default, consistent, new_read] {
@@ -203,7 +221,7 @@ async fn client_switches_away_from_a_frozen_server() {
             cluster.servers[position].signal(Signal::SIGSTOP);
             write_eventually(&cluster.servers[(position + 1) % 3]).await;
         };
-        let result = with_fault((&client, 1), read(client.client, "", index), fault).await;
+        let result = with_fault(&client, 1, read(client.client, "", index), fault).await;
         assert!(result.unwrap() > index);
         cluster.servers[position].signal(Signal::SIGCONT);
         cluster.wait_for_leader().await;
@@ -215,17 +233,20 @@ async fn reads_fail_quickly_on_a_client_that_reaches_no_server() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let client = cluster.client_with("c", 9, &[SLOW_SUSPICION]);
     let index = write_eventually(&client).await;
-    let signal = |signal| {
-        cluster.servers.iter().for_each(|server| server.signal(signal));
+    let signal_servers = |signal| {
+        for server in &cluster.servers {
+            server.signal(signal);
+        }
     };
-    let (query, freeze) = (read(client.client, "", index), async {
-        signal(Signal::SIGSTOP);
-    });
-    with_fault((&client, 1), query, freeze).await.unwrap_err();
+
+    let query = read(client.client, "", index);
+    let freeze = async { signal_servers(Signal::SIGSTOP) };
+    with_fault(&client, 1, query, freeze).await.unwrap_err();
     // A new read, such as a lock holder would send after the error, must not hang either.
     let new_read = timeout(MAX_LAG, read(client.client, "consistent", 0)).await;
     new_read.unwrap().unwrap_err();
-    signal(Signal::SIGCONT);
+
+    signal_servers(Signal::SIGCONT);
     write_eventually(&client).await;
 }
 
@@ -242,12 +263,14 @@ async fn assert_watch_survives_partitions(
         let other = &cluster.servers[(position + 1) % 3];
         let index = write_eventually(other).await;
         cluster.wait_for_same_catalog().await;
+
         let fault = async {
             network.partition_raft(position, &ips);
             write_eventually(other).await;
         };
         let query = read(agent.client, "dc=dc1&consistent", index);
-        assert!(with_fault((agent, 1), query, fault).await.unwrap() > index);
+        assert!(with_fault(agent, 1, query, fault).await.unwrap() > index);
+
         network.heal(position);
         cluster.wait_for_leader().await;
     }
@@ -286,7 +309,9 @@ async fn every_change_reaches_every_watcher_across_a_partition() {
     write_eventually(&client).await;
     let agents = cluster.servers.iter().chain([&client]);
     let ips: Vec<_> = agents.map(|agent| agent.client).collect();
-    let (watchers, is_healed) = (Watchers::default(), std::cell::Cell::new(false));
+
+    let watchers = Watchers::default();
+    let is_healed = std::cell::Cell::new(false);
     let partition = async {
         wait_until(async || watchers.commits.borrow().len() >= ips.len()).await;
         let follower = (cluster.wait_for_leader().await + 1) % 3;
@@ -296,5 +321,6 @@ async fn every_change_reaches_every_watcher_across_a_partition() {
         is_healed.set(true);
     };
     tokio::join!(partition, watchers.run(&ips, || !is_healed.get()));
+
     watchers.assert_no_missed_writes();
 }
