@@ -27,6 +27,7 @@ fn start_on_ipv6(network: &Network, number: u8, flags: &str) -> Server {
     let setup =
         format!("ip -4 address flush up && ip address add {}/64 dev servers nodad", ipv6(number));
     run(&["ip", "netns", "exec", &namespace, "sh", "-c", &setup]).unwrap();
+
     let directory = Directory::new();
     directory.write("timers.json", FAST_TIMERS);
     let name = format!("n{number}");
@@ -75,7 +76,7 @@ async fn cluster_works_on_ipv6_alone() {
 
 #[tokio::test]
 async fn agent_that_nobody_reaches_says_so() {
-    // Short probes make the 30 that the warning needs take a few seconds.
+    // The warning is logged after 30 probes. With short probes, that takes only a few seconds.
     let probes = r#"-hcl=gossip_lan { probe_interval = "100ms", probe_timeout = "20ms" }"#;
     let cluster = TestCluster::start(1).await;
     let elsewhere = loopback(99);

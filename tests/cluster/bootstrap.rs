@@ -16,20 +16,24 @@ const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
     let cluster = TestCluster::start(3).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+
     for (service, server) in ["one", "two", "three"].iter().zip(&cluster.servers) {
         server.register(service, WEB).await.unwrap();
         // The server that acknowledged the write returns it in DNS answers immediately.
         assert_eq!(server.addresses(service).await, ["10.0.0.1"], "{service}");
         cluster.wait_for_addresses(service, &[WEB]).await;
     }
+
     for server in &cluster.servers {
         let registration = json!({"Name": format!("own-{}", server.name), "Port": 80});
         server.put("/v1/agent/service/register", &registration).await.unwrap();
     }
+
     for server in &cluster.servers {
         let service = format!("own-{}", server.name);
         cluster.wait_for_addresses(&service, &[server.ip]).await;
     }
+
     for server in &cluster.servers {
         // No DNS answer carries an extended DNS error (RFC 8914), such as "Stale Answer".
         assert_eq!(server.extended_errors("one").await, [] as [u16; 0]);
@@ -39,8 +43,9 @@ async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
 
 #[tokio::test]
 async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_other_servers_start_late() {
+    let mut cluster = TestCluster::empty();
     // `SLOW_SUSPICION` is a flag that keeps gossip from declaring any member dead.
-    let (mut cluster, flags) = (TestCluster::empty(), ["-bootstrap-expect=3", SLOW_SUSPICION]);
+    let flags = ["-bootstrap-expect=3", SLOW_SUSPICION];
     let first = cluster.add(1, &flags);
     // Let the first server run alone until it has failed, for lack of a leader, to sync its local
     // state to the catalog.
@@ -48,6 +53,7 @@ async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_other_servers_start_
     cluster.add(2, &flags);
     cluster.add(3, &flags);
     cluster.wait_for_leader().await;
+
     for server in &cluster.servers {
         // Check only for these two warnings, because a busy machine may cause others.
         let log = server.log();
@@ -56,40 +62,42 @@ async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_other_servers_start_
     }
 }
 
+/// Starts the agent `guide{number}` with double-dash flags, as setup guides write them.
+fn spawn_as_in_guides(number: u8, flags: &[&str]) -> Server {
+    let name = format!("guide{number}");
+    let ip = loopback(number);
+    let directory = Directory::new();
+
+    let mut arguments = vec!["agent".to_owned()];
+    arguments.extend(flags.iter().copied().map(str::to_owned));
+    arguments.extend([
+        format!("--node={name}"),
+        format!("--bind={ip}"),
+        format!("--client={ip}"),
+        format!("--data-dir={}", directory.0.join("data").display()),
+    ]);
+    Server::spawn(&name, ip, directory, &arguments)
+}
+
 #[tokio::test]
 async fn command_lines_from_common_setup_guides_start_three_servers_and_a_client_agent() {
-    let ip = |number| loopback(number);
-    let spawn = |number: u8, server: bool, extra_flag: String| {
-        let (name, directory) = (format!("guide{number}"), Directory::new());
-        let data = directory.0.join("data");
-        let arguments = [
-            "agent".to_owned(),
-            format!("--server={server}"),
-            extra_flag,
-            format!("--node={name}"),
-            format!("--bind={}", ip(number)),
-            format!("--client={}", ip(number)),
-            format!("--data-dir={}", data.display()),
-        ];
-        // Split at spaces, so that `--join ADDRESS` becomes two arguments.
-        let argv = arguments.iter().flat_map(|text| text.split(' '));
-        let argv: Vec<_> = argv.map(str::to_owned).collect();
-        Server::spawn(&name, ip(number), directory, &argv)
-    };
-    let join = || format!("--join {}", ip(1));
     let mut cluster = TestCluster::empty();
-    cluster.servers.push(spawn(1, true, "--bootstrap-expect=3".to_owned()));
+    cluster.servers.push(spawn_as_in_guides(1, &["--server=true", "--bootstrap-expect=3"]));
     let first = &cluster.servers[0];
     wait_until(async || first.get("/v1/agent/self").await.is_ok()).await;
-    cluster.servers.push(spawn(2, true, join()));
-    cluster.servers.push(spawn(3, true, join()));
+
+    let first_ip = first.ip.to_string();
+    for number in [2, 3] {
+        cluster.servers.push(spawn_as_in_guides(number, &["--server=true", "--join", &first_ip]));
+    }
     cluster.wait_for_leader().await;
     cluster.wait_for_voters(&["guide1", "guide2", "guide3"]).await;
-    let client = spawn(4, false, join());
+
+    let client = spawn_as_in_guides(4, &["--server=false", "--join", &first_ip]);
     wait_until(async || client.get("/v1/agent/self").await.is_ok()).await;
     let web = json!({"Name": "web", "Port": 80});
     client.put("/v1/agent/service/register", &web).await.unwrap();
-    cluster.wait_for_addresses("web", &[ip(4)]).await;
+    cluster.wait_for_addresses("web", &[client.ip]).await;
 }
 
 #[tokio::test]
@@ -100,6 +108,7 @@ async fn mismatched_bootstrap_expect_is_logged_and_prevents_bootstrap() {
     let [first, second] = &*cluster.servers else {
         panic!("the cluster has two servers");
     };
+
     wait_until(async || first.log().contains("s2 has bootstrap_expect 3")).await;
     wait_until(async || second.log().contains("s1 has bootstrap_expect 2")).await;
     for server in &cluster.servers {
@@ -120,15 +129,18 @@ async fn fourth_server_stays_a_learner_until_a_fifth_joins() {
     let load = Load::start(&cluster).await;
     let leader = cluster.wait_for_leader().await;
     cluster.servers[leader].register("web", WEB).await.unwrap();
+
     cluster.add(4, &[]);
     // The new server is a learner (a non-voting Raft member), because a fourth voter would make the
     // number of voters even. It answers queries all the same.
     cluster.wait_for_addresses("web", &[WEB]).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+
     cluster.add(5, &[]);
     let all = ["s1", "s2", "s3", "s4", "s5"];
     cluster.wait_for_voters(&all).await;
     load.wait_for_progress(&[0, 1, 2]).await;
+
     let learner = &cluster.servers[3];
     learner.register("late", WEB).await.unwrap();
     cluster.wait_for_addresses("late", &[WEB]).await;
@@ -144,9 +156,11 @@ async fn server_with_a_raft_log_does_not_bootstrap_again() {
     load.wait_for_progress(&[0]).await;
     let server = &mut cluster.servers[0];
     server.register("web", WEB).await.unwrap();
+
     server.kill();
     server.start();
     cluster.wait_for_leader().await;
+
     cluster.wait_for_addresses("web", &[WEB]).await;
     load.wait_for_progress(&[0]).await;
     load.finish(&cluster).await;

@@ -13,6 +13,10 @@ use crate::support::load::Load;
 use crate::support::network::Network;
 
 const REGISTER_SERVICE_PATH: &str = "/v1/agent/service/register";
+/// Extended DNS error "Stale Answer" (RFC 8914 §4.4).
+const STALE: u16 = 3;
+/// Extended DNS error "No Reachable Authority" (RFC 8914 §4.23).
+const NO_REACHABLE_AUTHORITY: u16 = 22;
 
 /// Registers the service `web`, with a TTL check, at `agent`.
 async fn register_web(agent: &Server) {
@@ -34,14 +38,6 @@ async fn wait_for_web(agents: &[&Server], expected: &[Ipv4Addr]) {
     }
 }
 
-/// Returns the status and output of the agent's check for `web`.
-async fn check(agent: &Server) -> Option<(String, String)> {
-    let checks = agent.get("/v1/agent/checks").await.ok()?;
-    let check = &checks["service:web"];
-    let text = |key: &str| check[key].as_str().map(str::to_owned);
-    Some((text("Status")?, text("Output")?))
-}
-
 #[tokio::test]
 async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let mut cluster = TestCluster::start(3).await;
@@ -50,7 +46,9 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     // acknowledged more writes.
     let load = Load::start(&cluster).await;
     // Start two client agents. The second argument is the last byte of the agent's IP address.
-    let (mut first, second) = (cluster.client("c1", 11), cluster.client("c2", 12));
+    let mut first = cluster.client("c1", 11);
+    let second = cluster.client("c2", 12);
+
     // A service registered at a client resolves everywhere.
     register_web(&first).await;
     register_web(&second).await;
@@ -67,11 +65,12 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let client_ips = [first.ip, second.ip];
     cluster.wait_for_addresses("web", &client_ips).await;
     wait_for_web(&[&first, &second], &client_ips).await;
+
     // When an agent dies, its instance is removed from all answers. First wait until the agent has
     // persisted the check result, which takes up to a second.
     let checks_file = first.directory.0.join("data/local/checks");
     wait_until(async || {
-        std::fs::read_to_string(&checks_file).is_ok_and(|value| value.contains("slow"))
+        std::fs::read_to_string(&checks_file).is_ok_and(|saved| saved.contains("slow"))
     })
     .await;
     first.kill();
@@ -85,22 +84,25 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
         critical.is_ok_and(|checks| checks[0]["CheckID"] == "serfHealth")
     })
     .await;
+
     // After the restart, the agent still has its service and the check result.
     first.start();
     cluster.wait_for_addresses("web", &client_ips).await;
     wait_for_web(&[&first, &second], &client_ips).await;
-    let expected = Some(("warning".to_owned(), "slow".to_owned()));
-    assert_eq!(check(&first).await, expected);
-    // Without any server, the clients answer from their cache, with extended DNS error 3, "Stale
-    // Answer".
+    let checks = first.get("/v1/agent/checks").await.unwrap();
+    assert_eq!(checks["service:web"]["Status"], "warning");
+    assert_eq!(checks["service:web"]["Output"], "slow");
+
+    // Without any server, the clients answer from their cache and mark the answers as stale.
     cluster.servers.iter_mut().for_each(Server::kill);
     for client in [&first, &second] {
         wait_until(async || {
             assert_eq!(client.addresses("web").await.len(), 2, "{}", client.name);
-            client.extended_errors("web").await == [3]
+            client.extended_errors("web").await == [STALE]
         })
         .await;
     }
+
     cluster.servers.iter_mut().for_each(Server::start);
     cluster.wait_for_leader().await;
     let web = Ipv4Addr::new(10, 0, 0, 1);
@@ -123,8 +125,10 @@ async fn follower_queries_the_leader_if_allow_stale_is_off() {
         cluster.add(number, &["-bootstrap-expect=3", no_stale]);
     }
     let leader = cluster.wait_for_leader().await;
+
     for number in 0..20 {
-        let (name, ip) = (format!("web{number}"), Ipv4Addr::new(10, 0, 0, number));
+        let name = format!("web{number}");
+        let ip = Ipv4Addr::new(10, 0, 0, number);
         let leader = &cluster.servers[leader];
         wait_until(async || leader.register(&name, ip).await.is_ok()).await;
         for server in cluster.running() {
@@ -133,53 +137,61 @@ async fn follower_queries_the_leader_if_allow_stale_is_off() {
             assert_eq!(server.extended_errors(&name).await, [0_u16; 0]);
         }
     }
+
     let survivor_index = (leader + 1) % 3;
     for index in (0..3).filter(|index| *index != survivor_index) {
         cluster.servers[index].kill();
     }
     let survivor = &cluster.servers[survivor_index];
-    // Extended DNS error 22 is "No Reachable Authority".
-    wait_until(async || survivor.extended_errors("web0").await == [22]).await;
+    wait_until(async || survivor.extended_errors("web0").await == [NO_REACHABLE_AUTHORITY]).await;
     assert!(survivor.addresses("web0").await.is_empty());
 }
 
 #[tokio::test]
 async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_lost_the_leader() {
-    idle_client_notices_a_server_failure(false).await;
+    idle_client_notices_a_server_failure(Victim::OtherServer).await;
 }
 
 #[tokio::test]
 async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_died() {
-    idle_client_notices_a_server_failure(true).await;
+    idle_client_notices_a_server_failure(Victim::OwnServer).await;
+}
+
+/// Which of two servers is killed.
+#[derive(Clone, Copy)]
+enum Victim {
+    /// The server that the client agent uses.
+    OwnServer,
+    OtherServer,
 }
 
 /// Starts two servers and a client agent. Once the client is idle, kills one server, which breaks
 /// the quorum, and expects the client to mark its answers as stale.
-///
-/// With `kill_own_server`, the killed server is the one that the client uses; otherwise it is the
-/// other server.
-async fn idle_client_notices_a_server_failure(kill_own_server: bool) {
+async fn idle_client_notices_a_server_failure(victim: Victim) {
     let mut cluster = TestCluster::start(2).await;
     cluster.wait_for_voters(&["s1", "s2"]).await;
     let client = cluster.client("c1", 11);
-    wait_until(async || client.try_addresses("consul").await.is_some_and(|value| value.len() == 2))
+    wait_until(async || client.try_addresses("consul").await.is_some_and(|ips| ips.len() == 2))
         .await;
+
     // The client sends all its RPC calls to one server. Find out which one.
     let initial_calls = rpc_call_count(&cluster.servers[0]).await;
     for _ in 0..20 {
         client.get("/v1/catalog/nodes?stale").await.unwrap();
     }
     let uses_first = rpc_call_count(&cluster.servers[0]).await >= initial_calls + 20;
-    // The position in `cluster.servers` of the server to kill: the one that the client uses if
-    // `kill_own_server`, and otherwise the other one.
-    let victim = usize::from(uses_first != kill_own_server);
+    let victim_index = match (victim, uses_first) {
+        (Victim::OwnServer, true) | (Victim::OtherServer, false) => 0,
+        (Victim::OwnServer, false) | (Victim::OtherServer, true) => 1,
+    };
 
     wait_until_idle(&cluster, Duration::from_secs(6)).await;
     assert_eq!(client.extended_errors("consul").await, [0_u16; 0]);
-    cluster.servers[victim].kill();
-    // Extended DNS error 3 is "Stale Answer".
-    wait_until(async || client.extended_errors("consul").await == [3]).await;
-    cluster.servers[victim].start();
+
+    cluster.servers[victim_index].kill();
+    wait_until(async || client.extended_errors("consul").await == [STALE]).await;
+
+    cluster.servers[victim_index].start();
     cluster.wait_for_leader().await;
     wait_until(async || client.extended_errors("consul").await.is_empty()).await;
 }
@@ -190,13 +202,15 @@ async fn rpc_call_count(server: &Server) -> u64 {
 
 /// Waits until the servers have handled no RPC call for `duration`.
 async fn wait_until_idle(cluster: &TestCluster, duration: Duration) {
-    let (mut total_calls, mut idle_since) = (0, clock::now());
+    let mut previous_calls = 0;
+    let mut idle_since = clock::now();
     wait_until(async || {
-        let previous_calls = std::mem::take(&mut total_calls);
+        let mut total_calls = 0;
         for server in cluster.running() {
             total_calls += rpc_call_count(server).await;
         }
         if total_calls != previous_calls {
+            previous_calls = total_calls;
             idle_since = clock::now();
         }
         idle_since.elapsed() > duration
@@ -214,10 +228,12 @@ async fn client_switches_away_from_a_partitioned_server() {
     // The test does not know which server the client uses, so partition each server in turn.
     for index in 0..3 {
         let other = &cluster.servers[(index + 1) % 3];
-        let [old_ip, new_ip] = [1, 2].map(|last| Ipv4Addr::new(10, 0, 0, last));
+        let old_ip = Ipv4Addr::new(10, 0, 0, 1);
+        let new_ip = Ipv4Addr::new(10, 0, 0, 2);
         wait_until(async || other.register("web", old_ip).await.is_ok()).await;
         cluster.wait_for_addresses("web", &[old_ip]).await;
         wait_for_web(&[&client], &[old_ip]).await;
+
         network.partition_raft(index, &servers);
         wait_until(async || other.register("web", new_ip).await.is_ok()).await;
         let started = clock::now();
@@ -225,6 +241,7 @@ async fn client_switches_away_from_a_partitioned_server() {
         // If the client stayed with the partitioned server, it would see the change only when its
         // blocking query to that server timed out, after a minute.
         assert!(started.elapsed().as_secs() < 30, "{:?}", started.elapsed());
+
         network.heal(index);
         cluster.wait_for_addresses("web", &[new_ip]).await;
     }
@@ -236,6 +253,7 @@ async fn each_of_many_different_blocking_queries_sees_its_change() {
     let cluster = TestCluster::start(1).await;
     let client = cluster.client("c1", 9);
     wait_until(async || client.put("/v1/kv/first", &json!(1)).await.is_ok()).await;
+
     let address = (client.client, 8500).into();
     let index = get(address, "/v1/kv/missing").await.index();
     let mut queries = Vec::new();
@@ -259,6 +277,7 @@ async fn nobody_can_register_an_instance_of_the_servers_service() {
     let cluster = TestCluster::start(1).await;
     let client = cluster.client("c1", 9);
     wait_until(async || client.put("/v1/kv/a", &json!(1)).await.is_ok()).await;
+
     let service = json!({"ID": "other", "Service": "Consul"});
     for agent in [&cluster.servers[0], &client] {
         for (path, body) in [
@@ -285,6 +304,7 @@ async fn nobody_can_replace_or_move_the_instance_of_a_server() {
     let service = json!({"ID": "consul", "Service": "web"});
     let moved = json!({"Node": "s1", "ID": id.trim(), "Address": "10.0.0.1"});
     let register = "/v1/catalog/register";
+
     for (path, body) in [
         (register, moved.clone()),
         (

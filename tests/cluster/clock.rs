@@ -12,6 +12,8 @@ use crate::support::load::Load;
 /// The library that fakes a program's wall clock.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
+const SECONDS_PER_HOUR: i64 = 3_600;
+
 /// Starts an agent whose wall clock follows [`set_clock_offset`].
 pub(crate) fn start_with_fake_clock(server: &mut Server) {
     assert!(Path::new(LIBRARY).exists(), "apt-get install faketime");
@@ -25,8 +27,7 @@ pub(crate) fn start_with_fake_clock(server: &mut Server) {
         ("DONT_FAKE_MONOTONIC", "1"),
         ("NO_FAKE_STAT", "1"),
     ];
-    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    server.env = variables.into();
+    server.env = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     server.start();
 }
 
@@ -40,12 +41,12 @@ pub(crate) fn set_clock_offset(server: &Server, seconds: &str) {
 /// Returns the offset of a server's clock, in hours.
 async fn clock_offset_hours(server: &Server) -> i64 {
     let host = server.get("/v1/agent/host").await.unwrap();
-    let time = host["CollectionTime"].as_u64().expect("the host info has a time");
-    let seconds = |time: u64| i64::try_from(time).expect("the time fits in an i64");
-    // `CollectionTime` is in nanoseconds since the epoch.
-    let offset = seconds(time / 1_000_000_000) - seconds(clock::since_epoch().as_secs());
+    let epoch_nanos = host["CollectionTime"].as_u64().expect("the host info has a time");
+    let server_seconds = std::time::Duration::from_nanos(epoch_nanos).as_secs();
+    let real_seconds = clock::since_epoch().as_secs();
+    let offset_seconds = server_seconds.cast_signed() - real_seconds.cast_signed();
     // Round to the nearest hour.
-    (offset + 1_800).div_euclid(3_600)
+    (offset_seconds + SECONDS_PER_HOUR / 2).div_euclid(SECONDS_PER_HOUR)
 }
 
 #[tokio::test]
@@ -59,6 +60,7 @@ async fn wall_clock_jumps_have_no_effect() {
         cluster.servers.push(server);
     }
     let leader = cluster.wait_for_leader().await;
+
     // Set each TTL check to passing once, without renewing it. Its TTL is one hour, but a clock
     // jump of a day must not expire it.
     for server in &cluster.servers {
@@ -69,6 +71,7 @@ async fn wall_clock_jumps_have_no_effect() {
         server.put(&pass, &Value::Null).await.unwrap();
         cluster.wait_for_addresses(&name, &[server.ip]).await;
     }
+
     // `Load` writes and reads in the background, and checks in `finish` that nothing was lost.
     // `wait_for_progress` waits until the servers at the given positions in `cluster.servers` have
     // acknowledged more writes.
@@ -85,6 +88,7 @@ async fn wall_clock_jumps_have_no_effect() {
             }
         }
     }
+
     // A slow machine may cause an election, but not one per jump.
     let new_term = cluster.servers[leader].metric("herald_raft_term").await;
     assert!(new_term <= term.map(|term| term + 2), "{new_term:?} after {term:?}");

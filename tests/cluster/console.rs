@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::cli::herald;
+use crate::cli::{Finished, herald};
 use crate::http::console::{column, instance};
 use crate::support::cluster::{Server, TestCluster, wait_until};
 
@@ -14,10 +14,9 @@ async fn history(agent: &Server, query: &str) -> Value {
     agent.get(&path).await.unwrap_or_default()
 }
 
-/// Runs `herald status` against `agent`, and returns its exit code and stdout.
-async fn status(agent: &Server) -> (i32, String) {
-    let finished = herald(&["status", &format!("-http-addr={}:8500", agent.client)]).await;
-    (finished.code, finished.out)
+/// Runs `herald status` against `agent`.
+async fn status(agent: &Server) -> Finished {
+    herald(&["status", &format!("-http-addr={}:8500", agent.client)]).await
 }
 
 #[tokio::test]
@@ -40,18 +39,19 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
 
     cluster.servers[old_leader].kill();
     let new_leader = cluster.wait_for_leader().await;
-    // The names of the old and the new leader.
-    let leader_names = [old_leader, new_leader].map(|index| cluster.servers[index].name.clone());
-    wait_until(async || history(&client, "kind=leadership").await[0]["To"] == leader_names[1])
-        .await;
-    let failure_query = format!("kind=membership&node={}", leader_names[0]);
+    let old_name = cluster.servers[old_leader].name.clone();
+    let new_name = cluster.servers[new_leader].name.clone();
+    wait_until(async || history(&client, "kind=leadership").await[0]["To"] == new_name).await;
+    let failure_query = format!("kind=membership&node={old_name}");
     wait_until(async || history(&client, &failure_query).await[0]["To"] == "failed").await;
+
     cluster.servers[old_leader].start();
     cluster.wait_for_same_catalog().await;
     for agent in cluster.servers.iter().chain([&client]) {
         wait_until(async || history(agent, "service=web").await == web_history).await;
         let leaders = column(&history(agent, "kind=leadership").await, "To");
-        assert!(leader_names.iter().all(|name| leaders.contains(&name.as_str().into())));
+        assert!(leaders.contains(&old_name.as_str().into()));
+        assert!(leaders.contains(&new_name.as_str().into()));
         // Retry, because a client agent has to fetch `Since`, the time of the check's last status
         // change, from a server.
         wait_until(async || {
@@ -67,14 +67,16 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
 async fn status_reports_the_quorum_and_works_without_a_leader() {
     let mut cluster = TestCluster::start(3).await;
     let client = cluster.client("c", 9);
-    wait_until(async || status(&client).await.1.contains("3 of 3 alive, quorum is 2")).await;
-    wait_until(async || status(&client).await.1.contains("Nodes:      4 of 4 up")).await;
+    wait_until(async || status(&client).await.out.contains("3 of 3 alive, quorum is 2")).await;
+    wait_until(async || status(&client).await.out.contains("Nodes:      4 of 4 up")).await;
+
     for index in [1, 2] {
         cluster.servers[index].kill();
     }
+
     for agent in [&cluster.servers[0], &client] {
         wait_until(async || {
-            let (code, text) = status(agent).await;
+            let Finished { code, out: text, .. } = status(agent).await;
             let quorum = "1 of 3 alive, quorum is 2, no leader; not alive: s2, s3";
             code == 3
                 && text.starts_with("No leader: writes fail, DNS still works\n")
@@ -99,6 +101,7 @@ async fn status_counts_the_servers_before_the_bootstrap() {
     for agent in [&cluster.servers[0], &client] {
         wait_until(async || agent.get("/v1/status/peers").await.is_ok()).await;
         let expected = "No cluster yet: waiting for 3 servers, 1 here\n";
-        assert_eq!(status(agent).await, (3, expected.to_owned()));
+        let finished = status(agent).await;
+        assert_eq!((finished.code, finished.out.as_str()), (3, expected));
     }
 }

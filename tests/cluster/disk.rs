@@ -14,6 +14,9 @@ use crate::support::network::run;
 
 use super::load::newest_snapshot;
 
+/// Extended DNS error "Stale Answer" (RFC 8914 §4.4).
+const STALE: u16 = 3;
+
 /// A small tmpfs mounted at a server's data directory.
 struct Disk(PathBuf);
 
@@ -102,6 +105,7 @@ async fn run_full_disk_scenario(victim: Victim) {
     // positions in `cluster.servers` have acknowledged more writes.
     let load = Load::start(&cluster).await;
     load.wait_for_progress(&[0, 1, 2]).await;
+
     let full_index = match victim {
         Victim::Leader => leader,
         Victim::Follower | Victim::KilledFollower => (leader + 1) % 3,
@@ -115,6 +119,7 @@ async fn run_full_disk_scenario(victim: Victim) {
         is_full(&cluster.servers[full_index])
     })
     .await;
+
     // The two servers with free space keep accepting writes, and one of them is the leader.
     load.wait_for_progress(&others).await;
     let full_address = format!("{}:8300", cluster.servers[full_index].ip);
@@ -123,13 +128,15 @@ async fn run_full_disk_scenario(victim: Victim) {
         !leader.is_empty() && leader != full_address
     })
     .await;
-    // The server with the full disk answers DNS from memory, marks its answers as stale (extended
-    // DNS error 3), and rejects writes.
+
+    // The server with the full disk answers DNS from memory, marks its answers as stale, and
+    // rejects writes.
     let server = &cluster.servers[full_index];
-    wait_until(async || server.extended_errors("steady").await == [3]).await;
+    wait_until(async || server.extended_errors("steady").await == [STALE]).await;
     let rejected = server.register("refused", [10, 0, 0, 1].into()).await;
     let text = rejected.unwrap_err().to_string();
     assert!(text.contains("the disk of this server is full"), "{text}");
+
     let server = &mut cluster.servers[full_index];
     if victim == Victim::KilledFollower {
         server.kill();
@@ -138,6 +145,7 @@ async fn run_full_disk_scenario(victim: Victim) {
     if victim == Victim::KilledFollower {
         server.start();
     }
+
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
@@ -191,6 +199,7 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     cluster.wait_for_leader().await;
     let load = Load::start(&cluster).await;
     load.wait_for_progress(&[0, 1, 2]).await;
+
     let mut number = 0;
     wait_until(async || {
         number += 1;
@@ -199,17 +208,20 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     })
     .await;
     load.wait_for_progress(&[0, 1]).await;
-    // The third server answers from memory, and marks its answers as stale (extended DNS error 3).
+
+    // The third server answers from memory, and marks its answers as stale.
     // `steady` is a service that `Load` registers.
     let server = &mut cluster.servers[2];
     assert!(server.log().contains("the log accepts no more writes: "));
-    wait_until(async || server.extended_errors("steady").await == [3]).await;
+    wait_until(async || server.extended_errors("steady").await == [STALE]).await;
     assert_eq!(server.metric("herald_raft_stopped").await, Some(1));
     let rejected = server.register("refused", [10, 0, 0, 1].into()).await;
     rejected.unwrap_err();
+
     let run_command =
         async |command, ip| herald(&[command, &format!("-http-addr={ip}:8500")]).await;
-    let (stopped, healthy) = (server.client, cluster.servers[0].client);
+    let stopped = server.client;
+    let healthy = cluster.servers[0].client;
     for agent in [stopped, healthy] {
         wait_until(async || {
             let status = run_command("status", agent).await;
@@ -219,10 +231,9 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     }
     // `herald info` is the health check of the container image, so it must fail only on the server
     // whose Raft has stopped.
-    assert_eq!(
-        (run_command("info", stopped).await.code, run_command("info", healthy).await.code),
-        (1, 0)
-    );
+    assert_eq!(run_command("info", stopped).await.code, 1);
+    assert_eq!(run_command("info", healthy).await.code, 0);
+
     // Restart the server without the file size limit.
     let server = &mut cluster.servers[2];
     server.kill();
@@ -247,6 +258,7 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     let server = &cluster.servers[0];
     let service_ip = [10, 9, 9, 9].into();
     wait_until(async || server.register("before", service_ip).await.is_ok()).await;
+
     disk.fill();
     wait_until(async || {
         register_large(server, "much").await;
@@ -259,14 +271,17 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     assert_eq!(server.addresses("before").await, [service_ip.to_string()]);
     let summary = server.get("/v1/operator/summary").await.unwrap();
     assert_eq!(summary["Servers"][0]["DiskLow"], true);
+
     disk.free_space();
     wait_until(async || server.register("after", service_ip).await.is_ok()).await;
+
     // Acknowledged writes survive a restart, with their Raft indexes. `register` has put each
     // service on a node named `node-{service}`. Compare these nodes rather than the digest of the
     // whole catalog, which changes with each election.
     let entries = async |server: &Server| {
-        let first_node = server.get("/v1/catalog/node/node-before").await.ok()?;
-        Some([first_node, server.get("/v1/catalog/node/node-after").await.ok()?])
+        let before = server.get("/v1/catalog/node/node-before").await.ok()?;
+        let after = server.get("/v1/catalog/node/node-after").await.ok()?;
+        Some([before, after])
     };
     let acknowledged = entries(server).await.unwrap();
     assert!(acknowledged.iter().all(|entry| entry["Node"].is_object()));
@@ -285,17 +300,22 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
 /// moves the directory, starts the server again, and returns false.
 async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
     let server = &mut cluster.servers[target];
+    let log_length = server.log().len();
     // Use the HTTP client directly: the server may exit at any moment, and `Server::leader` would
     // then panic.
-    let (log_length, http) = (server.log().len(), server.http());
+    let http = server.http();
     server.start();
     let mut exited = false;
     wait_until(async || {
         exited = server.has_exited();
-        let leader = http.get::<String>("/v1/status/leader");
-        exited || leader.await.is_ok_and(|address| !address.is_empty())
+        if exited {
+            return true;
+        }
+        let leader = http.get::<String>("/v1/status/leader").await;
+        leader.is_ok_and(|address| !address.is_empty())
     })
     .await;
+
     if exited {
         let output = server.log().split_off(log_length);
         let raft = server.directory.0.join("data/raft");
@@ -312,9 +332,12 @@ async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
 /// Flips a bit in each occurrence of `text` in a file.
 fn flip(path: &Path, text: &str) {
     let mut bytes = fs::read(path).unwrap();
-    let windows = bytes.windows(text.len()).enumerate();
-    let positions = windows.filter(|(_, bytes)| *bytes == text.as_bytes());
-    let positions: Vec<_> = positions.map(|(position, _)| position).collect();
+    let positions: Vec<_> = bytes
+        .windows(text.len())
+        .enumerate()
+        .filter(|(_, window)| *window == text.as_bytes())
+        .map(|(position, _)| position)
+        .collect();
     assert!(!positions.is_empty(), "{text} is not in {}", path.display());
     for position in positions {
         bytes[position] ^= 4;
@@ -350,6 +373,7 @@ async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
         let target = (leader + 1) % 3;
         let log = cluster.servers[target].directory.0.join("data/raft/segments/0000000001.log");
         wait_until(async || log.exists()).await;
+
         cluster.servers[target].kill();
         match damage {
             // `node-steady` is the name of the first node that `Load` registered, so it is in the
@@ -358,6 +382,7 @@ async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
             // The cut leaves the header and the first bytes of the first batch.
             _ => truncate(&log, fs::metadata(&log).unwrap().len() - 8_200),
         }
+
         let recovered = restart_and_repair(&mut cluster, target).await;
         assert!(!recovered, "the log was {damage}, which must be detected");
     }
@@ -375,6 +400,7 @@ async fn half_written_snapshot_is_skipped_or_rejected() {
     wait_until(async || newest_snapshot(&cluster.servers[target]).is_some()).await;
     cluster.servers[target].kill();
     let directory = cluster.servers[target].directory.0.join("data/raft/snapshots");
+
     // Simulate a crash in the middle of writing a snapshot. `hrldsnap` is the magic bytes with
     // which a snapshot file starts.
     let unfinished = directory.join("7.partial");
@@ -382,6 +408,7 @@ async fn half_written_snapshot_is_skipped_or_rejected() {
     assert!(restart_and_repair(&mut cluster, target).await, "a partial snapshot is ignored");
     assert!(!unfinished.exists());
     load.wait_for_progress(&[0, 1, 2]).await;
+
     // Now truncate a finished snapshot. The server may either recover or refuse to start.
     cluster.servers[target].kill();
     let newest = newest_snapshot(&cluster.servers[target]).unwrap();
@@ -396,8 +423,9 @@ async fn half_written_snapshot_is_skipped_or_rejected() {
 #[tokio::test]
 async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     let cluster = cluster_with_snapshot_threshold(50).await;
-    let leader = cluster.wait_for_leader().await;
-    let (leader, follower) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
+    let leader_index = cluster.wait_for_leader().await;
+    let leader = &cluster.servers[leader_index];
+    let follower = &cluster.servers[(leader_index + 1) % 3];
     // This closure keeps writing to the leader until `condition` holds. Every 50 writes trigger a
     // snapshot.
     let write_until = async |condition: &dyn Fn() -> bool| {
@@ -412,16 +440,18 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     // Once the follower has a snapshot, the leader has opened all its connections to it. Those
     // connections keep working when the follower can open no more files.
     write_until(&|| newest_snapshot(follower).is_some()).await;
-    let (process, original_limit) = (follower.process_id(), getrlimit(Resource::Nofile));
+
+    let process = Pid::from_raw(follower.process_id().cast_signed());
+    let maximum = getrlimit(Resource::Nofile).maximum;
     let set_file_limit = |current| {
-        let (process, maximum) = (Pid::from_raw(process.cast_signed()), original_limit.maximum);
         prlimit(process, Resource::Nofile, Rlimit { current, maximum }).unwrap();
     };
     set_file_limit(Some(0));
     let failures = ["a snapshot has failed", "Raft has stopped"];
     write_until(&|| failures.iter().any(|message| follower.log().contains(message))).await;
-    set_file_limit(original_limit.maximum);
+    set_file_limit(maximum);
     assert!(!follower.log().contains("Raft has stopped"));
+
     let old_snapshot = newest_snapshot(follower);
     write_until(&|| newest_snapshot(follower) > old_snapshot).await;
     assert!(follower.metric("herald_raft_snapshot_failures_total").await > Some(0));

@@ -42,7 +42,8 @@ async fn no_server_returns_an_instance_once_drain_has_completed() {
 async fn drain_names_a_lagging_server_which_later_catches_up() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let leader = cluster.wait_for_leader().await;
-    let (agent, lagging) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
+    let agent = &cluster.servers[leader];
+    let lagging = &cluster.servers[(leader + 1) % 3];
     register(agent).await;
     cluster.wait_for_addresses("web", &[agent.ip]).await;
 
@@ -87,7 +88,7 @@ async fn catalog_has_consuls_maintenance_check_until_both_drain_and_maintenance_
     let cluster = TestCluster::start(1).await;
     let client = cluster.client("c1", 9);
     register(&client).await;
-    for (change, expected) in [
+    for (change, check_name) in [
         ("drain/web?enable=true", Some("Service Drain")),
         ("maintenance/web?enable=true", Some("Service Maintenance Mode")),
         ("maintenance/web?enable=false", Some("Service Drain")),
@@ -97,11 +98,17 @@ async fn catalog_has_consuls_maintenance_check_until_both_drain_and_maintenance_
     ] {
         client.put(&format!("/v1/agent/service/{change}"), &json!({})).await.unwrap();
 
-        let expected = expected.map(|name| json!(["_service_maintenance:web", name]));
+        // The ID and name of each critical check.
+        let expected = match check_name {
+            Some(name) => vec![json!(["_service_maintenance:web", name])],
+            None => Vec::new(),
+        };
         wait_until(async || {
-            let checks = client.get("/v1/health/state/critical").await.unwrap();
-            let checks = checks.as_array().unwrap().iter();
-            checks.map(|check| json!([check["CheckID"], check["Name"]])).eq(expected.clone())
+            let critical = client.get("/v1/health/state/critical").await.unwrap();
+            let checks = critical.as_array().unwrap().iter();
+            let actual: Vec<_> =
+                checks.map(|check| json!([check["CheckID"], check["Name"]])).collect();
+            actual == expected
         })
         .await;
     }
@@ -135,8 +142,8 @@ async fn drain_is_confirmed_for_ids_with_special_characters_or_different_case() 
     for id in ["Web", "a`b", "a\"b\\n", "a/b", "é b"] {
         let body = json!({"Name": "web", "ID": id});
         wait_until(async || agent.put("/v1/agent/service/register", &body).await.is_ok()).await;
-        let id = id.to_ascii_uppercase();
-        let drained = herald(&["services", "drain", &address, "-wait=30s", &id]).await;
+        let uppercase_id = id.to_ascii_uppercase();
+        let drained = herald(&["services", "drain", &address, "-wait=30s", &uppercase_id]).await;
         assert_eq!(drained.code, 0, "{drained:?}");
     }
 }

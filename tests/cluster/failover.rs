@@ -53,6 +53,7 @@ async fn killed_leader_is_replaced_and_dns_never_fails() {
     register(&cluster.servers[leader], "web").await;
     cluster.wait_for_addresses("web", &[WEB]).await;
     load.wait_for_progress(&[0, 1, 2]).await;
+
     cluster.servers[leader].kill();
     let querying = async {
         loop {
@@ -72,7 +73,8 @@ async fn killed_leader_is_replaced_and_dns_never_fails() {
         () = failover => {}
         () = querying => {}
     }
-    let names: Vec<_> = cluster.running().map(|it| it.name.clone()).collect();
+
+    let names: Vec<_> = cluster.running().map(|server| server.name.clone()).collect();
     cluster.servers[leader].start();
     for name in names {
         cluster.wait_for_addresses(&format!("after-{name}"), &[WEB]).await;
@@ -90,18 +92,22 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
         register(&cluster.servers[number % 3], &format!("web{number}")).await;
     }
     load.wait_for_progress(&[0, 1, 2]).await;
+
     let voters = cluster.servers[0].voters().await;
     let mut old_indexes = Vec::new();
     for server in &cluster.servers {
         old_indexes.push(index(server, "?stale").await.expect("the server is running"));
     }
     let default_read_index = index(&cluster.servers[0], "").await;
+
     cluster.servers.iter_mut().for_each(Server::kill);
     cluster.servers.iter_mut().for_each(Server::start);
+
     for (server, old_index) in cluster.servers.iter().zip(old_indexes) {
         let current = first_index(server, "?stale").await;
         assert!(current >= old_index, "{}: {current} after {old_index}", server.name);
     }
+
     cluster.wait_for_leader().await;
     for number in 0..20 {
         cluster.wait_for_addresses(&format!("web{number}"), &[WEB]).await;
@@ -128,14 +134,15 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     // is killed immediately.
     register(&cluster.servers[0], "web").await;
     let index_before = index(&cluster.servers[0], "?stale").await;
+
     cluster.servers.iter_mut().for_each(Server::kill);
     let survivor = &mut cluster.servers[0];
     survivor.start();
-    wait_until(async || survivor.try_addresses("web").await == Some(vec!["10.0.0.1".to_owned()]))
-        .await;
+    wait_until(async || survivor.try_addresses("web").await == Some(vec![WEB.to_string()])).await;
     assert!(Some(first_index(survivor, "?stale").await) >= index_before);
     // The DNS answer carries the extended error 3, "Stale Answer" (RFC 8914 §4.4).
     assert_eq!(survivor.extended_errors("web").await, [3]);
+
     let acknowledged = load.acknowledged_by(0);
     let started = clock::now();
     let rejected = survivor.register("more", WEB).await;
@@ -146,10 +153,12 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     // The server waited for a leader before it failed the write.
     assert!(started.elapsed() >= Duration::from_secs(1));
     assert_eq!(load.acknowledged_by(0), acknowledged);
+
     let stale = survivor.get("/v1/catalog/service/web?stale").await.unwrap();
     assert_eq!(stale[0]["Address"], "10.0.0.1");
     assert_eq!(survivor.addresses("web").await, ["10.0.0.1"]);
-    for server in cluster.servers.iter_mut().filter(|it| !it.is_running()) {
+
+    for server in cluster.servers.iter_mut().filter(|server| !server.is_running()) {
         server.start();
     }
     cluster.wait_for_leader().await;
@@ -161,6 +170,7 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
 async fn rolling_restart_loses_nothing() {
     let mut cluster = TestCluster::start(3).await;
     let load = Load::start(&cluster).await;
+
     for position in 0..3 {
         register(&cluster.servers[position], &format!("before{position}")).await;
         cluster.servers[position].terminate().await;
@@ -169,6 +179,7 @@ async fn rolling_restart_loses_nothing() {
         cluster.wait_for_leader().await;
         load.wait_for_progress(&[0, 1, 2]).await;
     }
+
     for position in 0..3 {
         cluster.wait_for_addresses(&format!("before{position}"), &[WEB]).await;
         cluster.wait_for_addresses(&format!("during{position}"), &[WEB]).await;
@@ -183,7 +194,9 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
     let load = Load::start(&cluster).await;
     let leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    let (frozen, frozen_at) = (&cluster.servers[leader], clock::monotonic());
+
+    let frozen = &cluster.servers[leader];
+    let frozen_at = clock::monotonic();
     frozen.signal(Signal::SIGSTOP);
     let others: Vec<_> = (0..3).filter(|position| *position != leader).collect();
     let old_leader_address = format!("{}:8300", frozen.ip);
@@ -196,6 +209,7 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
     while frozen_at.elapsed() < FREEZE_TIME {
         load.wait_for_progress(&others).await;
     }
+
     // Send a read while the old leader is still frozen, so that the read is the first thing it sees
     // when it resumes. It must not act as the leader and answer from its outdated state.
     let committed_index = index(&cluster.servers[others[0]], "").await;
@@ -208,6 +222,7 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
         first_read.is_none() || first_read >= committed_index,
         "{first_read:?} after {committed_index:?}"
     );
+
     cluster.wait_for_leader().await;
     cluster.wait_for_addresses("web", &[WEB]).await;
     register(frozen, "awake").await;

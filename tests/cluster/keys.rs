@@ -20,10 +20,12 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
     let mut client = cluster.client("c", 9);
     let follower = &cluster.servers[(cluster.wait_for_leader().await + 1) % 3];
     for agent in [follower, &client] {
-        let (name, address) = (&agent.name, http_address(agent));
+        let name = &agent.name;
+        let address = http_address(agent);
         let checks_path = format!("/v1/health/node/{name}");
         let has_check = |checks: serde_json::Value| checks[0].is_object();
         wait_until(async || agent.get(&checks_path).await.is_ok_and(has_check)).await;
+
         let id = create_session(address, json!({"TTL": "1h", "LockDelay": "1m"})).await;
         let renewed = send(address, &format!("PUT session/renew/{id}"), "").await.json();
         assert_eq!(renewed[0]["Node"], *name);
@@ -51,20 +53,20 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
         assert_eq!(send(address, &format!("PUT session/renew/{id}"), "").await.status, 404);
         let rejected = status_and_text(address, &format!("PUT kv/{name}?acquire={id}"), "").await;
         assert!(rejected.starts_with("500 ") && rejected.contains("invalid session"), "{rejected}");
+
         // Destroying the holder's session has started a lock delay. When a new session tries to
         // acquire the lock, a response header reports that delay.
-        let acquire_request =
-            format!("PUT kv/{name}?acquire={}", create_session(address, json!({})).await);
+        let contender = create_session(address, json!({})).await;
+        let acquire_request = format!("PUT kv/{name}?acquire={contender}");
         wait_until(async || {
             send(address, &acquire_request, "").await.header("X-Herald-Lock-Delay").is_some()
         })
         .await;
         if agent.name == follower.name {
-            // The session ID is the last 36 characters of the request.
-            let session = &acquire_request[acquire_request.len() - 36..];
-            send(address, &format!("PUT session/destroy/{session}"), "").await;
+            send(address, &format!("PUT session/destroy/{contender}"), "").await;
         }
     }
+
     // The session that the loop left on the client agent's node is invalidated when that agent
     // dies.
     client.kill();
@@ -84,6 +86,7 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
     let follower = &cluster.servers[(leader + 1) % 3];
     // This registers the node `node-x`, to which the sessions belong.
     wait_until(async || follower.register("x", [10, 0, 0, 1].into()).await.is_ok()).await;
+
     let address = http_address(follower);
     let create = async |ttl| {
         create_session(
@@ -94,10 +97,12 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
     };
     // These two sessions have no TTL. Destroying `holder` starts a lock delay, and `contender`
     // cannot acquire the lock until that delay has passed.
-    let (holder, contender) = (create("").await, create("").await);
+    let holder = create("").await;
+    let contender = create("").await;
     assert!(try_acquire(address, "k", &holder).await);
     send(address, &format!("PUT session/destroy/{holder}"), "").await;
-    let info_path = format!("/v1/session/info/{}", create("2s").await);
+    let expiring = create("2s").await;
+    let info_path = format!("/v1/session/info/{expiring}");
     // Use a blocking query to wait half a second, so that part of the session TTL and of the lock
     // delay elapses under the old leader.
     send(address, "GET kv/none?index=1&wait=500ms", "").await;
@@ -107,7 +112,7 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
     cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
     let expires = async {
-        wait_until(async || follower.get(&info_path).await.is_ok_and(|value| value == json!([])))
+        wait_until(async || follower.get(&info_path).await.is_ok_and(|info| info == json!([])))
             .await;
         clock::now() - killed_at
     };
@@ -115,13 +120,15 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
         let path = format!("/v1/kv/k?acquire={contender}");
         let http = follower.http();
         wait_until(async || {
-            http.put(&path, &json!(1)).await.is_ok_and(|value| value.text() == "true")
+            http.put(&path, &json!(1)).await.is_ok_and(|reply| reply.text() == "true")
         })
         .await;
         clock::now() - killed_at
     };
-    let times = tokio::join!(expires, lock_freed);
+    let (session_lifetime, lock_delay) = tokio::join!(expires, lock_freed);
+
     // The lock delay is 4 s, and the session with a TTL of 2 s expires after twice that TTL. So
     // both timers run for another 4 s if the new leader restarts them.
-    assert!(times.0.min(times.1) >= Duration::from_secs(4), "{times:?}");
+    assert!(session_lifetime >= Duration::from_secs(4), "{session_lifetime:?}");
+    assert!(lock_delay >= Duration::from_secs(4), "{lock_delay:?}");
 }

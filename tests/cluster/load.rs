@@ -36,13 +36,16 @@ async fn time_until_writable(cluster: &TestCluster, service: &str) -> Duration {
 
 #[tokio::test]
 async fn cluster_survives_repeated_leader_kills() {
-    let kills = std::env::var("HERALD_LEADER_KILLS").ok();
-    let kills = kills.map_or(KILLS, |kills| kills.parse().unwrap());
+    let kills = match std::env::var("HERALD_LEADER_KILLS") {
+        Ok(text) => text.parse().unwrap(),
+        Err(_) => KILLS,
+    };
     let mut cluster = TestCluster::start(3).await;
     // `Load` registers the service `steady`, writes and reads in the background, and checks in
     // `finish` that nothing was lost. `wait_for_progress` waits until the servers at the given
     // positions in `cluster.servers` have acknowledged more writes.
     let load = Load::start(&cluster).await;
+
     let mut downtimes = Vec::new();
     for number in 0..kills {
         let leader = cluster.wait_for_leader().await;
@@ -52,6 +55,7 @@ async fn cluster_survives_repeated_leader_kills() {
         load.wait_for_progress(&running(&cluster)).await;
         cluster.servers[leader].start();
     }
+
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
@@ -59,8 +63,10 @@ async fn cluster_survives_repeated_leader_kills() {
         cluster.wait_for_addresses(&format!("killed{number}"), &[WEB]).await;
     }
     load.finish(&cluster).await;
+
     downtimes.sort();
-    let (median, max) = (downtimes[downtimes.len() / 2], downtimes[downtimes.len() - 1]);
+    let median = downtimes[downtimes.len() / 2];
+    let max = downtimes[downtimes.len() - 1];
     eprintln!("{kills} leaders killed: writable again after {median:?} (median), {max:?} (max)");
 }
 
@@ -68,17 +74,20 @@ async fn cluster_survives_repeated_leader_kills() {
 async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
     let mut cluster = TestCluster::start(5).await;
     let load = Load::start(&cluster).await;
+
     let leader = cluster.wait_for_leader().await;
     cluster.servers[leader].kill();
     cluster.servers[(leader + 1) % 5].kill();
     cluster.wait_for_leader().await;
     load.wait_for_progress(&running(&cluster)).await;
-    for server in cluster.servers.iter_mut().filter(|it| it.is_running()) {
+
+    for server in cluster.servers.iter_mut().filter(|server| server.is_running()) {
         server.kill();
     }
     cluster.servers.iter_mut().for_each(Server::start);
     let leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&running(&cluster)).await;
+
     // Kill three servers. The remaining two are not a majority.
     for offset in 0..3 {
         cluster.servers[(leader + offset) % 5].kill();
@@ -93,8 +102,9 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
         true
     })
     .await;
-    let acknowledged = async || survivors.iter().map(|it| load.acknowledged_by(*it)).sum::<u64>();
-    let initial_count = acknowledged().await;
+
+    let acknowledged = || survivors.iter().map(|index| load.acknowledged_by(*index)).sum::<u64>();
+    let initial_count = acknowledged();
     // Try the servers concurrently, because each one waits for `rpc_hold_timeout` before it fails a
     // write.
     join_all(cluster.running().map(async |server| {
@@ -103,8 +113,9 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
         server.register("refused", WEB).await.unwrap_err();
     }))
     .await;
-    assert_eq!(acknowledged().await, initial_count);
-    for server in cluster.servers.iter_mut().filter(|it| !it.is_running()) {
+    assert_eq!(acknowledged(), initial_count);
+
+    for server in cluster.servers.iter_mut().filter(|server| !server.is_running()) {
         server.start();
     }
     cluster.wait_for_leader().await;
@@ -139,12 +150,12 @@ async fn server_behind_the_compacted_log_receives_a_snapshot() {
     let load = Load::start(&cluster).await;
     cluster.servers[leader].register("gone", WEB).await.unwrap();
     cluster.wait_for_addresses("gone", &[WEB]).await;
+
     let lagging = (leader + 1) % 3;
     let (last_applied, _) = cluster.servers[lagging].digest().await.unwrap();
     cluster.servers[lagging].kill();
     let node = json!({"Node": "node-gone"});
-    let deregistered = cluster.servers[leader].put("/v1/catalog/deregister", &node);
-    deregistered.await.unwrap();
+    cluster.servers[leader].put("/v1/catalog/deregister", &node).await.unwrap();
     // Wait until the running servers have taken two more snapshots, at 30 entries each. By then
     // they have discarded the log entries that the killed server needs next.
     wait_until(async || {
@@ -152,6 +163,7 @@ async fn server_behind_the_compacted_log_receives_a_snapshot() {
         running.all(|server| newest_snapshot(server).is_some_and(|index| index > last_applied + 60))
     })
     .await;
+
     cluster.servers[lagging].start();
     cluster.wait_for_leader().await;
     cluster.wait_for_addresses("gone", &[]).await;

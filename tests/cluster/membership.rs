@@ -17,10 +17,11 @@ const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 async fn id_of(server: &Server, name: &str) -> Option<String> {
     let configuration = server.get("/v1/operator/raft/configuration").await.ok()?;
     let servers = configuration["Servers"].as_array()?;
-    let mut named = servers.iter().filter(|server| server["Node"] == name);
-    let (first, second) = (named.next()?, named.next());
-    let id = first["ID"].as_str().filter(|_| second.is_none());
-    id.map(str::to_owned)
+    let named: Vec<_> = servers.iter().filter(|server| server["Node"] == name).collect();
+    let [only] = named[..] else {
+        return None;
+    };
+    only["ID"].as_str().map(str::to_owned)
 }
 
 #[tokio::test]
@@ -38,6 +39,7 @@ async fn rebuilt_server_replaces_its_old_identity() {
     cluster.servers[2].put(path, &old_service).await.unwrap();
     let ip = cluster.servers[2].ip;
     cluster.wait_for_addresses("old", &[ip]).await;
+
     let mut lost = cluster.servers.pop().expect("the cluster has three servers");
     lost.kill();
     // Start a replacement with the same name and address, but an empty disk.
@@ -49,13 +51,15 @@ async fn rebuilt_server_replaces_its_old_identity() {
     .await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     cluster.wait_for_addresses("web", &[WEB]).await;
+
     // The old machine's services are gone, and the new one can register its own.
     cluster.wait_for_addresses("old", &[]).await;
-    let new = json!({"Name": "new", "Port": 80});
-    cluster.servers[2].put(path, &new).await.unwrap();
+    let new_service = json!({"Name": "new", "Port": 80});
+    cluster.servers[2].put(path, &new_service).await.unwrap();
     cluster.wait_for_addresses("new", &[ip]).await;
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1]).await;
+
     // The new server's vote counts: the cluster survives the loss of another server.
     cluster.servers[0].kill();
     let leader = cluster.wait_for_leader().await;
@@ -70,10 +74,12 @@ async fn cluster_survives_a_failure_after_replacing_a_server() {
     let mut cluster = TestCluster::start(3).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+
     cluster.servers[2].kill();
     cluster.add(4, &[]);
     // The dead server is removed from the Raft configuration when the new one is promoted to voter.
     cluster.wait_for_voters(&["s1", "s2", "s4"]).await;
+
     cluster.servers[0].kill();
     let leader = cluster.wait_for_leader().await;
     cluster.servers[leader].register("more", WEB).await.unwrap();
@@ -98,9 +104,11 @@ async fn five_servers_survive_three_successive_failures() {
             let running = cluster.running().map(|server| server.name.clone());
             voters = running.collect();
         }
+
         let names: Vec<_> = voters.iter().map(String::as_str).collect();
         cluster.wait_for_leader().await;
         cluster.wait_for_voters(&names).await;
+
         let leader = cluster.wait_for_leader().await;
         let service = format!("without-{name}");
         cluster.servers[leader].register(&service, WEB).await.unwrap();
@@ -130,6 +138,7 @@ async fn cluster_without_quorum_recovers_from_one_server() {
     let survivor_id = id_of(&cluster.servers[0], "s1").await.unwrap();
     let output = recover(&cluster.servers[0], &[&survivor_id]);
     assert!(output.contains("is running: stop it first"), "{output}");
+
     for server in &mut cluster.servers {
         server.kill();
     }
@@ -139,6 +148,7 @@ async fn cluster_without_quorum_recovers_from_one_server() {
     assert!(survivor_output.contains("s1 will continue alone"), "{survivor_output}");
     let joiner_output = recover(&cluster.servers[1], &[&survivor_id]);
     assert!(joiner_output.contains("will join the cluster of"), "{joiner_output}");
+
     for server in &mut cluster.servers {
         server.start();
     }
@@ -146,6 +156,7 @@ async fn cluster_without_quorum_recovers_from_one_server() {
     cluster.servers[0].register("more", WEB).await.unwrap();
     cluster.wait_for_addresses("web", &[WEB]).await;
     cluster.wait_for_addresses("more", &[WEB]).await;
+
     cluster.add(4, &[]);
     cluster.wait_for_voters(&["s1", "s2", "s4"]).await;
 }
@@ -156,12 +167,14 @@ async fn recovery_changes_nothing_if_the_server_to_keep_is_unknown_or_several_ar
     cluster.servers[0].register("web", WEB).await.unwrap();
     let own_id = id_of(&cluster.servers[0], "s1").await.unwrap();
     cluster.servers[0].kill();
+
     let unknown = "11111111-2222-3333-4444-555555555555";
     let rejected = recover(&cluster.servers[0], &[unknown]);
     let text = format!("no server {unknown} is in this server's cluster: nothing was changed");
     assert!(rejected.contains(&text), "{rejected}");
     let rejected = recover(&cluster.servers[0], &[&own_id, unknown]);
     assert!(rejected.contains("-keep takes one server"), "{rejected}");
+
     // The server restarts as if no recovery had been attempted.
     cluster.servers[0].start();
     cluster.wait_for_leader().await;
@@ -173,9 +186,11 @@ async fn server_that_changes_address_is_updated_in_raft() {
     let mut cluster = TestCluster::start(3).await;
     let load = Load::start(&cluster).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
+
     cluster.servers[2].kill();
     let new_ip = loopback(33);
     cluster.servers[2].start_at(new_ip);
+
     let moved = ("s3".to_owned(), format!("{new_ip}:8300"));
     wait_until(async || {
         for server in &cluster.servers {
@@ -201,6 +216,7 @@ async fn servers_that_all_return_at_other_addresses_find_each_other() {
     let mut cluster = TestCluster::start(3).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.wait_for_addresses("web", &[WEB]).await;
+
     for server in &mut cluster.servers {
         server.kill();
     }
@@ -210,6 +226,7 @@ async fn servers_that_all_return_at_other_addresses_find_each_other() {
         server.set_retry_join(&new_ips);
         server.start_at(*ip);
     }
+
     let moved = |server: &Server| (server.name.clone(), format!("{}:8300", server.ip));
     let expected: Vec<_> = cluster.servers.iter().map(moved).collect();
     wait_until(async || cluster.servers[0].voters().await == expected).await;
@@ -225,6 +242,7 @@ async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
     let flags = "-hcl=ports { serf_wan = -1 } performance { leave_drain_time = \"1s\" }";
     let mut cluster = TestCluster::start_with(3, &[flags]).await;
     let load = Load::start(&cluster).await;
+
     // `load` identifies each server by its original position in `cluster.servers`. `targets` holds
     // the original positions of the servers that have not left yet.
     let mut targets = vec![0, 1, 2];
@@ -237,7 +255,9 @@ async fn leaving_server_stops_being_a_voter_even_if_it_leads() {
         server.mark_down();
         server.put("/v1/agent/leave", &Value::Null).await.unwrap();
         server.wait_for_exit().await;
-        let names: Vec<_> = cluster.servers.iter().map(|it| &*it.name).collect();
+
+        let names: Vec<_> =
+            cluster.servers.iter().map(|remaining| remaining.name.as_str()).collect();
         cluster.wait_for_voters(&names).await;
         cluster.wait_for_leader().await;
         cluster.servers[0].register(service, WEB).await.unwrap();
@@ -255,9 +275,11 @@ async fn leaving_learner_does_not_log_a_missing_leader() {
     // voters odd.
     cluster.add(2, &[]);
     cluster.wait_for_addresses("web", &[WEB]).await;
+
     let mut learner = cluster.servers.remove(1);
     learner.put("/v1/agent/leave", &Value::Null).await.unwrap();
     learner.wait_for_exit().await;
+
     let log = learner.log();
     assert!(!log.contains("no leader in term"), "{log}");
 }
@@ -269,14 +291,14 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
     cluster.servers[2].kill();
     let leader = cluster.wait_for_leader().await;
     let s3_has_failed = async || {
-        let members = cluster.servers[leader].get("/v1/agent/members").await;
-        let members = members.unwrap();
-        let mut members = members.as_array().unwrap().iter();
+        let http = cluster.servers[leader].http();
+        let members: Vec<Value> = http.get("/v1/agent/members").await.unwrap();
         // Member status 4 is failed.
-        members.any(|member| member["Name"] == "s3" && member["Status"] == 4)
+        members.iter().any(|member| member["Name"] == "s3" && member["Status"] == 4)
     };
     wait_until(s3_has_failed).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
+
     let address = format!("{}:8300", cluster.servers[2].ip);
     let path = format!("/v1/operator/raft/peer?address={address}");
     let mut interrupted = false;
@@ -292,14 +314,17 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
         if text.contains("s3 is alive") {
             return false;
         }
-        let is_transient = text.contains("is not the leader") || text.contains("in progress");
-        interrupted |= is_transient;
+        if text.contains("is not the leader") || text.contains("in progress") {
+            interrupted = true;
+            return false;
+        }
         // The next leader may complete an interrupted removal, in which case the retry gets "not
         // found".
-        assert!(is_transient || interrupted && text.contains("not found"), "{text}");
-        !is_transient
+        assert!(interrupted && text.contains("not found"), "{text}");
+        true
     })
     .await;
+
     cluster.wait_for_voters(&["s1", "s2"]).await;
     load.wait_for_progress(&[0, 1]).await;
     load.finish(&cluster).await;

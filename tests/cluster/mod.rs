@@ -33,6 +33,11 @@ pub(crate) mod restart;
 mod unreachable;
 mod watchers;
 
+// The `Status` of a member in `/v1/agent/members`.
+const ALIVE: u64 = 1;
+const LEFT: u64 = 3;
+const FAILED: u64 = 4;
+
 /// An in-process HTTP API with its gossip pools, standing in for an agent.
 struct Member {
     api: InProcessApi,
@@ -103,13 +108,12 @@ impl Member {
             .collect()
     }
 
-    /// Waits until the LAN members have exactly these names and status codes (1 alive, 3 left, 4
-    /// failed).
+    /// Waits until the LAN members have exactly these names and status codes.
     async fn wait_for_members(&self, expected: &[(&str, u64)]) {
         eventually(async || {
             let members = self.members("").await;
-            let members = members.iter().map(|(name, status)| (&**name, *status));
-            members.eq(expected.iter().copied())
+            let actual = members.iter().map(|(name, status)| (name.as_str(), *status));
+            actual.eq(expected.iter().copied())
         })
         .await;
     }
@@ -128,44 +132,50 @@ impl Member {
 
 #[tokio::test]
 async fn agents_join_fail_and_are_forced_to_leave() {
-    let (server, client) = (Member::server("n1", 1, None).await, Member::client("n2", 2).await);
+    let server = Member::server("n1", 1, None).await;
+    let client = Member::client("n2", 2).await;
     client.join(&server).await;
-    server.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
+    server.wait_for_members(&[("n1", ALIVE), ("n2", ALIVE)]).await;
+
     let listed = client.get("/v1/agent/members?segment=_all").await.json();
-    let field = |key: &str| listed[0][key].clone();
-    assert_eq!(
-        (field("Addr"), field("Port")),
-        (json!("127.0.77.1"), json!(server.lan.address().port()))
-    );
-    assert_eq!((field("DelegateCur"), field("ProtocolMax")), (json!(4), json!(5)));
-    assert_eq!(server.members("?wan=1").await, [("n1.dc1".to_owned(), 1)]);
+    assert_eq!(listed[0]["Addr"], "127.0.77.1");
+    assert_eq!(listed[0]["Port"], server.lan.address().port());
+    assert_eq!(listed[0]["DelegateCur"], 4);
+    assert_eq!(listed[0]["ProtocolMax"], 5);
+    assert_eq!(server.members("?wan=1").await, [("n1.dc1".to_owned(), ALIVE)]);
     assert_eq!(client.get("/v1/agent/members?wan=1").await.text(), "null");
+
     let unknown = server.put("/v1/agent/force-leave/n9", "").await;
     let text = "agent: No node found with name 'n9'";
     assert_eq!((unknown.status, unknown.text().as_str()), (500, text));
+
     client.kill().await;
-    server.wait_for_members(&[("n1", 1), ("n2", 4)]).await;
+    server.wait_for_members(&[("n1", ALIVE), ("n2", FAILED)]).await;
+
     let reply = server.put("/v1/agent/force-leave/n2", "").await;
     assert_eq!((reply.status, reply.text().as_str()), (200, ""));
-    server.wait_for_members(&[("n1", 1), ("n2", 3)]).await;
+    server.wait_for_members(&[("n1", ALIVE), ("n2", LEFT)]).await;
+
     let pruned = server.put("/v1/agent/force-leave/n2?prune", "").await;
     assert_eq!((pruned.status, pruned.text().as_str()), (200, ""));
-    server.wait_for_members(&[("n1", 1)]).await;
+    server.wait_for_members(&[("n1", ALIVE)]).await;
     server.kill().await;
 }
 
 #[tokio::test]
 async fn force_leave_removes_failed_server_from_wan_pool_by_full_name() {
-    let (first, second) =
-        (Member::server("n1", 11, None).await, Member::server("n2", 12, None).await);
+    let first = Member::server("n1", 11, None).await;
+    let second = Member::server("n2", 12, None).await;
     second.join(&first).await;
     let wan = first.wan.as_ref().unwrap();
     let path = format!("/v1/agent/join/{}?wan=1", wan.address());
     assert_eq!(second.put(&path, "").await.status, 200);
     wan.wait_for_status("n2.dc1", MemberStatus::Alive).await;
+
     second.kill().await;
     wan.wait_for_status("n2.dc1", MemberStatus::Failed).await;
-    first.wait_for_members(&[("n1", 1), ("n2", 4)]).await;
+    first.wait_for_members(&[("n1", ALIVE), ("n2", FAILED)]).await;
+
     assert_eq!(first.put("/v1/agent/force-leave/n2", "").await.status, 200);
     wan.wait_for_status("n2.dc1", MemberStatus::Left).await;
     first.kill().await;
@@ -178,20 +188,25 @@ async fn datacenter_is_listed_until_its_servers_have_left() {
         setup.config.own.tags = gossip::tags(&[("role", "consul"), ("dc", datacenter)]);
         setup.start()
     };
-    let (local, other) = (server("dc1", 41), server("dc2", 42));
+    let local = server("dc1", 41);
+    let other = server("dc2", 42);
     let member = Member::from_pools(pool("n1", 43, None), Some(local)).await;
     let datacenters = async || member.get("/v1/catalog/datacenters").await.json();
     assert_eq!(datacenters().await, json!(["dc1"]));
+
     let path = format!("/v1/agent/join/{}?wan=1", other.address());
     assert_eq!(member.put(&path, "").await.status, 200);
     eventually(async || datacenters().await == json!(["dc1", "dc2"])).await;
+
     other.kill().await;
     let wan = member.wan.as_ref().unwrap();
     wan.wait_for_status("n1.dc2", MemberStatus::Failed).await;
     assert_eq!(datacenters().await, json!(["dc1", "dc2"]));
+
     // Without `?wan=1`, `force-leave` does not find a member of another datacenter.
     let reply = member.put("/v1/agent/force-leave/n1.dc2", "").await;
     assert_eq!(reply.status, 500);
+
     // Mark the member as left directly in the WAN pool, bypassing the API. `false` means that the
     // member is not pruned.
     wan.pool.force_leave("n1.dc2", false).await.unwrap();
@@ -213,6 +228,7 @@ async fn failed_join_names_the_address() {
         let reply = client.put(&format!("/v1/agent/join/{path}"), "").await;
         assert_eq!((reply.status, reply.text().as_str()), (500, text));
     }
+
     let no_address = client.put("/v1/agent/join/", "").await;
     assert_eq!((no_address.status, no_address.text().as_str()), (400, "Missing address to join"));
     client.kill().await;
@@ -220,31 +236,37 @@ async fn failed_join_names_the_address() {
 
 #[tokio::test]
 async fn leave_endpoint_responds_after_the_leave_completes() {
-    let (remaining, leaving) = (Member::client("n1", 31).await, Member::client("n2", 32).await);
+    let remaining = Member::client("n1", 31).await;
+    let leaving = Member::client("n2", 32).await;
     leaving.join(&remaining).await;
-    remaining.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
+    remaining.wait_for_members(&[("n1", ALIVE), ("n2", ALIVE)]).await;
+
     let reply = leaving.put("/v1/agent/leave", "").await;
     assert_eq!((reply.status, reply.text().as_str()), (200, ""));
-    remaining.wait_for_members(&[("n1", 1), ("n2", 3)]).await;
+    remaining.wait_for_members(&[("n1", ALIVE), ("n2", LEFT)]).await;
     remaining.kill().await;
     leaving.kill().await;
 }
 
 #[tokio::test]
 async fn events_reach_matching_agents() {
-    let (first, second) = (Member::client("n1", 41).await, Member::client("n2", 42).await);
+    let first = Member::client("n1", 41).await;
+    let second = Member::client("n2", 42).await;
     second.join(&first).await;
-    first.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
+    first.wait_for_members(&[("n1", ALIVE), ("n2", ALIVE)]).await;
+
     let fired = second.put("/v1/event/fire/deploy?node=^n", "v1").await.json();
     assert_eq!(fired["Payload"], BASE64.encode(b"v1"));
     assert_eq!(fired["LTime"], 0);
     for member in [&first, &second] {
         eventually(async || member.events("deploy").await != json!([])).await;
         let listed = member.events("deploy").await;
-        assert_eq!((&listed[0]["ID"], &listed[0]["NodeFilter"]), (&fired["ID"], &json!("^n")));
+        assert_eq!(listed[0]["ID"], fired["ID"]);
+        assert_eq!(listed[0]["NodeFilter"], "^n");
         assert!(listed[0]["LTime"].as_u64().unwrap() > 0);
         assert_eq!(listed.as_array().unwrap().len(), 1);
     }
+
     // With this payload, the encoded event is one byte longer than the gossip pool allows.
     let long = "x".repeat(430);
     let reply = first.put("/v1/event/fire/deploy", &long).await;
@@ -263,12 +285,10 @@ fn key_body(byte: u8) -> String {
 #[tokio::test]
 async fn keys_are_rotated_on_both_pools_through_the_api() {
     let keyring = Keyring::new(Key::new(&[b'a'; 16]).unwrap());
-    let (first, second) = (
-        Member::server("n1", 51, Some(&keyring)).await,
-        Member::server("n2", 52, Some(&keyring)).await,
-    );
+    let first = Member::server("n1", 51, Some(&keyring)).await;
+    let second = Member::server("n2", 52, Some(&keyring)).await;
     second.join(&first).await;
-    first.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
+    first.wait_for_members(&[("n1", ALIVE), ("n2", ALIVE)]).await;
     let path = "/v1/operator/keyring";
     // Sends a keyring request: POST installs a key, PUT makes it the primary key, and DELETE
     // removes it.
@@ -277,6 +297,7 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
         (reply.status, reply.text())
     };
     let success = (200, String::new());
+
     let missing = keyring_request("PUT", b'b').await;
     let text = "5 errors occurred:\n\
                 \t* WAN error: 1/1 nodes reported failure\n\
@@ -285,9 +306,11 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
                 \t* n1: requested key is not in the keyring\n\
                 \t* n2: requested key is not in the keyring\n\n";
     assert_eq!(missing, (500, text.to_owned()));
+
     assert_eq!(keyring_request("POST", b'b').await, success);
     assert_eq!(keyring_request("PUT", b'b').await, success);
-    let (old, new) = (BASE64.encode(&[b'a'; 16]), BASE64.encode(&[b'b'; 16]));
+    let old = BASE64.encode(&[b'a'; 16]);
+    let new = BASE64.encode(&[b'b'; 16]);
     let listed = first.get(&format!("{path}?relay-factor=1")).await.json();
     assert_eq!(
         listed,
@@ -298,10 +321,13 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
              "Keys": {&old: 2, &new: 2}, "PrimaryKeys": {&new: 2}},
         ])
     );
+
     assert_eq!(keyring_request("DELETE", b'a').await, success);
     let local = second.get(&format!("{path}?local-only=true")).await.json();
     assert_eq!(local.as_array().unwrap().len(), 1);
-    assert_eq!((&local[0]["WAN"], &local[0]["Keys"]), (&json!(false), &json!({&new: 2})));
+    assert_eq!(local[0]["WAN"], false);
+    assert_eq!(local[0]["Keys"], json!({&new: 2}));
+
     let (status, text) = keyring_request("DELETE", b'b').await;
     assert_eq!(status, 500);
     assert!(text.contains("\t* n1: removing the primary key is not allowed\n"), "{text}");
@@ -311,7 +337,9 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
 
 #[tokio::test]
 async fn keyring_operations_fail_without_encryption_and_on_clients() {
-    let (server, client) = (Member::server("n1", 61, None).await, Member::client("n2", 62).await);
+    let server = Member::server("n1", 61, None).await;
+    let client = Member::client("n2", 62).await;
+
     let empty = "4 errors occurred:\n\
                  \t* WAN error: 1/1 nodes reported failure\n\
                  \t* n1.dc1: Keyring is empty (encryption not enabled)\n\
@@ -319,10 +347,12 @@ async fn keyring_operations_fail_without_encryption_and_on_clients() {
                  \t* n1: Keyring is empty (encryption not enabled)\n\n";
     let reply = server.get("/v1/operator/keyring").await;
     assert_eq!((reply.status, reply.text().as_str()), (500, empty));
+
     let no_keyring = empty.replace("Keyring is empty", "No keyring to modify");
     let address = server.api.address;
     let reply = request(address, "POST", "/v1/operator/keyring", &[], &key_body(b'a')).await;
     assert_eq!((reply.status, reply.text()), (500, no_keyring));
+
     let reply = client.get("/v1/operator/keyring").await;
     let text = "keyring operations must run against a server node";
     assert_eq!((reply.status, reply.text().as_str()), (500, text));

@@ -5,7 +5,8 @@ use std::net::Ipv4Addr;
 use hickory_proto::op::ResponseCode;
 use serde_json::json;
 
-use crate::support::cluster::{TestCluster, wait_until};
+use super::{ALIVE, FAILED};
+use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 use crate::support::network::{Network, Partition, run};
 
@@ -17,7 +18,7 @@ const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
 /// Returns the positions in `cluster.servers` of all servers except the one at `index`.
 fn others(cluster: &TestCluster, index: usize) -> Vec<usize> {
-    (0..cluster.servers.len()).filter(|item| *item != index).collect()
+    (0..cluster.servers.len()).filter(|other| *other != index).collect()
 }
 
 /// Waits until every server other than `cluster.servers[old]` reports a leader, and that leader is
@@ -39,6 +40,12 @@ async fn wait_for_new_leader(cluster: &TestCluster, old: usize) {
 async fn term(cluster: &TestCluster, index: usize) -> u64 {
     let term = cluster.servers[index].metric("herald_raft_term").await;
     term.expect("servers export their term")
+}
+
+/// Returns the number of LAN members that have this status, as `server` sees them.
+async fn count_members(server: &Server, status: u64) -> usize {
+    let members = server.get("/v1/agent/members").await.unwrap();
+    members.as_array().unwrap().iter().filter(|member| member["Status"] == status).count()
 }
 
 /// Asserts that the server at index `partitioned` accepts no writes, while the other servers keep
@@ -67,6 +74,7 @@ async fn leader_without_quorum_rejects_writes_and_marks_dns_answers_stale() {
     let load = Load::start(&cluster).await;
     let old_leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
+
     network.partition(old_leader, Partition::Full);
     wait_for_new_leader(&cluster, old_leader).await;
     assert_only_others_progress(&cluster, &load, old_leader).await;
@@ -76,6 +84,7 @@ async fn leader_without_quorum_rejects_writes_and_marks_dns_answers_stale() {
         let errors = cluster.servers[index].extended_errors("steady").await;
         assert_eq!(errors, [] as [u16; 0]);
     }
+
     network.heal(old_leader);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
@@ -92,12 +101,14 @@ async fn leader_that_can_send_but_not_receive_is_replaced() {
     let load = Load::start(&cluster).await;
     let old_leader = cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
+
     network.partition(old_leader, Partition::Inbound);
     wait_for_new_leader(&cluster, old_leader).await;
     assert_only_others_progress(&cluster, &load, old_leader).await;
     let index = others(&cluster, old_leader)[0];
     let settled_term = term(&cluster, index).await;
     load.wait_for_progress(&others(&cluster, old_leader)).await;
+
     network.heal(old_leader);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
@@ -116,16 +127,12 @@ async fn leader_partitioned_only_from_gossip_marks_no_node_as_failed() {
     let all: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
     cluster.wait_for_addresses("consul", &all).await;
     let leader = cluster.wait_for_leader().await;
+
     network.partition(leader, Partition::Gossip);
     let partitioned = &cluster.servers[leader];
-    let count_members_with_status = async |status: u8| {
-        let members = partitioned.get("/v1/agent/members").await.unwrap();
-        let members = members.as_array().unwrap().iter();
-        members.filter(|member| member["Status"] == status).count()
-    };
-    // Member status 4 is failed, and 1 is alive.
-    wait_until(async || count_members_with_status(4).await == 2).await;
+    wait_until(async || count_members(partitioned, FAILED).await == 2).await;
     wait_until(async || partitioned.log().contains("hears no member of the LAN pool")).await;
+
     // The partitioned server is still the leader, and has not removed the other servers from DNS.
     partitioned.register("later", WEB).await.unwrap();
     cluster.wait_for_addresses("later", &[WEB]).await;
@@ -135,10 +142,11 @@ async fn leader_partitioned_only_from_gossip_marks_no_node_as_failed() {
         }
     };
     assert_all_in_dns().await;
+
     network.heal(leader);
     wait_until(async || {
         assert_all_in_dns().await;
-        count_members_with_status(1).await == 3
+        count_members(partitioned, ALIVE).await == 3
     })
     .await;
     assert_all_in_dns().await;
@@ -154,6 +162,7 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
     load.wait_for_progress(&[0, 1, 2]).await;
     let initial_term = term(&cluster, leader).await;
     let follower = others(&cluster, leader)[0];
+
     network.partition(follower, Partition::Inbound);
     assert_only_others_progress(&cluster, &load, follower).await;
     let isolated = &cluster.servers[follower];
@@ -165,6 +174,7 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
         assert_eq!(reported_leader, format!("{}:8300", cluster.servers[leader].ip));
     }
     assert!(term(&cluster, leader).await <= initial_term + 1);
+
     network.heal(follower);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
@@ -180,12 +190,13 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
     let client = network.client(4);
     let resolves =
         async |service| client.try_addresses(service).await == Some(vec![WEB.to_string()]);
-    wait_until(async || client.try_addresses("consul").await.is_some_and(|item| item.len() == 3))
+    wait_until(async || client.try_addresses("consul").await.is_some_and(|ips| ips.len() == 3))
         .await;
     let leader = cluster.wait_for_leader().await;
     let register = async |service| cluster.servers[leader].register(service, WEB).await.is_ok();
     wait_until(async || register("early").await).await;
     cluster.wait_for_addresses("early", &[WEB]).await;
+
     // One server misses the next write, and is the only one to survive.
     let survivor = others(&cluster, leader)[0];
     network.partition(survivor, Partition::Full);
@@ -198,6 +209,7 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
         network.partition(index, Partition::Full);
     }
     network.heal(survivor);
+
     // The client has not cached `early`, so it must fetch that name from the surviving server.
     wait_until(async || resolves("early").await).await;
     for _ in 0..5 {
@@ -205,6 +217,7 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
         assert_eq!(answer.code(), ResponseCode::ServFail);
         assert_eq!(client.extended_errors("late").await, [NOT_READY]);
     }
+
     for index in others(&cluster, survivor) {
         network.heal(index);
         cluster.servers[index].start();
@@ -226,24 +239,22 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     let session = json!({});
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
     let old_leader = cluster.wait_for_leader().await;
-    let (returning, third) = ((old_leader + 1) % 3, (old_leader + 2) % 3);
-    let count_members = async |status: u8| {
-        let members = cluster.servers[returning].get("/v1/agent/members").await;
-        let members = members.unwrap().as_array().unwrap().clone();
-        members.iter().filter(|it| it["Status"] == status).count()
-    };
-    let (alive, failed) = (1, 4);
-    wait_until(async || count_members(alive).await == 4).await;
+    let returning = (old_leader + 1) % 3;
+    let third = (old_leader + 2) % 3;
+    wait_until(async || count_members(&cluster.servers[returning], ALIVE).await == 4).await;
+
     // `returning` will become the next leader. Cut off only its gossip, so that it keeps a complete
     // Raft log, but considers all other members failed.
     network.partition(returning, Partition::Gossip);
-    wait_until(async || count_members(failed).await == 3).await;
+    wait_until(async || count_members(&cluster.servers[returning], FAILED).await == 3).await;
+
     // The third server misses a write, and so cannot win the election.
     network.partition_raft(third, &[cluster.servers[old_leader].ip]);
     wait_until(async || cluster.servers[old_leader].register("ahead", WEB).await.is_ok()).await;
     cluster.servers[old_leader].kill();
     network.partition(old_leader, Partition::Full);
     network.heal(returning);
+
     // A server that receives no gossip at all concludes that it is the one that is partitioned.
     // Prevent `returning` from concluding that, by sending it gossip pings from the client's
     // machine. A ping is the message type 0, followed by `{"SeqNo": 1}` in msgpack.
@@ -256,6 +267,7 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
         cluster.servers[third].leader().await == format!("{target}:8300")
     })
     .await;
+
     // Wait until the new leader has marked the killed server as critical. By then it would also
     // have acted on the members that it wrongly considers failed.
     let leader = &cluster.servers[returning];

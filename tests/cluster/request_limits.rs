@@ -20,12 +20,19 @@ const WRITE: &str = "/v1/kv/key";
 const ENFORCING: &str =
     r#"-hcl=limits { request_limits { mode = "enforcing", read_rate = 1, write_rate = 1 } }"#;
 
-/// Sends up to [`FLOOD`] requests. Returns the first 429, and the number of requests before it.
-async fn flood(send: impl AsyncFn() -> Reply) -> Option<(usize, Reply)> {
+/// The first response with status 429 in a flood of requests.
+struct Rejection {
+    /// The number of requests that succeeded before it.
+    served: usize,
+    reply: Reply,
+}
+
+/// Sends up to [`FLOOD`] requests, and stops at the first one that is rate limited.
+async fn flood(send: impl AsyncFn() -> Reply) -> Option<Rejection> {
     for served in 0..FLOOD {
         let reply = send().await;
         if reply.status == 429 {
-            return Some((served, reply));
+            return Some(Rejection { served, reply });
         }
         assert_eq!(reply.status, 200, "{}", reply.text());
     }
@@ -69,19 +76,23 @@ async fn each_address_has_its_own_rates_for_reads_and_writes() {
     let limits = json!({"mode": "enforcing", "read_rate": 1, "write_rate": 1.0});
     assert_eq!(reload(&agent, &directory, limits).await.status, 200);
 
-    let (served, reply) = flood(async || get(address, READ).await).await.unwrap();
+    let Rejection { served, reply } = flood(async || get(address, READ).await).await.unwrap();
     assert!(served >= 10, "{served}");
     assert_eq!(reply.header("Retry-After"), Some("1"));
     let text = "rate limit exceeded: 127.0.0.1 may send 1 reads per second \
                 (limits.request_limits.read_rate)";
-    assert_eq!((reply.text().as_str(), reply.index()), (text, 1));
+    assert_eq!(reply.text(), text);
+    assert_eq!(reply.index(), 1);
     assert_eq!(exceeded(&agent, "read", "enforcing").await, Some(1));
 
     // The same address may still write, and a rejected write changes nothing.
-    let count = std::cell::Cell::new(0);
-    let write =
-        async || put(address, &format!("{WRITE}{}", count.replace(count.get() + 1)), "").await;
-    let (served, reply) = flood(write).await.unwrap();
+    let next_key = std::cell::Cell::new(0);
+    let write = async || {
+        let path = format!("{WRITE}{}", next_key.get());
+        next_key.set(next_key.get() + 1);
+        put(address, &path, "").await
+    };
+    let Rejection { served, reply } = flood(write).await.unwrap();
     assert!(served >= 10 && reply.text().contains("write_rate"), "{served}");
     let keys = send_from([127, 0, 0, 2], address, "GET", "/v1/kv/?keys").await;
     assert_eq!(keys.json().as_array().unwrap().len(), served);
@@ -100,13 +111,17 @@ async fn reload_switches_between_the_modes() {
     let configure = async |mode: &str, rate: i32| {
         reload(&agent, &directory, json!({"mode": mode, "read_rate": rate})).await
     };
+
     configure("disabled", 1).await;
     assert!(!is_rejected().await);
+
     configure("permissive", 1).await;
     assert!(!is_rejected().await);
     assert!(exceeded(&agent, "read", "permissive").await > Some(0));
+
     configure("enforcing", 1).await;
     assert!(is_rejected().await);
+
     // An invalid setting is named, and leaves the limits as they are.
     for (mode, rate, problem) in [
         ("off", 1, "mode: \"off\" is not disabled, permissive or enforcing"),
@@ -116,6 +131,7 @@ async fn reload_switches_between_the_modes() {
         assert!(error.contains(problem), "{error}");
         assert!(is_rejected().await);
     }
+
     configure("enforcing", -1).await;
     assert!(!is_rejected().await);
     agent.stop().await;
@@ -125,13 +141,15 @@ async fn reload_switches_between_the_modes() {
 async fn client_agent_over_the_servers_limit_responds_with_429_and_hinders_no_other() {
     let mut cluster = TestCluster::empty();
     cluster.add(1, &["-bootstrap", ENFORCING]);
-    let (busy, quiet) = (cluster.client("c1", 11), cluster.client("c2", 12));
+    let busy = cluster.client("c1", 11);
+    let quiet = cluster.client("c2", 12);
     for client in [&busy, &quiet] {
         wait_until(async || !client.leader().await.is_empty()).await;
     }
+
     for (method, path, setting) in [("GET", READ, "read_rate"), ("PUT", WRITE, "write_rate")] {
         let send = async |agent| send_from([127, 0, 0, 1], http(agent), method, path).await;
-        let (_, reply) = flood(async || send(&busy).await).await.unwrap();
+        let Rejection { reply, .. } = flood(async || send(&busy).await).await.unwrap();
         assert_eq!(reply.header("Retry-After"), Some("1"));
         let start = format!("rpc error making call: RPC rate limit exceeded: {} may ", busy.ip);
         let text = reply.text();
@@ -142,10 +160,10 @@ async fn client_agent_over_the_servers_limit_responds_with_429_and_hinders_no_ot
     assert!(flood(async || get(http(&busy), "/v1/status/leader").await).await.is_none());
 
     // Many rejections make one line in the log.
-    let line = format!("rate limit exceeded: {} may send", busy.ip);
-    wait_until(async || cluster.servers[0].log().contains(&line)).await;
+    let message = format!("rate limit exceeded: {} may send", busy.ip);
+    wait_until(async || cluster.servers[0].log().contains(&message)).await;
     let log = cluster.servers[0].log();
-    let lines: Vec<_> = log.lines().filter(|it| it.contains(&line)).collect();
+    let lines: Vec<_> = log.lines().filter(|line| line.contains(&message)).collect();
     assert!(matches!(lines[..], [only] if only.contains("limits.request_limits.")), "{log}");
 }
 
@@ -160,10 +178,12 @@ async fn calls_that_servers_forward_have_no_limit() {
     let remote = dc2.add(21, &["-bootstrap", "-datacenter=dc2", &wan_join]);
     wait_until(async || follower.get(READ).await.is_ok()).await;
     wait_until(async || remote.get(&format!("{READ}?dc=dc1")).await.is_ok()).await;
+
     wait_until(async || follower.put("/v1/session/create", &json!({})).await.is_ok()).await;
     let sessions = follower.get("/v1/session/list").await.unwrap();
     // A write travels over Raft's connection, and the renewal of a session is an RPC to the leader.
     let renew = format!("/v1/session/renew/{}", sessions[0]["ID"].as_str().unwrap());
+
     for server in [follower, remote] {
         for (method, path) in [("GET", READ), ("PUT", WRITE), ("PUT", &renew)] {
             let path = format!("{path}?dc=dc1");

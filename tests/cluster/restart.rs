@@ -22,16 +22,30 @@ pub(crate) fn restart_signal() -> Signal {
     name.unwrap().parse().unwrap()
 }
 
-/// Returns the lock entry, the sessions, the `web` instance and its checks. They include Raft
-/// indexes, so even a brief loss of one of them changes the result.
-async fn state(server: &Server) -> Vec<Value> {
-    let mut state = Vec::new();
-    for path in ["kv/p/.lock", "session/list", "catalog/service/web", "health/checks/web"] {
-        state.push(server.get(&format!("/v1/{path}")).await.unwrap_or_default());
-    }
+/// The state that a restart must not change. It includes Raft indexes, so even a brief loss of one
+/// of its parts changes it.
+#[derive(Debug, PartialEq)]
+struct State {
+    lock: Value,
+    sessions: Value,
+    /// The instances of `web`.
+    instances: Value,
+    /// The checks of `web`.
+    checks: Value,
+}
+
+async fn state(server: &Server) -> State {
+    let mut state = State {
+        lock: server.get("/v1/kv/p/.lock").await.unwrap_or_default(),
+        sessions: server.get("/v1/session/list").await.unwrap_or_default(),
+        instances: server.get("/v1/catalog/service/web").await.unwrap_or_default(),
+        checks: server.get("/v1/health/checks/web").await.unwrap_or_default(),
+    };
     // Ignore `ExpiresIn`, which changes as time passes.
-    for session in state[1].as_array_mut().into_iter().flatten() {
-        session["ExpiresIn"].take();
+    if let Some(sessions) = state.sessions.as_array_mut() {
+        for session in sessions {
+            session["ExpiresIn"] = Value::Null;
+        }
     }
     state
 }
@@ -41,24 +55,24 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     // `SLOW_SUSPICION` keeps gossip from declaring the client agent dead. On a busy machine, a
     // restart could otherwise outlast the short gossip timers that tests use.
     let cluster = TestCluster::start_with(1, &[SLOW_SUSPICION]).await;
-    let (server, mut client) = (&cluster.servers[0], cluster.client("c1", 9));
+    let server = &cluster.servers[0];
+    let mut client = cluster.client("c1", 9);
     let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
     wait_until(async || client.put("/v1/agent/service/register", &web).await.is_ok()).await;
     // This session is also invalidated if the service's check is ever critical or missing.
     let session = json!({"Checks": ["serfHealth", "service:web"]});
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
+
     // Run `herald lock` on the prefix `p`, with a script that prints `held` and keeps running.
     // Allow many retries: the restarts follow each other so closely that the command may fail to
     // reach the agent many times in a row.
     let address = SocketAddr::from((client.ip, 8500));
-    let holder = Contender::start(program(), address, "-monitor-retry=20", HOLD);
-    let holder = holder.wait_for_line("held").await;
+    let contender = Contender::start(program(), address, "-monitor-retry=20", HOLD);
+    let holder = contender.wait_for_line("held").await;
     let initial_state = state(server).await;
     // The lock is held, and there are two sessions: the lock's and the one created above.
-    assert!(
-        initial_state[0][0]["Session"].is_string() && initial_state[1][1].is_object(),
-        "{initial_state:?}"
-    );
+    assert!(initial_state.lock[0]["Session"].is_string(), "{initial_state:?}");
+    assert!(initial_state.sessions[1].is_object(), "{initial_state:?}");
 
     for _ in 0..10 {
         client.signal(restart_signal());
@@ -82,7 +96,11 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     // Unlike the restart signal, SIGTERM makes the agent leave, which removes the sessions, the
     // instance and its checks.
     client.terminate().await;
-    wait_until(async || state(server).await[1..] == [json!([]), json!([]), json!([])]).await;
+    wait_until(async || {
+        let State { sessions, instances, checks, .. } = state(server).await;
+        sessions == json!([]) && instances == json!([]) && checks == json!([])
+    })
+    .await;
 }
 
 /// Returns the `serfHealth` check of `node`.
@@ -102,13 +120,13 @@ async fn grace_period_outlasts_gossip_and_the_leader_but_ends_with_the_return() 
     client.wait_for_exit().await;
     for server in &cluster.servers {
         wait_until(async || {
-            let members = server.get("/v1/agent/members").await.unwrap();
-            let mut members = members.as_array().unwrap().iter();
-            // 4 means failed.
-            members.any(|member| member["Name"] == "c1" && member["Status"] == 4)
+            let members: Vec<Value> = server.http().get("/v1/agent/members").await.unwrap();
+            // Member status 4 is failed.
+            members.iter().any(|member| member["Name"] == "c1" && member["Status"] == 4)
         })
         .await;
     }
+
     let old = cluster.wait_for_leader().await;
     cluster.servers[old].kill();
     let leader = &cluster.servers[cluster.wait_for_leader().await];

@@ -23,10 +23,21 @@ async fn register(agent: &Server, service: &str) {
 
 /// Returns the node name of each row at `path`.
 async fn nodes(agent: &Server, path: &str) -> Vec<String> {
-    let rows = agent.get(path).await.unwrap_or_default();
-    let rows = rows.as_array().cloned().unwrap_or_default();
-    let name = |row: &Value| row["Node"]["Node"].as_str().unwrap_or_default().to_owned();
-    rows.iter().map(name).collect()
+    let response = agent.get(path).await.unwrap_or_default();
+    let Some(rows) = response.as_array() else {
+        return Vec::new();
+    };
+    rows.iter().map(|row| row["Node"]["Node"].as_str().unwrap_or_default().to_owned()).collect()
+}
+
+/// Returns the members of the LAN pool, as `agent` sees them.
+async fn members(agent: &Server) -> Vec<Value> {
+    agent.http().get("/v1/agent/members").await.unwrap()
+}
+
+fn is_alive(member: &Value) -> bool {
+    // Member status 1 is alive.
+    member["Status"] == 1
 }
 
 #[tokio::test]
@@ -47,20 +58,19 @@ async fn dead_agent_is_excluded_before_gossip_notices_and_included_after_a_resta
     wait_until(async || second.addresses("web").await == [second.ip.to_string()]).await;
     let elapsed = started.elapsed();
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+
     for agent in cluster.running().chain([&second]) {
         assert_eq!(nodes(agent, "/v1/health/service/web?passing").await, ["c2"]);
         // A read without `?passing` still lists the node, since it has not been declared dead.
         assert_eq!(nodes(agent, "/v1/health/service/web").await.len(), 2);
-        let members = agent.get("/v1/agent/members").await.unwrap();
-        let members = members.as_array().cloned().unwrap_or_default();
-        let dead = members.iter().find(|member| member["Name"] == "c1");
-        // Member status 1 is alive.
-        assert_eq!(dead.map(|member| member["Status"].clone()), Some(json!(1)));
+        let members = members(agent).await;
+        let killed = members.iter().find(|member| member["Name"] == "c1").unwrap();
+        assert!(is_alive(killed), "{killed}");
     }
+
     let server = &cluster.servers[0];
-    let explained = server.get("/v1/dns/explain?name=web.service.consul").await;
-    let explained = explained.unwrap().to_string();
-    assert!(explained.contains("unreachable: "), "{explained}");
+    let explained = server.get("/v1/dns/explain?name=web.service.consul").await.unwrap();
+    assert!(explained.to_string().contains("unreachable: "), "{explained}");
     assert_eq!(server.metric(UNREACHABLE_METRIC).await, Some(1));
 
     first.start();
@@ -74,6 +84,7 @@ async fn only_instance_of_a_service_stays_in_answers_while_its_agent_restarts() 
     let mut first = cluster.client_with("c1", 11, &[SLOW_SUSPICION]);
     register(&first, "web").await;
     cluster.wait_for_addresses("web", &[first.ip]).await;
+
     first.kill();
     let server = &cluster.servers[0];
     wait_until(async || {
@@ -83,6 +94,7 @@ async fn only_instance_of_a_service_stays_in_answers_while_its_agent_restarts() 
     .await;
     let passing = nodes(server, "/v1/health/service/web?passing").await;
     assert_eq!(passing, ["c1"]);
+
     first.start();
     wait_until(async || {
         assert_eq!(server.addresses("web").await, [first.ip.to_string()]);
@@ -99,9 +111,11 @@ async fn frozen_agent_is_excluded_from_answers_once_most_servers_cannot_reach_it
     register(&first, "web").await;
     register(&second, "web").await;
     cluster.wait_for_addresses("web", &[first.ip, second.ip]).await;
+
     // Only the process is frozen. Its kernel still accepts TCP connections, for example.
     first.signal(Signal::SIGSTOP);
     cluster.wait_for_addresses("web", &[second.ip]).await;
+
     first.signal(Signal::SIGCONT);
     cluster.wait_for_addresses("web", &[first.ip, second.ip]).await;
 }
@@ -123,23 +137,19 @@ fn addresses(agents: &[Server]) -> Vec<Ipv4Addr> {
     agents.iter().map(|agent| agent.ip).collect()
 }
 
-/// Returns whether `agent` considers all members alive.
-async fn sees_all_alive(agent: &Server) -> bool {
-    let members = agent.get("/v1/agent/members").await.unwrap();
-    members.as_array().unwrap().iter().all(|member| member["Status"] == 1)
-}
-
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
 async fn machine_is_excluded_from_answers_while_its_packets_are_dropped() {
     let network = Network::new("vanished", 5);
     let (cluster, clients) = start_datacenter(&network, 5).await;
     wait_until(async || clients[1].addresses("web").await.len() == 2).await;
+
     // `partition` numbers the machines from 0, so 3 is machine 4, the first client.
     network.partition(3, Partition::Full);
     cluster.wait_for_addresses("web", &[clients[1].ip]).await;
     wait_until(async || clients[1].addresses("web").await.len() == 1).await;
-    assert!(sees_all_alive(&cluster.servers[0]).await);
+    assert!(members(&cluster.servers[0]).await.iter().all(is_alive));
+
     network.heal(3);
     cluster.wait_for_addresses("web", &addresses(&clients)).await;
 }
@@ -155,11 +165,13 @@ async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_other
     }
     cluster.wait_for_addresses("db", &addresses(rack)).await;
     let leader = cluster.wait_for_leader().await;
+
     // The rack consists of the leader and the first four clients.
     let indexes = [leader, 3, 4, 5, 6];
     for index in indexes {
         network.partition(index, Partition::Full);
     }
+
     for server in [1, 2].map(|step| &cluster.servers[(leader + step) % 3]) {
         wait_until(async || {
             assert!(!server.addresses("db").await.is_empty());
@@ -172,6 +184,7 @@ async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_other
         assert_eq!(web, [0, 1].map(|index| others[index].ip.to_string()));
         assert_eq!(server.addresses("db").await.len(), 4);
     }
+
     for index in indexes {
         network.heal(index);
     }
@@ -194,15 +207,13 @@ async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
         }
         cluster.wait_for_addresses("web", &addresses(&clients)).await;
         let log_length = isolated.log().len();
+
         network.partition(leader, partition);
         // Wait until gossip has declared the four other members dead. By then the server's fast
         // probe, which decides whether to mark a node unreachable, has finished for each of them.
         wait_until(async || {
             assert_eq!(isolated.addresses("web").await.len(), 2, "{partition:?}");
-            let members = isolated.get("/v1/agent/members").await.unwrap();
-            let members = members.as_array().unwrap().iter();
-            // Member status 1 is alive.
-            members.filter(|member| member["Status"] == 1).count() == 1
+            members(isolated).await.into_iter().filter(is_alive).count() == 1
         })
         .await;
         assert!(!isolated.log()[log_length..].contains("is marked unreachable"), "{partition:?}");
