@@ -6,14 +6,30 @@ use herald_http_client::Method;
 
 use super::*;
 
-/// Sends a read that must succeed, and returns `X-Cache`, `Age`, `X-Consul-Index` and the body.
-async fn read(agent: &Server, path: &str) -> (String, Option<u64>, u64, String) {
+/// The response to a read with `?cached`.
+#[derive(Debug)]
+struct CachedResponse {
+    /// The `X-Cache` header: `HIT` or `MISS`.
+    cache: String,
+    /// The `Age` header.
+    age_seconds: Option<u64>,
+    /// The `X-Consul-Index` header.
+    index: u64,
+    body: String,
+}
+
+/// Sends a read that must succeed.
+async fn read(agent: &Server, path: &str) -> CachedResponse {
     let (headers, body): (_, Value) =
         agent.http().send_and_decode(Method::GET, path, "").await.expect(path);
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
     let number = |name: &str| header(name).map(|value| value.parse::<u64>().unwrap());
-    let cache = header("x-cache").unwrap().to_owned();
-    (cache, number("age"), number("x-consul-index").unwrap(), body.to_string())
+    CachedResponse {
+        cache: header("x-cache").unwrap().to_owned(),
+        age_seconds: number("age"),
+        index: number("x-consul-index").unwrap(),
+        body: body.to_string(),
+    }
 }
 
 #[tokio::test]
@@ -30,42 +46,46 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
             server.http().send_and_decode::<Value>(Method::POST, "/v1/query", query).await;
         created.unwrap();
     }
+
     let paths = |datacenter: &str| {
         ["health/service/web", "catalog/service/web", "catalog/services", "query/q/execute"]
             .map(|path| format!("/v1/{path}?cached&dc={datacenter}"))
     };
     for (agent, datacenter) in [(&client, "dc1"), (&client, "dc2"), (&dc1.servers[0], "dc2")] {
         for path in paths(datacenter) {
-            let (first, second) = (read(agent, &path).await, read(agent, &path).await);
-            // The first read is a miss without an `Age` header, and the second is a hit.
-            assert_eq!((&*first.0, first.1, &*second.0), ("MISS", None, "HIT"), "{path}");
+            let first = read(agent, &path).await;
+            let second = read(agent, &path).await;
+            assert_eq!(first.cache, "MISS", "{path}");
+            assert_eq!(first.age_seconds, None, "{path}");
+            assert_eq!(second.cache, "HIT", "{path}");
         }
     }
 
     // A cached blocking query returns when the service changes.
     let [health, _, _, query] = paths("dc2");
-    let blocking = format!("{health}&index={}", read(&client, &health).await.2);
+    let blocking = format!("{health}&index={}", read(&client, &health).await.index);
     let change = async {
         wait_until(async || client.metric("herald_http_blocking_queries").await == Some(1)).await;
         put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     };
     let (woken, ()) = tokio::join!(read(&client, &blocking), change);
-    assert!(woken.3.contains(r#""Status":"passing""#), "{woken:?}");
-    wait_until(async || read(&client, &query).await.3.contains("vm2")).await;
+    assert!(woken.body.contains(r#""Status":"passing""#), "{woken:?}");
+    wait_until(async || read(&client, &query).await.body.contains("vm2")).await;
 
     // Without dc2's server, the cached responses are still served, and their `Age` grows.
     dc2.servers[0].kill();
     for agent in [&dc1.servers[0], &client] {
-        wait_until(async || read(agent, &health).await.1 >= Some(3)).await;
+        wait_until(async || read(agent, &health).await.age_seconds >= Some(3)).await;
         for path in paths("dc2") {
-            assert_eq!(read(agent, &path).await.0, "HIT", "{path}");
+            assert_eq!(read(agent, &path).await.cache, "HIT", "{path}");
         }
     }
-    assert_eq!(read(&client, &health).await.3, woken.3);
+    assert_eq!(read(&client, &health).await.body, woken.body);
+
     // The same holds for a client agent that has lost its own server.
     dc1.servers[0].kill();
     for path in paths("dc1") {
-        assert!(read(&client, &path).await.3.contains("web"), "{path}");
+        assert!(read(&client, &path).await.body.contains("web"), "{path}");
     }
 }
 
@@ -85,5 +105,5 @@ async fn cached_blocking_query_evicts_nothing_and_does_not_wait_for_a_future_ind
     // The cache is full, and a blocking query may not evict an entry. So the response to this query
     // for another service is not cached.
     read(&client, &format!("{}&index=1&wait=1ms", path(500))).await;
-    assert_eq!(read(&client, &path(500)).await.0, "MISS");
+    assert_eq!(read(&client, &path(500)).await.cache, "MISS");
 }

@@ -31,20 +31,22 @@ async fn wait_for_failover_to(agents: [&Server; 2], number: u8) {
 #[tokio::test]
 async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     let [dc1, mut dc2, dc3] = three_datacenters().await;
-    let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
-    let (agents, meta) = (
-        [server, &client],
-        // There is no dc9, so it is skipped.
-        || json!({"dns-failover": "dc9, dc2,dc3"}),
-    );
+    let server = &dc1.servers[0];
+    let client = client(&dc1, &[]).await;
+    let agents = [server, &client];
+    // There is no dc9, so it is skipped.
+    let meta = || json!({"dns-failover": "dc9, dc2,dc3"});
+
     // `put_web(server, N, ..)` registers `web` on the node `vmN`, at 10.N.0.1.
     put_web(server, 1, "passing", meta()).await;
     put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
     wait_for_failover_to(agents, 1).await;
+
     put_web(server, 1, "critical", meta()).await;
     wait_for_failover_to(agents, 3).await;
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     wait_for_failover_to(agents, 2).await;
+
     for agent in agents {
         let address = format!("-http-addr={}:8500", agent.client);
         let status = crate::cli::herald(&["status", &address]).await.out;
@@ -63,6 +65,7 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
         let counted = agent.metric("herald_dns_failover_answers_total{transport=\"udp\"}").await;
         assert!(counted >= Some(3), "{counted:?}");
     }
+
     put_web(server, 1, "passing", meta()).await;
     wait_for_failover_to(agents, 1).await;
 
@@ -116,12 +119,10 @@ async fn prepared_query_tries_datacenters_in_order() {
     let execute_query = async || {
         let result = client.get("/v1/query/q/execute").await.unwrap();
         let nodes = result["Nodes"].as_array().unwrap().len();
-        format!(
-            "{nodes} in {} after {}",
-            result["Datacenter"].as_str().unwrap(),
-            result["Failovers"]
-        )
+        let datacenter = result["Datacenter"].as_str().unwrap();
+        format!("{nodes} in {datacenter} after {}", result["Failovers"])
     };
+
     assert_eq!(execute_query().await, "0 in dc3 after 2");
     assert_eq!(query_summary(&client, "q.query.consul A").await, "NXDOMAIN");
     put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
@@ -135,6 +136,7 @@ async fn prepared_query_tries_datacenters_in_order() {
         query_summary(&client, "q.query.consul SRV").await,
         "NOERROR 1 1 80 vm3.node.dc3.consul."
     );
+
     dc2.servers[0].kill();
     dc3.servers[0].kill();
     assert_eq!(execute_query().await, "0 in dc1 after 2");
@@ -145,11 +147,12 @@ async fn prepared_query_tries_datacenters_in_order() {
 #[tokio::test]
 async fn failover_skips_a_datacenter_that_just_failed_if_allow_stale_is_off() {
     let strict = ["-hcl=dns_config { allow_stale = false }"];
-    let clusters =
+    let (dc1, mut dc2, dc3) =
         tokio::join!(datacenter(1, 1, &strict), datacenter(2, 1, &[]), datacenter(3, 1, &[]));
-    let (dc1, mut dc2, dc3) = clusters;
     join(&[&dc1, &dc2, &dc3]).await;
-    let (server, client) = (&dc1.servers[0], client(&dc1, &strict).await);
+    let server = &dc1.servers[0];
+    let client = client(&dc1, &strict).await;
+
     put_web(server, 1, "critical", json!({"dns-failover": "dc2,dc3"})).await;
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
@@ -157,19 +160,23 @@ async fn failover_skips_a_datacenter_that_just_failed_if_allow_stale_is_off() {
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
     let http = server.http();
     http.send_json(Method::POST, "/v1/query", &query).await.unwrap();
-    let (name, query) = ("web.service.consul A", "q.query.consul A");
+
+    let service_name = "web.service.consul A";
+    let query_name = "q.query.consul A";
     for agent in [server, &client] {
-        wait_until(async || query_summary(agent, name).await == "NOERROR 10.2.0.1").await;
+        wait_until(async || query_summary(agent, service_name).await == "NOERROR 10.2.0.1").await;
     }
+
     dc2.servers[0].signal(nix::sys::signal::Signal::SIGSTOP);
     let answers = tokio::join!(
-        query_summary(server, name),
-        query_summary(&client, name),
-        query_summary(&client, query)
+        query_summary(server, service_name),
+        query_summary(&client, service_name),
+        query_summary(&client, query_name)
     );
     assert_eq!(<[String; 3]>::from(answers), ["NOERROR 10.3.0.1"; 3]);
+
     dc2.servers[0].kill();
     for agent in [server, &client] {
-        assert_eq!(query_summary(agent, name).await, "NOERROR 10.3.0.1");
+        assert_eq!(query_summary(agent, service_name).await, "NOERROR 10.3.0.1");
     }
 }

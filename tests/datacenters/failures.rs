@@ -4,16 +4,19 @@ use nix::sys::signal::Signal;
 
 use super::*;
 
-/// Two DNS questions for dc2: the first for a registered service, the second for a service that
-/// does not exist.
-const NAMES: [&str; 2] = ["web.service.dc2.consul A", "new.service.dc2.consul A"];
+/// A DNS question for a service that is registered in dc2.
+const KNOWN_SERVICE: &str = "web.service.dc2.consul A";
+/// A DNS question for a service that does not exist in dc2.
+const UNKNOWN_SERVICE: &str = "new.service.dc2.consul A";
 
 #[tokio::test]
 async fn remote_read_retries_on_the_next_server() {
     // `datacenter(2, 3, ..)` starts dc2 with three servers, named s21 to s23.
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 3, &[]));
     join(&[&dc1, &dc2]).await;
-    let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
+    let server = &dc1.servers[0];
+    let client = client(&dc1, &[]).await;
+
     // The test does not know which server of dc2 is in use, so kill or freeze each one in turn.
     for (position, signal) in [(0, Signal::SIGKILL), (1, Signal::SIGSTOP), (2, Signal::SIGKILL)] {
         let other = (position + 1) % 3;
@@ -21,6 +24,7 @@ async fn remote_read_retries_on_the_next_server() {
         dc2.wait_for_same_catalog().await;
         let index = &client.get("/v1/kv/k?dc=dc2").await.unwrap()[0]["ModifyIndex"];
         let path = format!("/v1/kv/k?dc=dc2&stale&index={index}");
+
         let fail_and_write = async {
             wait_until(async || client.metric("herald_http_blocking_queries").await == Some(1))
                 .await;
@@ -32,6 +36,7 @@ async fn remote_read_retries_on_the_next_server() {
         let (woken, ()) = tokio::join!(client.get(&path), fail_and_write);
         // The JSON string "new", in base64.
         assert_eq!(woken.unwrap()[0]["Value"], "Im5ldyI=");
+
         dc2.servers[position].kill();
         dc2.servers[position].start();
         dc2.wait_for_leader().await;
@@ -43,20 +48,21 @@ async fn remote_read_retries_on_the_next_server() {
 async fn forwarded_write_does_not_loop_if_the_remote_address_now_belongs_to_another_datacenter() {
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
+
     dc2.servers[0].kill();
     // Start a server of dc4 on the dead server's IP address, which `datacenter` derives from its
     // first argument. The new server gossips on another port, so the WAN pool still lists dc2's
     // server at that IP address.
-    let successor = datacenter(2, 1, &["-datacenter=dc4", "-serf-wan-port=8304"]).await;
-    let successor = &successor.servers[0];
-    successor
-        .put(&format!("/v1/agent/join/{}:8302?wan=1", dc1.servers[0].ip), &Value::Null)
-        .await
-        .unwrap();
+    let dc4 = datacenter(2, 1, &["-datacenter=dc4", "-serf-wan-port=8304"]).await;
+    let successor = &dc4.servers[0];
+    let join_path = format!("/v1/agent/join/{}:8302?wan=1", dc1.servers[0].ip);
+    successor.put(&join_path, &Value::Null).await.unwrap();
     wait_until(async || {
-        successor.get("/v1/catalog/datacenters").await.unwrap().as_array().unwrap().len() == 3
+        let datacenters = successor.get("/v1/catalog/datacenters").await.unwrap();
+        datacenters.as_array().unwrap().len() == 3
     })
     .await;
+
     let error = successor.put("/v1/kv/k?dc=dc2", &json!(1)).await.unwrap_err().to_string();
     assert!(error.contains("the server at that address belongs to dc4"), "{error}");
 }
@@ -75,19 +81,22 @@ async fn during_a_remote_outage_cached_names_resolve_and_other_names_get_servfai
         "Service": {"Service": "gone", "Meta": {"dns-failover": "dc2"}}});
     client.put("/v1/catalog/register", &gone).await.unwrap();
     client.put("/v1/catalog/deregister", &json!({"Node": "vm"})).await.unwrap();
+
     let query_both = async |agent: &Server| {
-        [query_summary(agent, NAMES[0]).await, query_summary(agent, NAMES[1]).await]
+        [query_summary(agent, KNOWN_SERVICE).await, query_summary(agent, UNKNOWN_SERVICE).await]
     };
     for agent in [&dc1.servers[0], &client] {
         assert_eq!(query_both(agent).await, ["NOERROR 10.2.0.1", "NXDOMAIN"]);
         assert_eq!(query_summary(agent, "gone.service.consul A").await, "NXDOMAIN");
     }
+
     // `EDE` marks an extended DNS error: 3 is "Stale Answer", 19 is "Stale NXDOMAIN Answer", and 22
     // is "No Reachable Authority".
     dc2.servers[0].kill();
     for agent in [&dc1.servers[0], &client] {
-        wait_until(async || query_summary(agent, NAMES[0]).await == "NOERROR 10.2.0.1 EDE3").await;
-        assert_eq!(query_summary(agent, NAMES[1]).await, "SERVFAIL EDE22");
+        wait_until(async || query_summary(agent, KNOWN_SERVICE).await == "NOERROR 10.2.0.1 EDE3")
+            .await;
+        assert_eq!(query_summary(agent, UNKNOWN_SERVICE).await, "SERVFAIL EDE22");
         assert_eq!(query_summary(agent, "gone.service.consul A").await, "NXDOMAIN EDE19");
         assert!(read_error(agent, "/v1/catalog/nodes?dc=dc2").await.contains("connection refused"));
         assert_eq!(
@@ -95,6 +104,7 @@ async fn during_a_remote_outage_cached_names_resolve_and_other_names_get_servfai
             format!("NOERROR {}", dc1.servers[0].ip)
         );
     }
+
     dc2.servers[0].start();
     for agent in [&dc1.servers[0], &client] {
         wait_until(async || query_both(agent).await == ["NOERROR 10.2.0.1", "NXDOMAIN"]).await;
@@ -105,16 +115,15 @@ async fn during_a_remote_outage_cached_names_resolve_and_other_names_get_servfai
     dc1.servers[0].terminate().await;
     dc1.servers[0].start();
     dc1.wait_for_leader().await;
-    assert_eq!(query_summary(&dc1.servers[0], NAMES[0]).await, "SERVFAIL EDE22");
+    assert_eq!(query_summary(&dc1.servers[0], KNOWN_SERVICE).await, "SERVFAIL EDE22");
 }
 
 /// Returns the WAN members that `server` considers failed.
 async fn failed_wan_members(server: &Server) -> Vec<String> {
     let members = server.get("/v1/agent/members?wan=1").await.unwrap();
-    let members = members.as_array().unwrap().iter();
     // Member status 4 is failed.
-    let failed = members.filter(|member| member["Status"] == 4);
-    failed.map(|it| it["Name"].as_str().unwrap().to_owned()).collect()
+    let failed = members.as_array().unwrap().iter().filter(|member| member["Status"] == 4);
+    failed.map(|member| member["Name"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Restarts the cluster's only server, and waits for a leader.
@@ -141,15 +150,16 @@ async fn failed_datacenter_is_remembered_across_restarts_until_force_leave() {
     let (mut dc1, _dc2) = one_of_two_failed().await;
     for _ in 0..2 {
         restart(&mut dc1).await;
-        assert_eq!(query_summary(&dc1.servers[0], NAMES[0]).await, "SERVFAIL EDE22");
+        assert_eq!(query_summary(&dc1.servers[0], KNOWN_SERVICE).await, "SERVFAIL EDE22");
         assert_eq!(failed_wan_members(&dc1.servers[0]).await, ["s21.dc2"]);
     }
+
     let force_leave_path = "/v1/agent/force-leave/s21.dc2?wan=1";
     dc1.servers[0].put(force_leave_path, &Value::Null).await.unwrap();
     restart(&mut dc1).await;
     // Retry, because just after the election the answer still carries the extended error for stale
     // data.
-    wait_until(async || query_summary(&dc1.servers[0], NAMES[0]).await == "NXDOMAIN").await;
+    wait_until(async || query_summary(&dc1.servers[0], KNOWN_SERVICE).await == "NXDOMAIN").await;
 }
 
 #[tokio::test]
@@ -160,9 +170,11 @@ async fn wan_heals_after_both_sides_restart_separately() {
     dc2.wait_for_leader().await;
     wait_until(async || failed_wan_members(&dc2.servers[0]).await == ["s11.dc1"]).await;
     restart(&mut dc2).await;
+
     dc1.servers[0].start();
     dc1.wait_for_leader().await;
-    wait_until(async || query_summary(&dc1.servers[0], NAMES[0]).await == "NOERROR 10.2.0.1").await;
+    wait_until(async || query_summary(&dc1.servers[0], KNOWN_SERVICE).await == "NOERROR 10.2.0.1")
+        .await;
     wait_until(async || failed_wan_members(&dc2.servers[0]).await.is_empty()).await;
 }
 
@@ -171,6 +183,7 @@ async fn saved_wan_members_expire_after_72_hours_and_are_restored_even_without_t
     let mut dc1 = datacenter(1, 1, &[]).await;
     let server = &mut dc1.servers[0];
     server.terminate().await;
+
     // Returns a line of the WAN pool's Serf snapshot, for a member of `datacenter` that failed
     // `hours` ago.
     let snapshot_line = |datacenter: &str, hours: u64| {
@@ -187,8 +200,10 @@ async fn saved_wan_members_expire_after_72_hours_and_are_restored_even_without_t
         "alive: s.bare 127.0.0.1:1\n".to_owned(),
     ];
     server.directory.write("data/serf/remote.snapshot", &lines.concat());
+
     server.start();
     dc1.wait_for_leader().await;
+
     let server = &dc1.servers[0];
     wait_until(async || failed_wan_members(server).await == ["s.bare", "s.recent"]).await;
     let error = read_error(server, "/v1/catalog/nodes?dc=bare").await;

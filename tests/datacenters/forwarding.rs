@@ -10,17 +10,20 @@ async fn queries_reads_and_writes_reach_the_named_datacenter() {
     // `datacenter(2, 1, ..)` starts dc2 with one server, named s21.
     let (dc1, dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
-    let (client, remote) = (client(&dc1, &[]).await, &dc2.servers[0]);
+    let client = client(&dc1, &[]).await;
+    let remote = &dc2.servers[0];
     // `put_web(server, N, ..)` registers `web` on the node `vmN`, at 10.N.0.1.
     put_web(&dc1.servers[0], 1, "passing", Value::Null).await;
     put_web(remote, 2, "passing", Value::Null).await;
     let query = json!({"Name": "q", "Service": {"Service": "web"}});
     client.http().send_json(Method::POST, "/v1/query?dc=dc2", &query).await.unwrap();
     wait_until(async || remote.addresses("consul").await.len() == 1).await;
+
     for agent in [&dc1.servers[0], &client] {
         assert_remote_names(agent).await;
         assert_remote_reads_and_writes(agent, remote).await;
     }
+
     // Without a healthy instance the answer is empty, and extended DNS error 0 (`EDE0`) carries the
     // reason.
     put_web(remote, 2, "critical", Value::Null).await;
@@ -95,8 +98,10 @@ async fn queried_agent_translates_wan_address_and_port() {
     let (dc1, dc2) =
         tokio::join!(datacenter(1, 1, &translate_flags), datacenter(2, 1, &translate_flags));
     join(&[&dc1, &dc2]).await;
-    let (local, remote, non_translating) =
-        (&dc1.servers[0], &dc2.servers[0], client(&dc1, &[]).await);
+    let local = &dc1.servers[0];
+    let remote = &dc2.servers[0];
+    let non_translating = client(&dc1, &[]).await;
+
     let service = json!({"Name": "web", "Address": "10.0.0.2", "Port": 81,
         "TaggedAddresses": {"wan": {"Address": "198.51.100.2", "Port": 9081}}});
     remote.put("/v1/agent/service/register", &service).await.unwrap();
@@ -120,10 +125,12 @@ async fn queried_agent_translates_wan_address_and_port() {
         let health = agent.get("/v1/health/service/web?dc=dc2").await.unwrap();
         let result = agent.get("/v1/query/q/execute").await.unwrap();
         for service in [&health[0]["Service"], &result["Nodes"][0]["Service"]] {
-            assert_eq!((&service["Address"], &service["Port"]), (&json!(address), &json!(port)));
+            assert_eq!(service["Address"], address);
+            assert_eq!(service["Port"], port);
         }
         assert_eq!(agent.get("/v1/catalog/node/vm?dc=dc2").await.unwrap()["Node"]["Address"], node);
     }
+
     // An agent does not translate the addresses of its own datacenter.
     let untranslated =
         remote.http().send(Method::GET, "/v1/catalog/service/web", Bytes::new()).await.unwrap();
@@ -134,7 +141,10 @@ async fn queried_agent_translates_wan_address_and_port() {
 async fn cnames_resolve_across_datacenters() {
     let (dc1, dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
-    let (client, local, remote) = (client(&dc1, &[]).await, &dc1.servers[0], &dc2.servers[0]);
+    let client = client(&dc1, &[]).await;
+    let local = &dc1.servers[0];
+    let remote = &dc2.servers[0];
+
     put_web(remote, 2, "passing", Value::Null).await;
     put_web(local, 1, "critical", json!({"dns-failover": "dc2"})).await;
     // Each node's address is a host name, which DNS returns as a CNAME. `far` points to a remote
@@ -148,6 +158,7 @@ async fn cnames_resolve_across_datacenters() {
         let body = json!({"Node": name, "Address": host, "Service": {"Service": name}});
         server.put("/v1/catalog/register", &body).await.unwrap();
     }
+
     for agent in [local, &client] {
         for (question, expected) in [
             ("far.service.consul A", "NOERROR 10.2.0.1"),

@@ -16,13 +16,11 @@ use crate::support::cluster::{Server, TestCluster, wait_until};
 /// numbers start at `10 * number + 1`: those of dc2 are s21, s22 and so on.
 pub(crate) async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
-    let datacenter_flags =
-        [format!("-datacenter=dc{number}"), format!("-bootstrap-expect={count}")];
+    let datacenter_flag = format!("-datacenter=dc{number}");
+    let expect_flag = format!("-bootstrap-expect={count}");
+    let all_flags = [&[datacenter_flag.as_str(), expect_flag.as_str()], flags].concat();
     for server in 1..=count {
-        cluster.add(
-            10 * number + server,
-            &[&[&*datacenter_flags[0], &datacenter_flags[1]], flags].concat(),
-        );
+        cluster.add(10 * number + server, &all_flags);
     }
     Box::pin(cluster.wait_for_leader()).await;
     cluster
@@ -34,6 +32,7 @@ async fn join(clusters: &[&TestCluster]) {
         let path = format!("/v1/agent/join/{}?wan=1", other.servers[0].ip);
         clusters[0].servers[0].put(&path, &Value::Null).await.unwrap();
     }
+
     let servers = || clusters.iter().flat_map(|cluster| &cluster.servers);
     for server in servers() {
         wait_until(async || {
@@ -63,10 +62,12 @@ async fn put_web(server: &Server, number: u8, status: &str, meta: Value) {
 /// Summarises a response as its RCODE, its record data and its extended DNS error codes, such as
 /// `NOERROR 10.2.0.1 EDE3`.
 fn summary(answer: &Answer) -> String {
-    let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
-    let errors = errors.map(|(code, _)| format!("EDE{code}"));
-    let parts = [dig::mnemonic(answer.code())].into_iter().chain(answer.data()).chain(errors);
-    parts.collect::<Vec<_>>().join(" ")
+    let mut parts = vec![dig::mnemonic(answer.code())];
+    parts.extend(answer.data());
+    for (code, _) in answer.message.edns.iter().flat_map(dig::extended_errors) {
+        parts.push(format!("EDE{code}"));
+    }
+    parts.join(" ")
 }
 
 /// Sends a DNS query and summarises the response.

@@ -5,8 +5,10 @@ use hyper::Method;
 use super::*;
 use crate::support::proxy::TestCa;
 
-/// Two gossip keys: the one that the servers start with, and the one that the tests install.
-const KEYS: [&str; 2] = ["cg8StVXbQJ0gPvMd9o7yrg==", "AAECAwQFBgcICQoLDA0ODw=="];
+/// The gossip key that the servers start with.
+const INITIAL_KEY: &str = "cg8StVXbQJ0gPvMd9o7yrg==";
+/// The gossip key that the tests install.
+const NEW_KEY: &str = "AAECAwQFBgcICQoLDA0ODw==";
 const KEYRING: &str = "/v1/operator/keyring";
 
 #[tokio::test]
@@ -27,6 +29,7 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
     // `put_web(server, 2, ..)` registers `web` on the node `vm2`, at 10.2.0.1.
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     assert_eq!(query_summary(server, "web.service.dc2.consul A").await, "NOERROR 10.2.0.1");
+
     dc2.servers[0].kill();
     server.put("/v1/agent/force-leave/s21.dc2?wan=1&prune=1", &Value::Null).await.unwrap();
     wait_until(async || server.get("/v1/catalog/datacenters").await.unwrap() == json!(["dc1"]))
@@ -38,17 +41,28 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
     wait_until(async || server.metric("herald_views_remote").await == Some(0)).await;
 }
 
+/// Signs a certificate for the servers of `dc{number}`, and returns the HCL settings that use it.
+fn tls_settings(authority: &TestCa, number: u8) -> String {
+    let name = format!("server.dc{number}.consul");
+    authority.sign(&name);
+    // A JSON string is also a valid HCL string.
+    let certificate = json!(authority.path(&format!("{name}.pem")));
+    let key = json!(authority.path(&format!("{name}.key")));
+    let ca = json!(authority.path("ca.pem"));
+    format!(
+        "cert_file = {certificate} key_file = {key} ca_file = {ca} verify_incoming = true \
+         verify_server_hostname = true"
+    )
+}
+
 /// Starts two datacenters with encrypted gossip, and with certificates if there is an `authority`.
 async fn encrypted(authority: Option<&TestCa>) -> [TestCluster; 2] {
     let start = async |number: u8| {
-        let name = format!("server.dc{number}.consul");
-        let tls = authority.map(|authority| {
-            authority.sign(&name);
-            let [certificate, key] = ["pem", "key"].map(|extension| json!(authority.path(&format!("{name}.{extension}"))));
-            let ca = json!(authority.path("ca.pem"));
-            format!("cert_file = {certificate} key_file = {key} ca_file = {ca} verify_incoming = true verify_server_hostname = true")
-        });
-        let flags = format!("-hcl=encrypt = {:?} {}", KEYS[0], tls.unwrap_or_default());
+        let tls = match authority {
+            Some(authority) => tls_settings(authority, number),
+            None => String::new(),
+        };
+        let flags = format!("-hcl=encrypt = {INITIAL_KEY:?} {tls}");
         datacenter(number, 1, &[&flags]).await
     };
     let clusters: [_; 2] = tokio::join!(start(1), start(2)).into();
@@ -61,8 +75,11 @@ async fn pools(server: &Server) -> Vec<String> {
     let pools = server.get(KEYRING).await.unwrap();
     let line = |pool: &Value| {
         let name = if pool["WAN"] == true { "WAN" } else { pool["Datacenter"].as_str().unwrap() };
-        let keys = pool["Keys"].as_object().unwrap().len().to_string();
-        format!("{name}: {}", pool["Error"].as_str().unwrap_or(&keys))
+        let key_count = pool["Keys"].as_object().unwrap().len();
+        match pool["Error"].as_str() {
+            Some(error) => format!("{name}: {error}"),
+            None => format!("{name}: {key_count}"),
+        }
     };
     pools.as_array().unwrap().iter().map(line).collect()
 }
@@ -72,7 +89,9 @@ async fn keys_reach_a_remote_datacenter_over_verified_tls() {
     let authority = TestCa::new();
     let [dc1, dc2] = encrypted(Some(&authority)).await;
     let server = &dc1.servers[0];
-    server.http().send_json(Method::POST, KEYRING, &json!({"Key": KEYS[1]})).await.unwrap();
+
+    server.http().send_json(Method::POST, KEYRING, &json!({"Key": NEW_KEY})).await.unwrap();
+
     assert_eq!(pools(server).await, ["WAN: 2", "dc1: 2", "dc2: 2"]);
     assert_eq!(pools(&dc2.servers[0]).await, ["WAN: 2", "dc2: 2", "dc1: 2"]);
 }
@@ -81,13 +100,15 @@ async fn keys_reach_a_remote_datacenter_over_verified_tls() {
 async fn keyring_operations_skip_remote_datacenters_if_there_is_no_tls() {
     let [dc1, dc2] = encrypted(None).await;
     let installed =
-        dc1.servers[0].http().send_json(Method::POST, KEYRING, &json!({"Key": KEYS[1]})).await;
+        dc1.servers[0].http().send_json(Method::POST, KEYRING, &json!({"Key": NEW_KEY})).await;
+
     let text = installed.unwrap_err().to_string();
     assert!(
         text.contains("dc2 (LAN) error: not queried")
             && text.contains("was applied in: WAN, dc1 (LAN)"),
         "{text}"
     );
+
     let listed = pools(&dc2.servers[0]).await;
     assert_eq!(listed[..2], ["WAN: 2", "dc2: 1"]);
     assert!(
