@@ -30,15 +30,20 @@ const ZONE: &str = "$TTL 60\n@ SOA ns host 1 1 1 1 30\n@ NS ns\nwww A 192.0.2.80
 /// `web`. Also registers one service for each (service name, address) pair in `hosts`. If a
 /// service's address is a host name, the agent answers with a CNAME to that name.
 async fn agent(mut config: Value, hosts: &[(&str, &str)]) -> TestAgent {
-    let (zones, mut zone) = (Directory::new(), ZONE.to_owned());
+    let mut zone = ZONE.to_owned();
     // Add a chain of CNAMEs: `c39` points to `c38`, and so on down to `c0`.
-    (1..40).for_each(|link| writeln!(zone, "c{link} CNAME c{}", link - 1).unwrap());
+    for link in 1..40 {
+        writeln!(zone, "c{link} CNAME c{}", link - 1).unwrap();
+    }
+    let zones = Directory::new();
     zones.write("corp.zone", &zone);
     config["zones_dir"] = json!(zones.0);
+
     let agent = TestAgent::with_config(&config.to_string()).await;
     for (name, host) in [("web", "10.0.0.1")].iter().chain(hosts) {
         agent.register(json!({"Name": name, "Address": host, "Port": 80})).await;
     }
+
     let query = json!({"Name": "web", "Service": {"Service": "web"}}).to_string();
     let created = request(agent.http_address(), "POST", "/v1/query", &[], &query).await;
     assert_eq!(created.status, 200);
@@ -55,11 +60,11 @@ async fn with_recursors(recursors: &[SocketAddr], timeout: &str) -> TestAgent {
 /// Summarises a response as its RCODE, the number of CNAMEs followed, the data of the final
 /// records, and the owner of the SOA record if there is one. For example: `NOERROR 1 10.0.0.1`.
 fn summary(answer: &Answer) -> String {
-    let (records, message) = (answer.data(), &answer.message);
-    let cname_count = message.answers.len() - records.len();
-    let owners = message.authorities.iter().map(|record| record.name.to_ascii());
+    let records = answer.data();
+    let cname_count = answer.message.answers.len() - records.len();
+    let soa_owners = answer.message.authorities.iter().map(|record| record.name.to_ascii());
     let head = [dig::mnemonic(answer.code()), cname_count.to_string()];
-    head.into_iter().chain(records).chain(owners).join(" ")
+    head.into_iter().chain(records).chain(soa_owners).join(" ")
 }
 
 /// Asserts the `summary` of the answer to each question, over UDP with and without EDNS and over
@@ -95,8 +100,11 @@ async fn static_cname_resolves_into_the_catalog() {
         ("out.corp A", "NOERROR 1"),
     ];
     assert_answers(&agent, &cases).await;
+
     let answer = agent.query("svc.corp SRV").await;
-    assert!(answer.message.authoritative && answer.glue(&answer.targets()[0]).is_some());
+    assert!(answer.message.authoritative);
+    assert!(answer.glue(&answer.targets()[0]).is_some());
+
     let explained = get(agent.http_address(), "/v1/dns/explain?name=svc.corp").await;
     assert!(explained.text().contains("10.0.0.1"));
     agent.stop().await;
@@ -119,6 +127,7 @@ async fn host_name_address_may_point_to_a_static_zone_a_prepared_query_or_a_serv
     let node =
         json!({"Node": "ext", "Address": "www.corp", "Service": {"Service": "db", "Port": 1}});
     agent.register_in_catalog(node).await;
+
     let cases = [
         ("static.service.consul A", "NOERROR 1 192.0.2.80"),
         ("static.service.consul AAAA", "NOERROR 1 corp."),
@@ -153,6 +162,7 @@ async fn long_cname_chain_resolves_completely_or_fails() {
     let agent = agent(json!({}), &[]).await;
     let cases = [("c9.corp A", "NOERROR 10 192.0.2.80"), ("c39.corp A", "SERVFAIL 0")];
     assert_answers(&agent, &cases).await;
+
     // 31 CNAME records leave no room for the address in a 512-byte response.
     let truncated = agent.query_over(Transport::Udp, "c30.corp A".parse().unwrap()).await;
     assert!(truncated.message.truncation && truncated.bytes <= 512, "{truncated}");
@@ -167,6 +177,7 @@ async fn limits_on_the_number_of_records_apply_to_a_service_behind_a_cname() {
             json!({"ID": format!("m{host}"), "Name": "many", "Address": format!("10.1.0.{host}")});
         agent.register(service).await;
     }
+
     let plain: Question = "many.corp A".parse().unwrap();
     // `udp_answer_limit` allows 3 records without EDNS, 27 records fit into 512 bytes, and TCP has
     // no limit.
@@ -195,8 +206,10 @@ async fn cname_chain_may_lead_to_a_recursor_or_from_a_recursor_into_the_catalog(
         let target = RData::CNAME(CNAME("web.service.consul.".parse().unwrap()));
         response.add_answer(Record::from_rdata(query.queries[0].name.clone(), DAY, target));
         Some(response)
-    });
-    let agent = with_recursors(&[recursor.await], "2s").await;
+    })
+    .await;
+    let agent = with_recursors(&[recursor], "2s").await;
+
     let cases = [
         ("out.corp A", "NOERROR 1 192.0.2.7"),
         ("shop.example A", "NOERROR 1 10.0.0.1"),
@@ -214,10 +227,12 @@ async fn cname_resolves_despite_a_slow_or_dead_recursor() {
     let respond = |query: &_| Some(addresses(query, &["192.0.2.7"]));
     let slow = vec![delayed(Duration::from_millis(1_300), respond).await];
     let dead_first = vec![scripted(|_| None).await, scripted(respond).await];
+
     for recursors in [slow, dead_first] {
         let agent = with_recursors(&recursors, "2s").await;
-        let answer = agent.query_over(Transport::Tcp, "db.service.consul A".parse().unwrap());
-        assert_eq!(summary(&answer.await), "NOERROR 1 192.0.2.7");
+        let question = "db.service.consul A".parse().unwrap();
+        let answer = agent.query_over(Transport::Tcp, question).await;
+        assert_eq!(summary(&answer), "NOERROR 1 192.0.2.7");
         agent.stop().await;
     }
 }
@@ -233,6 +248,7 @@ async fn cname_with_unresolvable_target_is_servfail() {
         let errors = dig::extended_errors(answer.message.edns.as_ref().unwrap());
         // Extended DNS Error 22 is "No Reachable Authority".
         assert_eq!(errors, [(22, String::new())]);
+
         let alias = agent.query("db.service.consul CNAME").await;
         assert_eq!(alias.code(), ResponseCode::NoError);
         agent.stop().await;
@@ -243,9 +259,11 @@ async fn cname_with_unresolvable_target_is_servfail() {
 async fn pending_cname_does_not_block_later_tcp_queries() {
     let agent = with_recursors(&[scripted(|_| None).await], "60s").await;
     let mut stream = TcpStream::connect(agent.dns()).await.unwrap();
+
     for name in ["out.corp.", "web.service.consul."] {
         send(&mut stream, &query(name)).await.unwrap();
     }
+
     let first = receive(&mut stream).await.unwrap();
     assert_eq!(first.queries[0].name.to_ascii(), "web.service.consul.");
     agent.stop().await;

@@ -49,7 +49,9 @@ fn is_nodata(answer: &Answer) -> bool {
 async fn registration_is_visible_in_dns_immediately() {
     let agent = TestAgent::start().await;
     assert!(is_nxdomain(&agent.query("web.service.consul SRV").await));
+
     register_web(&agent).await;
+
     let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports(), [8001, 8002, 8003]);
     assert!(answer.message.metadata.authoritative);
@@ -57,6 +59,7 @@ async fn registration_is_visible_in_dns_immediately() {
         let glue = answer.glue(&target).map(|address| address.to_string());
         assert!(glue.is_some_and(|address| address.starts_with("10.0.0.")), "{target}");
     }
+
     let answer = agent.query("v1.web.service.dc1.consul A").await;
     assert_eq!(answer.data(), ["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
     let answer = agent.query("_web._tcp.service.consul SRV").await;
@@ -68,15 +71,19 @@ async fn registration_is_visible_in_dns_immediately() {
 async fn instance_is_omitted_while_critical_or_in_maintenance() {
     let agent = TestAgent::start().await;
     register_web(&agent).await;
+
     agent.put("/v1/agent/check/fail/service:web-1", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports(), [8002, 8003]);
+
     agent.put("/v1/agent/check/warn/service:web-1", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports(), [8001, 8002, 8003], "a warning instance is still returned");
+
     agent.put("/v1/agent/maintenance?enable=true", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
+
     agent.put("/v1/agent/maintenance?enable=false", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports().len(), 3);
@@ -89,6 +96,7 @@ async fn expired_ttl_check_removes_its_instance() {
     let check = json!({"TTL": "200ms", "Status": "passing"});
     agent.register(json!({"Name": "web", "Port": 80, "Check": check})).await;
     eventually(async || is_nodata(&agent.query("web.service.consul SRV").await)).await;
+
     agent.put("/v1/agent/service/deregister/web", Value::Null).await;
     assert!(is_nxdomain(&agent.query("web.service.consul SRV").await));
     agent.stop().await;
@@ -98,10 +106,13 @@ async fn expired_ttl_check_removes_its_instance() {
 async fn ipv6_addresses_are_answered_as_aaaa() {
     let agent = TestAgent::start().await;
     register_dual(&agent).await;
+
     assert_eq!(agent.query("db.service.consul AAAA").await.data(), ["2001:db8::2"]);
     assert_eq!(agent.query("dual.node.consul AAAA").await.data(), ["2001:db8::1"]);
+
     let answer = agent.query("db.service.consul A").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
+
     let answer = agent.query("db.service.consul SRV").await;
     let target = answer.targets().first().unwrap().to_ascii();
     assert_eq!(target, "20010db8000000000000000000000002.addr.dc1.consul.");
@@ -125,12 +136,15 @@ async fn ptr_queries_return_node_and_service_names() {
     let agent = TestAgent::start().await;
     register_dual(&agent).await;
     register_web(&agent).await;
+
     let answer = agent.query("2.0.0.10.in-addr.arpa PTR").await;
     assert_eq!(answer.data(), ["web.service.dc1.consul."]);
+
     // The reverse name of 2001:db8::1, the address of the node `dual`.
     let name = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2.ip6.arpa";
     let answer = agent.query(&format!("{name} PTR")).await;
     assert_eq!(answer.data(), ["dual.node.dc1.consul."]);
+
     assert!(is_nxdomain(&agent.query("9.0.0.10.in-addr.arpa PTR").await));
     let answer = agent.query("2.0.0.10.in-addr.arpa A").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
@@ -153,6 +167,7 @@ mod rfc2308 {
             let answer = agent.query(question).await;
             assert!(is_nxdomain(&answer) && answer.has_soa(), "{question}: {answer}");
         }
+
         for question in ["web.service.consul AAAA", "web.service.consul MX", "n1.node.consul SRV"] {
             let answer = agent.query(question).await;
             assert!(is_nodata(&answer) && answer.has_soa(), "{question}: {answer}");
@@ -185,6 +200,7 @@ mod rfc8020 {
             assert!(is_nxdomain(&answer), "{answer}");
             assert_eq!(answer.message.authorities[0].name.to_ascii(), "consul.");
         }
+
         // `inner.consul` exists because it is an ancestor of the alternative domain.
         assert!(is_nodata(&agent.query("inner.consul A").await));
         let answer = agent.query("0a000001.addr.web.consul AAAA").await;
@@ -198,9 +214,11 @@ mod rfc8020 {
         let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
         let client = TestAgent::try_named("c1", &config).await.unwrap();
         eventually(async || !client.query("n1.node.consul A").await.data().is_empty()).await;
+
         // A resolver with the search domain `consul` turns `web` into `web.consul`. That name lacks
         // a label such as `service`, so it cannot exist, whatever the catalog holds.
         eventually(async || is_nxdomain(&client.query("web.consul A").await)).await;
+
         server.stop().await;
         // Once the client's cached list of datacenters is too stale, names in unknown datacenters
         // return SERVFAIL.
@@ -290,6 +308,7 @@ mod rfc6891 {
                     "Service": {"Service": "big", "Port": number}}))
                 .await;
         }
+
         let mut previous_count = 0;
         for bytes in [512, 513, 600, 1024, 1232, 4096] {
             let question = plain("big.service.consul SRV").with_edns(bytes);
@@ -300,6 +319,7 @@ mod rfc6891 {
             assert!(count >= previous_count && count > 0, "{count} after {previous_count}");
             previous_count = count;
         }
+
         let answer = agent.query_over(Transport::Tcp, plain("big.service.consul SRV")).await;
         assert_eq!(answer.ports().len(), 60);
         agent.stop().await;
@@ -313,6 +333,7 @@ mod rfc6891 {
                 .register(json!({"ID": format!("w{number}"), "Name": "many", "Port": number}))
                 .await;
         }
+
         let answer = agent.query_over(Transport::Udp, plain("many.service.consul SRV")).await;
         assert_eq!(answer.ports().len(), 3);
         assert!(answer.bytes <= 512 && answer.message.edns.is_none());
@@ -327,6 +348,7 @@ async fn enable_truncate_sets_the_tc_bit() {
     for number in 1..=10 {
         agent.register(json!({"ID": format!("w{number}"), "Name": "many", "Port": number})).await;
     }
+
     let answer = agent.query_over(Transport::Udp, plain("many.service.consul SRV")).await;
     assert!(answer.message.metadata.truncation);
     agent.stop().await;
@@ -340,6 +362,7 @@ async fn pipelined_questions_over_tcp_are_all_answered() {
     let questions: Vec<Question> = (0..50)
         .map(|number| plain(&format!("web.service.consul {}", kinds[number % kinds.len()])))
         .collect();
+
     let answers = send_pipelined(agent.dns(), &questions, TIMEOUT).await.unwrap();
     assert_eq!(answers.len(), questions.len());
     for (number, answer) in answers.iter().enumerate() {
@@ -360,19 +383,24 @@ async fn dns_config_settings_affect_responses() {
     )
     .await;
     register_web(&agent).await;
+
     let answer = agent.query("web.service.one.example A").await;
     // `a_record_limit` allows one record, and `service_ttl` gives `web` 23 s.
     assert_eq!((answer.data().len(), answer.message.answers[0].ttl), (1, 23));
+
     let answer = agent.query("n1.node.two.example A").await;
     assert_eq!(answer.message.answers[0].ttl, 11);
+
     let answer = agent.query("none.service.two.example A").await;
     let soa = answer.message.authorities.first().unwrap();
     let owner = soa.name.to_ascii();
     assert_eq!((soa.ttl, &*owner), (7, "service.two.example."));
+
     // With `only_passing`, an instance in the warning state is omitted.
     agent.put("/v1/agent/check/warn/service:web-1", Value::Null).await;
     let answer = agent.query("web.service.one.example SRV").await;
     assert_eq!(answer.ports(), [8002, 8003]);
+
     // The default domain is no longer served.
     assert_eq!(agent.query("web.service.consul A").await.code(), ResponseCode::Refused);
     agent.stop().await;
@@ -412,6 +440,7 @@ async fn port_conflict_error_names_the_address() {
     let text = error.to_string();
     assert!(matches!(error, StartError::Dns(_)), "{text}");
     assert!(text.contains("127.0.0.1") && text.contains(&port.to_string()), "{text}");
+
     // The first agent is unaffected.
     register_web(&first).await;
     assert_eq!(first.query("web.service.consul A").await.data().len(), 3);
@@ -435,27 +464,40 @@ async fn agent_serves_both_static_zones_and_the_catalog() {
 }
 
 #[cfg(target_os = "linux")]
+struct ThreadStat {
+    is_dns_worker: bool,
+    niceness: i32,
+}
+
+/// Reads the `stat` file in a thread's directory in `/proc`. Returns `None` once it has ended.
+#[cfg(target_os = "linux")]
+fn thread_stat(directory: &std::path::Path) -> Option<ThreadStat> {
+    let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
+    // The thread's name is in parentheses, and the nice value is the 17th field after it.
+    let (name, fields) = stat.rsplit_once(')')?;
+    let niceness = fields.split(' ').nth(17)?.parse().ok()?;
+    Some(ThreadStat { is_dns_worker: name.contains("(dns-"), niceness })
+}
+
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn dns_worker_threads_get_higher_priority_where_permitted() {
-    // Returns whether the thread is a DNS worker, and its nice value.
-    let niceness = |task: std::path::PathBuf| {
-        let stat = std::fs::read_to_string(task.join("stat")).ok()?;
-        // The thread's name is in parentheses, and the nice value is the 17th field after it.
-        let (name, fields) = stat.rsplit_once(')')?;
-        Some((name.contains("(dns-"), fields.split(' ').nth(17)?.parse::<i32>().ok()?))
-    };
-    let base_niceness = niceness("/proc/thread-self".into()).unwrap().1;
+    let base_niceness = thread_stat("/proc/thread-self".as_ref()).unwrap().niceness;
     // Find out on a throwaway thread whether this process may raise its priority.
     let probe = std::thread::spawn(|| rustix::process::nice(-3).is_ok());
-    let expected = if probe.join().unwrap() { (base_niceness - 3).max(-20) } else { base_niceness };
+    let may_raise_priority = probe.join().unwrap();
+    let expected = if may_raise_priority { (base_niceness - 3).max(-20) } else { base_niceness };
+
     // Other tests run agents in this process too, but none of them sets a `worker_priority` of 3.
     // So a thread with the raised priority belongs to this agent.
     let agent = TestAgent::with_config(r#"{"dns_config": {"worker_priority": 3}}"#).await;
+
     eventually(async || {
-        let mut tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
-        tasks.any(|task| niceness(task.path()) == Some((true, expected)))
+        let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+        let mut threads = tasks.filter_map(|task| thread_stat(&task.path()));
+        threads.any(|thread| thread.is_dns_worker && thread.niceness == expected)
     })
     .await;
-    assert_eq!(niceness("/proc/thread-self".into()).unwrap().1, base_niceness);
+    assert_eq!(thread_stat("/proc/thread-self".as_ref()).unwrap().niceness, base_niceness);
     agent.stop().await;
 }

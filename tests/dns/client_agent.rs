@@ -35,13 +35,14 @@ impl Pair {
         Self::with_configs(config.clone(), config).await
     }
 
-    pub(super) async fn with_configs(server: Value, mut client: Value) -> Self {
-        let server = TestAgent::with_config(&server.to_string()).await;
+    pub(super) async fn with_configs(server_config: Value, mut client_config: Value) -> Self {
+        let server = TestAgent::with_config(&server_config.to_string()).await;
         server.wait_until_registered().await;
-        client["server"] = false.into();
-        let content = client.to_string();
-        let client = TestAgent::try_named("c1", &content).await;
-        let client = client.expect("the client agent starts");
+
+        client_config["server"] = false.into();
+        let content = client_config.to_string();
+        let client = TestAgent::try_named("c1", &content).await.expect("the client agent starts");
+
         let path = format!("/v1/agent/join/{}", server.lan());
         let joined = put(client.http_address(), &path, "").await;
         assert_eq!(joined.status, 200, "{}", joined.text());
@@ -74,8 +75,10 @@ impl Pair {
     pub(super) async fn metric(&self, name: &str) -> f64 {
         let path = "/v1/agent/metrics?format=prometheus";
         let text = get(self.client.http_address(), path).await.text();
-        let line = text.lines().find_map(|line| line.strip_prefix(name));
-        line.unwrap_or_else(|| panic!("no {name} in {text}")).trim().parse().unwrap()
+        let Some(value) = text.lines().find_map(|line| line.strip_prefix(name)) else {
+            panic!("no {name} in {text}");
+        };
+        value.trim().parse().unwrap()
     }
 
     pub(super) async fn stop(self) {
@@ -108,6 +111,7 @@ async fn client_answers_uncached_names_exactly_as_the_server_does() {
     pair.register("web2", "10.0.0.2", alias).await;
     let printer = json!({"Service": "printer", "Tags": ["ipp"], "Port": 631});
     pair.register("a.dotted", "10.0.0.3", printer).await;
+
     for question in [
         "alias.service.consul A",
         "web.service.consul A",
@@ -142,20 +146,21 @@ async fn client_answers_uncached_names_exactly_as_the_server_does() {
     ] {
         let expected = pair.server.query(question).await;
         let actual = pair.client.query(question).await;
+
         assert_eq!(code(&actual), code(&expected), "{question}");
         assert_eq!(errors(&actual), errors(&expected), "{question}");
-        let glue = |answer: &Answer| answer.message.additionals.len();
-        assert_eq!(glue(&actual), glue(&expected), "{question}");
-        let comparable = |answer: &Answer| {
-            // The SOA serial is a timestamp, so compare only the record count.
-            let data = answer.data();
-            let mut data: Vec<_> =
-                if question.ends_with("SOA") { vec![data.len().to_string()] } else { data };
-            data.sort();
-            data
-        };
-        assert_eq!(comparable(&actual), comparable(&expected), "{question}");
+        assert_eq!(
+            actual.message.additionals.len(),
+            expected.message.additionals.len(),
+            "{question}"
+        );
         assert_eq!(actual.has_soa(), expected.has_soa(), "{question}");
+        if question.ends_with("SOA") {
+            // The SOA serial is a timestamp, so compare only the record count.
+            assert_eq!(actual.data().len(), expected.data().len(), "{question}");
+        } else {
+            assert_eq!(actual.data(), expected.data(), "{question}");
+        }
     }
     pair.stop().await;
 }
@@ -166,10 +171,12 @@ async fn concurrent_first_queries_share_one_read() {
     pair.register("web1", "10.0.0.1", json!({"Service": "web"})).await;
     // This metric counts the reads that the client sends to a server to fill its cache.
     let before = pair.metric("herald_views_reads_total").await;
+
     let queries = (0..100).map(|_| pair.client.query("web.service.consul A"));
     for answer in join_all(queries).await {
         assert_eq!(answer.data(), ["10.0.0.1"]);
     }
+
     let after = pair.metric("herald_views_reads_total").await;
     assert!((after - before - 1.0).abs() < 0.1, "{before} {after}");
     pair.stop().await;
@@ -180,23 +187,28 @@ async fn client_sees_changes_made_at_the_server() {
     let pair = Pair::start().await;
     let question = "web.service.consul A";
     assert_eq!(code(&pair.client.query(question).await), "NXDOMAIN");
+
     pair.register("web1", "10.0.0.1", json!({"Service": "web"})).await;
     pair.wait_for_records(question, &["10.0.0.1"]).await;
     pair.register("web2", "10.0.0.2", json!({"Service": "web"})).await;
     pair.wait_for_records(question, &["10.0.0.1", "10.0.0.2"]).await;
+
     let check = json!({"Node": "web1", "Address": "10.0.0.1",
         "Check": {"Name": "up", "ServiceID": "web", "Status": "critical"}});
     pair.server.register_in_catalog(check).await;
     pair.wait_for_records(question, &["10.0.0.2"]).await;
+
     let moved = json!({"Node": "web2", "Address": "10.0.0.3"});
     pair.server.register_in_catalog(moved).await;
     pair.wait_for_records(question, &["10.0.0.3"]).await;
+
     let deregistration = json!({"Node": "web2"});
     pair.server.put("/v1/catalog/deregister", deregistration).await;
     pair.wait_for_records(question, &[]).await;
     // The only remaining instance is critical, so the answer is empty and has an extended error.
     let answer = pair.client.query(question).await;
     assert_eq!((code(&answer).as_str(), errors(&answer)), ("NOERROR", vec![0]));
+
     pair.server.put("/v1/catalog/deregister", json!({"Node": "web1"})).await;
     eventually(async || code(&pair.client.query(question).await) == "NXDOMAIN").await;
     pair.stop().await;
@@ -209,8 +221,10 @@ async fn cached_names_are_served_stale_without_servers() {
     for question in ["web.service.consul A", "1.0.0.10.in-addr.arpa PTR", "web1.node.consul A"] {
         assert_eq!(pair.client.query(question).await.data().len(), 1, "{question}");
     }
+
     let Pair { server, client } = pair;
     server.stop().await;
+
     eventually(async || {
         let answer = client.query("web.service.consul A").await;
         assert_eq!(answer.data(), ["10.0.0.1"]);
@@ -221,6 +235,7 @@ async fn cached_names_are_served_stale_without_servers() {
         let answer = client.query(question).await;
         assert_eq!((answer.data().len(), errors(&answer)), (1, vec![3]), "{question}");
     }
+
     // A name that was never cached may exist, so it must not be NXDOMAIN.
     for question in ["other.service.consul A", "other.node.consul A", "9.0.0.10.in-addr.arpa PTR"] {
         let answer = client.query(question).await;
@@ -235,23 +250,28 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     let pair = Pair::start().await;
     pair.register("web1", "10.0.0.1", json!({"Service": "web"})).await;
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
+
     // Flood until there have been more NXDOMAIN responses than the negative cache holds. The agent
     // looks up at most 500 new names per second, so this takes a certain time rather than a certain
     // number of queries.
-    let (start, mut nxdomain_count) = (clock::monotonic(), 0);
-    for batch in (0_u32..).take_while(|_| start.elapsed() < Duration::from_secs(120)) {
+    let flood_size = 4_200;
+    let start = clock::monotonic();
+    let mut nxdomain_count = 0;
+    let mut batch = 0;
+    while nxdomain_count <= flood_size && start.elapsed() < Duration::from_secs(120) {
         let names: Vec<_> =
             (0..40).map(|number| format!("x{batch}-{number}.service.consul A")).collect();
         let answers = join_all(names.iter().map(|name| pair.client.query(name))).await;
-        for code in answers.iter().map(code) {
-            assert!(["NXDOMAIN", "SERVFAIL"].contains(&code.as_str()));
-            nxdomain_count += usize::from(code == "NXDOMAIN");
+        for answer in &answers {
+            match code(answer).as_str() {
+                "NXDOMAIN" => nxdomain_count += 1,
+                other => assert_eq!(other, "SERVFAIL"),
+            }
         }
-        if nxdomain_count > 4_200 {
-            break;
-        }
+        batch += 1;
     }
-    assert!(nxdomain_count > 4_200, "{nxdomain_count}");
+    assert!(nxdomain_count > flood_size, "{nxdomain_count}");
+
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
     // The negative cache (`herald_views_missing`) stays within its limit of 4,096 names, and the
     // flood added no cached copies of catalog data (`herald_views`). The space after `herald_views`
@@ -269,6 +289,7 @@ async fn every_answer_is_current_if_allow_stale_is_off() {
         let answer = pair.client.query("web.service.consul SRV").await;
         assert_eq!((answer.ports(), errors(&answer)), (vec![port], vec![]));
     }
+
     let Pair { server, client } = pair;
     server.stop().await;
     let answer = client.query("web.service.consul SRV").await;
@@ -281,6 +302,7 @@ async fn every_answer_is_current_if_allow_stale_is_off() {
 async fn explain_on_a_client_fetches_from_a_server() {
     let pair = Pair::start().await;
     pair.register("web1", "10.0.0.1", json!({"Service": "web"})).await;
+
     let path = "/v1/dns/explain?name=web.service.consul&type=A";
     let explained = get(pair.client.http_address(), path).await.json();
     assert_eq!(explained["Rule"], "service", "{explained}");
@@ -288,6 +310,7 @@ async fn explain_on_a_client_fetches_from_a_server() {
     assert_eq!(explained["Answers"][1]["Status"], "NOERROR", "{explained}");
     let notes = explained["Notes"].to_string();
     assert!(notes.contains("client agent"), "{notes}");
+
     let path = "/v1/dns/explain?name=none.service.consul&type=A";
     let explained = get(pair.client.http_address(), path).await.json();
     assert_eq!(explained["Answers"][1]["Status"], "NXDOMAIN", "{explained}");
@@ -299,7 +322,9 @@ async fn negative_cache_entry_expires_quickly() {
     let pair = Pair::start().await;
     let question = "late.service.consul A";
     assert_eq!(code(&pair.client.query(question).await), "NXDOMAIN");
+
     pair.register("web1", "10.0.0.1", json!({"Service": "late"})).await;
+
     let wait_for_record = tokio::time::timeout(Duration::from_secs(8), async {
         while pair.data(question).await.is_empty() {
             tokio::task::yield_now().await;

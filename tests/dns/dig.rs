@@ -61,14 +61,11 @@ async fn assert_dig_output(cases: &[(&str, &[&str])]) {
             let found = normalized.iter().any(|output_line| output_line.contains(line));
             assert!(found, "dig {arguments}: {line:?} is missing in\n{output}");
         }
+
         // `dig` requests recursion by default, and warns that it is not available. Any other
         // warning is a bug in herald.
         let has_warning = output.replace("WARNING: recursion requested", "").contains("WARNING");
-        assert!(
-            !has_warning,
-            "dig {arguments} prints a warning:
-{output}"
-        );
+        assert!(!has_warning, "dig {arguments} prints a warning:\n{output}");
     }
     agent.stop().await;
 }

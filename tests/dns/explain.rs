@@ -26,8 +26,14 @@ use herald_types::{
     Weights,
 };
 
+use crate::cli::{Finished, finish};
 use crate::support::agent::TestAgent;
 use crate::support::http::get;
+
+// An explanation has an answer for each kind of client. These are their positions.
+const WITHOUT_EDNS: usize = 0;
+const WITH_EDNS: usize = 1;
+const OVER_TCP: usize = 2;
 
 fn node(name: &str, address: &str) -> Node {
     Node {
@@ -116,8 +122,7 @@ impl Fixture {
         }
     }
 
-    /// Explains `question`, such as `web.service.consul A`. The `answers` of the result are, in
-    /// order, for UDP without EDNS, UDP with EDNS, and TCP.
+    /// Explains `question`, such as `web.service.consul A`.
     async fn explain(&self, question: &str) -> Explanation {
         let (name, record_type) = question.split_once(' ').unwrap();
         let parsed = Question::parse(name, record_type).unwrap();
@@ -156,6 +161,7 @@ mod reasons {
         let service_check = check("http", Status::Critical, Some("web"));
         let text = exclusion_reason(vec![service_check.clone()]).await;
         assert_eq!(text, "critical: check http (as of index 1)");
+
         let node_check = check("serfHealth", Status::Critical, None);
         let passing = check("disk", Status::Passing, None);
         let text = exclusion_reason(vec![service_check, passing, node_check]).await;
@@ -176,6 +182,7 @@ mod reasons {
         };
         fixture.register(node("n1", "10.0.0.1"), row.into_model().unwrap(), Vec::new());
         fixture.register(node("n2", "10.0.0.2"), web("plain", &[], ""), Vec::new());
+
         for question in ["web.service.grpc.port.consul SRV", "_grpc._tcp.web.service.consul SRV"] {
             let (included, excluded) = fixture.instances(question).await;
             assert_eq!(included, ["named"], "{question}");
@@ -185,16 +192,17 @@ mod reasons {
 
     #[tokio::test]
     async fn reason_length_is_bounded() {
-        let checks = |count: usize| {
-            let critical_check =
-                |number| check(&format!("c{number:02}"), Status::Critical, Some("web"));
-            (0..count).map(critical_check).collect()
+        let critical_checks = |count: usize| {
+            (0..count)
+                .map(|number| check(&format!("c{number:02}"), Status::Critical, Some("web")))
+                .collect()
         };
         // A reason names at most 8 checks.
-        assert!(exclusion_reason(checks(8)).await.ends_with(", check c07 (as of index 1)"));
-        assert!(
-            exclusion_reason(checks(10)).await.ends_with("check c07 (as of index 1), and 2 more")
-        );
+        let reason = exclusion_reason(critical_checks(8)).await;
+        assert!(reason.ends_with(", check c07 (as of index 1)"));
+        let reason = exclusion_reason(critical_checks(10)).await;
+        assert!(reason.ends_with("check c07 (as of index 1), and 2 more"));
+
         let id = format!("{SERVICE_MAINTENANCE}web");
         let mut maintenance = check(&id, Status::Critical, Some("web"));
         maintenance.notes = "é".repeat(10_000).into();
@@ -210,28 +218,26 @@ mod reasons {
         let failed = check("http", Status::Critical, Some("web"));
         let text = exclusion_reason(vec![failed, maintenance]).await;
         assert_eq!(text, "in maintenance: upgrade");
+
         let node_check = check(NODE_MAINTENANCE, Status::Critical, None);
         assert_eq!(exclusion_reason(vec![node_check]).await, "node in maintenance");
     }
 
     #[tokio::test]
     async fn warning_instance_is_included_unless_only_passing() {
-        for (only_passing, is_included) in [(false, true), (true, false)] {
+        for (only_passing, is_included, reason) in [
+            (false, true, "node n1 port 80 weight 2, warning: check load (as of index 1)"),
+            (true, false, "only_passing: warning: check load (as of index 1)"),
+        ] {
             let mut fixture = Fixture::with_options(|options| options.only_passing = only_passing);
             let warning = check("load", Status::Warning, Some("web"));
             fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), vec![warning]);
+
             let explanation = fixture.explain("web.service.consul SRV").await;
+
             let instance = explanation.instances.unwrap().shown.pop().unwrap();
             assert_eq!(instance.included, is_included);
-            let warning = "warning: check load (as of index 1)";
-            assert_eq!(
-                instance.reason,
-                if is_included {
-                    format!("node n1 port 80 weight 2, {warning}")
-                } else {
-                    format!("only_passing: {warning}")
-                }
-            );
+            assert_eq!(instance.reason, reason);
         }
     }
 
@@ -241,14 +247,15 @@ mod reasons {
         fixture.register(node("n1", "10.0.0.1"), web("both", &["v1", "Blue"], ""), Vec::new());
         fixture.register(node("n2", "10.0.0.2"), web("one", &["v1"], ""), Vec::new());
         fixture.register(node("n3", "10.0.0.3"), web("none", &[], ""), Vec::new());
+
         let (included, excluded) = fixture.instances("v1.blue.web.service.consul A").await;
         assert_eq!(included, ["both"]);
         assert_eq!(excluded, ["tag: no blue among v1", "tag: no v1, it has no tags"]);
+
         let explanation = fixture.explain("v1.blue.web.service.consul A").await;
-        assert_eq!(
-            (explanation.rule.as_str(), explanation.tags),
-            ("several tags", vec!["v1".to_owned(), "blue".to_owned()])
-        );
+        assert_eq!(explanation.rule, "several tags");
+        assert_eq!(explanation.tags, ["v1", "blue"]);
+
         let (included, excluded) = fixture.instances("v2.web.service.consul A").await;
         assert_eq!((included.len(), excluded.len()), (0, 3));
     }
@@ -261,16 +268,20 @@ mod reasons {
         fixture.register(node("n3", "10.0.0.3"), web("host", &[], "db.example.net"), Vec::new());
         let host = "address is the host name db.example.net, and others have addresses \
                     (RFC 2181 section 10.1)";
+
         let (included, excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(included, ["four"]);
         assert_eq!(excluded, ["address is IPv6 but A was queried", host]);
+
         let (included, excluded) = fixture.instances("web.service.consul AAAA").await;
         assert_eq!(included, ["six"]);
         assert_eq!(excluded, ["address is IPv4 but AAAA was queried", host]);
+
         let (included, _) = fixture.instances("web.service.consul ANY").await;
         assert_eq!(included, ["four", "six"]);
         let (included, _) = fixture.instances("web.service.consul SRV").await;
         assert_eq!(included, ["four", "six", "host"]);
+
         let (included, excluded) = fixture.instances("web.service.consul TXT").await;
         assert_eq!(included, [""; 0]);
         assert_eq!(excluded[0], "instances have no TXT records");
@@ -282,12 +293,13 @@ mod reasons {
         for (name, host) in [("n1", "A.example.net"), ("n2", "b.example.net")] {
             fixture.register(node(name, "10.0.0.1"), web(name, &[], host), Vec::new());
         }
+
         let explanation = fixture.explain("web.service.consul MX").await;
         assert_eq!(explanation.records.answer.len(), 1);
         let instances = explanation.instances.unwrap();
         assert_eq!(instances.included, 2);
         assert_eq!(instances.shown[0].reason, "CNAME a.example.net");
-        assert_eq!(explanation.answers[2].limit, None);
+        assert_eq!(explanation.answers[OVER_TCP].limit, None);
     }
 
     #[tokio::test]
@@ -296,9 +308,11 @@ mod reasons {
         for name in ["n1", "n2"] {
             fixture.register(node(name, "10.0.0.9"), web("web", &[], ""), Vec::new());
         }
+
         let (included, excluded) = fixture.instances("web.service.consul A").await;
         assert_eq!(included, ["web"]);
         assert_eq!(excluded, ["same record as web on n1: 10.0.0.9"]);
+
         // The SRV records are not duplicates, because each has its own node as target.
         let (included, _) = fixture.instances("web.service.consul SRV").await;
         assert_eq!(included.len(), 2);
@@ -328,7 +342,9 @@ mod limits {
     async fn limit_that_shortens_the_answer_is_named_for_each_kind_of_client() {
         let mut fixture = Fixture::new();
         fixture.populate(100);
+
         let explanation = fixture.explain("web.service.consul A").await;
+
         // Each text begins with the number of records that were left out. For example, "97 of 100"
         // means that 3 records were sent.
         assert_eq!(
@@ -342,7 +358,7 @@ mod limits {
         assert!(explanation.answers.iter().all(|answer| !answer.truncated));
         let counts = explanation.answers.iter().map(|answer| answer.records);
         assert_eq!(counts.collect::<Vec<_>>(), [3, 74, 100]);
-        assert!(explanation.answers[1].bytes <= 1232);
+        assert!(explanation.answers[WITH_EDNS].bytes <= 1232);
     }
 
     #[tokio::test]
@@ -352,6 +368,7 @@ mod limits {
         let explanation = fixture.explain("web.service.consul A").await;
         let text = Some("3 of 5: dns_config.a_record_limit is 2");
         assert_eq!(limits(&explanation), [text; 3]);
+
         let explanation = fixture.explain("web.service.consul SRV").await;
         let plain = Some("2 of 5: dns_config.udp_answer_limit is 3");
         assert_eq!(limits(&explanation), [plain, None, None]);
@@ -374,6 +391,7 @@ mod limits {
             let node = node(&format!("n{number:04}"), &address);
             fixture.register(node, web("web", &[], ""), Vec::new());
         }
+
         let instances = fixture.explain("web.service.consul A").await.instances.unwrap();
         assert_eq!((instances.registered, instances.included), (1_001, 1_001));
         assert_eq!(instances.shown.len(), 1_000);
@@ -426,13 +444,15 @@ www.example A | static zone | SERVFAIL | zone example.
         fixture.sources.datacenters.set(["dc2".parse().unwrap()]);
         fixture.register(node("n1", "10.0.0.1"), web("web", &["v1"], "10.1.0.1"), Vec::new());
         fixture.register(node("a.b", "10.0.0.2"), web("web2", &["x.y"], ""), Vec::new());
+
         for line in RULES.trim().lines() {
             let fields: Vec<&str> = line.split(" | ").collect();
             let &[question, rule, status, meaning] = fields.as_slice() else {
                 panic!("{line}");
             };
             let explanation = fixture.explain(question).await;
-            let actual = (explanation.rule.as_str(), explanation.answers[1].status.as_str());
+            let actual =
+                (explanation.rule.as_str(), explanation.answers[WITH_EDNS].status.as_str());
             assert_eq!(actual, (rule, status), "{question}: {}", explanation.meaning);
             assert!(explanation.meaning.contains(meaning), "{question}: {}", explanation.meaning);
         }
@@ -450,6 +470,7 @@ www.example A | static zone | SERVFAIL | zone example.
         let mut other = web("other", &[], "");
         other.name = "other".parse().unwrap();
         fixture.register(node("n1", "10.0.0.1"), other, Vec::new());
+
         for (question, seconds, source) in [
             ("web.service.consul A", 5, r#"dns_config.service_ttl["w*"]"#),
             ("other.service.consul A", 0, "default, dns_config.service_ttl has no key for it"),
@@ -474,10 +495,14 @@ www.example A | static zone | SERVFAIL | zone example.
         let mut fixture = Fixture::new();
         let critical = check("http", Status::Critical, Some("web"));
         fixture.register(node("n1", "10.0.0.1"), web("web", &[], ""), vec![critical]);
+
         let explanation = fixture.explain("web.service.consul A").await;
         // The text is the extended error's code (0, "Other") and its message.
-        assert_eq!(explanation.answers[1].errors, ["0: 1 instance: 1 critical"]);
-        assert_eq!(explanation.answers[0].errors, [""; 0], "an extended error needs EDNS");
+        assert_eq!(explanation.answers[WITH_EDNS].errors, ["0: 1 instance: 1 critical"]);
+        assert_eq!(
+            explanation.answers[WITHOUT_EDNS].errors, [""; 0],
+            "an extended error needs EDNS"
+        );
     }
 
     #[tokio::test]
@@ -485,11 +510,12 @@ www.example A | static zone | SERVFAIL | zone example.
         let mut fixture = Fixture::new();
         fixture.populate(1);
         fixture.sources.freshness.set_last_contact(Duration::from_secs(60));
+
         let explanation = fixture.explain("web.service.consul A").await;
         assert_eq!(explanation.notes.len(), 1);
         assert!(explanation.notes[0].starts_with("the leader was last heard from 60"));
         // Extended DNS Error 3 is "Stale Answer".
-        assert_eq!(explanation.answers[1].errors, ["3"]);
+        assert_eq!(explanation.answers[WITH_EDNS].errors, ["3"]);
     }
 
     #[tokio::test]
@@ -499,11 +525,13 @@ www.example A | static zone | SERVFAIL | zone example.
         // With `.node.dc1.<zone>` appended, this name is too long for the target of an SRV record.
         let long = format!("{0}.{0}.{0}", "x".repeat(59));
         fixture.register(node(&long, "10.0.0.1"), web("web", &[], ""), Vec::new());
+
         let name = format!("web.service.{zone}.");
         let explanation = fixture.explain(&format!("{name} SRV")).await;
         let note = "records that cannot be encoded were omitted".to_owned();
         assert!(explanation.notes.contains(&note), "{:?}", explanation.notes);
         assert_eq!(fixture.sources.unencodable.get(), 0);
+
         // When the same question arrives as a real DNS query, the `unencodable` counter does
         // increase.
         let mut query = Message::query();
@@ -573,8 +601,9 @@ async fn explanations_agree_with_what_dns_answers() {
     ] {
         let explained = explain(&agent, question).await;
         let answer = agent.query(question).await;
-        // The second entry of `Answers` is for UDP with EDNS, which is how `agent.query` asks.
-        let edns_answer = &explained["Answers"][1];
+
+        // `agent.query` sends its query over UDP with EDNS.
+        let edns_answer = &explained["Answers"][WITH_EDNS];
         let code = herald_dns_client::dig::mnemonic(answer.code());
         assert_eq!(edns_answer["Status"], json!(code), "{question}");
         assert_eq!(edns_answer["Records"], json!(answer.message.answers.len()), "{question}");
@@ -598,6 +627,7 @@ async fn explain_endpoint_returns_every_field() {
     assert_eq!(explained["Node"], Value::Null);
     let ttl = json!({"Seconds": 5, "Source": "dns_config.service_ttl[\"web\"]"});
     assert_eq!(explained["TTL"], ttl);
+
     let instances = &explained["Instances"];
     assert_eq!(instances["Registered"], json!(6));
     assert_eq!(instances["Included"], json!(2));
@@ -606,6 +636,7 @@ async fn explain_endpoint_returns_every_field() {
         "Reason": "10.0.0.6",
     });
     assert_eq!(instances["List"][5], last);
+
     assert_eq!(explained["Answers"].as_array().unwrap().len(), 3);
     assert_eq!(explained["Records"]["Answer"].as_array().unwrap().len(), 2);
     agent.stop().await;
@@ -627,10 +658,12 @@ async fn invalid_parameter_is_rejected_and_quoted_in_the_error() {
         let reply = get(agent.http_address(), &format!("/v1/dns/explain?{query}")).await;
         assert_eq!((reply.status, reply.text().as_str()), (400, text), "{query}");
     }
+
     let name = "x.".repeat(200);
     let reply = get(agent.http_address(), &format!("/v1/dns/explain?name={name}")).await;
     assert_eq!(reply.status, 400);
     assert!(reply.text().ends_with("takes 401 bytes, at most 255 are allowed"));
+
     let reply = get(agent.http_address(), "/v1/dns/explain?name=consul&type=TYPE65").await;
     assert_eq!(reply.json()["Type"], json!("HTTPS"));
     agent.stop().await;
@@ -653,14 +686,15 @@ async fn name_in_a_static_zone_is_explained_from_its_zone_file() {
     let file = directory.write("example.zone", zone);
     let content = json!({"zones_dir": file.parent().unwrap()});
     let agent = TestAgent::with_config(&content.to_string()).await;
+
     let explained = explain(&agent, "ns.example A").await;
     assert_eq!(explained["Rule"], json!("static zone"));
     assert_eq!(explained["Records"]["Answer"], json!(["ns.example.\t\t60\tIN\tA\t10.9.9.9"]));
     agent.stop().await;
 }
 
-/// Runs `herald explain` and returns its exit code, stdout and stderr.
-async fn run_explain(agent: &TestAgent, arguments: &[&str]) -> (i32, String, String) {
+/// Runs `herald explain` against `agent`.
+async fn run_explain(agent: &TestAgent, arguments: &[&str]) -> Finished {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_herald"));
     command
         .arg("explain")
@@ -668,27 +702,26 @@ async fn run_explain(agent: &TestAgent, arguments: &[&str]) -> (i32, String, Str
         .env("HERALD_HTTP_ADDR", agent.http_address().to_string())
         .kill_on_drop(true)
         .stdin(Stdio::null());
-    let output = tokio::time::timeout(Duration::from_secs(30), command.output());
-    let output = output.await.expect("the program exits in time").unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    let code = output.status.code().unwrap();
-    (code, text(output.stdout), text(output.stderr))
+    finish(command).await
 }
 
 /// Masks what varies between runs: Raft indexes, timestamps and the SOA serial.
 fn mask_variable_parts(text: &str) -> String {
-    let index = regex::Regex::new(r"index \d+").unwrap();
-    let serial = regex::Regex::new(r"hostmaster\.consul\. \d+").unwrap();
-    let text = index.replace_all(text, "index N");
-    let text = serial.replace_all(&text, "hostmaster.consul. TIME");
-    let time = regex::Regex::new(r"[\d-]{10}T[\d:]{8}Z").unwrap();
-    time.replace_all(&text, "TIME").into_owned()
+    let mut masked = text.to_owned();
+    for (pattern, mask) in [
+        (r"index \d+", "index N"),
+        (r"hostmaster\.consul\. \d+", "hostmaster.consul. TIME"),
+        (r"[\d-]{10}T[\d:]{8}Z", "TIME"),
+    ] {
+        masked = regex::Regex::new(pattern).unwrap().replace_all(&masked, mask).into_owned();
+    }
+    masked
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn explain_command_prints_tables() {
     let agent = agent().await;
-    let (code, out, err) = run_explain(&agent, &["v1.web.service.consul"]).await;
+    let Finished { code, out, err } = run_explain(&agent, &["v1.web.service.consul"]).await;
     assert_eq!((code, err.as_str()), (0, ""));
     let expected = "\
 Question:  v1.web.service.consul. A
@@ -720,7 +753,7 @@ v1.web.service.consul.\t5\tIN\tA\t10.0.0.2
 ";
     assert_eq!(mask_variable_parts(&out), expected);
 
-    let (code, out, _) = run_explain(&agent, &["v3.web.service.consul", "SRV"]).await;
+    let Finished { code, out, .. } = run_explain(&agent, &["v3.web.service.consul", "SRV"]).await;
     assert_eq!(code, 0);
     let expected = "
 Client              Status    Records  Bytes  TC  Left out
@@ -739,10 +772,12 @@ service.consul.\t\t0\tIN\tSOA\tns.consul. hostmaster.consul. TIME 3600 600 86400
 #[tokio::test(flavor = "multi_thread")]
 async fn explain_command_prints_json_and_errors() {
     let agent = agent().await;
-    let (code, out, _) = run_explain(&agent, &["-format=json", "web.service.consul", "SRV"]).await;
+    let Finished { code, out, .. } =
+        run_explain(&agent, &["-format=json", "web.service.consul", "SRV"]).await;
     assert_eq!(code, 0);
     let printed: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(printed["Rule"], json!("service"));
+
     for (arguments, expected) in [
         (&[][..], "A name is required, for example: herald explain web.service.consul SRV\n"),
         (&["a", "A", "B"], "Expected a name and an optional type, got 3 arguments\n"),
@@ -753,8 +788,7 @@ async fn explain_command_prints_json_and_errors() {
              label of 0 bytes, 1 to 63 are allowed)\n",
         ),
     ] {
-        let (code, out, err) = run_explain(&agent, arguments).await;
-        assert_eq!((code, out.as_str(), err.as_str()), (1, "", expected));
+        run_explain(&agent, arguments).await.assert_output(1, "", expected);
     }
     agent.stop().await;
 }
@@ -768,6 +802,7 @@ mod without_a_catalog {
         // A new `Freshness` says that this agent has never had contact with a server, so it has no
         // catalog yet.
         fixture.sources.freshness = Arc::new(Freshness::new());
+
         for (question, rule) in [
             ("web.service.consul A", "service"),
             ("n1.node.consul A", "node"),
@@ -778,13 +813,17 @@ mod without_a_catalog {
             assert_eq!(explanation.rule, rule);
             assert!(explanation.meaning.starts_with("not known"), "{question}");
             assert!(explanation.notes[0].contains("until a server has been reached"));
-            let with_edns = &explanation.answers[1];
+            let with_edns = &explanation.answers[WITH_EDNS];
             assert_eq!(with_edns.status, "SERVFAIL");
             // Extended DNS Error 14 is "Not Ready".
             assert!(with_edns.errors[0].contains("14"), "{:?}", with_edns.errors);
             assert_eq!(explanation.ttl, None);
         }
+
         let apex = fixture.explain("consul SOA").await;
-        assert_eq!((apex.rule.as_str(), apex.answers[0].status.as_str()), ("apex", "NOERROR"));
+        assert_eq!(
+            (apex.rule.as_str(), apex.answers[WITHOUT_EDNS].status.as_str()),
+            ("apex", "NOERROR")
+        );
     }
 }

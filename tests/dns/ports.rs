@@ -37,7 +37,10 @@ async fn named_port_is_served_until_it_is_removed() {
 async fn named_ports_are_returned_and_can_be_sent_again() {
     let pair = Pair::alike(json!({})).await;
     let address = pair.client.http_address();
-    let ports = json!([{"Name": "grpc", "Port": 9090, "Default": false}, {"Name": "http", "Port": 8080, "Default": true}]);
+    let ports = json!([
+        {"Name": "grpc", "Port": 9090, "Default": false},
+        {"Name": "http", "Port": 8080, "Default": true},
+    ]);
     pair.register("x", "10.0.0.1", json!({"Service": "api", "Ports": ports})).await;
 
     let row = get(address, "/v1/catalog/service/api").await.json()[0].take();

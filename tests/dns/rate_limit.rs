@@ -18,6 +18,8 @@ use crate::support::network::Network;
 
 /// The number of addresses of each name.
 const ADDRESSES: usize = 100;
+/// The size of an A record whose name is compressed.
+const A_RECORD_BYTES: usize = 16;
 /// A name that a worker answers, and one from a static zone, which the slow path answers.
 const NAMES: [&str; 2] = ["web.service.consul.", "www.example."];
 
@@ -35,32 +37,50 @@ async fn start(directory: &Directory) -> TestAgent {
         json!({"services": services, "zones_dir": directory.0, "addresses": {"dns": "0.0.0.0"}});
     directory.write("agent.json", &config.to_string());
     let agent = TestAgent::with_config_dir(directory).await;
-    let count = async || ask(&agent, "127.0.0.1", NAMES[0]).await.0.answers.len();
-    crate::support::eventually(async || count().await == ADDRESSES).await;
+
+    crate::support::eventually(async || {
+        count_addresses(&agent, "127.0.0.1", NAMES[0]).await == ADDRESSES
+    })
+    .await;
     agent
 }
 
-/// Queries the addresses of `name` from `source`, with an EDNS size of 4,096 bytes. Returns the
-/// answer, and by how many bytes it is longer than the query.
-async fn ask(agent: &TestAgent, source: &str, name: &str) -> (Message, usize) {
+struct Response {
+    message: Message,
+    /// By how many bytes the response is longer than its query.
+    extra_bytes: usize,
+}
+
+/// Queries the addresses of `name` from `source`, with an EDNS size of 4,096 bytes.
+async fn ask(agent: &TestAgent, source: &str, name: &str) -> Response {
     let mut query = Message::query();
     query.add_query(Query::query(name.parse().unwrap(), RecordType::A));
     query.edns.insert(Edns::new()).set_max_payload(4_096);
-    let (query, mut buffer) = (query.to_vec().unwrap(), vec![0; 4_096]);
+    let encoded = query.to_vec().unwrap();
     let socket = UdpSocket::bind((source, 0)).await.unwrap();
-    socket.send_to(&query, ("127.0.0.1", agent.dns().port())).await.unwrap();
+    socket.send_to(&encoded, ("127.0.0.1", agent.dns().port())).await.unwrap();
+
+    let mut buffer = vec![0; 4_096];
     let received = tokio::time::timeout(TIMEOUT, socket.recv(&mut buffer)).await;
     let length = received.expect("no answer is dropped").unwrap();
-    (Message::from_vec(&buffer[..length]).unwrap(), length - query.len())
+    let message = Message::from_vec(&buffer[..length]).unwrap();
+    Response { message, extra_bytes: length - encoded.len() }
+}
+
+/// Returns how many addresses of `name` a client at `source` gets.
+async fn count_addresses(agent: &TestAgent, source: &str, name: &str) -> usize {
+    ask(agent, source, name).await.message.answers.len()
 }
 
 /// Sends 200 queries, and returns how many answers the rate limit has reduced to one address.
 async fn count_limited(agent: &TestAgent, source: &str, name: &str) -> usize {
     let mut limited = 0;
     for _ in 0..200 {
-        let (answer, growth) = ask(agent, source, name).await;
-        if answer.answers.len() <= 1 {
-            assert_eq!((answer.truncation, answer.answers.len(), growth), (true, 1, 16));
+        let Response { message, extra_bytes } = ask(agent, source, name).await;
+        if message.answers.len() <= 1 {
+            assert!(message.truncation);
+            assert_eq!(message.answers.len(), 1);
+            assert_eq!(extra_bytes, A_RECORD_BYTES);
             limited += 1;
         }
     }
@@ -75,11 +95,13 @@ async fn set_limit(agent: &TestAgent, directory: &Directory, limit: serde_json::
 #[tokio::test]
 #[ignore = "needs root and ip"]
 async fn answers_over_the_rate_limit_are_truncated_and_none_is_dropped() {
-    let (_network, directory) = (Network::with_foreign_addresses("rate"), Directory::new());
+    let _network = Network::with_foreign_addresses("rate");
+    let directory = Directory::new();
     let agent = start(&directory).await;
     set_limit(&agent, &directory, json!({"responses_per_second": 2})).await;
+
     let mut total = 0;
-    for (source, name) in ["198.51.100.7", "203.0.113.7"].into_iter().zip(NAMES) {
+    for (source, name) in [("198.51.100.7", NAMES[0]), ("203.0.113.7", NAMES[1])] {
         let limited = count_limited(&agent, source, name).await;
         // Each network starts with its own burst of two answers.
         assert!((100..=198).contains(&limited), "{name}: {limited}");
@@ -107,13 +129,14 @@ async fn answers_over_the_rate_limit_are_truncated_and_none_is_dropped() {
 #[tokio::test]
 #[ignore = "needs root and ip"]
 async fn answers_to_other_networks_fit_1232_bytes_even_from_static_zones() {
-    let (_network, directory) = (Network::with_foreign_addresses("size"), Directory::new());
+    let _network = Network::with_foreign_addresses("size");
+    let directory = Directory::new();
     let agent = start(&directory).await;
+
     for name in NAMES {
-        assert_eq!(ask(&agent, "127.0.0.1", name).await.0.answers.len(), ADDRESSES);
-        let count = ask(&agent, "198.51.100.7", name).await.0.answers.len();
-        // An address takes 16 bytes.
-        assert!((70..=1_232 / 16).contains(&count), "{name}: {count}");
+        assert_eq!(count_addresses(&agent, "127.0.0.1", name).await, ADDRESSES);
+        let count = count_addresses(&agent, "198.51.100.7", name).await;
+        assert!((70..=1_232 / A_RECORD_BYTES).contains(&count), "{name}: {count}");
     }
     agent.stop().await;
 }

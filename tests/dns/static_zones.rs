@@ -66,7 +66,9 @@ const NAMES: &str = "ns www WWW missing a.b.missing below.www _http._tcp _tcp br
 /// serves it.
 async fn serve(zones: &Directory) -> TestAgent {
     let mut zone = ZONE.to_owned();
-    (0..100).for_each(|host| writeln!(zone, "many A 10.0.0.{host}").unwrap());
+    for host in 0..100 {
+        writeln!(zone, "many A 10.0.0.{host}").unwrap();
+    }
     zones.write("example.zone", &zone);
     TestAgent::with_config(&json!({"zones_dir": zones.0}).to_string()).await
 }
@@ -116,6 +118,7 @@ async fn a_delegation_has_glue_and_is_not_authoritative() {
         // The three NS records of `child`, and the A and AAAA records of `ns` and `ns.child`.
         assert_eq!((message.authorities.len(), message.additionals.len()), (3, 4));
     }
+
     // The DS record belongs to the parent zone, so that query is not delegated.
     let parent = agent.query("child.example DS").await;
     assert!(parent.message.authoritative && parent.has_soa());
@@ -138,11 +141,14 @@ async fn truncated_answer_has_its_opt_record_and_no_trailing_bytes() {
 
 #[tokio::test]
 async fn addresses_are_rotated() {
-    let (agent, mut first_addresses) = (serve(&Directory::new()).await, BTreeSet::new());
+    let agent = serve(&Directory::new()).await;
+
+    let mut first_addresses = BTreeSet::new();
     for _ in 0..40 {
-        first_addresses
-            .insert(agent.query("www.example A").await.message.answers[0].data.to_string());
+        let answer = agent.query("www.example A").await;
+        first_addresses.insert(answer.message.answers[0].data.to_string());
     }
+
     assert_eq!(first_addresses.len(), 2);
     agent.stop().await;
 }
@@ -154,6 +160,7 @@ async fn catalog_domain_takes_precedence_over_an_enclosing_static_zone() {
     let config = json!({"zones_dir": zones.0, "domain": "consul.example"});
     let agent = TestAgent::with_config(&config.to_string()).await;
     agent.register(json!({"Name": "web", "Address": "10.0.0.1"})).await;
+
     // Use a prepared query, because it is resolved on the same asynchronous code path as the names
     // of static zones.
     let query = json!({"Name": "q", "Service": {"Service": "web"}}).to_string();
@@ -170,15 +177,16 @@ fn normalised(answer: Answer) -> String {
         // they send.
         message.take_all_sections().for_each(drop);
     }
+
     // NSD adds the zone's own NS records and their addresses to a positive answer; that is
     // optional.
-    let is_apex_ns = |record: &Record| {
-        record.record_type() == RecordType::NS && record.name.to_ascii() == "example."
-    };
-    if message.authorities.iter().any(|record| is_apex_ns(&lower(record))) {
+    let is_apex_ns =
+        |record: &Record| record.record_type() == RecordType::NS && owner(record) == "example.";
+    if message.authorities.iter().any(is_apex_ns) {
         message.authorities.clear();
-        message.additionals.retain(|record| lower(record).name.to_ascii() != "ns.example.");
+        message.additionals.retain(|record| owner(record) != "ns.example.");
     }
+
     let sections = [&message.answers, &message.authorities, &message.additionals];
     format!(
         "{} aa={} tc={} opt={} {:?}",
@@ -190,17 +198,14 @@ fn normalised(answer: Answer) -> String {
     )
 }
 
-/// Returns `record` with its owner name in lowercase.
-fn lower(record: &Record) -> Record {
-    Record::from_rdata(record.name.to_lowercase(), record.ttl, record.data.clone())
+/// Returns the owner name of `record` in lowercase.
+fn owner(record: &Record) -> String {
+    record.name.to_lowercase().to_ascii()
 }
 
-#[tokio::test]
-#[ignore = "needs nsd"]
-async fn answers_match_nsd() {
-    let zones = Directory::new();
-    let agent = serve(&zones).await;
-    let (nsd, directory) = (SocketAddr::from((loopback(1), 5_353)), zones.0.display());
+/// Starts NSD on the address `nsd` with the zone in `zones`, and waits until it answers.
+async fn start_nsd(nsd: SocketAddr, zones: &Directory) -> Process {
+    let directory = zones.0.display();
     let config = format!(
         "server:\n ip-address: {}@{}\n username: \"\"\n zonesdir: {directory}\n database: \"\"\n \
          pidfile: \"\"\n zonelistfile: list\n xfrdfile: state\n xfrdir: {directory}\n rrl-ratelimit: 0\n\
@@ -210,9 +215,20 @@ async fn answers_match_nsd() {
     );
     let mut start = command("nsd");
     start.args(["-d", "-c"]).arg(zones.write("nsd.conf", &config));
-    let mut process = Process::start(start, &zones.0.join("nsd.log")).unwrap();
+    let process = Process::start(start, &zones.0.join("nsd.log")).unwrap();
+
     let apex: Question = "example SOA".parse().unwrap();
     eventually(async || send_query(nsd, Transport::Tcp, &apex, TIMEOUT).await.is_ok()).await;
+    process
+}
+
+#[tokio::test]
+#[ignore = "needs nsd"]
+async fn answers_match_nsd() {
+    let zones = Directory::new();
+    let agent = serve(&zones).await;
+    let nsd = SocketAddr::from((loopback(1), 5_353));
+    let mut process = start_nsd(nsd, &zones).await;
 
     let names = NAMES.split(' ').map(|name| format!("{name}.example"));
     let types = ["A", "AAAA", "CNAME", "DS", "MX", "NS", "SOA", "SRV", "TXT"];
@@ -233,6 +249,7 @@ async fn answers_match_nsd() {
             }
         }
     }
+
     // Stop NSD with SIGTERM, because SIGKILL would leave its child processes running.
     process.signal(Signal::SIGTERM).unwrap();
     eventually(async || process.exit_status().unwrap().is_some()).await;
