@@ -31,8 +31,8 @@ use crate::support::recursor::{
 const INTERNAL_ADDRESS: [&str; 1] = ["10.0.0.1"];
 
 async fn agent_with_recursors(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
-    TestAgent::with_config(&json!({"recursors": recursors, "dns_config": dns_config}).to_string())
-        .await
+    let config = json!({"recursors": recursors, "dns_config": dns_config});
+    TestAgent::with_config(&config.to_string()).await
 }
 
 /// Starts a recursor that resolves every name to `INTERNAL_ADDRESS`.
@@ -76,8 +76,10 @@ async fn recursor_is_still_tried_first_after_one_timeout() {
     // The first recursor drops only the queries for `lost.example`.
     let first = scripted(|query| {
         (!name_starts_with(query, "lost.")).then(|| addresses(query, &INTERNAL_ADDRESS))
-    });
-    let agent = agent_with_recursors(&[first.await, public_recursor().await], json!({})).await;
+    })
+    .await;
+    let agent = agent_with_recursors(&[first, public_recursor().await], json!({})).await;
+
     let lost = agent.query_over(Transport::Tcp, plain("lost.example A")).await;
     assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
     assert_eq!(negative_ttl(&lost), 5, "NXDOMAIN from a fallback recursor has a short TTL");
@@ -91,8 +93,10 @@ async fn lost_datagram_is_retransmitted() {
     let lossy = scripted(move |query| {
         let is_first = queried_names.insert(query.queries[0].name.clone());
         (!is_first).then(|| addresses(query, &INTERNAL_ADDRESS))
-    });
-    let agent = agent_with_recursors(&[lossy.await, public_recursor().await], json!({})).await;
+    })
+    .await;
+    let agent = agent_with_recursors(&[lossy, public_recursor().await], json!({})).await;
+
     assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
     agent.stop().await;
 }
@@ -110,9 +114,11 @@ async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
     let cluster = TestCluster::start_with(1, &[&flags[0], &flags[1], timeout]).await;
     let agent = &cluster.servers[0];
     let dns = SocketAddr::from((agent.ip, 8_600));
+
     // This query times out at the first recursor. Its result does not matter.
     drop(send_query(dns, Transport::Tcp, &plain("a.example A"), TIMEOUT).await);
     wait_until(async || agent.log().contains(&format!("recursor {first} is not responding"))).await;
+
     is_up.store(true, Relaxed);
     wait_until(async || agent.log().contains(&format!("recursor {first} responds again"))).await;
     assert_eq!(agent.query("b.example A").await.data(), INTERNAL_ADDRESS);
@@ -125,15 +131,12 @@ async fn closed_port_fails_over_without_waiting() {
     for transport in [Transport::Udp, Transport::Tcp] {
         // The recursor timeout is longer than the test's DNS client waits, so the query succeeds
         // only if the failover is immediate.
-        let agent = agent_with_recursors(
-            &[closed, internal_recursor().await],
-            json!({"recursor_timeout": "60s"}),
-        )
-        .await;
-        assert_eq!(
-            agent.query_over(transport, plain("db.example A")).await.data(),
-            INTERNAL_ADDRESS
-        );
+        let recursors = [closed, internal_recursor().await];
+        let agent = agent_with_recursors(&recursors, json!({"recursor_timeout": "60s"})).await;
+
+        let answer = agent.query_over(transport, plain("db.example A")).await;
+
+        assert_eq!(answer.data(), INTERNAL_ADDRESS);
         agent.stop().await;
     }
 }
@@ -142,12 +145,14 @@ async fn closed_port_fails_over_without_waiting() {
 async fn legacy_recursor_quirks_are_tolerated() {
     /// Turns a query and its correct response into what a faulty recursor sends, if anything.
     type Quirk = fn(&Message, Message) -> Option<Message>;
+
     fn reject_if_edns(query: &Message, answer: Message, code: ResponseCode) -> Message {
         match query.edns {
             Some(_) => Message::error_msg(query.id, OpCode::Query, code),
             None => answer,
         }
     }
+
     let quirks: [(&str, Quirk); 8] = [
         ("FORMERR to EDNS", |query, response| {
             Some(reject_if_edns(query, response, ResponseCode::FormErr))
@@ -159,7 +164,10 @@ async fn legacy_recursor_quirks_are_tolerated() {
             Some(reject_if_edns(query, response, ResponseCode::ServFail))
         }),
         ("two OPT records", |_, mut response| {
-            response.additionals.extend(response.edns.as_ref().map(Record::from));
+            if let Some(edns) = &response.edns {
+                let second_opt = Record::from(edns);
+                response.additionals.push(second_opt);
+            }
             Some(response)
         }),
         ("drops EDNS", |query, response| query.edns.is_none().then_some(response)),
@@ -173,6 +181,7 @@ async fn legacy_recursor_quirks_are_tolerated() {
             Some(response)
         }),
     ];
+
     for (name, quirk) in quirks {
         let recursor =
             scripted(move |query| quirk(query, addresses(query, &INTERNAL_ADDRESS))).await;
@@ -188,9 +197,8 @@ async fn legacy_recursor_quirks_are_tolerated() {
 #[tokio::test]
 async fn tcp_client_reaches_a_tcp_only_recursor() {
     let listener = tokio::net::TcpListener::bind((loopback(1), 0)).await.unwrap();
-    let agent =
-        agent_with_recursors(&[listener.local_addr().unwrap(), public_recursor().await], json!({}))
-            .await;
+    let recursors = [listener.local_addr().unwrap(), public_recursor().await];
+    let agent = agent_with_recursors(&recursors, json!({})).await;
     herald_runtime::task::Tasks::new().spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -202,10 +210,12 @@ async fn tcp_client_reaches_a_tcp_only_recursor() {
             }
         }
     });
+
     let is_internal = async |question| {
         agent.query_over(Transport::Tcp, plain(question)).await.data() == INTERNAL_ADDRESS
     };
     assert!(is_internal("db.example A").await);
+
     // A UDP query makes the agent mark the TCP-only recursor as unresponsive. The agent must use
     // that recursor again later.
     agent.query("udp.example A").await;
@@ -220,13 +230,16 @@ async fn dnssec_query_is_not_retried_without_edns_after_servfail() {
             Some(_) => Message::error_msg(query.id, OpCode::Query, ResponseCode::ServFail),
             None => addresses(query, &INTERNAL_ADDRESS),
         })
-    });
-    let agent = agent_with_recursors(&[recursor.await], json!({})).await;
+    })
+    .await;
+    let agent = agent_with_recursors(&[recursor], json!({})).await;
     let mut validating = query("db.example.");
     validating.edns.insert(Edns::new()).set_dnssec_ok(true);
+
     let mut stream = TcpStream::connect(agent.dns()).await.unwrap();
     send(&mut stream, &validating).await.unwrap();
     let answer = receive(&mut stream).await.unwrap();
+
     assert_eq!(answer.response_code, ResponseCode::ServFail);
     agent.stop().await;
 }
@@ -244,8 +257,10 @@ async fn a_response_to_another_query_is_ignored() {
             _ => response.queries[0].name = "other.example.".parse().unwrap(),
         }
         Some(response)
-    });
-    let agent = agent_with_recursors(&[forged.await], json!({"recursor_timeout": "300ms"})).await;
+    })
+    .await;
+    let agent = agent_with_recursors(&[forged], json!({"recursor_timeout": "300ms"})).await;
+
     assert_eq!(agent.query("db.example A").await.code(), ResponseCode::ServFail);
     agent.stop().await;
 }
@@ -257,10 +272,13 @@ async fn identical_queries_share_one_lookup() {
     let recursor = delayed(Duration::from_millis(300), move |query| {
         counted.fetch_add(1, Relaxed);
         Some(addresses(query, &INTERNAL_ADDRESS))
-    });
-    let agent = agent_with_recursors(&[recursor.await], json!({"recursor_timeout": "60s"})).await;
+    })
+    .await;
+    let agent = agent_with_recursors(&[recursor], json!({"recursor_timeout": "60s"})).await;
+
     let questions = vec![plain("db.example A"); 20];
     let answers = send_pipelined(agent.dns(), &questions, TIMEOUT).await.unwrap();
+
     assert!(answers.iter().all(|response| response.data() == INTERNAL_ADDRESS));
     assert_eq!(lookups.load(Relaxed), 1);
     agent.stop().await;
@@ -286,10 +304,12 @@ async fn cached_ttls_are_capped() {
     {
         let (recursor, exists) = switchable_recursor().await;
         let agent = agent_with_recursors(&[recursor], config).await;
+
         // Query over TCP, where the client never retries. A retry would be answered from the cache,
         // possibly with a lower TTL.
         let nxdomain_answer = agent.query_over(Transport::Tcp, plain("a.example A")).await;
         assert_eq!(negative_ttl(&nxdomain_answer), expected_negative_ttl);
+
         exists.store(true, Relaxed);
         let found = agent.query_over(Transport::Tcp, plain("b.example A")).await;
         assert_eq!(found.message.answers[0].ttl, expected_positive_ttl);
@@ -299,13 +319,16 @@ async fn cached_ttls_are_capped() {
 
 #[tokio::test]
 async fn a_reload_empties_the_cache() {
-    let ((recursor, exists), directory) = (switchable_recursor().await, Directory::new());
+    let (recursor, exists) = switchable_recursor().await;
+    let directory = Directory::new();
     directory.write("c.json", &json!({"recursors": [recursor]}).to_string());
     let agent = TestAgent::with_config_dir(&directory).await;
+
     // Cache the NXDOMAIN response, and then let the name exist.
     agent.query("db.example A").await;
     exists.store(true, Relaxed);
     assert_eq!(agent.query("db.example A").await.code(), ResponseCode::NXDomain);
+
     agent.put("/v1/agent/reload", Value::Null).await;
     assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
     agent.stop().await;
@@ -317,22 +340,24 @@ async fn the_cache_can_be_turned_off() {
     let agent = agent_with_recursors(&[recursor], json!({"recursor_cache_entries": 0})).await;
     agent.query_over(Transport::Tcp, plain("db.example A")).await;
     exists.store(true, Relaxed);
-    assert_eq!(
-        agent.query_over(Transport::Tcp, plain("db.example A")).await.data(),
-        INTERNAL_ADDRESS
-    );
+
+    let answer = agent.query_over(Transport::Tcp, plain("db.example A")).await;
+
+    assert_eq!(answer.data(), INTERNAL_ADDRESS);
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn cached_addresses_are_rotated() {
     let recursor = scripted(|query| Some(addresses(query, &["10.0.0.1", "10.0.0.2"]))).await;
-    let (agent, mut first_addresses) =
-        (agent_with_recursors(&[recursor], json!({})).await, BTreeSet::new());
+    let agent = agent_with_recursors(&[recursor], json!({})).await;
+
+    let mut first_addresses = BTreeSet::new();
     for _ in 0..40 {
-        first_addresses
-            .insert(agent.query("db.example A").await.message.answers[0].data.to_string());
+        let answer = agent.query("db.example A").await;
+        first_addresses.insert(answer.message.answers[0].data.to_string());
     }
+
     assert_eq!(first_addresses.len(), 2);
     agent.stop().await;
 }
@@ -349,9 +374,11 @@ async fn extended_error_from_a_recursor_is_forwarded() {
         let error = EdnsOption::Unknown(15, b"\0\x06why".to_vec());
         response.edns.as_mut()?.options_mut().insert(error);
         Some(response)
-    });
-    let agent = agent_with_recursors(&[recursor.await], json!({})).await;
+    })
+    .await;
+    let agent = agent_with_recursors(&[recursor], json!({})).await;
     agent.register(json!({"Name": "db", "Address": "bogus.example"})).await;
+
     // The second query for `blocked.example` is answered from the cache.
     for name in ["bogus.example", "blocked.example", "blocked.example", "db.service.consul"] {
         let answer = agent.query(&format!("{name} A")).await;

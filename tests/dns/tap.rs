@@ -24,8 +24,11 @@ impl Tail {
         let request =
             format!("GET /v1/agent/dns/queries?{filter} HTTP/1.0\r\nHost: localhost\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
+
         let mut lines = BufReader::new(stream).lines();
-        assert!(lines.next_line().await.unwrap().unwrap().ends_with("200 OK"));
+        let status_line = lines.next_line().await.unwrap().unwrap();
+        assert!(status_line.ends_with("200 OK"));
+        // Skip the headers, which end with an empty line.
         while !lines.next_line().await.unwrap().unwrap().is_empty() {}
         Self(lines)
     }
@@ -36,14 +39,18 @@ impl Tail {
     }
 }
 
-/// Sends a query for the A records of `labels` from `source`, and waits for its answer.
+/// Sends a query for the A records of `labels` under `service.consul` from `source`, and waits for
+/// its answer.
 async fn ask_from(agent: &TestAgent, source: &str, labels: &[&[u8]]) {
+    // The header has the ID 7, the RD flag and one question.
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in labels.iter().chain(&[&b"service"[..], b"consul", b""]) {
         query.push(label.len().try_into().unwrap());
         query.extend(*label);
     }
+    // The type is A, and the class is IN.
     query.extend([0, 1, 0, 1]);
+
     let socket = UdpSocket::bind((source, 0)).await.unwrap();
     socket.send_to(&query, agent.dns()).await.unwrap();
     tokio::time::timeout(TIMEOUT, socket.recv(&mut [0; 512])).await.unwrap().unwrap();
@@ -52,20 +59,16 @@ async fn ask_from(agent: &TestAgent, source: &str, labels: &[&[u8]]) {
 /// Returns the name, the client, the node, the services and the count of each caller.
 async fn callers(agent: &TestAgent, query: &str) -> Vec<String> {
     let list = get(agent.http_address(), &format!("/v1/dns/callers?{query}")).await.json();
-    let describe = |it: &Value| {
-        ["Name", "Client", "Node", "Services", "Queries"]
-            .map(|key| it[key].to_string())
-            .join(" ")
-            .replace('"', "")
-    };
-    let mut rows: Vec<_> = list["Callers"]
-        .as_array()
-        .unwrap()
-        .iter()
+    let mut rows = Vec::new();
+    for caller in list["Callers"].as_array().unwrap() {
         // The setup polls from this address for names that may not exist yet.
-        .filter(|it| it["Client"] != "127.0.0.1")
-        .map(describe)
-        .collect();
+        if caller["Client"] == "127.0.0.1" {
+            continue;
+        }
+        let fields =
+            ["Name", "Client", "Node", "Services", "Queries"].map(|key| caller[key].to_string());
+        rows.push(fields.join(" ").replace('"', ""));
+    }
     rows.sort();
     rows
 }
@@ -82,13 +85,15 @@ async fn tail_describes_the_answers_of_every_path() {
                 agent.query_over(transport, "WEB.service.consul SRV".parse().unwrap()).await;
 
             let mut line = tail.next().await;
-            assert!(
-                line["Time"].take().is_string() && line["Microseconds"].take().is_u64(),
-                "{line}"
-            );
+            // These two fields vary between runs. `take` leaves null in their place.
+            let time = line["Time"].take();
+            let microseconds = line["Microseconds"].take();
+            assert!(time.is_string(), "{time}");
+            assert!(microseconds.is_u64(), "{microseconds}");
             let expected = json!({
-                "Time": null, "Client": "127.0.0.1", "Transport": transport.to_string(), "Name": "web.service.consul", "Type": "SRV",
-                "Status": "NOERROR", "Records": 1, "Bytes": answer.bytes, "Truncated": false, "Microseconds": null,
+                "Time": null, "Client": "127.0.0.1", "Transport": transport.to_string(),
+                "Name": "web.service.consul", "Type": "SRV", "Status": "NOERROR", "Records": 1,
+                "Bytes": answer.bytes, "Truncated": false, "Microseconds": null,
             });
             assert_eq!(line, expected);
         }
@@ -99,6 +104,7 @@ async fn tail_describes_the_answers_of_every_path() {
 #[tokio::test]
 async fn each_tail_has_its_own_filter_and_names_are_escaped() {
     let agent = TestAgent::start_registered().await;
+    // Each stream is paired with the first label of the first name that its filter matches.
     let mut tails = [
         (Tail::open(&agent, "name=CONSUL.*").await, "consul"),
         (Tail::open(&agent, "client=127.3.0.0/16").await, "b"),
@@ -116,16 +122,15 @@ async fn each_tail_has_its_own_filter_and_names_are_escaped() {
     for (tail, label) in &mut tails {
         assert_eq!(tail.next().await["Name"], format!("{label}.service.consul"));
     }
+
     for filter in [
         "status=bad",
         "client=10.0.0.0/33",
         "status=a%0d%0aX-Injected:%201",
         &format!("name={}", "a".repeat(256)),
     ] {
-        assert_eq!(
-            get(agent.http_address(), &format!("/v1/agent/dns/queries?{filter}")).await.status,
-            400
-        );
+        let path = format!("/v1/agent/dns/queries?{filter}");
+        assert_eq!(get(agent.http_address(), &path).await.status, 400);
     }
     agent.stop().await;
 }
@@ -134,22 +139,19 @@ async fn each_tail_has_its_own_filter_and_names_are_escaped() {
 async fn query_log_is_sampled_and_survives_rotation() {
     let directory = Directory::new();
     let file = directory.0.join("queries.log");
-    let agent = TestAgent::with_config(
-        &json!({"dns_config": {"query_log": {"file": file, "sample": 5}}}).to_string(),
-    )
-    .await;
+    let config = json!({"dns_config": {"query_log": {"file": file, "sample": 5}}});
+    let agent = TestAgent::with_config(&config.to_string()).await;
+    let count_logged = || {
+        let log = std::fs::read_to_string(&file).unwrap_or_default();
+        log.matches(r#""Name":"web.service.consul""#).count()
+    };
 
     for _ in 0..2 {
         for _ in 0..20 {
             agent.query("web.service.consul A").await;
         }
-        let lines = || {
-            std::fs::read_to_string(&file)
-                .unwrap_or_default()
-                .matches(r#""Name":"web.service.consul""#)
-                .count()
-        };
-        eventually(async || lines() == 4).await;
+        // One query in five is logged.
+        eventually(async || count_logged() == 4).await;
         std::fs::rename(&file, directory.0.join("queries.log.1")).unwrap();
     }
     agent.stop().await;
@@ -182,22 +184,18 @@ async fn callers_are_added_up_across_agents_and_named() {
         })
         .await;
     }
+
     let out = run_cli(&pair.client, "dns callers web").await.out;
-    assert!(
-        out.contains("shop-1")
-            && !out.contains("cart  127")
-            && out.contains("Counted by 2 of 2 agents"),
-        "{out}"
-    );
+    assert!(out.contains("shop-1"), "{out}");
+    assert!(!out.contains("cart  127"), "{out}");
+    assert!(out.contains("Counted by 2 of 2 agents"), "{out}");
     pair.stop().await;
 }
 
 #[tokio::test]
 async fn flood_of_missing_names_displaces_no_caller() {
-    let agent = TestAgent::with_config(
-        r#"{"dns_config": {"callers": {"enabled": true, "max_entries": 16}}}"#,
-    )
-    .await;
+    let config = json!({"dns_config": {"callers": {"enabled": true, "max_entries": 16}}});
+    let agent = TestAgent::with_config(&config.to_string()).await;
     agent.wait_until_registered().await;
 
     ask_from(&agent, "127.4.0.1", &[b"consul"]).await;
@@ -210,6 +208,7 @@ async fn flood_of_missing_names_displaces_no_caller() {
     })
     .await;
     assert!(!run_cli(&agent, "dns callers").await.out.contains("Callers may be missing"));
+
     for number in 0..40 {
         ask_from(&agent, &format!("127.5.0.{number}"), &[b"consul"]).await;
     }
@@ -223,17 +222,20 @@ async fn flood_of_missing_names_displaces_no_caller() {
 
 #[tokio::test]
 async fn callers_are_those_of_the_agents_whose_log_the_token_may_read() {
-    let acl = json!({"enabled": true, "default_policy": "deny", "down_policy": "allow", "tokens": {"initial_management": "root", "default": "root"}});
-    let config = json!({"acl": acl, "dns_config": {"callers": {"enabled": true, "report_interval": "100ms"}}});
+    let acl = json!({
+        "enabled": true, "default_policy": "deny", "down_policy": "allow",
+        "tokens": {"initial_management": "root", "default": "root"},
+    });
+    let dns_config = json!({"callers": {"enabled": true, "report_interval": "100ms"}});
+    let config = json!({"acl": acl, "dns_config": dns_config});
     let pair = Pair::with_configs(config.clone(), config).await;
     pair.register("shop-1", "127.4.0.1", json!({"Service": "shop"})).await;
-    pair.server
-        .put("/v1/acl/policy", json!({"Name": "own", "Rules": r#"agent "c1" { policy = "read" }"#}))
-        .await;
+
+    let policy = json!({"Name": "own", "Rules": r#"agent "c1" { policy = "read" }"#});
+    pair.server.put("/v1/acl/policy", policy).await;
     let secret = "5d0c7a52-3d1e-4b86-9c47-2e8b6a1d0f93";
-    pair.server
-        .put("/v1/acl/token", json!({"SecretID": secret, "Policies": [{"Name": "own"}]}))
-        .await;
+    let token = json!({"SecretID": secret, "Policies": [{"Name": "own"}]});
+    pair.server.put("/v1/acl/token", token).await;
 
     for agent in pair.both() {
         ask_from(agent, "127.4.0.1", &[b"shop"]).await;
@@ -243,18 +245,12 @@ async fn callers_are_those_of_the_agents_whose_log_the_token_may_read() {
         callers(&pair.client, "service=shop").await == ["shop 127.4.0.1 shop-1 [shop] 2"]
     })
     .await;
-    assert_eq!(
-        callers(&pair.client, &format!("service=shop&token={secret}")).await,
-        ["shop 127.4.0.1  [] 1"]
-    );
-    let refused = request(
-        pair.server.http_address(),
-        "GET",
-        "/v1/dns/callers",
-        &[("X-Consul-Token", secret)],
-        "",
-    )
-    .await;
+
+    // The token may read the log of the client agent, but not that of the server.
+    let visible = callers(&pair.client, &format!("service=shop&token={secret}")).await;
+    assert_eq!(visible, ["shop 127.4.0.1  [] 1"]);
+    let headers = [("X-Consul-Token", secret)];
+    let refused = request(pair.server.http_address(), "GET", "/v1/dns/callers", &headers, "").await;
     assert_eq!(refused.status, 403);
     pair.stop().await;
 }

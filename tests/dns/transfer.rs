@@ -27,16 +27,21 @@ async fn transfer(agent: &TestAgent) -> herald_dns_client::Answer {
 /// Starts a server with `transfer_config` as its `dns_config.transfer`, and waits until it can
 /// transfer the zone.
 async fn primary(transfer_config: Value) -> TestAgent {
-    let agent =
-        TestAgent::with_config(&json!({"dns_config": {"transfer": transfer_config}}).to_string())
-            .await;
+    let config = json!({"dns_config": {"transfer": transfer_config}});
+    let agent = TestAgent::with_config(&config.to_string()).await;
     agent.wait_until_registered().await;
     eventually(async || transfer(&agent).await.code() == ResponseCode::NoError).await;
     agent
 }
 
-/// Receives a NOTIFY, and returns it with its serial and its sender.
-async fn receive_notify(socket: &UdpSocket) -> (Message, u32, SocketAddr) {
+/// A NOTIFY message that a secondary name server has received.
+struct Notify {
+    message: Message,
+    serial: u32,
+    sender: SocketAddr,
+}
+
+async fn receive_notify(socket: &UdpSocket) -> Notify {
     let mut buffer = [0; 512];
     let (length, sender) =
         tokio::time::timeout(TIMEOUT, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
@@ -46,7 +51,7 @@ async fn receive_notify(socket: &UdpSocket) -> (Message, u32, SocketAddr) {
         panic!("{message}");
     };
     let serial = soa.serial;
-    (message, serial, sender)
+    Notify { message, serial, sender }
 }
 
 #[tokio::test]
@@ -55,13 +60,16 @@ async fn serial_starts_at_the_current_time_and_counts_zone_changes() {
     let agent = primary(json!({"allow": ["127.0.0.0/8"]})).await;
     let first = serial(&agent).await;
     assert!(u64::from(first) >= start);
+
     // Of these three writes, only the first registration changes the zone.
     agent.put("/v1/kv/key", json!(1)).await;
     let web = json!({"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "web"}});
     agent.register_in_catalog(web.clone()).await;
     agent.register_in_catalog(web).await;
+
     let zone = transfer(&agent).await;
-    assert_eq!((serial(&agent).await, zone.serial()), (first + 1, Some(first + 1)));
+    assert_eq!(serial(&agent).await, first + 1);
+    assert_eq!(zone.serial(), Some(first + 1));
     assert!(zone.to_string().contains("web.service.consul."), "{zone}");
     agent.stop().await;
 }
@@ -75,11 +83,8 @@ async fn transfer_is_refused_to_unlisted_addresses_and_by_client_agents() {
     ] {
         let agent = TestAgent::with_config(&config.to_string()).await;
         let answer = transfer(&agent).await;
-        assert_eq!(
-            (answer.code(), answer.message.answers.len()),
-            (ResponseCode::Refused, 0),
-            "{config}"
-        );
+        assert_eq!(answer.code(), ResponseCode::Refused, "{config}");
+        assert!(answer.message.answers.is_empty(), "{config}");
         agent.stop().await;
     }
 }
@@ -96,9 +101,11 @@ async fn reload_raises_the_serial_above_that_of_a_secondary_and_applies_soa_sett
     );
     let secondary =
         TestAgent::with_config(&json!({"domain": "other", "zones_dir": zones.0}).to_string()).await;
+
     let directory = Directory::new();
     directory.write("c.json", "{}");
     let agent = TestAgent::with_config_dir(&directory).await;
+
     for refresh in [11, 12] {
         let dns = json!({"soa": {"refresh": refresh}, "transfer": {"notify": [secondary.dns()]}});
         directory.write("c.json", &json!({"dns_config": dns}).to_string());
@@ -115,72 +122,79 @@ async fn reload_raises_the_serial_above_that_of_a_secondary_and_applies_soa_sett
 #[tokio::test]
 async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let agent =
-        primary(json!({"notify": [socket.local_addr().unwrap()], "notify_interval": "500ms"}))
-            .await;
+    let config = json!({"notify": [socket.local_addr().unwrap()], "notify_interval": "500ms"});
+    let agent = primary(config).await;
+
     // Leave the messages unacknowledged until one repeats the zone's serial, which shows that the
     // agent retries. A new leader may still change the zone, so the serial is read each time.
     let mut previous = None;
     let current = loop {
-        let announced = receive_notify(&socket).await.1;
-        if previous.replace(announced) == Some(announced) && announced == serial(&agent).await {
+        let announced = receive_notify(&socket).await.serial;
+        if previous == Some(announced) && announced == serial(&agent).await {
             break announced;
         }
+        previous = Some(announced);
     };
-    let (start, mut count) = (clock::now(), 0);
+
+    let start = clock::now();
+    let mut notify_count = 0;
     let change = async {
         for port in 1..=50 {
-            let web = json!({"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "web", "Port": port}});
-            agent.register_in_catalog(web).await;
+            let service = json!({"Service": "web", "Port": port});
+            let registration = json!({"Node": "n2", "Address": "10.0.0.2", "Service": service});
+            agent.register_in_catalog(registration).await;
         }
     };
     let acknowledge = async {
         loop {
-            let (message, serial, sender) = receive_notify(&socket).await;
+            let Notify { message, serial, sender } = receive_notify(&socket).await;
             socket.send_to(&message.into_response().to_vec().unwrap(), sender).await.unwrap();
-            count += 1;
+            notify_count += 1;
             if serial == current + 50 {
                 return;
             }
         }
     };
     tokio::join!(change, acknowledge);
+
     // The agent sent at most one NOTIFY per `notify_interval`.
-    assert!(
-        Duration::from_millis(500) * (count - 1) <= start.elapsed(),
-        "{count} in {:?}",
-        start.elapsed()
-    );
+    let elapsed = start.elapsed();
+    let min_elapsed = Duration::from_millis(500) * (notify_count - 1);
+    assert!(elapsed >= min_elapsed, "{notify_count} in {elapsed:?}");
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn zone_has_only_what_the_dns_token_may_read() {
-    let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"initial_management": "root", "default": "root"}});
+    let acl = json!({
+        "enabled": true, "default_policy": "deny",
+        "tokens": {"initial_management": "root", "default": "root"},
+    });
     let config = json!({"acl": acl, "dns_config": {"transfer": {"allow": ["127.0.0.0/8"]}}});
     let agent = TestAgent::with_config(&config.to_string()).await;
     for (node, address, service) in
         [("a", "10.0.0.1", "web"), ("b", "10.0.0.2", "web"), ("a", "10.0.0.1", "vault")]
     {
-        agent
-            .register_in_catalog(
-                json!({"Node": node, "Address": address, "Service": {"Service": service}}),
-            )
-            .await;
+        let registration =
+            json!({"Node": node, "Address": address, "Service": {"Service": service}});
+        agent.register_in_catalog(registration).await;
     }
+
     let names = ["web.service", "10.0.0.1", "vault.service", "b.node", "10.0.0.2"];
-    let shown = async || {
+    let names_in_zone = async || -> Vec<&'static str> {
         let zone = transfer(&agent).await.to_string();
-        names.map(|name| zone.contains(name))
+        names.into_iter().filter(|&name| zone.contains(name)).collect()
     };
-    eventually(async || shown().await == [true; 5]).await;
+    eventually(async || names_in_zone().await == names).await;
     let before = serial(&agent).await;
+
     let rules = r#"service "web" { policy = "read" } node "a" { policy = "read" }"#;
     agent.put("/v1/acl/policy", json!({"Name": "dns", "Rules": rules})).await;
     let secret = herald_acl::object::new_id();
     agent.put("/v1/acl/token", json!({"SecretID": secret, "Policies": [{"Name": "dns"}]})).await;
     agent.put("/v1/agent/token/dns", json!({"Token": secret})).await;
-    eventually(async || shown().await == [true, true, false, false, false]).await;
+
+    eventually(async || names_in_zone().await == ["web.service", "10.0.0.1"]).await;
     // Without a new serial, secondaries would keep the hidden names.
     assert!(serial(&agent).await > before);
     agent.stop().await;
