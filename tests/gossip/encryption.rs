@@ -44,6 +44,7 @@ async fn only_members_with_the_key_can_join() {
     ];
     connect(&nodes).await;
     assert!(nodes[0].pool.is_encrypted());
+
     let target = [nodes[0].address().to_string()];
     for outsider in [setup("c", 82).with_keyring(ring(2)).start(), setup("d", 83).start()] {
         let joined = outsider.pool.join(&target, false).await;
@@ -51,6 +52,7 @@ async fn only_members_with_the_key_can_join() {
         assert_eq!(outsider.alive().len(), 1);
         outsider.kill().await;
     }
+
     assert_eq!(nodes[0].alive(), ["a", "b"]);
     for node in nodes {
         node.kill().await;
@@ -69,6 +71,7 @@ async fn keys_are_rotated_on_all_members_and_persisted() {
         setup("c", 87).with_keyring(ring(1)).start(),
     ];
     connect(&nodes).await;
+
     // A key cannot be used before it is installed.
     let missing = key_operation(&nodes[1], KeyOperation::Use(key(2))).await;
     assert_eq!(missing.responses.len(), 3);
@@ -76,12 +79,14 @@ async fn keys_are_rotated_on_all_members_and_persisted() {
         assert!(!response.success);
         assert_eq!(response.message, "requested key is not in the keyring");
     }
+
     for operation in
         [KeyOperation::Install(key(2)), KeyOperation::Use(key(2)), KeyOperation::Remove(key(1))]
     {
         let report = key_operation(&nodes[1], operation).await;
         assert!(all_succeeded(&report, 3), "{report:?}");
     }
+
     let listed = key_operation(&nodes[2], KeyOperation::List).await;
     assert!(all_succeeded(&listed, 3), "{listed:?}");
     for (_, response) in listed.responses {
@@ -89,6 +94,7 @@ async fn keys_are_rotated_on_all_members_and_persisted() {
         assert_eq!(response.primary, base64(2));
     }
     assert_eq!(Keyring::load(&file).unwrap(), ring(2));
+
     // No packet failed to decrypt during the rotation.
     nodes[0].pool.fire_event("x", b"", false).await.unwrap();
     let decrypt_failures = "herald_gossip_dropped_total{pool=\"lan\",reason=\"key\"}";

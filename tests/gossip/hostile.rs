@@ -61,6 +61,7 @@ async fn random_packets_and_streams_change_nothing() {
     let mut noise = Noise(seed);
     let received = "herald_gossip_packets_received_total{pool=\"lan\"}";
     let start = nodes[0].metric(received);
+
     for sent in 1..=4_000 {
         let bytes = noise.message();
         attacker.send_to(&bytes, nodes[0].address()).await.unwrap();
@@ -70,6 +71,7 @@ async fn random_packets_and_streams_change_nothing() {
             eventually(async || nodes[0].metric(received) >= expected).await;
         }
     }
+
     for _ in 0..200 {
         let mut stream = connect_from([127, 0, 21, 112], nodes[0].address()).await.unwrap();
         let bytes = noise.message();
@@ -78,6 +80,7 @@ async fn random_packets_and_streams_change_nothing() {
         let _ = stream.shutdown().await;
         assert!(is_closed(&mut stream).await, "seed {seed}");
     }
+
     // The node still accepts commands.
     nodes[0].pool.fire_event("still there", b"", false).await.unwrap();
     assert_eq!(nodes[0].pool.members(), before);
@@ -93,10 +96,12 @@ async fn random_packets_and_streams_change_nothing() {
 async fn undecodable_stream_gets_an_error_response() {
     let node = setup("a", 115).start();
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
+
     // The first byte, 0x63, is not a valid message type for a stream.
     stream.write_all(&[0x63, 1, 2, 3]).await.unwrap();
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await.unwrap();
+
     // The error response has message type 9, a compressed message, because this node compresses
     // everything that it sends.
     assert_eq!(response.first(), Some(&9), "{response:?}");
@@ -109,6 +114,7 @@ async fn a_slow_stream_is_closed() {
     slow.config.swim.stream_timeout = Duration::from_millis(300);
     let node = slow.start();
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
+
     // Send only the type byte of a push/pull message, and then stall.
     stream.write_all(&[6]).await.unwrap();
     assert!(is_closed(&mut stream).await);
@@ -122,6 +128,7 @@ async fn streams_are_limited_to_128_in_total_and_8_per_address() {
     let mut long_deadline = setup("a", 125);
     long_deadline.config.swim.stream_timeout = Duration::from_secs(60);
     let node = long_deadline.start();
+
     // Open 8 streams from each of 16 addresses, which is 128 in total.
     let mut open = Vec::new();
     for host in 130..146 {
@@ -134,11 +141,13 @@ async fn streams_are_limited_to_128_in_total_and_8_per_address() {
             assert!(is_closed(&mut ninth).await);
         }
     }
+
     let mut extra = connect_from([127, 0, 21, 147], node.address()).await.unwrap();
     assert!(is_closed(&mut extra).await);
     // The ninth stream of the first address and the 129th stream overall were rejected.
     let too_many = "herald_gossip_streams_total{pool=\"lan\",end=\"too_many\"}";
     assert!((node.metric(too_many) - 2.0).abs() < f64::EPSILON);
+
     // New streams are accepted again once the open streams are closed.
     drop(open);
     let other = setup("b", 126).start();

@@ -39,6 +39,7 @@ async fn two_members_see_each_other_with_their_tags() {
 #[tokio::test]
 async fn killed_member_is_marked_failed_by_all_others() {
     let [victim, others @ ..] = Node::cluster(["a", "b", "c", "d", "e"], 10).await;
+
     victim.kill().await;
     for node in &others {
         node.wait_for_status("a", Failed).await;
@@ -46,6 +47,7 @@ async fn killed_member_is_marked_failed_by_all_others() {
         // the suspicion.
         eventually(async || node.alive() == ["b", "c", "d", "e"]).await;
     }
+
     // At least one member must have suspected `a` itself. The others may have learned of the
     // failure only from a broadcast.
     let suspicions = "herald_gossip_suspicions_total{pool=\"lan\"}";
@@ -59,7 +61,9 @@ async fn killed_member_is_marked_failed_by_all_others() {
 async fn leaving_member_is_marked_left_and_closes_its_sockets() {
     let [leaver, other] = Node::cluster(["a", "b"], 20).await;
     let address = leaver.address();
+
     leaver.pool.leave().await.unwrap();
+
     other.wait_for_status("a", Left).await;
     assert!(leaver.pool.leave().await.is_err());
     assert!(leaver.pool.fire_event("x", b"", false).await.is_err());
@@ -76,12 +80,13 @@ async fn restarted_member_is_alive_again() {
     let address = victim.address();
     victim.kill().await;
     other.wait_for_status("a", Failed).await;
+
     let mut restarted = setup("a", 25);
-    restarted.config.bind = address;
-    restarted.config.own.address = address;
+    restarted.set_address(address);
     restarted.config.own.tags = tags(&[("of", "again")]);
     let restarted = restarted.start();
     restarted.join(&other).await;
+
     // The restarted node begins at incarnation 1, which is too low to override the other node's
     // record of its failure. So it must refute that record with a higher incarnation.
     other.wait_for_status("a", Alive).await;
@@ -99,12 +104,14 @@ async fn tag_changes_reach_all_members() {
     let pool = &nodes[0].pool;
     let mut expected = (*pool.members()[0].tags).clone();
     expected.extend(tags(&[("v", "2"), ("w", "3")]));
+
     // Neither of two concurrent changes may undo the other.
     tokio::try_join!(pool.set_tag("v", Some("2")), pool.set_tag("w", Some("3"))).unwrap();
     changed.changed().await.unwrap();
     for node in &nodes {
         eventually(async || *node.pool.members()[0].tags == expected).await;
     }
+
     // The encoded tags are limited to 512 bytes.
     let rejected = pool.set_tag("v", Some(&"x".repeat(600))).await.unwrap_err();
     assert!(rejected.to_string().contains("512"), "{rejected}");
@@ -119,12 +126,15 @@ async fn failed_member_can_be_force_left_and_pruned() {
     victim.kill().await;
     first.wait_for_status("a", Failed).await;
     other.wait_for_status("a", Failed).await;
+
     // The second argument says whether to prune the member, which removes it from the list.
     first.pool.force_leave("a", false).await.unwrap();
     other.wait_for_status("a", Left).await;
+
     first.pool.force_leave("a", true).await.unwrap();
     first.wait_for_status("a", Unknown).await;
     other.wait_for_status("a", Unknown).await;
+
     // Others may list a member that this agent does not.
     first.pool.force_leave("unlisted", false).await.unwrap();
     assert!(first.pool.was_member("unlisted"));
@@ -135,9 +145,11 @@ async fn failed_member_can_be_force_left_and_pruned() {
 #[tokio::test]
 async fn member_keeps_its_name_if_another_node_claims_it() {
     let [holder, other] = Node::cluster(["a", "b"], 40).await;
+
     let second = setup("a", 42).start();
     let target = other.address().to_string();
     second.pool.join(&[target], false).await;
+
     let members = other.pool.members();
     assert_eq!(members.len(), 2);
     assert_eq!(members[0].port, holder.address().port());
@@ -177,14 +189,17 @@ async fn herald_server_can_join_a_pool_with_a_consul_server_only_once_that_serve
     let mut client = setup("client", 44);
     // The long probe interval keeps the client from detecting failures during the test.
     client.config.swim.probe_interval = Duration::from_secs(60);
-    let (consul, client) = (consul.start(), client.start());
+    let consul = consul.start();
+    let client = client.start();
     client.join(&consul).await;
+
     let server = herald_server("s1", 48).start();
     let target = [client.address().to_string()];
     let rejected = server.pool.join(&target, false).await;
     assert_eq!(rejected.reached, 0);
     let reason = rejected.failed[0].1.to_string();
     assert!(reason.contains("not a herald server"), "{reason}");
+
     // The client still lists the Consul server as alive, but that server no longer responds, so the
     // join succeeds.
     consul.kill().await;
@@ -207,12 +222,15 @@ async fn renamed_node_can_join_while_its_old_name_is_still_listed_as_alive() {
     let mut other = setup("other", 62);
     // The long probe interval keeps this node from detecting failures during the test.
     other.config.swim.probe_interval = Duration::from_secs(60);
-    let (old, other) = (named("old", 61).start(), other.start());
+    let old = named("old", 61).start();
+    let other = other.start();
     old.join(&other).await;
     other.wait_for_status("old", Alive).await;
+
     old.kill().await;
     let new = named("new", 63).start();
     new.join(&other).await;
+
     other.wait_for_status("old", Failed).await;
     other.wait_for_status("new", Alive).await;
     new.kill().await;
@@ -223,6 +241,7 @@ async fn renamed_node_can_join_while_its_old_name_is_still_listed_as_alive() {
 async fn failed_join_targets_are_reported_with_the_reason() {
     let node = setup("a", 45).start();
     let targets = ["127.0.0.1:1".to_owned(), "x:y".to_owned()];
+
     let joined = node.pool.join(&targets, false).await;
     assert_eq!(joined.reached, 0);
     let failures = [
@@ -240,32 +259,30 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
     let interval = Duration::from_millis(1);
     let unreachable = ["127.0.0.1:1".to_owned()];
     let lookups = Cell::new(0);
+    let look_up = || {
+        lookups.set(lookups.get() + 1);
+        std::future::ready(unreachable.to_vec())
+    };
+
     // The last argument is the maximum number of attempts, where 0 means no limit.
-    let error = retry_join(
-        &node.pool,
-        || {
-            lookups.set(lookups.get() + 1);
-            std::future::ready(unreachable.to_vec())
-        },
-        interval,
-        3,
-    )
-    .await;
+    let error = retry_join(&node.pool, look_up, interval, 3).await.unwrap_err();
     assert_eq!(
-        error.unwrap_err().to_string(),
+        error.to_string(),
         "no agent joined in 3 attempts, the last one: 127.0.0.1:1: dial tcp 127.0.0.1:1: connect: \
          connection refused"
     );
     assert_eq!(lookups.get(), 3);
+
     // Find a free address, on which the second node starts only after the join has begun.
     let port_reservation = std::net::TcpListener::bind("127.0.21.47:0").unwrap();
     let address = port_reservation.local_addr().unwrap();
     drop(port_reservation);
+
     let targets = [address.to_string()];
     let joining = retry_join(&node.pool, || std::future::ready(targets.to_vec()), interval, 0);
     let starting = async {
         let mut late_starter = setup("b", 47);
-        (late_starter.config.bind, late_starter.config.own.address) = (address, address);
+        late_starter.set_address(address);
         late_starter.start()
     };
     let (reached, late_starter) = tokio::join!(joining, starting);
@@ -279,19 +296,15 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
 async fn busy_join_target_is_retried_after_about_a_second() {
     let node = setup("a", 48).start();
     let busy = tokio::net::TcpListener::bind("127.0.21.49:0").await.unwrap();
-    let target = busy.local_addr().unwrap().to_string();
-    let targets = [target];
+    let targets = [busy.local_addr().unwrap().to_string()];
     let interval = Duration::from_secs(3_600);
     let lookups = Cell::new(0);
-    let joining = retry_join(
-        &node.pool,
-        || {
-            lookups.set(lookups.get() + 1);
-            std::future::ready(targets.to_vec())
-        },
-        interval,
-        2,
-    );
+    let look_up = || {
+        lookups.set(lookups.get() + 1);
+        std::future::ready(targets.to_vec())
+    };
+
+    let joining = retry_join(&node.pool, look_up, interval, 2);
     // A busy target accepts connections and closes them immediately.
     let close_connections = async {
         for _ in 0..2 {
@@ -299,10 +312,11 @@ async fn busy_join_target_is_retried_after_about_a_second() {
         }
     };
     let both = async { tokio::join!(joining, close_connections) };
-    let (failed, ()) = tokio::time::timeout(TIMEOUT, both)
+    let (joined, ()) = tokio::time::timeout(TIMEOUT, both)
         .await
         .expect("the join is retried long before the interval");
-    let failed = failed.unwrap_err().failed;
+
+    let failed = joined.unwrap_err().failed;
     assert!(matches!(failed[..], [(_, JoinFailure::Closed(_))]), "{failed:?}");
     assert_eq!(lookups.get(), 1, "the early retry reuses the targets");
     node.kill().await;
@@ -313,12 +327,16 @@ struct RejectTestRole;
 
 impl Admission for RejectTestRole {
     fn check_join(&self, present: &[Candidate<'_>]) -> Result<(), AdmissionError> {
-        let found = present.iter().find(|member| member.tags["role"] == "test");
-        found.map_or(Ok(()), |member| Err(AdmissionError(format!("{} is a test", member.name))))
+        match present.iter().find(|member| member.tags["role"] == "test") {
+            Some(member) => Err(AdmissionError(format!("{} is a test", member.name))),
+            None => Ok(()),
+        }
     }
+
     fn check_merge(&self, _candidates: &[Candidate<'_>]) -> Result<(), AdmissionError> {
         Ok(())
     }
+
     fn check_node(&self, _candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
         Ok(())
     }
@@ -330,8 +348,10 @@ async fn node_that_refuses_to_join_a_pool_is_never_seen_by_its_members() {
     let mut restrictive = setup("a", 51);
     restrictive.admission = Arc::new(RejectTestRole);
     let restrictive = restrictive.start();
+
     let target = other.address().to_string();
     let joined = restrictive.pool.join(std::slice::from_ref(&target), false).await;
+
     assert_eq!(joined.reached, 0);
     assert_eq!(joined.failed, [(target, JoinFailure::Join("b is a test".to_owned()))]);
     assert_eq!(other.alive(), ["b"]);
@@ -346,12 +366,14 @@ async fn members_outside_the_allowed_networks_are_ignored() {
     let mut confined = setup("a", 56);
     confined.config.allowed_networks = vec!["127.0.21.56/32".parse().unwrap()];
     let confined = confined.start();
+
     let joined = confined.pool.join(&[other.address().to_string()], false).await;
     assert_eq!(joined.reached, 0);
     assert_eq!(
         joined.failed[0].1.to_string(),
         "address 127.0.21.55 is not in the allowed networks"
     );
+
     let joined = other.pool.join(&[confined.address().to_string()], false).await;
     assert_eq!(joined.reached, 0);
     assert_eq!(confined.alive(), ["a"]);
@@ -364,6 +386,7 @@ async fn port_in_use_is_reported() {
     let node = setup("a", 60).start();
     let mut second = setup("b", 60);
     second.config.bind = node.address();
+
     let error = second.try_start().err().expect("the port is in use");
     let address = node.address();
     let text = format!("cannot listen on {address} for gossip: Address already in use");

@@ -70,8 +70,7 @@ pub(crate) fn setup(name: &str, host: u8) -> Setup {
 }
 
 pub(crate) fn tags(pairs: &[(&str, &str)]) -> Tags {
-    let pairs = pairs.iter();
-    pairs.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+    pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
 impl Setup {
@@ -80,8 +79,15 @@ impl Setup {
         self
     }
 
+    /// Makes the node listen on and advertise `address`, instead of a free port.
+    fn set_address(&mut self, address: SocketAddr) {
+        self.config.bind = address;
+        self.config.own.address = address;
+    }
+
     pub(crate) fn try_start(self) -> Result<Node, StartError> {
-        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let metrics = Metrics::new();
+        let tasks = Tasks::new();
         let pool = Pool::start(self.config, self.admission, &metrics, &tasks)?;
         Ok(Node { pool, metrics, tasks })
     }

@@ -71,6 +71,7 @@ impl SerfAgent {
             .args(["-profile=local", "-tag", "kind=serf"])
             .arg(format!("-event-handler={handler}"))
             .args(extra);
+
         let process = Process::start(command, &directory.0.join("log")).unwrap();
         let agent = Self { process, gossip, rpc, directory };
         wait_for("serf responds", async || agent.run("info", &[]).await.status.success()).await;
@@ -83,11 +84,11 @@ impl SerfAgent {
 
     /// Runs `serf COMMAND`.
     async fn run(&self, command: &str, arguments: &[&str]) -> Output {
-        let output = crate::cli::command(PROGRAM.as_ref(), &[command])
+        let running = crate::cli::command(PROGRAM.as_ref(), &[command])
             .arg(format!("-rpc-addr={}", self.rpc))
             .args(arguments)
             .output();
-        let output = tokio::time::timeout(SERF_TIMEOUT, output).await;
+        let output = tokio::time::timeout(SERF_TIMEOUT, running).await;
         output.expect("the command exits in time").unwrap()
     }
 
@@ -103,8 +104,8 @@ impl SerfAgent {
     /// Returns the entry for `name` in `serf members`, or `Null` if there is none.
     async fn member(&self, name: &str) -> Value {
         let text = self.run_ok("members", &["-format=json"]).await;
-        let members: Value = serde_json::from_str(&text).unwrap();
-        let members = members["members"].as_array().cloned().unwrap_or_default();
+        let listing: Value = serde_json::from_str(&text).unwrap();
+        let members = listing["members"].as_array().cloned().unwrap_or_default();
         let found = members.into_iter().find(|member| member["name"] == name);
         found.unwrap_or_default()
     }
@@ -143,6 +144,7 @@ async fn pair(host: u8) -> (Node, SerfAgent) {
 #[ignore = "needs serf"]
 async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     let (node, serf) = pair(150).await;
+
     let member = serf.member("h").await;
     assert_eq!(member["addr"], node.address().to_string());
     // `setup` gives a node the tag `of`, whose value is the node's name.
@@ -151,17 +153,20 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     // Members are sorted by name, so the second one is the serf agent `s`.
     assert_eq!(members[1].tags["kind"], "serf");
     assert_eq!(members[1].port, serf.gossip.port());
+
     // User events travel in both directions.
     node.pool.fire_event("from-herald", b"1", false).await.unwrap();
     wait_for("serf receives the event", async || serf.events() == "from-herald 1\n").await;
     let mut events = node.pool.subscribe_events();
     serf.run_ok("event", &["-coalesce=false", "from-serf", "2"]).await;
-    let event = tokio::time::timeout(SERF_TIMEOUT, events.recv()).await;
-    let event = event.expect("the event arrives in time").unwrap();
+    let received = tokio::time::timeout(SERF_TIMEOUT, events.recv()).await;
+    let event = received.expect("the event arrives in time").unwrap();
     assert_eq!((&*event.name, &*event.payload), ("from-serf", &b"2"[..]));
+
     // `serf reachability` sends a query that every member must acknowledge.
     let reached = serf.run_ok("reachability", &[]).await;
     assert!(reached.contains("Successfully contacted all live nodes"), "{reached}");
+
     // Tag changes travel in both directions.
     serf.run_ok("tags", &["-set", "kind=changed"]).await;
     wait_for("herald receives serf's tags", async || {
@@ -173,6 +178,7 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
         serf.member("h").await["tags"]["of"] == "other"
     })
     .await;
+
     // Each side learns the other's network coordinate.
     wait_for("serf can estimate the round-trip time", async || {
         serf.run("rtt", &["h", "s"]).await.status.success()
@@ -191,17 +197,20 @@ async fn herald_and_serf_see_each_other_fail_and_restart() {
     let previous_address = serf.gossip;
     serf.kill();
     wait_for("serf has failed", async || node.status_of("s") == Failed).await;
+
     // Restart on the same address: a failed member's name cannot be claimed from a different
     // address.
     let join = format!("-join={}", node.address());
     let serf = SerfAgent::start_at("s", previous_address, &[&join]).await;
     node.wait_for_status("s", Alive).await;
     serf.wait_for_status("h", "alive").await;
+
     let address = node.address();
     node.kill().await;
     serf.wait_for_status("h", "failed").await;
+
     let mut restarted = setup("h", 155);
-    (restarted.config.bind, restarted.config.own.address) = (address, address);
+    restarted.set_address(address);
     let restarted = restarted.start();
     let joined = restarted.pool.join(&[serf.address()], false).await;
     assert_eq!(joined.reached, 1, "{joined:?}");
@@ -216,10 +225,12 @@ async fn herald_and_serf_see_each_other_leave() {
     let (node, serf) = pair(160).await;
     serf.run_ok("leave", &[]).await;
     wait_for("serf has left", async || node.status_of("s") == Left).await;
+
     // A member that has left may return at another address.
     let serf = SerfAgent::start("s", 162, &[&format!("-join={}", node.address())]).await;
     node.wait_for_status("s", Alive).await;
     serf.wait_for_status("h", "alive").await;
+
     node.pool.leave().await.unwrap();
     serf.wait_for_status("h", "left").await;
     serf.kill();
@@ -230,6 +241,7 @@ async fn herald_and_serf_see_each_other_leave() {
 #[ignore = "needs serf"]
 async fn force_leave_works_from_either_side() {
     let (node, serf) = pair(165).await;
+
     // herald forces a failed serf agent to leave.
     let second = SerfAgent::start("t", 167, &[&format!("-join={}", serf.address())]).await;
     node.wait_for_status("t", Alive).await;
@@ -238,6 +250,7 @@ async fn force_leave_works_from_either_side() {
     serf.wait_for_status("t", "failed").await;
     node.pool.force_leave("t", false).await.unwrap();
     serf.wait_for_status("t", "left").await;
+
     // serf forces a failed herald node to leave.
     let third = setup("u", 168).start();
     third.join(&node).await;
@@ -254,12 +267,12 @@ async fn force_leave_works_from_either_side() {
 /// Returns the keys that serf lists, and how many members have each.
 async fn keys(serf: &SerfAgent) -> Vec<(String, String)> {
     let listed = serf.run_ok("keys", &["-list"]).await;
-    let lines = listed.lines().filter(|line| line.ends_with(']'));
-    let pairs = lines.map(|line| {
+    let mut keys = Vec::new();
+    for line in listed.lines().filter(|line| line.ends_with(']')) {
         let (key, count) = line.trim().split_once(' ').unwrap();
-        (key.to_owned(), count.trim().to_owned())
-    });
-    pairs.collect()
+        keys.push((key.to_owned(), count.trim().to_owned()));
+    }
+    keys
 }
 
 #[tokio::test]
@@ -272,6 +285,7 @@ async fn keys_are_rotated_from_either_side() {
     let serf = SerfAgent::start("s", 171, &[&encrypt, &join]).await;
     node.wait_for_status("s", Alive).await;
     serf.wait_for_status("h", "alive").await;
+
     // Rotate the key with serf's commands: install the new key, use it, and remove the old one.
     let second = key(2).to_base64();
     serf.run_ok("keys", &["-install", &second]).await;
@@ -279,6 +293,7 @@ async fn keys_are_rotated_from_either_side() {
     serf.run_ok("keys", &["-remove", &key(1).to_base64()]).await;
     // "[2/2]" means that both of the two members have the key.
     assert_eq!(keys(&serf).await, [(second, "[2/2]".to_owned())]);
+
     // Rotate again, this time from herald.
     for operation in [
         KeyOperation::Install(key(3).as_bytes().to_vec()),
@@ -293,6 +308,7 @@ async fn keys_are_rotated_from_either_side() {
     }
     let third = key(3).to_base64();
     assert_eq!(keys(&serf).await, [(third, "[2/2]".to_owned())]);
+
     // A node with only the first key cannot join.
     let outsider = setup("x", 172).with_keyring(Keyring::new(key(1))).start();
     let joined = outsider.pool.join(&[serf.address()], false).await;

@@ -45,14 +45,23 @@ struct Vector {
     decoded: Value,
 }
 
+/// The result of decoding a packet.
+#[derive(Debug, PartialEq)]
+struct OpenedPacket {
+    outcome: Result<(), DropReason>,
+    /// Each message that was delivered, as a tree.
+    trees: Vec<Value>,
+    /// Each message that was delivered, encoded again.
+    encoded: Vec<Vec<u8>>,
+}
+
 fn hex(text: &str) -> Vec<u8> {
     HEXLOWER.decode(text.as_bytes()).unwrap()
 }
 
 impl Vector {
     fn new(vector: &Value) -> Self {
-        let key = vector["key"].as_str();
-        let key = key.map(|key| Key::new(&hex(key)).unwrap());
+        let key = vector["key"].as_str().map(|text| Key::new(&hex(text)).unwrap());
         Self {
             id: vector["id"].as_str().unwrap().into(),
             bytes: hex(vector["hex"].as_str().unwrap()),
@@ -82,17 +91,25 @@ impl Vector {
         Assembler::new(self.settings(), self.keyring.as_ref())
     }
 
-    /// Decodes a packet, and returns the outcome, each message as a tree, and each message
-    /// re-encoded.
-    fn open(&self, bytes: &[u8]) -> (Result<(), DropReason>, Vec<Value>, Vec<Vec<u8>>) {
-        let (mut trees, mut encoded) = (Vec::new(), Vec::new());
+    /// Returns the bytes of this vector before encryption.
+    fn plaintext(&self) -> Vec<u8> {
+        match self.decoded["plain_hex"].as_str() {
+            Some(text) => hex(text),
+            None => self.bytes.clone(),
+        }
+    }
+
+    /// Decodes a packet.
+    fn open(&self, bytes: &[u8]) -> OpenedPacket {
+        let mut trees = Vec::new();
+        let mut encoded = Vec::new();
         let outcome = self.codec().open(bytes, &mut |message: Message<'_>| {
             trees.push(tree::message(&message));
             let mut out = Vec::new();
             message.encode(&mut out);
             encoded.push(out);
         });
-        (outcome, trees, encoded)
+        OpenedPacket { outcome, trees, encoded }
     }
 
     /// Feeds a stream to the assembler in chunks of `chunk` bytes, and returns its plaintext.
@@ -119,11 +136,14 @@ fn vectors() -> Vec<Vector> {
     vectors
 }
 
-/// Returns the vectors that are expected to decode: the streams if `is_stream`, and otherwise the
-/// packets.
-fn accepted(is_stream: bool) -> impl Iterator<Item = Vector> {
-    let matches = move |vector: &Vector| vector.accepted && vector.is_stream == is_stream;
-    vectors().into_iter().filter(matches)
+/// Returns the packets that are expected to decode.
+fn accepted_packets() -> impl Iterator<Item = Vector> {
+    vectors().into_iter().filter(|vector| vector.accepted && !vector.is_stream)
+}
+
+/// Returns the streams that are expected to decode.
+fn accepted_streams() -> impl Iterator<Item = Vector> {
+    vectors().into_iter().filter(|vector| vector.accepted && vector.is_stream)
 }
 
 /// Returns the messages of a tree without their enclosing layers, and without the fields that
@@ -162,14 +182,18 @@ fn normalise(tree: &Value) -> Value {
 
 /// Returns whether a message or layer called `name` occurs anywhere in `tree`.
 fn contains_message(tree: &Value, name: &str) -> bool {
-    let parts = tree["parts"].as_array().into_iter().flatten();
-    tree["name"] == name
-        || option_contains_message(tree.get("inner"), name)
-        || parts.into_iter().any(|part| contains_message(part, name))
-}
-
-fn option_contains_message(tree: Option<&Value>, name: &str) -> bool {
-    tree.is_some_and(|tree| contains_message(tree, name))
+    if tree["name"] == name {
+        return true;
+    }
+    if let Some(inner) = tree.get("inner")
+        && contains_message(inner, name)
+    {
+        return true;
+    }
+    let Some(parts) = tree["parts"].as_array() else {
+        return false;
+    };
+    parts.iter().any(|part| contains_message(part, name))
 }
 
 /// Returns whether every msgpack map in the tree's messages was encoded with sorted keys. A tree
@@ -191,15 +215,16 @@ fn is_sorted(tree: &Value) -> bool {
 #[test]
 fn every_packet_decodes_to_its_tree() {
     let mut count = 0;
-    for vector in accepted(false) {
-        let (outcome, trees, _) = vector.open(&vector.bytes);
+    for vector in accepted_packets() {
+        let OpenedPacket { outcome, trees, .. } = vector.open(&vector.bytes);
         let message = &vector.decoded["message"];
         if REJECTED_BY_HERALD.contains(&vector.id.as_str()) {
             assert!(outcome.is_err() && trees.is_empty(), "{}", vector.id);
             continue;
         }
         // A truncated compound message is an error, but its complete parts are still delivered.
-        assert_eq!(outcome.is_err(), !message["truncated"].is_null(), "{}", vector.id);
+        let is_truncated = !message["truncated"].is_null();
+        assert_eq!(outcome.is_err(), is_truncated, "{}", vector.id);
         assert_eq!(trees, flatten(message), "{}", vector.id);
         count += 1;
     }
@@ -210,12 +235,13 @@ fn every_packet_decodes_to_its_tree() {
 #[test]
 fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
     let mut count = 0;
-    for vector in accepted(true) {
+    for vector in accepted_streams() {
         let plain = vector.assemble(&vector.bytes, usize::MAX).unwrap();
         for chunk in [1, 7, 1_000] {
             let chunked = vector.assemble(&vector.bytes, chunk);
             assert_eq!(chunked.as_ref(), Ok(&plain), "{} {chunk}", vector.id);
         }
+
         let message = StreamMessage::decode(&plain).unwrap();
         let mut expected = vector.decoded.clone();
         let object = expected.as_object_mut().unwrap();
@@ -241,35 +267,35 @@ fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
 #[test]
 fn packets_with_sorted_keys_reencode_identically() {
     let mut count = 0;
-    for vector in accepted(false) {
+    for vector in accepted_packets() {
         let message = &vector.decoded["message"];
-        let compressed = contains_message(message, "compress");
-        let skip = compressed || !is_sorted(message) || !message["truncated"].is_null();
-        if skip || REJECTED_BY_HERALD.contains(&vector.id.as_str()) {
+        let is_compressed = contains_message(message, "compress");
+        let is_truncated = !message["truncated"].is_null();
+        let is_rejected = REJECTED_BY_HERALD.contains(&vector.id.as_str());
+        if is_compressed || is_truncated || is_rejected || !is_sorted(message) {
             continue;
         }
-        let (_, _, encoded) = vector.open(&vector.bytes);
+
+        let encoded = vector.open(&vector.bytes).encoded;
         let mut payload = Vec::new();
         if contains_message(message, "compound") {
             append_compound(encoded.iter().map(Vec::as_slice), &mut payload);
         } else {
             payload.clone_from(&encoded[0]);
         }
+
         // Compare the plaintext, since encryption uses a random nonce.
-        let settings = vector.settings();
+        let mut codec_without_keys = PacketCodec::new(vector.settings(), Arc::default());
+        let has_checksum = contains_message(message, "hasCrc");
         let mut plain = Vec::new();
-        PacketCodec::new(settings, Arc::default()).seal(
-            &payload,
-            contains_message(message, "hasCrc"),
-            &mut plain,
-        );
-        let expected =
-            vector.decoded["plain_hex"].as_str().map_or_else(|| vector.bytes.clone(), hex);
-        assert_eq!(plain, expected, "{}", vector.id);
+        codec_without_keys.seal(&payload, has_checksum, &mut plain);
+        assert_eq!(plain, vector.plaintext(), "{}", vector.id);
+
         // The encrypted packet decodes to the same messages.
         let mut sealed = Vec::new();
         vector.codec().seal(&payload, true, &mut sealed);
-        assert_eq!(vector.open(&sealed), (Ok(()), flatten(message), encoded), "{}", vector.id);
+        let expected = OpenedPacket { outcome: Ok(()), trees: flatten(message), encoded };
+        assert_eq!(vector.open(&sealed), expected, "{}", vector.id);
         count += 1;
     }
     assert!(count > 80, "{count}");
@@ -278,7 +304,7 @@ fn packets_with_sorted_keys_reencode_identically() {
 #[test]
 fn captured_streams_reencode_identically() {
     let mut count = 0;
-    for vector in accepted(true) {
+    for vector in accepted_streams() {
         let plain = vector.assemble(&vector.bytes, usize::MAX).unwrap();
         let mut encoded = Vec::new();
         StreamMessage::decode(&plain).unwrap().encode(&mut encoded);
@@ -286,6 +312,7 @@ fn captured_streams_reencode_identically() {
             assert_eq!(encoded, plain, "{}", vector.id);
             count += 1;
         }
+
         // The stream round-trips with and without compression.
         for compress in [false, true] {
             let settings = WireSettings { compress, ..vector.settings() };
@@ -306,12 +333,12 @@ fn invalid_vectors_are_rejected_without_effect() {
         count += 1;
         if vector.is_stream {
             for chunk in [1, 1_000, usize::MAX] {
-                let plain = vector.assemble(&vector.bytes, chunk);
-                let decoded = plain.as_ref().map(|plain| StreamMessage::decode(plain));
-                assert!(!matches!(decoded, Ok(Ok(_))), "{}", vector.id);
+                if let Ok(plain) = vector.assemble(&vector.bytes, chunk) {
+                    assert!(StreamMessage::decode(&plain).is_err(), "{}", vector.id);
+                }
             }
         } else {
-            let (outcome, trees, _) = vector.open(&vector.bytes);
+            let OpenedPacket { outcome, trees, .. } = vector.open(&vector.bytes);
             assert!(outcome.is_err() && trees.is_empty(), "{}", vector.id);
         }
     }
@@ -334,7 +361,10 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0..16u8) {
+    fn arbitrary_bytes_never_panic(
+        bytes in prop::collection::vec(any::<u8>(), 0..300),
+        kind in 0..16u8,
+    ) {
         let vector = Vector::new(&serde_json::json!({ "id": "", "hex": "" }));
         decode_every_way(&vector, &bytes);
         // Try again with a plausible message type in front, to get further into the decoders.
@@ -369,8 +399,7 @@ thread_local! {
         .into_iter()
         .filter(|vector| (1..3_000).contains(&vector.bytes.len()))
         .map(|mut vector| {
-            let plain = vector.decoded["plain_hex"].as_str();
-            let plain = plain.map_or_else(|| vector.bytes.clone(), hex);
+            let plain = vector.plaintext();
             vector.keyring = None;
             (Arc::new(vector), plain)
         })

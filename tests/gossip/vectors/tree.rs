@@ -176,6 +176,7 @@ fn serf(message: &[u8]) -> Value {
         let header = value(&mut reader).unwrap();
         return json!({ "serf": name, "header": header, "inner": serf(reader.remaining()) });
     }
+
     let mut tree = json!({ "serf": name, "body": value(&mut reader).unwrap() });
     let payload = payload_of(body).unwrap_or_default();
     match (name, payload.split_first()) {
@@ -212,7 +213,8 @@ fn decode_exact(input: &[u8]) -> Value {
 /// Decodes any msgpack value, or returns `None` if it is malformed.
 fn value(reader: &mut Reader<'_>) -> Option<Value> {
     // The first byte of a msgpack value gives its type.
-    Some(match *reader.remaining().first()? {
+    let marker = *reader.remaining().first()?;
+    Some(match marker {
         0xc0 => {
             reader.nil();
             Value::Null
@@ -221,37 +223,44 @@ fn value(reader: &mut Reader<'_>) -> Option<Value> {
         0xca | 0xcb => float(reader.float().ok()?),
         0xcf => reader.unsigned::<u64>().ok()?.into(),
         0x00..=0x7f | 0xcc..=0xce | 0xd0..=0xd3 | 0xe0.. => reader.signed::<i64>().ok()?.into(),
-        0x80..=0x8f | 0xde | 0xdf => {
-            let mut object = Map::new();
-            for _ in 0..reader.map().ok()? {
-                let name = reader.string().ok()?;
-                let field = match name {
-                    "Addr" | "IP" => address(reader.bytes().ok()?),
-                    "Filters" if !reader.nil() => filters(reader)?,
-                    "Filters" => Value::Null,
-                    _ => value(reader)?,
-                };
-                object.insert(name.into(), field);
-            }
-            object.into()
-        }
-        0x90..=0x9f | 0xdc | 0xdd => {
-            let mut array = Vec::new();
-            for _ in 0..reader.array().ok()? {
-                array.push(value(reader)?);
-            }
-            array.into()
-        }
+        0x80..=0x8f | 0xde | 0xdf => map(reader)?,
+        0x90..=0x9f | 0xdc | 0xdd => array(reader)?,
         _ => text_or_hex(reader.bytes().ok()?),
     })
 }
 
+/// Decodes a msgpack map, including the fields whose bytes hold addresses or query filters.
+fn map(reader: &mut Reader<'_>) -> Option<Value> {
+    let mut object = Map::new();
+    for _ in 0..reader.map().ok()? {
+        let name = reader.string().ok()?;
+        let field = match name {
+            "Addr" | "IP" => address(reader.bytes().ok()?),
+            "Filters" => filters(reader)?,
+            _ => value(reader)?,
+        };
+        object.insert(name.into(), field);
+    }
+    Some(object.into())
+}
+
+fn array(reader: &mut Reader<'_>) -> Option<Value> {
+    let mut elements = Vec::new();
+    for _ in 0..reader.array().ok()? {
+        elements.push(value(reader)?);
+    }
+    Some(elements.into())
+}
+
 /// Decodes the filters of a serf query. Each is a type byte followed by a msgpack value.
 fn filters(reader: &mut Reader<'_>) -> Option<Value> {
+    if reader.nil() {
+        return Some(Value::Null);
+    }
     let mut filters = Vec::new();
     for _ in 0..reader.array().ok()? {
-        let (kind, body) = reader.bytes().ok()?.split_first()?;
-        let kind = ["node", "tag"].get(usize::from(*kind))?;
+        let (type_byte, body) = reader.bytes().ok()?.split_first()?;
+        let kind = ["node", "tag"].get(usize::from(*type_byte))?;
         filters.push(json!({ "type": kind, "value": decode_exact(body) }));
     }
     Some(filters.into())
