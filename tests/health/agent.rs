@@ -16,8 +16,8 @@ use crate::support::peers::{Peer, http_response, redirect};
 /// Returns the status and output of the check `id` as the agent reports them, separated by a space.
 async fn check(agent: &TestAgent, id: &str) -> String {
     let checks = agent.http.get::<Value>("/v1/agent/checks").await.unwrap();
-    let text = |name| checks[id][name].as_str().unwrap_or_default().to_owned();
-    format!("{} {}", text("Status"), text("Output"))
+    let field = |name| checks[id][name].as_str().unwrap_or_default();
+    format!("{} {}", field("Status"), field("Output"))
 }
 
 async fn wait_for_check(agent: &TestAgent, id: &str, fragment: &str) {
@@ -30,48 +30,79 @@ async fn instances(agent: &TestAgent, name: &str) -> usize {
     answer.message.answers.len()
 }
 
-/// Starts a web server. Returns the server, a flag that makes it respond with 200 (`true`, the
-/// initial value) or 500, and a count of its requests.
-async fn switchable_server() -> (Peer, Arc<AtomicBool>, Arc<AtomicUsize>) {
-    let up = Arc::new(AtomicBool::new(true));
-    let requests = Arc::new(AtomicUsize::new(0));
-    let (server_up, server_requests) = (Arc::clone(&up), Arc::clone(&requests));
-    // `Peer::http` starts an HTTP server that responds with the closure's result. `None` means no
-    // TLS.
-    let peer = Peer::http(None, move |_| {
-        server_requests.fetch_add(1, Ordering::Relaxed);
-        if server_up.load(Ordering::Relaxed) {
-            http_response("200 OK", "up")
-        } else {
-            http_response("500 Internal Server Error", "down")
-        }
-    })
-    .await;
-    (peer, up, requests)
+/// A web server that responds with 200 while it is healthy, as it is at first, and otherwise with
+/// 500.
+struct WebServer {
+    peer: Peer,
+    is_healthy: Arc<AtomicBool>,
+    requests: Arc<AtomicUsize>,
+}
+
+impl WebServer {
+    async fn start() -> Self {
+        let is_healthy = Arc::new(AtomicBool::new(true));
+        let requests = Arc::new(AtomicUsize::new(0));
+        let shared_is_healthy = Arc::clone(&is_healthy);
+        let shared_requests = Arc::clone(&requests);
+        // `Peer::http` starts an HTTP server that responds with the closure's result. `None` means
+        // no TLS.
+        let peer = Peer::http(None, move |_| {
+            shared_requests.fetch_add(1, Ordering::Relaxed);
+            if shared_is_healthy.load(Ordering::Relaxed) {
+                http_response("200 OK", "up")
+            } else {
+                http_response("500 Internal Server Error", "down")
+            }
+        })
+        .await;
+        Self { peer, is_healthy, requests }
+    }
+
+    fn url(&self, path: &str) -> String {
+        format!("http://{}{path}", self.peer.address)
+    }
+
+    fn port(&self) -> u16 {
+        self.peer.address.port()
+    }
+
+    fn set_healthy(&self, is_healthy: bool) {
+        self.is_healthy.store(is_healthy, Ordering::Relaxed);
+    }
+
+    fn request_count(&self) -> usize {
+        self.requests.load(Ordering::Relaxed)
+    }
 }
 
 #[tokio::test]
 async fn instance_is_omitted_from_dns_while_its_check_fails() {
     let agent = TestAgent::start().await;
-    let (peer, up, _) = switchable_server().await;
-    let url = format!("http://{}/health", peer.address);
+    let web = WebServer::start().await;
+    let url = web.url("/health");
     // The registration is written as in Consul tutorials, including the mixed-case method.
     let service = json!({
         "ID": "hello1", "Name": "hello", "Tags": ["primary"], "Address": "127.0.0.1", "Port": 5000,
-        "Checks": [{"HTTP": url, "TLSSkipVerify": true, "Method": "Get", "Interval": "1s", "Timeout": "5s"}],
+        "Checks": [{
+            "HTTP": url, "TLSSkipVerify": true, "Method": "Get", "Interval": "1s", "Timeout": "5s",
+        }],
     });
+
     agent.register(service.clone()).await;
     eventually(async || instances(&agent, "hello.service.consul.").await == 1).await;
     let passing = format!("passing HTTP GET {url}: 200 OK Output: up");
     assert_eq!(check(&agent, "service:hello1").await, passing);
-    up.store(false, Ordering::Relaxed);
+
+    web.set_healthy(false);
     eventually(async || instances(&agent, "hello.service.consul.").await == 0).await;
     let critical = format!("critical HTTP GET {url}: 500 Internal Server Error Output: down");
     assert_eq!(check(&agent, "service:hello1").await, critical);
+
     // Many clients re-register periodically. Doing so must not reset the status of the check.
     agent.register(service).await;
     assert_eq!(check(&agent, "service:hello1").await, critical);
-    up.store(true, Ordering::Relaxed);
+
+    web.set_healthy(true);
     eventually(async || instances(&agent, "hello.service.consul.").await == 1).await;
     agent.stop().await;
 }
@@ -79,8 +110,8 @@ async fn instance_is_omitted_from_dns_while_its_check_fails() {
 #[tokio::test]
 async fn new_healthy_service_is_in_dns_before_its_first_interval() {
     let agent = TestAgent::start().await;
-    let (peer, _, _) = switchable_server().await;
-    let url = format!("http://{}/health", peer.address);
+    let web = WebServer::start().await;
+    let url = web.url("/health");
     agent
         .register(json!({
             "Name": "web", "Address": "127.0.0.1", "Check": {"HTTP": url, "Interval": "100h"},
@@ -106,17 +137,17 @@ async fn output_of_the_first_failed_run_reaches_the_catalog() {
 #[tokio::test]
 async fn http_check_with_only_a_path_uses_the_address_of_its_service() {
     let agent = TestAgent::start().await;
-    let (peer, _, _) = switchable_server().await;
+    let web = WebServer::start().await;
     // Quarkus, a Java framework, registers its checks with a path instead of a URL.
     agent
         .register(json!({
-            "Name": "web", "Address": "127.0.0.1", "Port": peer.address.port(),
+            "Name": "web", "Address": "127.0.0.1", "Port": web.port(),
             "Check": {"HTTP": "/q/health/live", "Interval": "100h"},
         }))
         .await;
+
     eventually(async || instances(&agent, "web.service.consul.").await == 1).await;
-    let passing =
-        format!("passing HTTP GET http://{}/q/health/live: 200 OK Output: up", peer.address);
+    let passing = format!("passing HTTP GET {}: 200 OK Output: up", web.url("/q/health/live"));
     assert_eq!(check(&agent, "service:web").await, passing);
     agent.stop().await;
 }
@@ -124,32 +155,29 @@ async fn http_check_with_only_a_path_uses_the_address_of_its_service() {
 #[tokio::test]
 async fn services_whose_checks_share_an_id_are_checked_independently() {
     let agent = TestAgent::start().await;
-    let (first, up, _) = switchable_server().await;
-    let (second, _, _) = switchable_server().await;
-    for (id, peer) in [("a", &first), ("b", &second)] {
-        let check = json!({
-            "CheckID": "api", "HTTP": format!("http://{}/", peer.address), "Interval": "1s",
-        });
-        agent
-            .register(json!({"ID": id, "Name": "web", "Port": peer.address.port(), "Check": check}))
-            .await;
+    let first = WebServer::start().await;
+    let second = WebServer::start().await;
+    for (id, web) in [("a", &first), ("b", &second)] {
+        let check = json!({"CheckID": "api", "HTTP": web.url("/"), "Interval": "1s"});
+        agent.register(json!({"ID": id, "Name": "web", "Port": web.port(), "Check": check})).await;
     }
-    let has_passing_instances = async |expected: usize| {
-        let path = "/v1/health/service/web?passing";
-        let rows = get(agent.http_address(), path).await.json();
-        rows.as_array().unwrap().len() == expected
+    let count_passing = async || {
+        let rows = get(agent.http_address(), "/v1/health/service/web?passing").await.json();
+        rows.as_array().unwrap().len()
     };
-    eventually(async || has_passing_instances(2).await).await;
-    up.store(false, Ordering::Relaxed);
-    eventually(async || has_passing_instances(1).await).await;
+    eventually(async || count_passing().await == 2).await;
+
+    first.set_healthy(false);
+
+    eventually(async || count_passing().await == 1).await;
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn status_changes_only_after_the_configured_number_of_consecutive_results() {
     let agent = TestAgent::start().await;
-    let (peer, up, requests) = switchable_server().await;
-    let url = format!("http://{}/", peer.address);
+    let web = WebServer::start().await;
+    let url = web.url("/");
     agent
         .register(json!({
             "Name": "web", "Address": "127.0.0.1", "Check": {
@@ -158,29 +186,32 @@ async fn status_changes_only_after_the_configured_number_of_consecutive_results(
             },
         }))
         .await;
+
     wait_for_check(&agent, "service:web", "passing").await;
-    assert!(requests.load(Ordering::Relaxed) >= 2, "one passing result is not enough");
-    up.store(false, Ordering::Relaxed);
-    let before = requests.load(Ordering::Relaxed);
+    assert!(web.request_count() >= 2, "one passing result is not enough");
+
+    web.set_healthy(false);
+    let before = web.request_count();
     wait_for_check(&agent, "service:web", "warning").await;
     wait_for_check(&agent, "service:web", "critical").await;
-    assert!(requests.load(Ordering::Relaxed) >= before + 2);
+    assert!(web.request_count() >= before + 2);
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn critical_service_is_deregistered_after_its_timeout() {
     let agent = TestAgent::start().await;
-    let (peer, up, _) = switchable_server().await;
-    up.store(false, Ordering::Relaxed);
+    let web = WebServer::start().await;
+    web.set_healthy(false);
     agent
         .register(json!({
             "Name": "web", "Check": {
-                "HTTP": format!("http://{}/", peer.address), "Interval": "1s",
+                "HTTP": web.url("/"), "Interval": "1s",
                 "Status": "passing", "DeregisterCriticalServiceAfter": "1s",
             },
         }))
         .await;
+
     wait_for_check(&agent, "service:web", "critical").await;
     eventually(async || {
         let services = agent.http.get::<Value>("/v1/agent/services").await;
@@ -195,7 +226,9 @@ async fn script_checks_are_rejected_unless_enabled() {
     let with_script = json!({
         "Name": "web", "Check": {"Args": ["/bin/sh", "-c", "echo ran; exit 1"], "Interval": "1s"},
     });
-    let text = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
+    let text = "Scripts are disabled on this agent from remote calls; to enable, configure \
+                'enable_script_checks' to true";
+
     // `enable_local_script_checks` allows scripts only in configuration files, not in API requests.
     for content in ["{}", r#"{"enable_local_script_checks": true}"#] {
         let agent = TestAgent::with_config(content).await;
@@ -203,15 +236,18 @@ async fn script_checks_are_rejected_unless_enabled() {
         let path = "/v1/agent/service/register";
         let reply = put(address, path, &with_script.to_string()).await;
         assert_eq!((reply.status, reply.text().as_str()), (500, text));
+
         let node_check =
             json!({"Name": "c", "DockerContainerID": "x", "Args": ["true"], "Interval": "1s"});
         let reply = put(address, "/v1/agent/check/register", &node_check.to_string()).await;
         assert_eq!((reply.status, reply.text().as_str()), (500, text));
+
         for path in ["/v1/agent/services", "/v1/agent/checks"] {
             assert_eq!(get(address, path).await.json(), json!({}), "{path}");
         }
         agent.stop().await;
     }
+
     let agent = TestAgent::with_config(r#"{"enable_script_checks": true}"#).await;
     agent.register(with_script).await;
     wait_for_check(&agent, "service:web", "warning ran\n").await;
@@ -226,11 +262,14 @@ async fn alias_check_mirrors_a_local_service() {
     let alias = json!({"Name": "web", "Address": "127.0.0.1", "Check": {"AliasService": "db"}});
     agent.register(alias).await;
     wait_for_check(&agent, "service:web", "critical Aliased check \"db up\" failing: ").await;
+
     agent.put("/v1/agent/check/pass/service:db", Value::Null).await;
     wait_for_check(&agent, "service:web", "passing All checks passing.").await;
     eventually(async || instances(&agent, "web.service.consul.").await == 1).await;
+
     agent.put("/v1/agent/check/warn/service:db?note=slow", Value::Null).await;
     wait_for_check(&agent, "service:web", "warning Aliased check \"db up\" failing: slow").await;
+
     agent.put("/v1/agent/service/deregister/db", Value::Null).await;
     wait_for_check(&agent, "service:web", "critical Service db is not registered on node n1").await;
     agent.stop().await;
@@ -239,33 +278,38 @@ async fn alias_check_mirrors_a_local_service() {
 #[tokio::test]
 async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
     let agent = TestAgent::start().await;
-    let alias = |id: &str, node: &str, service: &str| json!({"ID": id, "Name": id, "AliasNode": node, "AliasService": service});
-    for definition in [
-        alias("of-node", "n2", ""),
-        alias("of-service", "n2", "db1"),
-        alias("no-name", &"x".repeat(300), ""),
-    ] {
+    let too_long = "x".repeat(300);
+    for (id, node, service) in
+        [("of-node", "n2", ""), ("of-service", "n2", "db1"), ("no-name", too_long.as_str(), "")]
+    {
+        let definition = json!({"ID": id, "Name": id, "AliasNode": node, "AliasService": service});
         agent.put("/v1/agent/check/register", definition).await;
     }
     wait_for_check(&agent, "of-node", "critical Node n2 is not in the catalog").await;
     wait_for_check(&agent, "no-name", "is not a valid node name").await;
+
     let node = |status: &str| {
         json!({
             "Node": "n2", "Address": "10.0.0.2",
             "Service": {"ID": "db1", "Service": "db"},
             "Checks": [
                 {"Node": "n2", "CheckID": "disk", "Name": "disk", "Status": "passing"},
-                {"Node": "n2", "CheckID": "db", "Name": "db", "Status": status, "ServiceID": "db1", "Output": "gone"},
+                {
+                    "Node": "n2", "CheckID": "db", "Name": "db", "Status": status,
+                    "ServiceID": "db1", "Output": "gone",
+                },
             ],
         })
     };
     agent.register_in_catalog(node("passing")).await;
     wait_for_check(&agent, "of-node", "passing All checks passing.").await;
     wait_for_check(&agent, "of-service", "passing All checks passing.").await;
+
     agent.register_in_catalog(node("critical")).await;
     wait_for_check(&agent, "of-service", "critical Aliased check \"db\" failing: gone").await;
     // A failing service check does not affect an alias of the node.
     assert!(check(&agent, "of-node").await.starts_with("passing"));
+
     let deregistration = json!({"Node": "n2"});
     agent.put("/v1/catalog/deregister", deregistration).await;
     wait_for_check(&agent, "of-node", "critical Node n2 is not in the catalog").await;
@@ -276,6 +320,7 @@ async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
 #[tokio::test]
 async fn deregistering_a_running_check_closes_its_connection() {
     use tokio::io::AsyncReadExt as _;
+
     let agent = TestAgent::start().await;
     let (sender, mut events) = tokio::sync::mpsc::channel(8);
     // The peer never responds, and reports when the check connects and when it disconnects.
@@ -288,17 +333,17 @@ async fn deregistering_a_running_check_closes_its_connection() {
         }
     })
     .await;
+
     let url = format!("http://{}/", peer.address);
     let definition =
         json!({"ID": "c", "Name": "c", "HTTP": url, "Interval": "1s", "Timeout": "10m"});
     agent.put("/v1/agent/check/register", definition).await;
-    let next_event = async |events: &mut tokio::sync::mpsc::Receiver<_>| {
-        let limit = Duration::from_secs(20);
-        tokio::time::timeout(limit, events.recv()).await.unwrap()
-    };
-    assert_eq!(next_event(&mut events).await, Some("connected"));
+    let limit = Duration::from_secs(20);
+    assert_eq!(tokio::time::timeout(limit, events.recv()).await.unwrap(), Some("connected"));
+
     agent.put("/v1/agent/check/deregister/c", Value::Null).await;
-    assert_eq!(next_event(&mut events).await, Some("closed"));
+
+    assert_eq!(tokio::time::timeout(limit, events.recv()).await.unwrap(), Some("closed"));
     agent.stop().await;
 }
 
@@ -310,23 +355,26 @@ async fn check_from_the_api_shows_only_the_status_line_of_an_unrelated_host() {
         Some("/away") => redirect("http://other/secret"),
         Some("/around" | "/around?secret") => redirect("/around?secret"),
         _ => http_response("200 OK", "secret"),
-    });
-    let peer = peer.await;
+    })
+    .await;
+
     // Relay connections to port 80 of every address to the peer, which listens on loopback.
-    let (relay, target) =
-        (tokio::net::TcpListener::bind("0.0.0.0:80").await.unwrap(), peer.address);
+    let target = peer.address;
+    let relay = tokio::net::TcpListener::bind("0.0.0.0:80").await.unwrap();
     herald_runtime::task::Tasks::new().spawn(async move {
         while let Ok((mut stream, _)) = relay.accept().await {
             let mut peer = tokio::net::TcpStream::connect(target).await.unwrap();
             drop(tokio::io::copy_bidirectional(&mut stream, &mut peer).await);
         }
     });
+
     let config = json!({
         "check_allowed_networks": ["203.0.113.0/24"],
         "check": {"id": "file", "http": "http://198.51.100.7/", "interval": "1h"},
     });
     let agent = TestAgent::with_config(&config.to_string()).await;
     wait_for_check(&agent, "file", "200 OK Output: secret").await;
+
     let hidden = "200 OK (the body is not shown unless check_allowed_networks includes this host)";
     for (id, url, expected) in [
         ("loopback", "127.0.0.1/", "200 OK Output: secret"),

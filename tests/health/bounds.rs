@@ -28,11 +28,15 @@ struct Node {
 
 impl Node {
     async fn start(limits: Limits) -> Self {
-        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let metrics = Metrics::new();
+        let tasks = Tasks::new();
         let (writer, reader) = store::open_server();
         let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
         let api_config = api::Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 8300).into());
-        let (id, name) = (NodeId::random(), "n1".parse().unwrap());
+        let api = Api::new(api_config, reader, proposer);
+
+        let id = NodeId::random();
+        let name = "n1".parse().unwrap();
         let loopback = [127, 0, 0, 1].into();
         let config = local::Config {
             node: local::node_entry(id, name, loopback, loopback, &Meta::default()),
@@ -41,8 +45,8 @@ impl Node {
             sync: local::SyncConfig::default(),
             data_dir: None,
         };
-        let api = Api::new(api_config, reader, proposer);
-        Self { local: local::start(config, api, &metrics, &tasks).unwrap(), metrics, tasks }
+        let local = local::start(config, api, &metrics, &tasks).unwrap();
+        Self { local, metrics, tasks }
     }
 
     /// Registers a check that runs every second.
@@ -88,24 +92,30 @@ async fn concurrent_runs_are_limited() {
         ..Limits::default()
     })
     .await;
-    let (open, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let (peer_open, peer_peak) = (Arc::clone(&open), Arc::clone(&peak));
+    let open = Arc::new(AtomicUsize::new(0));
+    let peak = Arc::new(AtomicUsize::new(0));
+    let peer_open = Arc::clone(&open);
+    let peer_peak = Arc::clone(&peak);
     // The server never responds, and holds each connection open until the check disconnects.
     let peer = Peer::start(None, move |mut stream| {
-        let (open, peak) = (Arc::clone(&peer_open), Arc::clone(&peer_peak));
+        let open = Arc::clone(&peer_open);
+        let peak = Arc::clone(&peer_peak);
         async move {
-            peak.fetch_max(open.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            let open_now = open.fetch_add(1, Ordering::SeqCst) + 1;
+            peak.fetch_max(open_now, Ordering::SeqCst);
             while matches!(stream.read(&mut [0; 512]).await, Ok(1..)) {}
             open.fetch_sub(1, Ordering::SeqCst);
         }
     })
     .await;
+
     for number in 0..10 {
         let url = format!("http://{}/", peer.address);
         node.register_check(&format!("c{number}"), |settings| settings.http = url).await;
     }
     eventually(async || open.load(Ordering::SeqCst) == 3).await;
     assert_eq!(node.metric("herald_check_runs_in_flight").as_deref(), Some("3"));
+
     // Deregistering a running check lets a waiting check start, but never more than three run at
     // once.
     for number in 0..10 {
@@ -126,6 +136,7 @@ async fn hanging_scripts_do_not_block_other_checks() {
         ..Limits::default()
     })
     .await;
+
     // Only one script may run at a time (`max_programs`), so the check `waits` is queued behind the
     // check `hangs`. Two checks of any type may run at a time (`max_runs`), and the queued script
     // must leave the second of those slots free for the HTTP check.
@@ -135,9 +146,11 @@ async fn hanging_scripts_do_not_block_other_checks() {
     }
     let running = |node: &Node| node.metric("herald_check_runs_in_flight");
     eventually(async || running(&node).is_some_and(|count| count != "0")).await;
+
     let peer = Peer::http(None, |_| http_response("200 OK", "")).await;
     let url = format!("http://{}/", peer.address);
     node.register_check("web", |settings| settings.http = url).await;
+
     eventually(async || node.status("web") == Status::Passing).await;
     // The check `waits` has never run, so it still has its initial status, which is critical.
     assert_eq!(node.status("waits"), Status::Critical);
@@ -149,9 +162,12 @@ async fn runs_are_counted_by_type_and_result() {
     let node = Node::start(Limits::default()).await;
     // A peer that accepts TCP connections and closes them.
     let peer = Peer::start(None, |_| async {}).await;
-    let (good, bad) = (peer.address.to_string(), closed_port().to_string());
-    node.register_check("good", |settings| settings.tcp = good).await;
-    node.register_check("bad", |settings| settings.tcp = bad).await;
+    let open_target = peer.address.to_string();
+    let closed_target = closed_port().to_string();
+
+    node.register_check("good", |settings| settings.tcp = open_target).await;
+    node.register_check("bad", |settings| settings.tcp = closed_target).await;
+
     for result in ["passing", "critical"] {
         let line = format!("herald_check_runs_total{{kind=\"tcp\",result=\"{result}\"}}");
         eventually(async || node.metric(&line).is_some()).await;

@@ -68,7 +68,8 @@ impl Drop for FakeEngine {
 fn reply(request: &str) -> Vec<u8> {
     let (head, body) = request.split_once("\r\n\r\n").unwrap_or((request, ""));
     let mut request_line = head.split(' ');
-    let (method, path) = (request_line.next().unwrap(), request_line.next().unwrap());
+    let method = request_line.next().unwrap();
+    let path = request_line.next().unwrap();
     match (method, path) {
         ("POST", "/containers/web/exec") => {
             let body: serde_json::Value = serde_json::from_str(body).unwrap();
@@ -108,6 +109,7 @@ async fn container_exit_code_determines_the_status() {
         let result = run(&engine.socket, in_container("web", &["up", code])).await;
         assert_eq!(summary(&result), expected);
     }
+
     let missing = run(&engine.socket, in_container("db", &["up", "0"])).await;
     assert_critical(&missing, "No such container: db");
 }
@@ -125,21 +127,21 @@ struct Container(String);
 impl Container {
     /// Starts a container that holds only a static busybox. The error says why that was not
     /// possible.
-    fn start() -> Result<Self, String> {
-        let busybox = ["/bin/busybox", "/usr/bin/busybox"].into_iter().find(|path| {
-            // `ldd` fails for a statically linked program.
-            let linked = Command::new("ldd").arg(path).output();
-            Path::new(path).exists() && linked.is_ok_and(|output| !output.status.success())
-        });
-        let busybox = busybox.ok_or("there is no static busybox (package busybox-static)")?;
+    fn start() -> anyhow::Result<Self> {
+        let candidates = ["/bin/busybox", "/usr/bin/busybox"];
+        let Some(busybox) = candidates.into_iter().find(|path| is_static_program(path)) else {
+            anyhow::bail!("there is no static busybox (package busybox-static)");
+        };
         docker(&["version"])?;
+
         let directory = Directory::new();
-        std::fs::copy(busybox, directory.0.join("busybox")).map_err(|error| error.to_string())?;
+        std::fs::copy(busybox, directory.0.join("busybox"))?;
         directory.write(
             "Dockerfile",
             "FROM scratch\nCOPY busybox /bin/busybox\nCOPY busybox /bin/sh\n\
              CMD [\"/bin/busybox\", \"sleep\", \"600\"]\n",
         );
+
         let name = format!("herald-test-{}", std::process::id());
         let path = directory.0.to_string_lossy().into_owned();
         docker(&["build", "-q", "-t", &name, &path])?;
@@ -155,14 +157,21 @@ impl Drop for Container {
     }
 }
 
-fn docker(args: &[&str]) -> Result<(), String> {
-    let output = Command::new("docker").args(args).output();
-    let output = output.map_err(|error| format!("docker: {error}"))?;
-    if output.status.success() {
-        return Ok(());
+fn is_static_program(path: &str) -> bool {
+    // `ldd` fails for a statically linked program.
+    let ldd = Command::new("ldd").arg(path).output();
+    Path::new(path).exists() && ldd.is_ok_and(|output| !output.status.success())
+}
+
+fn docker(args: &[&str]) -> anyhow::Result<()> {
+    let output = Command::new("docker")
+        .args(args)
+        .output()
+        .map_err(|error| anyhow::anyhow!("docker: {error}"))?;
+    if !output.status.success() {
+        anyhow::bail!("docker {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));
     }
-    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-    Err(format!("docker {}: {printed}", args.join(" ")))
+    Ok(())
 }
 
 #[tokio::test]
@@ -172,6 +181,7 @@ async fn the_real_engine_runs_programs_in_a_container() {
     let started = tokio::task::spawn_blocking(Container::start).await;
     let container = started.unwrap().expect("a container starts");
     let script = |script| in_container(&container.0, &["/bin/sh", "-c", script]);
+
     for (text, expected) in [
         ("echo fine", "passing fine\n"),
         ("echo hm; exit 1", "warning hm\n"),
@@ -179,14 +189,17 @@ async fn the_real_engine_runs_programs_in_a_container() {
     ] {
         assert_eq!(summary(&run(socket, script(text)).await), expected);
     }
+
     let long = run(socket, script("busybox yes x | busybox head -c 10000")).await;
     assert_eq!(long.status, Status::Passing);
     let head = "Captured 4096 of 10000 bytes\n...\n";
     assert!(long.output.starts_with(head), "{}", long.output);
+
     let mut hanging = script("busybox sleep 30");
     hanging.timeout = Duration::from_millis(500);
     let result = run(socket, hanging).await;
     assert_eq!(summary(&result), "critical Timed out (500ms) running check");
+
     let missing = run(socket, in_container("herald-no-such", &["true"])).await;
     assert_critical(&missing, "No such container");
 }

@@ -36,6 +36,7 @@ async fn response_status_determines_the_check_status() {
         }
     })
     .await;
+
     let url = format!("http://{}", peer.address);
     for (path, expected) in [
         ("/", format!("passing HTTP GET {url}/: 200 OK Output: up")),
@@ -59,7 +60,7 @@ async fn output_has_no_secret_of_the_definition_even_if_the_response_repeats_it(
     let output = run(check).await.output;
 
     assert!(output.contains("401 Unauthorized Output: GET /?key=xxxxx"), "{output}");
-    // The second is how the credentials begin in base64.
+    // `c2VjcmV0` is `secret` in base64, the encoding of the URL's credentials in a request.
     assert!(!output.contains("secret") && !output.contains("c2VjcmV0"), "{output}");
 }
 
@@ -72,6 +73,7 @@ async fn method_headers_and_body_are_sent_as_registered() {
         http_response("200 OK", "")
     })
     .await;
+
     let mut check = http(format!("http://{}/health?deep=1", peer.address));
     check.method = "Post".to_owned();
     check.body = "ping".to_owned();
@@ -79,7 +81,9 @@ async fn method_headers_and_body_are_sent_as_registered() {
         ("Host".to_owned(), vec!["web.example".to_owned()]),
         ("X-Tag".to_owned(), vec!["a".to_owned(), "b".to_owned()]),
     ];
+
     assert_eq!(run(check).await.status, Status::Passing);
+
     let request = last_request.lock().unwrap().to_ascii_lowercase();
     assert!(request.starts_with("post /health?deep=1 http/1.1\r\n"), "{request}");
     for line in [
@@ -110,16 +114,19 @@ async fn redirects_are_followed_on_the_same_host_and_port_only() {
             _ => redirect(&other_url),
         })
         .await;
+
     let followed = check_path(&peer, "/first").await;
     assert_eq!(
         summary(&followed),
         format!("passing HTTP GET http://{}/first: 200 OK Output: found", peer.address)
     );
+
     assert_critical(&check_path(&peer, "/loop").await, "stopped after 5 redirects");
     for path in ["/metadata", "/file", "/away"] {
         let result = check_path(&peer, path).await;
         assert_critical(&result, "is not followed");
     }
+
     let mut no_redirects = http(format!("http://{}/first", peer.address));
     no_redirects.disable_redirects = true;
     assert_critical(&run(no_redirects).await, "302 Found");
@@ -153,7 +160,9 @@ async fn endless_body_is_read_only_up_to_the_output_limit() {
         }
     })
     .await;
+
     let result = check_path(&peer, "/").await;
+
     assert_eq!(result.status, Status::Passing);
     assert!(result.output.ends_with(&"x".repeat(4_096)));
     assert!(result.output.len() < 4_200);
@@ -172,10 +181,12 @@ async fn trickling_body_is_cut_off_at_the_timeout() {
         }
     })
     .await;
+
     let mut check = http(format!("http://{}/", peer.address));
     check.timeout = Duration::from_millis(1_500);
-    let result = tokio::time::timeout(Duration::from_secs(10), run(check)).await;
-    let result = result.unwrap();
+
+    let result = tokio::time::timeout(Duration::from_secs(10), run(check)).await.unwrap();
+
     // The status line alone determines the result. The output has the part of the body that arrived
     // before the timeout.
     assert_eq!(result.status, Status::Passing);
@@ -193,6 +204,7 @@ async fn missing_or_endless_response_head_is_critical() {
     let mut check = http(format!("http://{}/", silent.address));
     check.timeout = Duration::from_millis(300);
     assert_critical(&run(check).await, "no answer within 300ms");
+
     let endless = Peer::start(None, |mut stream| async move {
         read_request(&mut stream).await;
         let mut sent = stream.write_all(b"HTTP/1.1 200 OK\r\n").await;
@@ -202,16 +214,19 @@ async fn missing_or_endless_response_head_is_critical() {
     })
     .await;
     assert_critical(&check_path(&endless, "/").await, "Get \"http://");
+
     // A very long reason phrase or redirect target must not make the output long.
     let long_reason =
         Peer::http(None, |_| http_response(&format!("500 {}", "x".repeat(30_000)), "")).await;
     let result = check_path(&long_reason, "/").await;
     assert_critical(&result, "500 xxx");
     assert!(result.output.len() < 1_000);
+
     let long_redirect = Peer::http(None, |_| redirect(&format!("//{}/", "x".repeat(30_000)))).await;
     let result = check_path(&long_redirect, "/").await;
     assert_critical(&result, "redirect to \"//xxx");
     assert!(result.output.len() <= 4_096);
+
     // The peer speaks another protocol.
     let garbage = Peer::http(None, |_| "SSH-2.0-x\r\n".to_owned()).await;
     assert_critical(&check_path(&garbage, "/").await, "Get \"http://");
@@ -231,6 +246,7 @@ mod tls {
         let identity = Identity::new("web.example", b"http/1.1");
         let peer = Peer::http(Some(&identity), |_| http_response("200 OK", "secret")).await;
         assert_critical(&run(https(&peer)).await, "tls: ");
+
         let mut insecure = https(&peer);
         insecure.tls_skip_verify = true;
         let result = run(insecure).await;
@@ -246,9 +262,11 @@ mod tls {
             roots: TrustRoots::Custom(vec![identity.certificate.clone()]),
             ..RunnerConfig::default()
         };
+
         // Without `tls_server_name`, the certificate is checked against the IP address in the URL.
         let result = run_with(trusting(), https(&peer)).await;
         assert_critical(&result, "tls: ");
+
         for (name, status) in [
             ("web.example", Status::Passing),
             ("db.example", Status::Critical),

@@ -16,15 +16,21 @@ use herald_types::Status;
 use super::{assert_critical, run, run_with, settings, summary};
 use crate::support::peers::{Accepted, Identity, Peer, closed_port, http_response};
 
-/// Returns the gRPC serving status of `service` (1 is `SERVING`, 2 is `NOT_SERVING`), or a gRPC
-/// error code (5 is `NOT_FOUND`, 13 is `INTERNAL`).
-fn status_of(service: &[u8]) -> Result<u8, &'static str> {
+/// How the test server responds to a health check.
+enum Outcome {
+    /// A serving status: 1 is `SERVING`, and 2 is `NOT_SERVING`.
+    ServingStatus(u8),
+    /// A gRPC error code: 5 is `NOT_FOUND`, and 13 is `INTERNAL`.
+    ErrorCode(&'static str),
+}
+
+fn outcome_for(service: &[u8]) -> Outcome {
     match service {
-        b"" | b"web" => Ok(1),
-        b"down" => Ok(2),
-        b"strange" => Ok(99),
-        b"broken" => Err("13"),
-        _ => Err("5"),
+        b"" | b"web" => Outcome::ServingStatus(1),
+        b"down" => Outcome::ServingStatus(2),
+        b"strange" => Outcome::ServingStatus(99),
+        b"broken" => Outcome::ErrorCode("13"),
+        _ => Outcome::ErrorCode("5"),
     }
 }
 
@@ -33,85 +39,92 @@ async fn serve_health(stream: Accepted) {
     let Ok(mut connection) = h2::server::handshake(stream).await else {
         return;
     };
-    while let Some(Ok((request, mut respond))) = connection.accept().await {
-        let call = async {
-            let (message, headers) = read_call(request).await;
-            assert_eq!(headers.get("content-type").unwrap(), "application/grpc");
-            assert_eq!(headers.get("te").unwrap(), "trailers");
-            // The service name follows the 5-byte gRPC prefix and the tag and length of protobuf
-            // field 1. The field is omitted if the name is empty.
-            let service = message.get(7..).unwrap_or_default();
-            let head = Response::builder().header("content-type", "application/grpc");
-            let mut trailers = HeaderMap::new();
-            match status_of(service) {
-                Ok(status) => {
-                    let mut body = respond.send_response(head.body(()).unwrap(), false).unwrap();
-                    // The message is the gRPC prefix (not compressed, payload of 2 bytes), then the
-                    // tag of protobuf field 1, and then the status as that field's value.
-                    let message = vec![0, 0, 0, 0, 2, 8, status];
-                    body.send_data(Bytes::from(message), false).unwrap();
-                    trailers.insert("grpc-status", "0".parse().unwrap());
-                    body.send_trailers(trailers).unwrap();
-                }
-                // A gRPC error has no body, and carries its status in the response headers.
-                Err(code) => {
-                    let head = head.header("grpc-status", code);
-                    let head = head.header("grpc-message", "no such thing");
-                    respond.send_response(head.body(()).unwrap(), true).unwrap();
-                }
-            }
-        };
+    while let Some(Ok((request, respond))) = connection.accept().await {
         // The h2 connection only makes progress while it is polled.
         tokio::select! {
-            () = call => {}
+            () = serve_call(request, respond) => {}
             _ = std::future::poll_fn(|context| connection.poll_closed(context)) => return,
         }
     }
 }
 
-/// Reads a gRPC health check request, and returns its body and headers.
-async fn read_call(request: Request<h2::RecvStream>) -> (Vec<u8>, HeaderMap) {
+/// Responds to one gRPC health check request.
+async fn serve_call(
+    request: Request<h2::RecvStream>,
+    mut respond: h2::server::SendResponse<Bytes>,
+) {
+    let call = read_call(request).await;
+    // The service name follows the 5-byte gRPC prefix and the tag and length of protobuf field 1.
+    // The field is omitted if the name is empty.
+    let service = call.get(7..).unwrap_or_default();
+
+    let head = Response::builder().header("content-type", "application/grpc");
+    match outcome_for(service) {
+        Outcome::ServingStatus(status) => {
+            let mut body = respond.send_response(head.body(()).unwrap(), false).unwrap();
+            // The message is the gRPC prefix (not compressed, payload of 2 bytes), then the tag of
+            // protobuf field 1, and then the status as that field's value.
+            let message = vec![0, 0, 0, 0, 2, 8, status];
+            body.send_data(Bytes::from(message), false).unwrap();
+            let mut trailers = HeaderMap::new();
+            trailers.insert("grpc-status", "0".parse().unwrap());
+            body.send_trailers(trailers).unwrap();
+        }
+        // A gRPC error has no body, and carries its status in the response headers.
+        Outcome::ErrorCode(code) => {
+            let error = head.header("grpc-status", code).header("grpc-message", "no such thing");
+            respond.send_response(error.body(()).unwrap(), true).unwrap();
+        }
+    }
+}
+
+/// Reads a gRPC health check request, asserts its path and headers, and returns its body.
+async fn read_call(request: Request<h2::RecvStream>) -> Vec<u8> {
     assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
     let (head, mut body) = request.into_parts();
     let mut bytes = Vec::new();
     while let Some(Ok(data)) = body.data().await {
         bytes.extend_from_slice(&data);
     }
-    (bytes, head.headers)
+    assert_eq!(head.headers.get("content-type").unwrap(), "application/grpc");
+    assert_eq!(head.headers.get("te").unwrap(), "trailers");
+    bytes
 }
 
 fn grpc(target: String) -> CheckSettings {
     settings(|settings| settings.grpc = target)
 }
 
-fn ping(target: String, tls: bool) -> CheckSettings {
-    settings(|settings| (settings.h2ping, settings.h2ping_use_tls) = (target, tls))
+fn plain_ping(target: String) -> CheckSettings {
+    settings(|settings| {
+        settings.h2ping = target;
+        settings.h2ping_use_tls = false;
+    })
+}
+
+fn tls_ping(target: String) -> CheckSettings {
+    settings(|settings| {
+        settings.h2ping = target;
+        settings.h2ping_use_tls = true;
+    })
 }
 
 #[tokio::test]
 async fn grpc_check_reports_the_health_of_each_service() {
     let peer = Peer::start(None, serve_health).await;
-    let address = peer.address;
-    for (target, expected) in [
-        (format!("{address}"), format!("passing gRPC check {address}: success")),
-        (format!("{address}/web"), format!("passing gRPC check {address}/web: success")),
-        (
-            format!("{address}/down"),
-            format!("critical gRPC check {address}/down: the service is NOT_SERVING"),
-        ),
-        (
-            format!("{address}/strange"),
-            format!(
-                "critical gRPC check {address}/strange: the service is in the unknown state 99"
-            ),
-        ),
-        (format!("{address}/nope"), format!("critical gRPC check {address}/nope: unknown service")),
-        (
-            format!("{address}/broken"),
-            format!("critical gRPC check {address}/broken: code 13: no such thing"),
-        ),
+    for (path, status, output) in [
+        ("", "passing", "success"),
+        ("/web", "passing", "success"),
+        ("/down", "critical", "the service is NOT_SERVING"),
+        ("/strange", "critical", "the service is in the unknown state 99"),
+        ("/nope", "critical", "unknown service"),
+        ("/broken", "critical", "code 13: no such thing"),
     ] {
-        assert_eq!(summary(&run(grpc(target)).await), expected);
+        let target = format!("{}{path}", peer.address);
+
+        let result = run(grpc(target.clone())).await;
+
+        assert_eq!(summary(&result), format!("{status} gRPC check {target}: {output}"));
     }
 }
 
@@ -122,9 +135,11 @@ async fn grpc_check_over_tls_needs_a_trusted_certificate() {
     let mut check = grpc(peer.address.to_string());
     check.grpc_use_tls = true;
     assert_critical(&run(check.clone()).await, "tls: ");
+
     let mut insecure = check.clone();
     insecure.tls_skip_verify = true;
     assert_eq!(run(insecure).await.status, Status::Passing);
+
     check.tls_server_name = "web.example".to_owned();
     let trusting = RunnerConfig {
         roots: TrustRoots::Custom(vec![identity.certificate.clone()]),
@@ -138,13 +153,16 @@ async fn grpc_check_over_tls_needs_a_trusted_certificate() {
 async fn non_grpc_target_is_critical() {
     let http = Peer::http(None, |_| http_response("200 OK", "")).await;
     assert_critical(&run(grpc(http.address.to_string())).await, "gRPC check");
+
     let refused = run(grpc(closed_port().to_string())).await;
     assert_critical(&refused, "connection refused");
+
     // This TLS server offers only HTTP/1.1 in ALPN.
     let identity = Identity::new("web.example", b"http/1.1");
     let http1 = Peer::http(Some(&identity), |_| http_response("200 OK", "")).await;
     let mut check = grpc(http1.address.to_string());
-    (check.grpc_use_tls, check.tls_skip_verify) = (true, true);
+    check.grpc_use_tls = true;
+    check.tls_skip_verify = true;
     assert_critical(&run(check).await, "tls: ");
 }
 
@@ -154,10 +172,12 @@ async fn hanging_grpc_server_times_out() {
         while matches!(stream.read(&mut [0; 512]).await, Ok(1..)) {}
     })
     .await;
+
     let mut check = grpc(peer.address.to_string());
     check.timeout = Duration::from_millis(300);
     assert_critical(&run(check).await, "no answer within 300ms");
-    let mut check = ping(peer.address.to_string(), false);
+
+    let mut check = plain_ping(peer.address.to_string());
     check.timeout = Duration::from_millis(300);
     assert_critical(&run(check).await, "HTTP2 ping failed");
 }
@@ -165,12 +185,14 @@ async fn hanging_grpc_server_times_out() {
 #[tokio::test]
 async fn an_http2_server_answers_a_ping() {
     let plain = Peer::start(None, serve_health).await;
-    let result = run(ping(plain.address.to_string(), false)).await;
+    let result = run(plain_ping(plain.address.to_string())).await;
     assert_eq!(summary(&result), "passing HTTP2 ping was successful");
+
     let identity = Identity::new("web.example", b"h2");
     let secured = Peer::start(Some(&identity), serve_health).await;
-    let check = ping(secured.address.to_string(), true);
+    let check = tls_ping(secured.address.to_string());
     assert_critical(&run(check.clone()).await, "tls: ");
+
     let mut insecure = check;
     insecure.tls_skip_verify = true;
     assert_eq!(summary(&run(insecure).await), "passing HTTP2 ping was successful");
@@ -179,8 +201,9 @@ async fn an_http2_server_answers_a_ping() {
 #[tokio::test]
 async fn h2ping_fails_on_a_non_http2_target() {
     let http = Peer::http(None, |_| http_response("400 Bad Request", "")).await;
-    let result = run(ping(http.address.to_string(), false)).await;
+    let result = run(plain_ping(http.address.to_string())).await;
     assert_critical(&result, "HTTP2 ping failed");
-    let refused = run(ping(closed_port().to_string(), true)).await;
+
+    let refused = run(tls_ping(closed_port().to_string())).await;
     assert_critical(&refused, "Failed to dial to");
 }

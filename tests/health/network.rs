@@ -29,6 +29,7 @@ async fn tcp_check_passes_if_the_target_accepts_the_connection() {
         summary(&run(tcp(address.to_string())).await),
         format!("passing TCP connect {address}: Success")
     );
+
     let port = address.port();
     let by_name = run(tcp(format!("localhost:{port}"))).await;
     assert_eq!(summary(&by_name), format!("passing TCP connect localhost:{port}: Success"));
@@ -41,6 +42,7 @@ async fn unreachable_tcp_target_is_critical() {
         summary(&run(tcp(address.to_string())).await),
         format!("critical dial tcp {address}: connect: connection refused")
     );
+
     assert_critical(&run(tcp("127.0.0.1".to_owned())).await, "missing port");
     let unknown = run(tcp("no-such-host.invalid:80".to_owned())).await;
     assert_critical(&unknown, "lookup no-such-host.invalid");
@@ -61,6 +63,7 @@ async fn unresponsive_tcp_target_times_out() {
             Err(_) => break,
         }
     }
+
     let mut check = tcp(address.to_string());
     check.timeout = Duration::from_millis(300);
     assert_eq!(summary(&run(check).await), format!("critical dial tcp {address}: i/o timeout"));
@@ -72,10 +75,12 @@ async fn udp_check_fails_only_on_connection_refused() {
     let address = silent.local_addr().unwrap();
     let result = run(udp(address.to_string())).await;
     assert_eq!(summary(&result), format!("passing UDP connect {address}: Success"));
+
     let mut bytes = [0; 16];
     let (length, from) = silent.recv_from(&mut bytes).await.unwrap();
     assert_eq!(length, 0, "the datagram is empty");
     assert!(from.ip().is_loopback());
+
     drop(silent);
     let refused = run(udp(address.to_string())).await;
     assert_critical(&refused, "connection refused");
@@ -89,6 +94,7 @@ async fn udp_check_passes_if_the_target_responds() {
         let (_, from) = peer.recv_from(&mut [0; 16]).await.unwrap();
         peer.send_to(b"pong", from).await.unwrap();
     };
+
     let (result, ()) = tokio::join!(run(udp(address.to_string())), respond);
     assert_eq!(result.status, Status::Passing);
 }

@@ -96,9 +96,11 @@ async fn scripts_do_not_inherit_the_agents_tokens_and_sockets() {
     let agent = AgentProcess::start_with_env(crate::cli::program(), &flags, &variables).await;
     // `ports` returns the agent's HTTP port and DNS port.
     let http = SocketAddr::from((Ipv4Addr::LOCALHOST, agent.ports().0));
+
     let check = json!({"Name": "env", "Args": ["env"], "Interval": "1h"}).to_string();
     let reply = put(http, "/v1/agent/check/register", &check).await;
     assert_eq!(reply.status, 200, "{}", reply.text());
+
     let output = async || {
         let checks = get(http, "/v1/agent/checks").await.json();
         checks["env"]["Output"].as_str().unwrap_or_default().to_owned()
@@ -111,51 +113,60 @@ async fn scripts_do_not_inherit_the_agents_tokens_and_sockets() {
     }
 }
 
-/// Starts an agent with `config` and with `variables` in its environment. Returns the lines that
-/// `script` prints as a check, and those that it prints as a watch handler.
-async fn run_in_agent(
-    script: &str,
-    mut config: Value,
-    variables: &[(&str, &str)],
-) -> [Vec<String>; 2] {
+/// The lines that a script has printed in each of its two roles.
+struct ScriptOutput {
+    as_check: Vec<String>,
+    as_watch_handler: Vec<String>,
+}
+
+/// Starts an agent with `config` and with `variables` in its environment, and lets it run `script`
+/// both as a check and as a watch handler.
+async fn run_in_agent(script: &str, mut config: Value, variables: &[(&str, &str)]) -> ScriptOutput {
     let directory = Directory::new();
-    let record = format!("({script}; echo end) >$0");
     config["enable_local_script_checks"] = true.into();
     config["check"] = json!({"name": "c", "args": ["sh", "-c", script], "interval": "1h"});
+    // The handler writes its output and a last line `end` to the file `watch`, which is its `$0`.
+    let record = format!("({script}; echo end) >$0");
     let handler = json!(["sh", "-c", record, directory.0.join("watch")]);
     config["watches"] = json!([{"type": "key", "key": "k", "args": handler}]);
     let file = directory.write("agent.json", &config.to_string());
+
     let flags = ["-dev", "-config-file", file.to_str().unwrap()];
     let agent = AgentProcess::start_with_env(crate::cli::program(), &flags, variables).await;
     let http = SocketAddr::from((Ipv4Addr::LOCALHOST, agent.ports().0));
-    let check = async || get(http, "/v1/agent/checks").await.json()["c"].take();
-    eventually(async || check().await["Status"] == "passing").await;
-    eventually(async || directory.lines("watch").last().is_some_and(|it| it == "end")).await;
-    let check = check().await;
-    let lines = check["Output"].as_str().unwrap().lines();
-    [lines.map(str::to_owned).collect(), directory.lines("watch")]
+    let read_check = async || get(http, "/v1/agent/checks").await.json()["c"].take();
+    eventually(async || read_check().await["Status"] == "passing").await;
+    eventually(async || directory.lines("watch").last().is_some_and(|line| line == "end")).await;
+
+    let check = read_check().await;
+    let as_check = check["Output"].as_str().unwrap().lines().map(str::to_owned).collect();
+    ScriptOutput { as_check, as_watch_handler: directory.lines("watch") }
 }
 
 #[tokio::test]
 async fn checks_get_a_clean_environment_and_watch_handlers_one_without_the_agents_secrets() {
-    // Each variable has its name, its value, and whether a check and a watch handler inherit it.
-    let expected = [
-        ("CONSUL_HTTP_ADDR", "here", [true, true]),
-        ("TZ", "UTC", [true, true]),
-        ("LISTED", "1", [true, true]),
-        ("UNLISTED", "1", [false, true]),
-        ("CONSUL_HTTP_TOKEN", "1", [false, false]),
-        ("HERALD_HTTP_TOKEN_FILE", "1", [false, false]),
-        ("CONSUL_MGMT_TOKEN", "1", [false, false]),
-        ("CONSUL_LOCAL_CONFIG", "{}", [false, false]),
-        ("HERALD_LOCAL_CONFIG", "{}", [false, false]),
+    // The columns are a variable's name, its value, whether a check inherits it, and whether a
+    // watch handler does.
+    let cases = [
+        ("CONSUL_HTTP_ADDR", "here", true, true),
+        ("TZ", "UTC", true, true),
+        ("LISTED", "1", true, true),
+        ("UNLISTED", "1", false, true),
+        ("CONSUL_HTTP_TOKEN", "1", false, false),
+        ("HERALD_HTTP_TOKEN_FILE", "1", false, false),
+        ("CONSUL_MGMT_TOKEN", "1", false, false),
+        ("CONSUL_LOCAL_CONFIG", "{}", false, false),
+        ("HERALD_LOCAL_CONFIG", "{}", false, false),
     ];
-    let variables = expected.map(|(name, value, _)| (name, value));
+    let variables = cases.map(|(name, value, _, _)| (name, value));
     let config = json!({"check_env_vars": ["LISTED", "CONSUL_HTTP_TOKEN"]});
-    let names = run_in_agent("env | cut -d= -f1", config, &variables).await;
-    for (name, _, is_inherited) in expected {
-        let actual = names.each_ref().map(|all| all.iter().any(|it| it == name));
-        assert_eq!(actual, is_inherited, "{name}");
+
+    let output = run_in_agent("env | cut -d= -f1", config, &variables).await;
+
+    for (name, _, check_inherits, handler_inherits) in cases {
+        let line = name.to_owned();
+        assert_eq!(output.as_check.contains(&line), check_inherits, "{name}");
+        assert_eq!(output.as_watch_handler.contains(&line), handler_inherits, "{name}");
     }
 }
 
@@ -163,9 +174,11 @@ async fn checks_get_a_clean_environment_and_watch_handlers_one_without_the_agent
 #[ignore = "needs root"]
 async fn checks_run_as_the_configured_user_without_the_groups_of_root() {
     let script = "id -un; id -Gn; echo $USER";
-    let [check, watch] = run_in_agent(script, json!({"check_user": "daemon"}), &[]).await;
-    assert_eq!(check, ["daemon"; 3]);
-    assert_eq!(watch[0], "root");
+
+    let output = run_in_agent(script, json!({"check_user": "daemon"}), &[]).await;
+
+    assert_eq!(output.as_check, ["daemon"; 3]);
+    assert_eq!(output.as_watch_handler[0], "root");
 }
 
 #[tokio::test]
@@ -179,7 +192,9 @@ async fn hanging_script_is_killed_with_its_children() {
     );
     let mut check = shell(&script);
     check.timeout = Duration::from_millis(1_500);
+
     let (result, ids) = tokio::join!(run(check), wait_for_pids(&file, 3));
+
     assert_eq!(summary(&result), "critical Timed out (1.5s) running check");
     wait_for_exit(&ids).await;
 }
@@ -190,7 +205,9 @@ async fn script_with_endless_output_is_killed_at_the_timeout() {
     let file = directory.0.join("ids");
     let mut check = shell(&format!("echo $$ >{}; exec yes", file.display()));
     check.timeout = Duration::from_secs(1);
+
     let result = run(check).await;
+
     assert_eq!(summary(&result), "critical Timed out (1s) running check");
     let ids = wait_for_pids(&file, 1).await;
     wait_for_exit(&ids).await;
@@ -201,8 +218,10 @@ async fn background_children_are_not_waited_for() {
     let directory = Directory::new();
     let file = directory.0.join("ids");
     let script = format!("sleep 1000 & echo $! >{}; echo started", file.display());
+
     let limit = Duration::from_secs(15);
     let result = tokio::time::timeout(limit, run(shell(&script))).await;
+
     assert_eq!(summary(&result.unwrap()), "passing started\n");
     for id in wait_for_pids(&file, 1).await {
         assert!(is_running(&id), "a script's background process must not be killed");
@@ -217,10 +236,12 @@ async fn cancelled_run_kills_its_script() {
     let file = directory.0.join("ids");
     // The final `true` keeps the shell from replacing itself with `sleep`.
     let check = shell(&format!("echo $$ >{}; sleep 1000; true", file.display()));
+
     let ids = tokio::select! {
         ids = wait_for_pids(&file, 1) => ids,
         result = run(check) => panic!("the script exited before it was cancelled: {result:?}"),
     };
+
     wait_for_exit(&ids).await;
 }
 
