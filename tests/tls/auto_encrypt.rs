@@ -4,11 +4,12 @@ use herald_msgpack::Writer;
 use herald_rpc::protocol;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::closed::{create, join_secret};
+use super::closed::{create, gossip_key};
 use super::*;
 use crate::acl;
 
-fn client_flag(pki: &Pki, ca_file: &std::path::Path) -> String {
+/// Returns the flag that makes a client agent use `auto_encrypt` and trust `ca_file`.
+fn client_flag(pki: &Pki, ca_file: &Path) -> String {
     pki.config_flag("c", &json!({"ca_file": ca_file, "auto_encrypt": {"tls": true}}))
 }
 
@@ -23,8 +24,10 @@ async fn certificate_from_one_server_works_with_all_but_only_for_a_client() {
         let flag = pki.config_flag(stem, &pki.settings(stem, settings.clone()));
         cluster.add(number, &["-bootstrap-expect=2", &flag]);
     }
+
     let client = cluster.client_with("c", 9, &[&client_flag(&pki, &pki.pem(CA))]);
     wait_for_write(&client).await;
+
     let tls = caller(Some(data_file(&client, "auto-encrypt/agent.pem")));
     for server in &cluster.servers {
         call(server, Some(tls.clone()), "Status.Ping").await.unwrap();
@@ -42,35 +45,40 @@ async fn start_signing_server(pki: &Pki) -> TestCluster {
     TestCluster::start_with(1, &[&pki.config_flag(SERVER, &settings)]).await
 }
 
+/// Calls `method` as a Consul agent without a certificate does, and returns the response as text.
+async fn call_without_certificate(server: &Server, method: &str) -> String {
+    let mut socket = TcpStream::connect((server.ip, 8300)).await.unwrap();
+    socket.write_u8(protocol::AUTO_ENCRYPT).await.unwrap();
+    let mut connection = caller(None).connect(socket).await.unwrap();
+
+    let mut request = Vec::new();
+    let mut writer = Writer::old_dialect(&mut request);
+    writer.map(1);
+    writer.string("ServiceMethod");
+    writer.string(method);
+    writer.map(1);
+    writer.string("Datacenter");
+    writer.string("dc1");
+    connection.write_all(&request).await.unwrap();
+    connection.flush().await.unwrap();
+
+    // The server closes the connection after one call.
+    let mut response = Vec::new();
+    connection.read_to_end(&mut response).await.unwrap();
+    String::from_utf8_lossy(&response).into_owned()
+}
+
 #[tokio::test]
 async fn connection_for_consul_agents_without_a_certificate_serves_only_their_enrolment() {
     let pki = Pki::new().await;
     let cluster = start_signing_server(&pki).await;
-    let respond = async |method: &str| {
-        let address = (cluster.servers[0].ip, 8300);
-        let mut connection = TcpStream::connect(address).await.unwrap();
-        connection.write_u8(protocol::AUTO_ENCRYPT).await.unwrap();
-        let mut connection = caller(None).connect(connection).await.unwrap();
-        let mut request = Vec::new();
-        let mut writer = Writer::old_dialect(&mut request);
-        writer.map(1);
-        writer.string("ServiceMethod");
-        writer.string(method);
-        writer.map(1);
-        writer.string("Datacenter");
-        writer.string("dc1");
-        connection.write_all(&request).await.unwrap();
-        connection.flush().await.unwrap();
-        // The server closes the connection after one call.
-        let mut response = Vec::new();
-        connection.read_to_end(&mut response).await.unwrap();
-        String::from_utf8_lossy(&response).into_owned()
-    };
+    let server = &cluster.servers[0];
+
     for method in ["Status.Ping", "ConnectCA.Roots", "ConnectCA.Sign"] {
-        let response = respond(method).await;
+        let response = call_without_certificate(server, method).await;
         assert!(response.contains("serves only"), "{response}");
     }
-    let response = respond("AutoEncrypt.Sign").await;
+    let response = call_without_certificate(server, "AutoEncrypt.Sign").await;
     assert!(response.contains("not a certificate request"), "{response}");
 }
 
@@ -84,8 +92,9 @@ async fn certificate_is_renewed_when_the_ca_changes_and_when_it_is_refused() {
     let pki = Pki::new().await;
     let new = Pki::new().await;
     let mut cluster = start_signing_server(&pki).await;
-    let [old_ca, new_ca] = [&pki, &new].map(|pki| std::fs::read_to_string(pki.pem(CA)).unwrap());
-    let trusted = pki.0.write("trusted.pem", &old_ca);
+    let old_ca = std::fs::read_to_string(pki.pem(CA)).unwrap();
+    let new_ca = std::fs::read_to_string(new.pem(CA)).unwrap();
+    let trusted = pki.directory.write("trusted.pem", &old_ca);
     // The server does not load these files, so it must not sign with them either.
     pki.replace_server(&new, SERVER);
     let client = cluster.client_with("c", 9, &[&client_flag(&pki, &trusted)]);
@@ -106,15 +115,16 @@ async fn certificate_is_renewed_when_the_ca_changes_and_when_it_is_refused() {
 async fn certificate_is_renewed_before_that_of_its_server_expires() {
     let pki = Pki::new().await;
     let cluster = start_signing_server(&pki).await;
-    let renew_server = async |seconds| {
-        pki.sign_for_period("next", -100, seconds);
+    let renew_server = async |valid_seconds| {
+        pki.sign_for_period("next", -100, valid_seconds);
         pki.replace_server(&pki, "next");
-        let reloaded = cluster.servers[0].put("/v1/agent/reload", &Value::Null);
-        reloaded.await.unwrap();
+        cluster.servers[0].put("/v1/agent/reload", &Value::Null).await.unwrap();
     };
+
     renew_server(12).await;
     let client = cluster.client_with("c", 9, &[&client_flag(&pki, &pki.pem(CA))]);
     wait_for_certificates(&client, 1).await;
+
     renew_server(10_000).await;
     let expiry = r#"herald_tls_certificate_expiry_timestamp_seconds{protocol="rpc"}"#;
     let later = herald_runtime::clock::since_epoch().as_secs() + 5_000;
@@ -124,11 +134,14 @@ async fn certificate_is_renewed_before_that_of_its_server_expires() {
 #[tokio::test]
 async fn server_of_a_closed_cluster_signs_without_sending_its_key() {
     let cluster = create(&["-bootstrap", "-hcl=auto_encrypt { allow_tls = true }"]).await;
-    let (server, pki) = (&cluster.servers[0], Pki(Directory::new()));
-    let key = format!("-encrypt={}", join_secret(server, &["-gossip-key"]).await.out.trim());
+    let server = &cluster.servers[0];
+    let pki = Pki::empty();
+    let key = format!("-encrypt={}", gossip_key(server).await);
     let flag = client_flag(&pki, &data_file(server, "secure/ca.pem"));
+
     let client = cluster.client_with("c", 9, &[&flag, &key]);
     wait_for_write(&client).await;
+
     let identity = std::fs::read_to_string(data_file(&client, "auto-encrypt/agent.pem")).unwrap();
     assert_eq!(identity.matches("BEGIN EC PRIVATE KEY").count(), 1);
 }
@@ -160,12 +173,12 @@ async fn certificate_needs_a_token_that_may_write_the_node() {
     let flag = pki.config_flag(SERVER, &pki.settings(SERVER, settings));
     let cluster = TestCluster::start_with(1, &[&flag, &acl::acl_flag("")]).await;
     let token = acl::grant(&cluster.servers[0], "node:write:c").await;
-    let flags = [
-        client_flag(&pki, &pki.pem(CA)),
-        format!(r#"-hcl=acl {{ tokens {{ agent = "{}" }} }}"#, token.secret),
-    ];
-    let start = |name, number| cluster.client_with(name, number, &[&flags[0], &flags[1]]);
-    let (own, other) = (start("c", 9), start("other", 8));
+    let tls_flag = client_flag(&pki, &pki.pem(CA));
+    let token_flag = format!(r#"-hcl=acl {{ tokens {{ agent = "{}" }} }}"#, token.secret);
+
+    let own = cluster.client_with("c", 9, &[&tls_flag, &token_flag]);
+    let other = cluster.client_with("other", 8, &[&tls_flag, &token_flag]);
+
     wait_for_log(&own, "received this agent's certificate").await;
     wait_for_log(&other, "lacks permission 'node:write' on \"other\"").await;
     assert!(!other.log().contains("received this agent's certificate"));

@@ -10,7 +10,8 @@ use crate::support::loopback;
 /// Starts the first server of a closed cluster, and waits until it has printed how to join it.
 pub(super) async fn create(flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
-    wait_for_log(cluster.add(1, &[&["-secure"], flags].concat()), "agent running").await;
+    let server = cluster.add(1, &[&["-secure"], flags].concat());
+    wait_for_log(server, "agent running").await;
     cluster
 }
 
@@ -26,9 +27,14 @@ pub(super) fn secret_flag(directory: &Directory, secret: &str) -> String {
 }
 
 /// Runs `herald join-secret` on the data directory of `server`.
-pub(super) async fn join_secret(server: &Server, flags: &[&str]) -> Finished {
+async fn join_secret(server: &Server, flags: &[&str]) -> Finished {
     let data_dir = format!("-data-dir={}", data_file(server, "").display());
     herald(&[&["join-secret", &data_dir], flags].concat()).await
+}
+
+/// Returns the gossip key of the closed cluster that `server` belongs to.
+pub(super) async fn gossip_key(server: &Server) -> String {
+    join_secret(server, &["-gossip-key"]).await.out.trim().to_owned()
 }
 
 /// Waits until `agent` has exited because its secret was refused for `reason`.
@@ -40,25 +46,37 @@ pub(super) async fn assert_refused(agent: &mut Server, reason: &str) {
     assert!(!data_file(agent, "secure/ca-key.pem").exists());
 }
 
+/// Returns what `agent` reports about the security of its cluster.
 async fn security(agent: &Server) -> Value {
     agent.get("/v1/agent/self").await.unwrap()["Stats"]["security"].take()
+}
+
+/// Asserts that `directory` has `count` files, and that only their owner may read or write them.
+fn assert_private_files(directory: &Path, count: usize) {
+    let mut modes = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let permissions = entry.unwrap().metadata().unwrap().permissions();
+        modes.push(permissions.mode() & 0o777);
+    }
+    assert_eq!(modes, vec![0o600; count]);
 }
 
 #[tokio::test]
 async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
     let cluster = create(&["-bootstrap", "-log-level=trace"]).await;
     let server = &cluster.servers[0];
-    let log = server.log();
-    let line = log.lines().find_map(|it| it.trim().strip_prefix("herald agent -join")).unwrap();
+
+    let server_log = server.log();
+    let printed =
+        server_log.lines().find_map(|line| line.trim().strip_prefix("herald agent -join")).unwrap();
     let ip = loopback(9);
-    let line = format!("agent -join{line} -node c -bind {ip} -client {ip} -log-level trace");
+    let line = format!("agent -join{printed} -node c -bind {ip} -client {ip} -log-level trace");
     let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
     let client = Server::spawn("c", ip, Directory::new(), &arguments);
     wait_for_write(&client).await;
     cluster.wait_for_addresses("consul", &[server.ip]).await;
 
-    let key = join_secret(server, &["-gossip-key"]).await.out;
-    let mut secrets = vec![key.trim().to_owned()];
+    let mut secrets = vec![gossip_key(server).await];
     for role in ["client", "server"] {
         secrets.extend(secret(server, role).split('.').skip(3).take(2).map(str::to_owned));
     }
@@ -67,39 +85,38 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
         assert_eq!(run_at(agent, "members").await.err, "");
         let own = agent.get("/v1/agent/self").await.unwrap();
         assert_eq!(own["Stats"]["serf_lan"]["encrypted"], "true");
+
         let shown = format!("{own}{}{}", agent.log(), join_secret(server, &[]).await.out);
-        assert!(!secrets.iter().any(|it| shown.contains(it)) && !shown.contains("PRIVATE KEY"));
-        assert!(
-            !agent.log().contains("rejected") && !agent.log().contains("is open"),
-            "{}",
-            agent.log()
-        );
+        assert!(!secrets.iter().any(|secret| shown.contains(secret)));
+        assert!(!shown.contains("PRIVATE KEY"));
+
+        let log = agent.log();
+        assert!(!log.contains("rejected"), "{log}");
+        assert!(!log.contains("is open"), "{log}");
     }
-    for (directory, count) in
-        [(data_file(server, "secure"), 6), (client.directory.0.join("DIR/secure"), 2)]
-    {
-        let files = fs::read_dir(directory).unwrap();
-        let modes = files.map(|it| it.unwrap().metadata().unwrap().permissions().mode() & 0o777);
-        assert_eq!(modes.collect::<Vec<_>>(), vec![0o600; count]);
-    }
+
+    assert_private_files(&data_file(server, "secure"), 6);
+    assert_private_files(&client.directory.0.join("DIR/secure"), 2);
 }
 
 #[tokio::test]
 async fn open_cluster_says_so_and_stays_closed_once_secured() {
-    let pki = Pki(Directory::new());
+    let pki = Pki::empty();
     let flag = pki.config_flag("s", &json!({}));
     let mut cluster = TestCluster::start_with(1, &[&flag]).await;
     let client = cluster.client("c", 9);
     wait_for_write(&client).await;
-    let cure = "`herald agent -server -secure`";
+
+    let advice = "`herald agent -server -secure`";
     for agent in [&cluster.servers[0], &client] {
-        assert!(agent.log().contains(cure));
+        assert!(agent.log().contains(advice));
         for command in ["members", "status"] {
             let finished = run_at(agent, command).await;
-            assert!(finished.code == 0 && finished.err.contains(cure), "{finished:?}");
+            assert!(finished.code == 0 && finished.err.contains(advice), "{finished:?}");
         }
         let security = security(agent).await;
-        assert!(security["cluster"] == "open" && security["notice"].to_string().contains(cure));
+        assert_eq!(security["cluster"], "open");
+        assert!(security["notice"].to_string().contains(advice));
     }
     assert!(join_secret(&cluster.servers[0], &[]).await.err.contains("in a closed cluster"));
     drop(client);
@@ -118,9 +135,10 @@ async fn open_cluster_says_so_and_stays_closed_once_secured() {
 
 #[tokio::test]
 async fn rotation_reaches_every_server_and_keeps_the_members() {
-    let (mut cluster, copies) = (create(&["-bootstrap-expect=3"]).await, Directory::new());
-    let old = ["server", "client"].map(|role| secret(&cluster.servers[0], role));
-    let [old_server, old_client] = old.each_ref().map(|it| secret_flag(&copies, it));
+    let mut cluster = create(&["-bootstrap-expect=3"]).await;
+    let copies = Directory::new();
+    let old_server = secret_flag(&copies, &secret(&cluster.servers[0], "server"));
+    let old_client = secret_flag(&copies, &secret(&cluster.servers[0], "client"));
     for number in [2, 3] {
         cluster.add(number, &["-bootstrap-expect=3", &old_server]);
     }
@@ -129,34 +147,38 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
     wait_for_write(&member).await;
 
     // s3 misses the rotation, and the new secrets must carry a gossip key that has changed too.
-    let (first_key, key) = (
-        join_secret(&cluster.servers[0], &["-gossip-key"]).await.out,
-        herald(&["keygen"]).await.out,
-    );
+    let old_key = gossip_key(&cluster.servers[0]).await;
+    let new_key = herald(&["keygen"]).await.out;
     let address = format!("-http-addr={}:8500", cluster.servers[0].ip);
-    for (action, key) in [("-install", &key), ("-use", &key), ("-remove", &first_key)] {
+    for (action, key) in [("-install", &new_key), ("-use", &new_key), ("-remove", &old_key)] {
         wait_until(async || herald(&["keyring", &address, action, key.trim()]).await.code == 0)
             .await;
     }
+
     cluster.servers[2].terminate().await;
     assert_eq!(join_secret(&cluster.servers[1], &["-rotate"]).await.code, 0);
     cluster.servers[2].start();
-    let new = secret(&cluster.servers[1], "client");
+
+    let new_secret = secret(&cluster.servers[1], "client");
     for server in &cluster.servers {
         wait_for_log(server, "the join secrets are at generation 1").await;
-        assert_eq!(secret(server, "client"), new);
+        assert_eq!(secret(server, "client"), new_secret);
     }
 
-    let encrypt = format!("-encrypt={}", key.trim());
-    assert_refused(
-        &mut cluster.client_with("late", 10, &[&old_client, &encrypt]),
-        "has been rotated",
-    )
-    .await;
+    // The old secrets admit no new agent, even with the current gossip key.
+    let encrypt = format!("-encrypt={}", new_key.trim());
+    let mut late_client = cluster.client_with("late", 10, &[&old_client, &encrypt]);
+    assert_refused(&mut late_client, "has been rotated").await;
+    drop(late_client);
     let mut late_server = cluster.prepare("s4", 4, &[&old_server, &encrypt]);
     late_server.start();
     assert_refused(&mut late_server, "has been rotated").await;
-    wait_for_write(&cluster.client_with("new", 11, &[&secret_flag(&copies, &new)])).await;
+
+    let new_client = cluster.client_with("new", 11, &[&secret_flag(&copies, &new_secret)]);
+    wait_for_write(&new_client).await;
+    drop(new_client);
+
+    // An agent that joined before the rotation remains a member across a restart.
     member.terminate().await;
     member.start();
     wait_for_write(&member).await;
@@ -165,20 +187,24 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
 
 #[tokio::test]
 async fn agent_with_an_outdated_secret_is_told_so_and_joins_with_the_new_one() {
-    let (cluster, directory) = (create(&["-bootstrap"]).await, Directory::new());
+    let cluster = create(&["-bootstrap"]).await;
+    let directory = Directory::new();
     let server = &cluster.servers[0];
     let file = directory.write("secret", &secret(server, "client"));
-    let old_key = join_secret(server, &["-gossip-key"]).await.out;
+
+    let old_key = gossip_key(server).await;
     let new_key = herald(&["keygen"]).await.out;
+    let address = format!("-http-addr={}:8500", server.ip);
     for (action, key) in [("install", &new_key), ("use", &new_key), ("remove", &old_key)] {
-        let (flag, address) =
-            (format!("-{action}={}", key.trim()), format!("-http-addr={}:8500", server.ip));
+        let flag = format!("-{action}={}", key.trim());
         let finished = herald(&["keyring", &address, &flag]).await;
         assert_eq!(finished.code, 0, "{finished:?}");
     }
+
     let mut client = cluster.client_with("c", 9, &[&format!("-secret=@{}", file.display())]);
     wait_for_log(&client, "pass -secret with a current join secret").await;
     client.kill();
+
     join_secret(server, &[]).await;
     directory.write("secret", &secret(server, "client"));
     client.start();
@@ -187,16 +213,19 @@ async fn agent_with_an_outdated_secret_is_told_so_and_joins_with_the_new_one() {
 
 #[tokio::test]
 async fn second_datacenter_joins_with_the_secret_for_servers() {
-    let (dc1, copies) = (create(&["-bootstrap"]).await, Directory::new());
+    let dc1 = create(&["-bootstrap"]).await;
     let first = &dc1.servers[0];
-    let [server, client] =
-        ["server", "client"].map(|role| secret_flag(&copies, &secret(first, role)));
+    let copies = Directory::new();
+    let server_secret = secret_flag(&copies, &secret(first, "server"));
+    let client_secret = secret_flag(&copies, &secret(first, "client"));
+
     let join = format!("-retry-join-wan={}", first.ip);
     let mut dc2 = TestCluster::empty();
     // Neither server can bootstrap before it has been admitted, and only one knows dc1.
-    dc2.add(21, &["-datacenter=dc2", "-bootstrap-expect=2", &server, &join]);
-    dc2.add(22, &["-datacenter=dc2", "-bootstrap-expect=2", &server]);
-    let client = dc2.client_with("c", 29, &["-datacenter=dc2", &client]);
+    dc2.add(21, &["-datacenter=dc2", "-bootstrap-expect=2", &server_secret, &join]);
+    dc2.add(22, &["-datacenter=dc2", "-bootstrap-expect=2", &server_secret]);
+    let client = dc2.client_with("c", 29, &["-datacenter=dc2", &client_secret]);
+
     wait_until(async || client.put("/v1/kv/k?dc=dc1", &json!(1)).await.is_ok()).await;
     wait_until(async || first.put("/v1/kv/k?dc=dc2", &json!(2)).await.is_ok()).await;
     assert_eq!(first.get("/v1/kv/k?raw").await.unwrap(), 1);
@@ -208,16 +237,20 @@ async fn second_datacenter_joins_with_the_secret_for_servers() {
 
 #[tokio::test]
 async fn agent_of_one_cluster_rejects_the_secret_of_another() {
-    let (mut cluster, pki) = (TestCluster::empty(), Pki(Directory::new()));
+    let mut cluster = TestCluster::empty();
+    let pki = Pki::empty();
     let flag = pki.config_flag("s", &json!({"secure": true}));
     let mut own = cluster.prepare("own", 2, &[&flag]);
     own.start();
     wait_for_log(&own, "agent running").await;
+
     cluster = create(&[]).await;
     let before = secret(&own, "server");
     pki.config_flag("s", &json!({"join_secret": secret(&cluster.servers[0], "server").trim()}));
+
     own.terminate().await;
     own.start();
+
     own.wait_for_exit().await;
     assert!(own.log().contains("belongs to another cluster"));
     assert_eq!(secret(&own, "server"), before);
@@ -226,18 +259,23 @@ async fn agent_of_one_cluster_rejects_the_secret_of_another() {
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn consul_agent_joins_with_the_gossip_key_and_a_certificate() {
-    let (cluster, pki) = (create(&["-bootstrap"]).await, Pki(Directory::new()));
+    let cluster = create(&["-bootstrap"]).await;
     let server = &cluster.servers[0];
-    let [ca, key] = ["ca.pem", "ca-key.pem"].map(|it| data_file(server, "secure").join(it));
+    let pki = Pki::empty();
+    let ca = data_file(server, "secure/ca.pem");
+    let key = data_file(server, "secure/ca-key.pem");
     pki.create(&format!("cert create -client -ca {} -key {}", ca.display(), key.display())).await;
     fs::copy(ca, pki.pem(CA)).unwrap();
-    let (ip, gossip_key) = (loopback(9), join_secret(server, &["-gossip-key"]).await.out);
+
+    let ip = loopback(9);
+    let encrypt = gossip_key(server).await;
     let settings = json!({"node_name": "c", "bind_addr": ip, "client_addr": ip,
-        "data_dir": pki.0.0.join("data"), "retry_join": [server.ip], "encrypt": gossip_key.trim(),
+        "data_dir": pki.path().join("data"), "retry_join": [server.ip], "encrypt": encrypt,
         "verify_outgoing": true, "verify_server_hostname": true});
     let flag = pki.config_flag("c", &pki.settings(CLIENT, settings));
     let mut command = herald_testkit::command(consul());
     command.args(["agent", &flag]);
-    let _process = herald_testkit::Process::start(command, &pki.0.0.join("log")).unwrap();
+    let _process = herald_testkit::Process::start(command, &pki.path().join("log")).unwrap();
+
     wait_for_write(&Server::new("c", ip, Directory::new(), &[])).await;
 }

@@ -12,11 +12,13 @@ async fn three_rolling_restarts_enable_tls_under_load() {
     let flag = pki.config_flag("tls", &json!({}));
     let mut cluster = TestCluster::start_with(3, &[&flag, SLOW_ELECTIONS]).await;
     let load = Load::start_for_restarts(&cluster).await;
+
     let outgoing = json!({"verify_outgoing": true, "verify_server_hostname": true});
     for step in [json!({}), outgoing, mutual()] {
         pki.config_flag("tls", &pki.settings(SERVER, step));
         load.roll(&mut cluster).await;
     }
+
     load.finish(&cluster).await;
     for server in &cluster.servers {
         assert!(!server.log().contains("cannot call the server"), "{}", server.log());
@@ -29,13 +31,14 @@ async fn three_rolling_restarts_enable_tls_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_cluster_is_closed_under_load() {
     let pki = Pki::new().await;
-    let key = pki.0.write("gossip.key", &herald(&["keygen"]).await.out);
+    let key = pki.directory.write("gossip.key", &herald(&["keygen"]).await.out);
     let flag = pki.config_flag(SERVER, &json!({}));
     let mut cluster = TestCluster::start_with(3, &[&flag, SLOW_ELECTIONS]).await;
     let client = cluster.client_with("c", 9, &[&pki.config_flag(CLIENT, &json!({}))]);
     wait_for_write(&client).await;
     cluster.servers.push(client);
     let load = Load::start_for_restarts(&cluster).await;
+
     for mut step in [
         json!({"encrypt_verify_incoming": false, "encrypt_verify_outgoing": false}),
         json!({"encrypt_verify_incoming": false, "verify_server_hostname": true}),
@@ -48,10 +51,12 @@ async fn open_cluster_is_closed_under_load() {
         }
         load.roll(&mut cluster).await;
     }
+
     let client = cluster.servers.pop().unwrap();
     load.finish(&cluster).await;
     wait_until(async || run_at(&client, "members").await.err.is_empty()).await;
     assert!(call(&cluster.servers[0], None, "Status.Ping").await.is_err());
+
     let stranger = cluster.client("stranger", 10);
     let join = format!("/v1/agent/join/{}", client.ip);
     wait_until(async || stranger.get("/v1/agent/self").await.is_ok()).await;
@@ -61,11 +66,14 @@ async fn open_cluster_is_closed_under_load() {
 /// Follows the steps of "Replacing the CA" in `docs/tls.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn ca_and_certificates_are_replaced_under_load() {
-    let (pki, new) = (Pki::new().await, Pki::new().await);
+    let pki = Pki::new().await;
+    let new = Pki::new().await;
     let flag = pki.config_flag("tls", &pki.settings(SERVER, mutual()));
     let cluster = TestCluster::start_with(3, &[&flag]).await;
     let load = Load::start(&cluster).await;
+
     let read = |path| std::fs::read(path).unwrap();
+    // The three steps trust both CAs, switch to the new certificate, and trust only the new CA.
     for files in [
         vec![(pki.pem(CA), [read(pki.pem(CA)), read(new.pem(CA))].concat())],
         vec![(pki.pem(SERVER), read(new.pem(SERVER))), (pki.key(SERVER), read(new.key(SERVER)))],
@@ -83,17 +91,18 @@ async fn ca_and_certificates_are_replaced_under_load() {
     load.finish(&cluster).await;
 
     // Open connections keep working in any case, so only a new agent shows which files are in use.
-    let client =
-        cluster.client_with("c", 9, &[&new.config_flag("c", &new.settings(CLIENT, mutual()))]);
-    wait_until(async || client.put("/v1/kv/k", &json!(1)).await.is_ok()).await;
+    let new_flag = new.config_flag("c", &new.settings(CLIENT, mutual()));
+    let client = cluster.client_with("c", 9, &[&new_flag]);
+    wait_for_write(&client).await;
 }
 
 #[tokio::test]
 async fn both_logs_and_status_explain_a_mismatch() {
     let pki = Pki::new().await;
-    let (strict_server, strict_client) =
-        (pki.settings(SERVER, mutual()), pki.settings(CLIENT, mutual()));
-    for (server, client, server_says, client_says) in [
+    let strict_server = pki.settings(SERVER, mutual());
+    let strict_client = pki.settings(CLIENT, mutual());
+    // The columns are the settings of the server and of the client agent, and what each then logs.
+    for (server_settings, client_settings, server_says, client_says) in [
         (
             strict_server,
             json!({}),
@@ -107,10 +116,11 @@ async fn both_logs_and_status_explain_a_mismatch() {
             "c cannot call the server s1: c requires TLS (verify_outgoing), so s1 needs cert_file",
         ),
     ] {
-        let cluster = TestCluster::start_with(1, &[&pki.config_flag("s", &server)]).await;
-        let client = cluster.client_with("c", 9, &[&pki.config_flag("c", &client)]);
-        wait_until(async || cluster.servers[0].log().contains(server_says)).await;
-        wait_until(async || client.log().contains(client_says)).await;
+        let cluster = TestCluster::start_with(1, &[&pki.config_flag("s", &server_settings)]).await;
+        let client = cluster.client_with("c", 9, &[&pki.config_flag("c", &client_settings)]);
+
+        wait_for_log(&cluster.servers[0], server_says).await;
+        wait_for_log(&client, client_says).await;
         for (agent, code) in [(&cluster.servers[0], 2), (&client, 1)] {
             let finished = run_at(agent, "status").await;
             assert!(finished.code == code && finished.err.contains(client_says), "{finished:?}");

@@ -2,16 +2,20 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use itertools::Itertools as _;
-
 use super::*;
 use crate::interop::agents::consul;
 
 impl Pki {
     /// Returns the name and content of every file.
     fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
-        let paths = std::fs::read_dir(&self.0.0).unwrap().map(|it| it.unwrap().path());
-        paths.map(|it| (it.clone(), std::fs::read(it).unwrap())).sorted().collect()
+        let mut files = Vec::new();
+        for entry in std::fs::read_dir(self.path()).unwrap() {
+            let path = entry.unwrap().path();
+            let content = std::fs::read(&path).unwrap();
+            files.push((path, content));
+        }
+        files.sort();
+        files
     }
 
     /// Returns whether OpenSSL accepts the certificate `stem` with these `options`.
@@ -23,28 +27,33 @@ impl Pki {
 
 #[tokio::test]
 async fn files_are_numbered_and_only_the_owner_reads_the_keys() {
-    let pki = Pki(Directory::new());
+    let pki = Pki::empty();
     let saved = |stem| format!("==> Saved {stem}.pem\n==> Saved {stem}-key.pem\n");
     pki.run("ca create").await.assert_output(0, &saved(CA), "");
+
     let using = format!("==> Using {CA}.pem and {CA}-key.pem\n");
     for stem in [SERVER, "dc1-server-consul-1"] {
         let finished = pki.run("cert create -server").await;
-        finished.assert_output(0, &(using.clone() + &saved(stem)), "");
+        finished.assert_output(0, &format!("{using}{}", saved(stem)), "");
     }
+
     for stem in [CA, SERVER] {
         let mode = pki.key(stem).metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
+
     let outlives = pki.run("cert create -cli -days 2000").await;
     assert!(outlives.err.starts_with("The CA expires before"), "{outlives:?}");
 }
 
 #[tokio::test]
 async fn invalid_request_changes_no_file() {
-    let (pki, other) = (Pki::new().await, Pki::new().await);
-    pki.0.write("half-agent-ca-key.pem", "kept");
+    let pki = Pki::new().await;
+    let other = Pki::new().await;
+    pki.directory.write("half-agent-ca-key.pem", "kept");
     let other_key = format!("cert create -server -key {}", other.key(CA).display());
     let before = pki.files();
+
     for (arguments, expected) in [
         ("ca create", "consul-agent-ca.pem already exists."),
         ("ca create -domain half", "half-agent-ca-key.pem already exists."),
@@ -65,6 +74,7 @@ async fn invalid_request_changes_no_file() {
         let Finished { code, out, err } = pki.run(arguments).await;
         assert!(code == 1 && out.is_empty() && err.contains(expected), "{arguments}: {out}{err}");
     }
+
     assert!(pki.files() == before);
 }
 
@@ -75,6 +85,7 @@ async fn certificate_is_valid_only_for_its_role_and_names() {
     let names = "-node n -additional-dnsname *.Example.com. -additional-ipaddress fd00::1";
     pki.create(&format!("cert create -server -dc dc2 {names}")).await;
     let other = "dc2-server-consul-0";
+
     for (stem, options, expected) in [
         (SERVER, "-purpose sslserver -verify_hostname server.dc1.consul", true),
         (SERVER, "-purpose sslclient -verify_ip 127.0.0.1", true),
@@ -93,7 +104,7 @@ async fn certificate_is_valid_only_for_its_role_and_names() {
 #[tokio::test]
 #[ignore = "needs OpenSSL"]
 async fn constrained_ca_vouches_only_for_its_domains() {
-    let pki = Pki(Directory::new());
+    let pki = Pki::empty();
     pki.create("ca create -name-constraint -additional-name-constraint example.com").await;
     pki.create("cert create -server -additional-dnsname a.example.com").await;
     pki.create("cert create -client -additional-dnsname a.example.org").await;
@@ -105,7 +116,7 @@ async fn constrained_ca_vouches_only_for_its_domains() {
 #[ignore = "needs OpenSSL"]
 async fn ca_may_have_any_common_type_of_key() {
     for key in ["rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-384", "ed25519"] {
-        let pki = Pki(Directory::new());
+        let pki = Pki::empty();
         let arguments = format!(
             "req -x509 -nodes -days 400 -subj /O=test/CN=ca -addext keyUsage=keyCertSign \
              -newkey {key} -keyout {CA}-key.pem -out {CA}.pem"
@@ -119,9 +130,10 @@ async fn ca_may_have_any_common_type_of_key() {
 #[tokio::test]
 #[ignore = "needs Consul and OpenSSL"]
 async fn herald_and_consul_sign_with_the_ca_of_the_other() {
-    let (herald, consul) = (program().to_owned(), consul());
+    let herald = program().to_owned();
+    let consul = consul();
     for (creator, signer) in [(&herald, &consul), (&consul, &herald)] {
-        let pki = Pki(Directory::new());
+        let pki = Pki::empty();
         for (program, arguments) in
             [(creator, "tls ca create"), (signer, "tls cert create -server")]
         {

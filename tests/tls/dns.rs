@@ -16,6 +16,7 @@ async fn start(pki: &Pki, settings: Value) -> Server {
     server
 }
 
+/// Resolves `web.service.consul` over TLS, and returns the number of records in the answer.
 async fn resolve(server: &Server, config: ClientConfig) -> io::Result<usize> {
     let mut stream = connect(server, DNS_TLS_PORT, config).await?;
     send(&mut stream, &query("web.service.consul.")).await?;
@@ -31,11 +32,14 @@ async fn slow_query_does_not_hold_up_later_ones() {
     let mut config = pki.client(None);
     config.enable_sni = false;
     let mut stream = connect(&server, DNS_TLS_PORT, config).await.unwrap();
+
     let mut names = vec!["web.service.consul."; 8];
     names[0] = "slow.example.com.";
     for name in &names {
         send(&mut stream, &query(name)).await.unwrap();
     }
+
+    // The response to the slow query, which was sent first, arrives last.
     for name in names.iter().rev() {
         let response = receive(&mut stream).await.unwrap();
         assert_eq!(response.queries[0].name.to_ascii(), *name);
@@ -57,11 +61,14 @@ async fn client_certificate_is_required_only_by_the_dns_section() {
 
 #[tokio::test]
 async fn resolver_that_rejects_the_certificate_is_logged_and_counted() {
-    let (pki, other) = (Pki::new().await, Pki::new().await);
+    let pki = Pki::new().await;
+    let other = Pki::new().await;
     let server = start(&pki, json!({})).await;
+
     assert!(resolve(&server, other.client(None)).await.is_err());
+
     let line = "a DNS over TLS handshake failed: received fatal alert: UnknownCA";
-    wait_until(async || server.log().contains(line)).await;
+    wait_for_log(&server, line).await;
     let failed = server.metric("herald_dns_tls_handshakes_failed_total").await;
     assert_eq!(failed, Some(1));
 }
@@ -102,6 +109,7 @@ async fn dig_gets_a_padded_answer_only_if_it_pads_over_tls() {
         let arguments = format!("-r @{} {options} web.service.consul", server.client);
         let out = pki.run_program("dig", &arguments).await.out;
         assert!(out.contains("10.1.0.1"), "{out}");
+        // A padded response fills a block of 468 bytes (RFC 8467 §4.1).
         assert_eq!(out.contains("rcvd: 468"), is_padded, "{out}");
     }
 }

@@ -8,14 +8,14 @@ use herald_pki::enrolment::{Credential, enrol};
 use herald_pki::{Authority, Store};
 use herald_rpc::protocol;
 
-use super::closed::{assert_refused, create, join_secret, secret, secret_flag};
+use super::closed::{assert_refused, create, gossip_key, secret, secret_flag};
 use super::*;
 
 #[tokio::test]
 async fn gossip_key_opens_no_call() {
     let cluster = create(&["-bootstrap"]).await;
     let server = &cluster.servers[0];
-    let key = format!("-encrypt={}", join_secret(server, &["-gossip-key"]).await.out.trim());
+    let key = format!("-encrypt={}", gossip_key(server).await);
     let client = cluster.client_with("c", 9, &[&key]);
     wait_for_log(server, "that agent needs the join secret").await;
     wait_for_log(&client, "c cannot call the server s1").await;
@@ -26,16 +26,16 @@ async fn gossip_key_opens_no_call() {
     // The connection for enrolment needs no certificate, so it must lead nowhere else.
     let address = (server.ip, 8300).into();
     let refused = r#"herald_rpc_connections_rejected_total{reason="protocol_byte"}"#;
-    for (count, inner) in
-        (1..).zip([protocol::RPC, protocol::MUX, protocol::RAFT, protocol::SNAPSHOT])
-    {
-        let mut connection = TcpStream::connect(address).await.unwrap();
-        connection.write_u8(protocol::ENROLMENT).await.unwrap();
-        let mut connection = anonymous.connect(connection).await.unwrap();
+    let inner_protocols = [protocol::RPC, protocol::MUX, protocol::RAFT, protocol::SNAPSHOT];
+    for (attempt, inner) in (1..).zip(inner_protocols) {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        socket.write_u8(protocol::ENROLMENT).await.unwrap();
+        let mut connection = anonymous.connect(socket).await.unwrap();
         connection.write_u8(inner).await.unwrap();
         assert!(connection.read_u8().await.is_err());
-        wait_until(async || server.metric(refused).await == Some(count)).await;
+        wait_until(async || server.metric(refused).await == Some(attempt)).await;
     }
+
     let directory = Directory::new();
     let store = Store::new(directory.0.clone(), PathBuf::new());
     let result = enrol(address, &anonymous, "c", Credential::Token(None), store).await;
@@ -44,15 +44,16 @@ async fn gossip_key_opens_no_call() {
 
 #[tokio::test]
 async fn secret_for_clients_makes_no_server() {
-    let (cluster, pki) = (create(&["-bootstrap"]).await, Pki(Directory::new()));
+    let cluster = create(&["-bootstrap"]).await;
+    let pki = Pki::empty();
     let server = &cluster.servers[0];
     let own = secret(server, "client");
-    let relabelled = secret_flag(&pki.0, &own.replace(".client.", ".server."));
+    let relabelled = secret_flag(&pki.directory, &own.replace(".client.", ".server."));
     let mut applicant = cluster.prepare("applicant", 2, &[&relabelled]);
     applicant.start();
     assert_refused(&mut applicant, "is not valid").await;
 
-    let client = cluster.client_with("c", 9, &[&secret_flag(&pki.0, &own)]);
+    let client = cluster.client_with("c", 9, &[&secret_flag(&pki.directory, &own)]);
     wait_for_write(&client).await;
     let identity = data_file(&client, "secure/agent.pem");
     let tls = caller(Some(identity.clone()));
@@ -61,9 +62,9 @@ async fn secret_for_clients_makes_no_server() {
 
     // A server that runs with everything a client agent holds. With `verify_outgoing`, it would
     // refuse its own certificate.
-    let key = join_secret(server, &["-gossip-key"]).await.out;
+    let key = gossip_key(server).await;
     let settings = json!({"ca_file": data_file(&client, "secure/ca.pem"), "cert_file": identity,
-        "key_file": identity, "encrypt": key.trim()});
+        "key_file": identity, "encrypt": key});
     let mut impostor = cluster.prepare("impostor", 3, &[&pki.config_flag("i", &settings)]);
     impostor.start();
     wait_for_log(server, "impostor is not added").await;
@@ -81,12 +82,8 @@ async fn secret_for_clients_makes_no_server() {
     assert_eq!(impostor.metric("herald_rpc_calls_total").await, Some(0));
 }
 
-#[tokio::test]
-async fn invalid_certificates_are_refused_with_the_reason() {
-    let (pki, other) = (Pki::new().await, Pki::new().await);
-    let cluster =
-        TestCluster::start_with(1, &[&pki.config_flag("s", &pki.settings(SERVER, mutual()))]).await;
-    let server = &cluster.servers[0];
+/// Creates the client certificates `self-signed` and `expired`.
+fn create_invalid_certificates(pki: &Pki) {
     let key = herald_pki::generate_key().unwrap();
     let mut params = CertificateParams::new(["client.dc1.consul".to_owned()]).unwrap();
     let self_signed = params.self_signed(&key).unwrap();
@@ -97,20 +94,31 @@ async fn invalid_certificates_are_refused_with_the_reason() {
         std::fs::write(pki.pem(stem), certificate.pem()).unwrap();
         std::fs::write(pki.key(stem), key.serialize_pem()).unwrap();
     }
+}
+
+#[tokio::test]
+async fn invalid_certificates_are_refused_with_the_reason() {
+    let pki = Pki::new().await;
+    let other = Pki::new().await;
+    let server_flag = pki.config_flag("s", &pki.settings(SERVER, mutual()));
+    let cluster = TestCluster::start_with(1, &[&server_flag]).await;
+    let server = &cluster.servers[0];
+    create_invalid_certificates(&pki);
+
     // With `verify_incoming`, most of these agents would refuse their own certificates.
     let outgoing = || json!({"verify_server_hostname": true});
     let mut foreign = other.settings(CLIENT, outgoing());
     foreign["ca_file"] = json!(pki.pem(CA));
     let not_trusted = "certificate is signed by an authority that is not trusted here";
-    for (number, (settings, reason)) in (10..).zip([
-        (pki.settings("expired", outgoing()), "invalid peer certificate: certificate expired"),
-        (pki.settings("self-signed", outgoing()), not_trusted),
-        (foreign, not_trusted),
-    ]) {
-        let client =
-            cluster.client_with(&format!("c{number}"), number, &[&pki.config_flag("c", &settings)]);
-        wait_for_log(server, &format!("from {}: the TLS handshake failed: {reason}", client.ip))
-            .await;
+    for (number, settings, reason) in [
+        (10, pki.settings("expired", outgoing()), "invalid peer certificate: certificate expired"),
+        (11, pki.settings("self-signed", outgoing()), not_trusted),
+        (12, foreign, not_trusted),
+    ] {
+        let flag = pki.config_flag("c", &settings);
+        let client = cluster.client_with(&format!("c{number}"), number, &[&flag]);
+        let refusal = format!("from {}: the TLS handshake failed: {reason}", client.ip);
+        wait_for_log(server, &refusal).await;
         assert!(client.get("/v1/catalog/nodes").await.is_err());
         wait_for_log(&client, "peers would reject").await;
     }
@@ -120,13 +128,12 @@ async fn invalid_certificates_are_refused_with_the_reason() {
     let client = cluster.client_with("c", 9, &[&flag, "-domain=other"]);
     wait_for_log(&client, r#"certificate not valid for name "server.dc1.other""#).await;
 
-    let identity =
-        [pki.pem(CLIENT), pki.key(CLIENT)].map(|it| std::fs::read_to_string(it).unwrap());
-    assert_raft_is_refused(server, &caller(Some(pki.0.write("both.pem", &identity.concat()))))
-        .await;
-    wait_for_log(
-        server,
-        "may not take part in Raft: invalid peer certificate: certificate not valid for name",
-    )
-    .await;
+    // A valid client certificate does not admit its holder to Raft.
+    let certificate = std::fs::read_to_string(pki.pem(CLIENT)).unwrap();
+    let key = std::fs::read_to_string(pki.key(CLIENT)).unwrap();
+    let identity = pki.directory.write("both.pem", &format!("{certificate}{key}"));
+    assert_raft_is_refused(server, &caller(Some(identity))).await;
+    let refusal =
+        "may not take part in Raft: invalid peer certificate: certificate not valid for name";
+    wait_for_log(server, refusal).await;
 }

@@ -13,6 +13,8 @@ use crate::interop::agents::consul;
 use crate::support::cluster::wait_until;
 use crate::support::http;
 
+const SECONDS_PER_DAY: u64 = 86_400;
+
 /// Requests the leader over HTTP/1.1, and returns the whole response.
 async fn get_leader(server: &Server, config: ClientConfig) -> io::Result<String> {
     let mut stream = connect(server, HTTPS_PORT, config).await?;
@@ -21,6 +23,12 @@ async fn get_leader(server: &Server, config: ClientConfig) -> io::Result<String>
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     Ok(response)
+}
+
+#[derive(Debug)]
+struct Http2Response {
+    status: StatusCode,
+    body: String,
 }
 
 /// An HTTP/2 connection.
@@ -38,13 +46,14 @@ impl Http2 {
         Self(sender)
     }
 
-    /// Sends a request, and returns the status and body of the response.
-    async fn send(&self, method: &str, url: &str, body: &str) -> (StatusCode, String) {
+    /// Sends a request, and reads the whole response.
+    async fn send(&self, method: &str, url: &str, body: &str) -> Http2Response {
         let request = Request::builder().method(method).uri(format!("https://{url}"));
         let mut sender = self.0.clone().ready().await.unwrap();
         let (response, mut stream) = sender.send_request(request.body(()).unwrap(), false).unwrap();
         // The server may already have responded to a request whose body it does not need.
         drop(stream.send_data(body.to_owned().into(), true));
+
         let (head, mut body) = response.await.unwrap().into_parts();
         let mut content = Vec::new();
         while let Some(chunk) = body.data().await {
@@ -52,7 +61,7 @@ impl Http2 {
             drop(body.flow_control().release_capacity(chunk.len()));
             content.extend(chunk);
         }
-        (head.status, String::from_utf8(content).unwrap())
+        Http2Response { status: head.status, body: String::from_utf8(content).unwrap() }
     }
 }
 
@@ -78,28 +87,36 @@ async fn presented(pki: &Pki, server: &Server, port: u16) -> CertificateDer<'sta
 async fn one_http2_connection_carries_blocking_queries_and_writes() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({})).await;
-    let (client, url) = (Http2::open(&pki, &server).await, blocking_url(&server).await);
+    let client = Http2::open(&pki, &server).await;
+    let url = blocking_url(&server).await;
     // The value is larger than the flow control window in both directions.
     let value = "v".repeat(300_000);
+
     let queries = join_all((0..20).map(|_| client.send("GET", &url, "")));
     let write = async {
         wait_for_blocking_queries(&server, 20).await;
         client.send("PUT", "localhost/v1/kv/k", &value).await
     };
     let (responses, written) = tokio::join!(queries, write);
-    assert_eq!(written.0, StatusCode::OK);
-    assert!(responses.iter().all(|it| it.0 == StatusCode::OK && it.1 == value));
+
+    assert_eq!(written.status, StatusCode::OK);
+    assert!(responses.iter().all(|response| response.status == StatusCode::OK));
+    assert!(responses.iter().all(|response| response.body == value));
 }
 
 #[tokio::test]
 async fn http2_has_the_guards_of_http1() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({})).await;
-    let (client, url) = (Http2::open(&pki, &server).await, blocking_url(&server).await);
+    let client = Http2::open(&pki, &server).await;
+    let url = blocking_url(&server).await;
+
     let foreign_host = client.send("GET", "example.com/v1/kv/k", "").await;
-    assert_eq!(foreign_host.0, StatusCode::FORBIDDEN);
+    assert_eq!(foreign_host.status, StatusCode::FORBIDDEN);
+
     let too_large = client.send("PUT", "localhost/v1/kv/k", &"v".repeat(600_000)).await;
-    assert_eq!(too_large.0, StatusCode::PAYLOAD_TOO_LARGE);
+    assert_eq!(too_large.status, StatusCode::PAYLOAD_TOO_LARGE);
+
     // Dropping a request resets its stream, which must end the query.
     tokio::select! {
         response = client.send("GET", &url, "") => panic!("{response:?}"),
@@ -112,10 +129,11 @@ async fn http2_has_the_guards_of_http1() {
 async fn plain_http_on_the_https_port_gets_an_explanation() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({})).await;
+
     let reply = http::get((server.client, HTTPS_PORT).into(), "/v1/status/leader").await;
     let expected = "Client sent an HTTP request to an HTTPS server.\n";
     assert_eq!((reply.status, reply.text().as_str()), (400, expected));
-    wait_until(async || server.log().contains("the client sent plain HTTP")).await;
+    wait_for_log(&server, "the client sent plain HTTP").await;
 }
 
 #[tokio::test]
@@ -123,15 +141,17 @@ async fn verify_incoming_admits_only_certificates_of_the_ca() {
     let pki = Pki::new().await;
     let other = Pki::new().await;
     let server = pki.start_server(json!({"verify_incoming_https": true})).await;
+
     for identity in [Some((&other, CLI)), None] {
         let response = get_leader(&server, pki.client(identity)).await;
         assert!(response.is_err(), "{response:?}");
     }
+
     let response = get_leader(&server, pki.client(Some((&pki, CLI)))).await.unwrap();
     assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
     let failed = "herald_http_tls_handshakes_failed_total";
     wait_until(async || server.metric(failed).await == Some(2)).await;
-    wait_until(async || server.log().contains("an HTTPS handshake failed: ")).await;
+    wait_for_log(&server, "an HTTPS handshake failed: ").await;
 
     let members = format!(
         "members -http-addr=https://{}:{HTTPS_PORT} -tls-server-name=localhost -ca-file={CA}.pem \
@@ -148,12 +168,14 @@ async fn check_uses_the_certificate_ca_and_server_name_of_the_agent() {
     let settings = json!({"verify_incoming_https": true, "enable_agent_tls_for_checks": true,
         "server_name": "server.dc1.consul"});
     let server = pki.start_server(settings).await;
+
     // The agent's own port asks for a certificate, and has one that the system does not trust.
     let url = format!("https://{}:{HTTPS_PORT}/v1/status/leader", server.client);
     for (id, name) in [("inherited", ""), ("own", "other.example")] {
         let check = json!({"Name": id, "HTTP": url, "TLSServerName": name, "Interval": "1s"});
         server.put("/v1/agent/check/register", &check).await.unwrap();
     }
+
     wait_until(async || {
         let checks = server.get("/v1/agent/checks").await.unwrap();
         let refusal = checks["own"]["Output"].as_str().unwrap();
@@ -170,6 +192,7 @@ async fn session_with_a_client_certificate_is_never_resumed() {
     // The clones share a session cache, which would get a ticket before the first response.
     let config = pki.client(Some((&pki, CLI)));
     get_leader(&server, config.clone()).await.unwrap();
+
     let stream = connect(&server, HTTPS_PORT, config).await.unwrap();
     assert_eq!(stream.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full));
 }
@@ -178,11 +201,14 @@ async fn session_with_a_client_certificate_is_never_resumed() {
 async fn changed_files_are_loaded_without_dropping_a_connection() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({})).await;
-    let (client, url) = (Http2::open(&pki, &server).await, blocking_url(&server).await);
-    let (old, renewed) = (pki.certificate(SERVER), "dc1-server-consul-1");
+    let client = Http2::open(&pki, &server).await;
+    let url = blocking_url(&server).await;
+    let old = pki.certificate(SERVER);
+    let renewed = "dc1-server-consul-1";
     pki.create("cert create -server -days 700").await;
     let expiry = r#"herald_tls_certificate_expiry_timestamp_seconds{protocol="https"}"#;
     let old_expiry = server.metric(expiry).await.unwrap();
+
     let renew = async {
         wait_for_blocking_queries(&server, 1).await;
         // Without its key the new certificate is useless, so the old one must stay in use.
@@ -201,9 +227,12 @@ async fn changed_files_are_loaded_without_dropping_a_connection() {
         server.put("/v1/kv/k", &json!(2)).await.unwrap();
     };
     let (response, ()) = tokio::join!(client.send("GET", &url, ""), renew);
-    assert_eq!(response, (StatusCode::OK, "2".to_owned()));
-    let days = |seconds: u64| (seconds - old_expiry) / 86_400;
-    wait_until(async || server.metric(expiry).await.map(days) == Some(700 - 365)).await;
+
+    assert_eq!(response.status, StatusCode::OK);
+    assert_eq!(response.body, "2");
+    // The old certificate has the default validity of 365 days.
+    let days_gained = |new_expiry: u64| (new_expiry - old_expiry) / SECONDS_PER_DAY;
+    wait_until(async || server.metric(expiry).await.map(days_gained) == Some(700 - 365)).await;
 }
 
 #[tokio::test]
@@ -213,6 +242,7 @@ async fn renewal_that_peers_would_reject_is_not_used() {
     let server = pki.start_server(json!({"verify_server_hostname": true})).await;
     let old = pki.certificate(SERVER);
     pki.sign_for_period("expired", -200, -100);
+
     for (source, stem, reason) in [
         (&pki, "expired", "certificate expired at"),
         (&foreign, SERVER, "an authority that is not trusted"),
@@ -234,7 +264,7 @@ async fn renewal_that_peers_would_reject_is_not_used() {
     let expiry = r#"herald_tls_ca_expiry_timestamp_seconds{protocol="rpc"}"#;
     let seconds =
         server.metric(expiry).await.unwrap() - herald_runtime::clock::since_epoch().as_secs();
-    assert_eq!(seconds.div_ceil(86_400), 5 * 365);
+    assert_eq!(seconds.div_ceil(SECONDS_PER_DAY), 5 * 365);
 }
 
 #[tokio::test]
@@ -245,7 +275,9 @@ async fn reload_loads_the_files_before_it_responds() {
     pki.create("cert create -server").await;
     std::fs::rename(pki.key(renewed), pki.key(SERVER)).unwrap();
     std::fs::copy(pki.pem(renewed), pki.pem(SERVER)).unwrap();
+
     server.put("/v1/agent/reload", &Value::Null).await.unwrap();
+
     for port in [HTTPS_PORT, DNS_TLS_PORT] {
         assert_eq!(presented(&pki, &server, port).await, pki.certificate(renewed));
     }

@@ -91,9 +91,9 @@ const REFUSED: [(&str, &str); 18] = [
 impl Pki {
     /// Creates the files of `script`, which may call the [`FUNCTIONS`].
     async fn from_script(script: &str) -> Self {
-        let pki = Self(Directory::new());
+        let pki = Self::empty();
         let mut shell = command("sh".as_ref(), &["-c", &format!("{FUNCTIONS}{script}")]);
-        shell.current_dir(&pki.0.0);
+        shell.current_dir(pki.path());
         let finished = finish(shell).await;
         assert_eq!(finished.code, 0, "{script}: {}", finished.err);
         pki
@@ -111,8 +111,8 @@ impl Pki {
         let mut settings = self.script_settings("own", mutual());
         settings["server"] = json!(true);
         settings["bind_addr"] = json!("127.0.0.1");
-        settings["data_dir"] = json!(self.0.0.join("data"));
-        let path = self.0.write("server.json", &settings.to_string());
+        settings["data_dir"] = json!(self.path().join("data"));
+        let path = self.directory.write("server.json", &settings.to_string());
         path.display().to_string()
     }
 
@@ -122,18 +122,20 @@ impl Pki {
             "s_server -www -accept 127.0.0.1:0 -cert {stem}.pem -key {stem}-key.pem {options}"
         );
         let mut command = herald_testkit::command("openssl");
-        command.args(arguments.split_whitespace()).current_dir(&self.0.0);
-        let log = self.0.0.join(format!("{:x}.log", rand::random::<u64>()));
+        command.args(arguments.split_whitespace()).current_dir(self.path());
+        let log = self.path().join(format!("{:x}.log", rand::random::<u64>()));
         let process = Process::start(command, &log).unwrap();
-        let url = || {
-            let log = process.log();
-            let (address, _) = log.split_once("ACCEPT ")?.1.split_once('\n')?;
-            Some(format!("https://{address}/"))
-        };
-        wait_until(async || url().is_some()).await;
-        let url = url().unwrap();
+        wait_until(async || listening_url(&process.log()).is_some()).await;
+        let url = listening_url(&process.log()).unwrap();
         (process, url)
     }
+}
+
+/// Returns the URL of `openssl s_server`, once its log has the whole line `ACCEPT address`.
+fn listening_url(log: &str) -> Option<String> {
+    let (_, rest) = log.split_once("ACCEPT ")?;
+    let (address, _) = rest.split_once('\n')?;
+    Some(format!("https://{address}/"))
 }
 
 /// Connects two servers that both have the certificate `own`, with every verification.
@@ -147,12 +149,14 @@ async fn handshake(pki: &Pki) -> io::Result<()> {
         ..TlsConfig::default()
     };
     let tls = Tls::load(&config, "server.dc1.consul").map_err(io::Error::other)?;
+
     let (server_io, client_io) = tokio::io::duplex(65_536);
     let (mut server, mut client) = tokio::try_join!(tls.accept(server_io), tls.connect(client_io))?;
     tls.verify_peer_is_server(&server)?;
     server.write_u8(1).await?;
     server.flush().await?;
-    client.read_u8().await.map(drop)
+    client.read_u8().await?;
+    Ok(())
 }
 
 #[tokio::test]
@@ -191,6 +195,7 @@ async fn agents_with_unusual_certificates_form_a_cluster() {
     let mut cluster = TestCluster::empty();
     cluster.add(1, &["-bootstrap-expect=2", &flag("s1")]);
     cluster.add(2, &["-bootstrap-expect=2", &flag("s2")]);
+
     // This certificate has version 1.
     wait_for_write(&cluster.client_with("c", 9, &[&flag("old")])).await;
 }
@@ -203,8 +208,10 @@ async fn key_on_p521_signs_for_auto_encrypt_and_for_openssl() {
     settings["auto_encrypt"] = json!({"allow_tls": true});
     settings["ports"] = json!({"https": HTTPS_PORT});
     let cluster = TestCluster::start_with(1, &[&pki.config_flag("s", &settings)]).await;
+
     let client = json!({"ca_file": pki.pem("ca"), "auto_encrypt": {"tls": true}});
     wait_for_write(&cluster.client_with("c", 9, &[&pki.config_flag("c", &client)])).await;
+
     for version in ["-tls1_2", "-tls1_3"] {
         let arguments = format!(
             "s_client -connect {}:{HTTPS_PORT} {version} -groups P-521 -verify_return_error \
@@ -244,13 +251,15 @@ async fn check_that_skips_verification_accepts_any_certificate() {
         ("old", "-tls1_1 -cipher ALL:@SECLEVEL=0", "no version of TLS in common"),
         ("weak", "-cipher ALL:@SECLEVEL=0", "RSA key of fewer than 2048 bits"),
     ];
-    let mut services = Vec::new();
+
+    let mut processes = Vec::new();
     for (number, (stem, options, _)) in cases.iter().enumerate() {
         let (process, url) = pki.openssl_server(stem, options).await;
-        services.push(process);
+        processes.push(process);
         let check = https_check(&number.to_string(), &url);
         agent.put("/v1/agent/check/register", &check).await.unwrap();
     }
+
     for (number, (stem, options, expected)) in cases.iter().enumerate() {
         let output = async || {
             let checks = agent.get("/v1/agent/checks").await.unwrap();
@@ -268,16 +277,18 @@ async fn migrate_check_tries_the_checks_and_the_certificate() {
     let pki = Pki::from_script("root ca; sign own ca $NAME; root other").await;
     let (_modern, modern_url) = pki.openssl_server("own", "").await;
     let (_outdated, outdated_url) = pki.openssl_server("own", ONLY_CBC).await;
+
     let ip = loopback(1);
     let settings = json!({"server": true, "bootstrap": true, "bind_addr": ip, "client_addr": ip,
-        "data_dir": pki.0.0.join("consul"), "performance": {"raft_multiplier": 1},
+        "data_dir": pki.path().join("consul"), "performance": {"raft_multiplier": 1},
         "disable_update_check": true,
         "checks": [https_check("modern", &modern_url), https_check("outdated", &outdated_url)]});
-    let file = pki.0.write("consul.json", &settings.to_string());
-    let mut agent = herald_testkit::command(consul());
-    agent.args(["agent", "-config-file"]).arg(&file);
-    let agent = Process::start(agent, &pki.0.0.join("consul.log")).unwrap();
+    let file = pki.directory.write("consul.json", &settings.to_string());
+    let mut consul_command = herald_testkit::command(consul());
+    consul_command.args(["agent", "-config-file"]).arg(&file);
+    let agent = Process::start(consul_command, &pki.path().join("consul.log")).unwrap();
     wait_until(async || agent.log().contains("Synced node info")).await;
+
     let check = https_check("registered", &outdated_url).to_string();
     let reply =
         crate::support::http::put((ip, 8500).into(), "/v1/agent/check/register", &check).await;

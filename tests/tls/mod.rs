@@ -13,7 +13,7 @@ mod restarts;
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -39,13 +39,20 @@ const CLI: &str = "dc1-cli-consul-0";
 const HTTPS_PORT: u16 = 8501;
 const DNS_TLS_PORT: u16 = 8853;
 
-/// A directory in which `herald tls` runs.
-struct Pki(Directory);
+/// A directory in which `herald tls` runs. A certificate is named by the stem of its two files,
+/// `STEM.pem` and `STEM-key.pem`.
+struct Pki {
+    directory: Directory,
+}
 
 impl Pki {
+    fn empty() -> Self {
+        Self { directory: Directory::new() }
+    }
+
     /// Creates a CA, and the certificates [`SERVER`], [`CLIENT`] and [`CLI`].
     async fn new() -> Self {
-        let pki = Self(Directory::new());
+        let pki = Self::empty();
         pki.create("ca create").await;
         for role in ["server", "client", "cli"] {
             pki.create(&format!("cert create -{role}")).await;
@@ -62,7 +69,7 @@ impl Pki {
     async fn run_program(&self, program: impl Into<PathBuf>, arguments: &str) -> Finished {
         let arguments: Vec<_> = arguments.split_whitespace().collect();
         let mut command = command(&program.into(), &arguments);
-        command.current_dir(&self.0.0);
+        command.current_dir(self.path());
         finish(command).await
     }
 
@@ -72,8 +79,12 @@ impl Pki {
         assert_eq!(finished.code, 0, "{arguments}: {}", finished.err);
     }
 
+    fn path(&self) -> &Path {
+        &self.directory.0
+    }
+
     fn pem(&self, stem: &str) -> PathBuf {
-        self.0.0.join(format!("{stem}.pem"))
+        self.path().join(format!("{stem}.pem"))
     }
 
     fn key(&self, stem: &str) -> PathBuf {
@@ -114,7 +125,7 @@ impl Pki {
 
     /// Writes a configuration file, and returns the flag that loads it.
     fn config_flag(&self, name: &str, config: &Value) -> String {
-        let path = self.0.write(&format!("{name}.json"), &config.to_string());
+        let path = self.directory.write(&format!("{name}.json"), &config.to_string());
         format!("-config-file={}", path.display())
     }
 
@@ -130,9 +141,11 @@ impl Pki {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate(CA)).unwrap();
         let provider = herald_tls::crypto_provider();
-        let builder = ClientConfig::builder_with_provider(provider);
-        let builder = builder.with_safe_default_protocol_versions().unwrap();
-        let builder = builder.with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
+
         let Some((pki, stem)) = identity else {
             return builder.with_no_client_auth();
         };
@@ -189,6 +202,7 @@ async fn call(server: &Server, tls: Option<Tls>, method: &str) -> Result<Vec<u8>
     let (metrics, tasks) = Default::default();
     let pool = Pool::new(PoolConfig { tls, ..PoolConfig::default() }, &metrics, &tasks);
     let deadline = herald_runtime::clock::now() + crate::cli::PROCESS_TIMEOUT;
+    // 0x80 is an empty msgpack map.
     pool.call((server.ip, 8300).into(), method, &[0x80], deadline).await
 }
 

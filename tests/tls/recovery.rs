@@ -7,8 +7,16 @@ use super::*;
 use crate::acl::{ROOT, acl_flag};
 use crate::cli::herald_with;
 
-/// Starts three servers and a client agent, and writes `old` to the key `cluster`.
-async fn start() -> (TestCluster, Server, Directory) {
+/// Three servers and a client agent.
+struct Agents {
+    cluster: TestCluster,
+    client: Server,
+    /// Holds the files with the join secrets, which the agents' flags name.
+    secrets: Directory,
+}
+
+/// Starts the agents, and writes `old` to the key `cluster`.
+async fn start() -> Agents {
     let acl = acl_flag("");
     let mut cluster = create(&["-bootstrap-expect=3", &acl]).await;
     let secrets = Directory::new();
@@ -18,11 +26,12 @@ async fn start() -> (TestCluster, Server, Directory) {
         cluster.add(number, &["-bootstrap-expect=3", &acl, &server_secret]);
     }
     let client = cluster.client_with("c1", 9, &[&acl, &client_secret]);
+
     write(&client, "old").await;
     for server in &cluster.servers {
         wait_for_output(server, "kv get -stale cluster", "old").await;
     }
-    (cluster, client, secrets)
+    Agents { cluster, client, secrets }
 }
 
 /// Runs a command against `agent`. `token` may be empty.
@@ -44,7 +53,7 @@ async fn wait_for_output(agent: &Server, line: &str, text: &str) {
 
 #[tokio::test]
 async fn server_that_lost_its_log_counts_only_after_a_majority_has_admitted_it() {
-    let (mut cluster, client, _secrets) = start().await;
+    let Agents { mut cluster, client, secrets: _secrets } = start().await;
     cluster.servers[1].kill();
     cluster.servers[2].kill();
     fs::remove_dir_all(data_file(&cluster.servers[2], "raft")).unwrap();
@@ -52,18 +61,21 @@ async fn server_that_lost_its_log_counts_only_after_a_majority_has_admitted_it()
     cluster.servers[2].start();
 
     assert_ne!(cli(&client, ROOT, "kv put cluster lost").await.code, 0);
+
     cluster.servers[1].start();
     write(&client, "admitted").await;
     wait_for_output(&cluster.servers[2], "kv get -stale cluster", "admitted").await;
+
     cluster.servers[1].kill();
     write(&client, "new").await;
 }
 
 #[tokio::test]
 async fn majority_that_a_recovery_has_left_out_stands_down() {
-    let (mut cluster, client, _secrets) = start().await;
+    let Agents { mut cluster, client, secrets: _secrets } = start().await;
     cluster.servers.iter_mut().for_each(Server::kill);
     let mut left_out = cluster.servers.split_off(1);
+
     let survivor = &mut cluster.servers[0];
     let id = fs::read_to_string(data_file(survivor, "node-id")).unwrap();
     let peers = json!([{"id": id.trim(), "address": format!("{}:8300", survivor.ip)}]);

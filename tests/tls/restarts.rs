@@ -64,10 +64,10 @@ impl Consumer {
                     self.lookups.fetch_add(1, Ordering::SeqCst);
                 }
                 Ok(answer) if answer.code() == ResponseCode::ServFail => {
-                    self.failed(ready, "SERVFAIL");
+                    self.record_failure(ready, "SERVFAIL");
                 }
-                Ok(answer) => self.violate(&format!("DNS has {:?}", answer.data())),
-                Err(error) => self.failed(ready, &error.to_string()),
+                Ok(answer) => self.record_violation(&format!("DNS has {:?}", answer.data())),
+                Err(error) => self.record_failure(ready, &error.to_string()),
             }
             tokio::time::sleep(INTERVAL).await;
         }
@@ -79,24 +79,26 @@ impl Consumer {
             let ready = self.ready.load(Ordering::SeqCst);
             match passing(&self.http, index).await {
                 Ok(seen) if seen.instances == INSTANCES => index = seen.index,
-                Ok(seen) => self.violate(&format!("?passing has {} instances", seen.instances)),
-                Err(error) => self.failed(ready, &error.to_string()),
+                Ok(seen) => {
+                    self.record_violation(&format!("?passing has {} instances", seen.instances));
+                }
+                Err(error) => self.record_failure(ready, &error.to_string()),
             }
             tokio::time::sleep(INTERVAL).await;
         }
     }
 
-    /// Records a failed request, unless the consumer's own agent was restarting. `ready` is from
-    /// before the request.
-    fn failed(&self, ready: u64, error: &str) {
+    /// Records a failed request as a violation, unless the consumer's own agent was restarting.
+    /// `ready` is the value that the field of that name had before the request.
+    fn record_failure(&self, ready: u64, error: &str) {
         if self.generation.load(Ordering::SeqCst) == ready {
-            self.violate(error);
+            self.record_violation(error);
         }
     }
 
-    fn violate(&self, what: &str) {
+    fn record_violation(&self, description: &str) {
         let mut violations = self.violations.lock().unwrap();
-        violations.push(format!("at {}: {what}", self.name));
+        violations.push(format!("at {}: {description}", self.name));
     }
 
     fn assert_no_violation(&self) {
@@ -152,15 +154,16 @@ async fn start(pki: &Pki, target: SocketAddr) -> TestCluster {
     }
     cluster.servers.extend(clients);
     cluster.wait_for_leader().await;
+
     for (number, agent) in cluster.servers.iter().enumerate() {
         let http = as_root(agent);
         wait_until(async || http.put("/v1/acl/token", &tokens[number]).await.is_ok()).await;
         let web = json!({"ID": "ttl", "Name": "web", "Address": format!("10.0.2.{number}"),
             "Check": {"TTL": "10m"}});
         http.put("/v1/agent/service/register", &web).await.unwrap();
-        let pass = http.put("/v1/agent/check/pass/service:ttl", &Value::Null);
-        pass.await.unwrap();
+        http.put("/v1/agent/check/pass/service:ttl", &Value::Null).await.unwrap();
     }
+
     for agent in &cluster.servers {
         wait_until(async || is_complete(agent).await).await;
     }
@@ -184,8 +187,8 @@ async fn no_instance_is_missing_while_all_agents_restart_in_turn() {
     let mut cluster = start(&pki, target.local_addr().unwrap()).await;
     let before = passing(&as_root(&cluster.servers[0]), 0).await.unwrap();
     let tasks = Tasks::new();
-    let start_consumer = |agent| Consumer::start(agent, &tasks);
-    let consumers: Vec<_> = cluster.servers.iter().map(start_consumer).collect();
+    let consumers: Vec<_> =
+        cluster.servers.iter().map(|agent| Consumer::start(agent, &tasks)).collect();
 
     for (agent, own_consumer) in cluster.servers.iter_mut().zip(&consumers) {
         agent.signal(restart_signal());
@@ -200,6 +203,7 @@ async fn no_instance_is_missing_while_all_agents_restart_in_turn() {
         .await;
         let generation = agent.generation.load(Ordering::SeqCst);
         own_consumer.ready.store(generation, Ordering::SeqCst);
+
         for consumer in &consumers {
             let lookups = consumer.lookups.load(Ordering::SeqCst);
             wait_until(async || {
