@@ -19,7 +19,9 @@ async fn assert_rejected(node: &Node, path: &str, body: &str, status: u16, text:
         (services, checks, index)
     };
     let before = state().await;
+
     let reply = node.put(path, body).await;
+
     assert_eq!((reply.status, &*reply.text()), (status, text), "{path} {body}");
     let content_type = reply.header("Content-Type");
     assert_eq!(content_type, Some("text/plain; charset=utf-8"), "{path}");
@@ -37,7 +39,9 @@ mod services {
             "Address": "10.0.0.1", "Check": {"TTL": "60s", "Status": "passing"},
         }))
         .await;
+
         assert_eq!(node.eligible_count("web"), 1);
+
         let weights = json!({"Passing": 1, "Warning": 1});
         let tagged = json!({"Address": "10.0.0.1", "Port": 80});
         assert_eq!(
@@ -58,6 +62,7 @@ mod services {
                 "CreateIndex": 0, "ModifyIndex": 0,
             }})
         );
+
         let health = node.get("/v1/health/service/web").await.json();
         assert_eq!(health[0]["Service"]["ID"], "w1");
         let checks = health[0]["Checks"].as_array().unwrap();
@@ -68,7 +73,7 @@ mod services {
     #[tokio::test]
     async fn node_is_in_catalog_and_consul_service_is_not_a_local_service() {
         let node = Node::start().await;
-        let entry = &node.get("/v1/catalog/node/n1").await.json();
+        let entry = node.get("/v1/catalog/node/n1").await.json();
         assert_eq!(
             entry["Node"]["TaggedAddresses"],
             json!({"lan": "127.0.0.1", "lan_ipv4": "127.0.0.1", "wan": "127.0.0.1", "wan_ipv4": "127.0.0.1"})
@@ -76,8 +81,10 @@ mod services {
         assert_eq!(entry["Node"]["Meta"], json!({"consul-network-segment": ""}));
         assert_eq!(entry["Services"]["consul"]["Port"], 8300);
         assert_eq!(entry["Services"]["consul"]["Meta"]["raft_version"], "3");
+
         assert_eq!(node.get("/v1/agent/services").await.text(), "{}");
         assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
+
         let text = r#"service id "consul" is managed by the servers and cannot be registered"#;
         assert_rejected(&node, "/v1/agent/service/register", r#"{"Name":"consul"}"#, 400, text)
             .await;
@@ -99,36 +106,44 @@ mod services {
     #[tokio::test]
     async fn reregistration_keeps_checks_unless_replace_is_requested() {
         let node = Node::start().await;
-        let body = |check: &str| json!({"Name": "web", "Check": {"CheckID": check, "TTL": "60s", "Status": "passing"}});
+        let body = |check_id: &str| {
+            let check = json!({"CheckID": check_id, "TTL": "60s", "Status": "passing"});
+            json!({"Name": "web", "Check": check})
+        };
         let path = "/v1/agent/service/register?replace-existing-checks";
         // Returns the IDs of the agent's checks, and asserts that the catalog has as many.
-        let ids = async || {
+        let check_ids = async || {
             let checks = node.get("/v1/agent/checks").await.json();
             let catalog = node.get("/v1/health/checks/web").await.json();
             let local: Vec<_> = checks.as_object().unwrap().keys().cloned().collect();
             assert_eq!(catalog.as_array().unwrap().len(), local.len());
             local
         };
+
         node.register(body("a")).await;
         node.put_ok(&format!("{path}=false"), &body("b").to_string()).await;
         node.put_ok(&format!("{path}=junk"), &body("c").to_string()).await;
-        assert_eq!(ids().await, ["a", "b", "c"]);
+        assert_eq!(check_ids().await, ["a", "b", "c"]);
+
         // Without a value, `replace-existing-checks` counts as true.
         node.put_ok(path, &body("b").to_string()).await;
-        assert_eq!(ids().await, ["b"]);
+        assert_eq!(check_ids().await, ["b"]);
+
         node.put_ok(&format!("{path}=true"), &body("d").to_string()).await;
-        assert_eq!(ids().await, ["d"]);
+        assert_eq!(check_ids().await, ["d"]);
     }
 
     #[tokio::test]
     async fn deregistration_removes_service_and_its_checks() {
         let node = Node::start().await;
-        node.register(json!({"Name": "web", "ID": "scope/web 1", "Check": {"TTL": "60s", "Status": "passing"}}))
-            .await;
+        let check = json!({"TTL": "60s", "Status": "passing"});
+        node.register(json!({"Name": "web", "ID": "scope/web 1", "Check": check})).await;
+
         node.put_ok("/v1/agent/service/deregister/scope%2Fweb%201", "").await;
         assert_eq!(node.eligible_count("web"), 0);
         assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
         assert_eq!(node.get("/v1/health/service/web").await.text(), "[]");
+
         let path = "/v1/agent/service/deregister/scope/web%201";
         let text = r#"Unknown service ID "scope/web 1". Ensure that the service ID is passed, not the service name."#;
         assert_rejected(&node, path, "", 404, text).await;
@@ -140,7 +155,7 @@ mod services {
     async fn bad_registrations_change_nothing() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
-        let scripts = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
+        let scripts_disabled = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
         for (body, status, text) in [
             (json!({}), 400, "Missing service name"),
             (json!({"Name": "web", "Address": "0.0.0.0"}), 400, "Invalid service address"),
@@ -157,7 +172,7 @@ mod services {
             (
                 json!({"Name": "web", "Check": {"Args": ["/bin/true"], "Interval": "10s"}}),
                 500,
-                scripts,
+                scripts_disabled,
             ),
         ] {
             let body = body.to_string();
@@ -169,10 +184,13 @@ mod services {
     async fn service_lookup_returns_content_hash_and_blocks_on_it() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "ID": "a/b", "Port": 80})).await;
+
         let first = node.get("/v1/agent/service/a/b").await;
         let hash = first.header("X-Consul-ContentHash").unwrap().to_owned();
         assert_eq!(first.json()["ContentHash"], hash);
-        assert_eq!((hash.len(), first.header("X-Consul-Index")), (16, None));
+        assert_eq!(hash.len(), 16);
+        assert_eq!(first.header("X-Consul-Index"), None);
+
         // A query with an outdated hash returns immediately. A query with the current hash blocks
         // until a change or the timeout.
         let with_stale_hash = node.get("/v1/agent/service/a%2Fb?hash=0&wait=60s").await;
@@ -180,6 +198,7 @@ mod services {
         let path = format!("/v1/agent/service/a/b?hash={hash}&wait=1ms");
         let timed_out = node.get(&path).await;
         assert_eq!(timed_out.header("X-Consul-ContentHash"), Some(&*hash));
+
         let path = format!("/v1/agent/service/a/b?hash={hash}&wait=60s");
         let waiting = node.get(&path);
         let change = async {
@@ -189,6 +208,7 @@ mod services {
         };
         let (changed, ()) = tokio::join!(waiting, change);
         assert_eq!(changed.json()["Port"], 81);
+
         let missing = node.get("/v1/agent/service/nope").await;
         assert_eq!((missing.status, &*missing.text()), (404, "unknown service ID: nope"));
     }
@@ -208,6 +228,7 @@ mod checks {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
         assert_eq!(node.eligible_count("web"), 0);
+
         for (path, status, eligible) in [
             ("pass/service:web?note=up", "passing", 1),
             ("fail/service:web?note=up", "critical", 0),
@@ -220,6 +241,7 @@ mod checks {
             let health = node.get("/v1/health/checks/web").await.json();
             assert_eq!(health[0]["Status"], status);
         }
+
         let body = json!({"status": "critical", "output": "x".repeat(6000)}).to_string();
         node.put_ok("/v1/agent/check/update/service:web", &body).await;
         let capped = format!("{} ... (captured 4096 of 6000 bytes)", "x".repeat(4096));
@@ -235,10 +257,12 @@ mod checks {
         }}))
         .await;
         node.put_ok("/v1/agent/check/pass/service:web?note=hi", "").await;
+
         eventually(async || node.eligible_count("web") == 0).await;
         let text = "TTL expired (last output before timeout follows): hi";
         let expected = ("critical".to_owned(), text.to_owned());
         assert_eq!(status_and_output(&node, "service:web").await, expected);
+
         eventually(async || node.get("/v1/agent/services").await.text() == "{}").await;
         eventually(async || node.get("/v1/catalog/service/web").await.text() == "[]").await;
     }
@@ -251,8 +275,11 @@ mod checks {
             {"TCP": "127.0.0.1:1", "Interval": "1000h", "Status": "warning"},
         ]}))
         .await;
-        assert_eq!(status_and_output(&node, "service:web:1").await.0, "passing");
-        assert_eq!(status_and_output(&node, "service:web:2").await.0, "warning");
+
+        let (http_status, _) = status_and_output(&node, "service:web:1").await;
+        assert_eq!(http_status, "passing");
+        let (tcp_status, _) = status_and_output(&node, "service:web:2").await;
+        assert_eq!(tcp_status, "warning");
         let checks = node.get("/v1/agent/checks").await.json();
         assert_eq!(checks["service:web:1"]["Type"], "http");
         assert_eq!(node.eligible_count("web"), 1);
@@ -262,20 +289,26 @@ mod checks {
     async fn checks_can_be_registered_and_deregistered_separately() {
         let node = Node::start().await;
         node.register(json!({"Name": "web"})).await;
+
         let body =
             json!({"name": "load", "id": "c/1", "ttl": "60s", "service_id": "web", "notes": "n"});
         node.put_ok("/v1/agent/check/register", &body.to_string()).await;
         assert_eq!(node.eligible_count("web"), 0);
+
         node.put_ok("/v1/agent/check/pass/c%2F1", "").await;
         assert_eq!(node.eligible_count("web"), 1);
+
         node.put_ok("/v1/agent/check/deregister/c/1", "").await;
         assert_eq!(node.get("/v1/health/checks/web").await.text(), "[]");
+
         let path = "/v1/agent/check/deregister/c/1";
         let text =
             r#"Unknown check ID "c/1". Ensure that the check ID is passed, not the check name."#;
         assert_rejected(&node, path, "", 404, text).await;
         assert_rejected(&node, "/v1/agent/check/deregister/", "", 400, "CheckID missing").await;
+
         let body = r#"{"Name":"a","TTL":"1s","ServiceID":"nope"}"#;
+
         let text = r#"ServiceID "nope" does not exist"#;
         assert_rejected(&node, "/v1/agent/check/register", body, 400, text).await;
     }
@@ -290,8 +323,10 @@ mod checks {
         let text =
             r#"Unknown check ID "nope". Ensure that the check ID is passed, not the check name."#;
         assert_rejected(&node, "/v1/agent/check/pass/nope", "", 404, text).await;
+
         let text = r#"CheckID "service:web" does not have associated TTL"#;
         assert_rejected(&node, "/v1/agent/check/pass/service:web", "", 500, text).await;
+
         let path = "/v1/agent/check/update/service:web";
         let text = "Invalid check status: 'bogus'";
         assert_rejected(&node, path, r#"{"Status":"bogus"}"#, 400, text).await;
@@ -305,6 +340,7 @@ mod maintenance {
     async fn service_in_maintenance_is_excluded_from_dns() {
         let node = Node::start().await;
         node.register(json!({"Name": "web"})).await;
+
         let path = "/v1/agent/service/maintenance/web";
         node.put_ok(&format!("{path}?enable=true&reason=deploy"), "").await;
         assert_eq!(node.eligible_count("web"), 0);
@@ -312,11 +348,14 @@ mod maintenance {
         assert_eq!(checks[0]["Name"], "Service Maintenance Mode");
         assert_eq!(checks[0]["Notes"], "deploy");
         assert_eq!(checks[0]["Type"], "maintenance");
+
         node.put_ok(&format!("{path}?enable=false"), "").await;
         assert_eq!(node.eligible_count("web"), 1);
+
         assert_rejected(&node, path, "", 400, "Missing value for enable").await;
         let text = r#"Invalid value for enable: "q""#;
         assert_rejected(&node, &format!("{path}?enable=q"), "", 400, text).await;
+
         let path = "/v1/agent/service/maintenance/nope?enable=true";
         let text = r#"No service registered with ID "nope""#;
         assert_rejected(&node, path, "", 404, text).await;
@@ -328,12 +367,14 @@ mod maintenance {
     async fn node_maintenance_excludes_all_services_including_consul() {
         let node = Node::start().await;
         node.register(json!({"Name": "web"})).await;
+
         node.put_ok("/v1/agent/maintenance?enable=true", "").await;
         assert_eq!((node.eligible_count("web"), node.eligible_count("consul")), (0, 0));
         let checks = node.get("/v1/health/node/n1").await.json();
         assert_eq!(checks[0]["CheckID"], "_node_maintenance");
         let notes = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message.";
         assert_eq!(checks[0]["Notes"], notes);
+
         node.put_ok("/v1/agent/maintenance?enable=false", "").await;
         assert_eq!((node.eligible_count("web"), node.eligible_count("consul")), (1, 1));
     }
@@ -349,21 +390,26 @@ mod health {
             let check = json!({"TTL": "60s", "Status": "passing"});
             node.register(json!({"Name": "web", "ID": id, "Check": check})).await;
         }
+
         for (verb, status, aggregated) in
             [("pass", 200, "passing"), ("warn", 429, "warning"), ("fail", 503, "critical")]
         {
             node.put_ok(&format!("/v1/agent/check/{verb}/service:w1"), "").await;
+
             let by_id = node.get("/v1/agent/health/service/id/w1").await;
             assert_eq!(by_id.status, status);
             assert_eq!(by_id.json()["AggregatedStatus"], aggregated);
             assert_eq!(by_id.header("X-Consul-Reason"), Some(aggregated));
+
             let by_name = node.get("/v1/agent/health/service/name/WEB").await;
             assert_eq!(by_name.status, status, "the least healthy instance determines the status");
             assert_eq!(by_name.json().as_array().unwrap().len(), 2);
+
             let text = node.get("/v1/agent/health/service/id/w1?format=text").await;
             assert_eq!((text.status, &*text.text()), (status, aggregated));
             assert_eq!(text.header("Content-Type"), Some("text/plain"));
         }
+
         node.put_ok("/v1/agent/service/maintenance/w1?enable=true", "").await;
         let reply = node.get("/v1/agent/health/service/id/w1").await;
         assert_eq!(reply.status, 503);
@@ -375,6 +421,7 @@ mod health {
     async fn checks_are_shown_without_service_tags_and_check_type() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
+
         let reply = node.get("/v1/agent/health/service/id/web").await.json();
         let check = &reply["Checks"][0];
         assert_eq!(check["ServiceTags"], Value::Null);
@@ -391,12 +438,15 @@ mod health {
         let by_id = node.get("/v1/agent/health/service/id/nope").await;
         let empty = r#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#;
         assert_eq!((by_id.status, &*by_id.text()), (404, empty));
+
         let by_name = node.get("/v1/agent/health/service/name/nope").await;
         assert_eq!((by_name.status, &*by_name.text()), (404, "[]"));
+
         let path = "/v1/agent/health/service/id/nope";
         let accept = [("Accept", "text/plain")];
         let text = request(node.address, "GET", path, &accept, "").await;
         assert_eq!((text.status, &*text.text()), (404, "ServiceId nope not found"));
+
         let missing = node.get("/v1/agent/health/service/id/").await;
         assert_eq!((missing.status, &*missing.text()), (400, "Bad request: Missing serviceID"));
     }
@@ -409,20 +459,22 @@ mod agent_info {
     async fn the_agent_describes_itself() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
+
         let reply = node.get("/v1/agent/self").await;
+
         assert_eq!(reply.header("X-Consul-Index"), None);
-        let reply = reply.json();
-        assert_eq!(reply["Config"]["Datacenter"], "dc1");
-        assert_eq!(reply["Config"]["NodeName"], "n1");
-        assert_eq!(reply["Config"]["Server"], true);
+        let agent = reply.json();
+        assert_eq!(agent["Config"]["Datacenter"], "dc1");
+        assert_eq!(agent["Config"]["NodeName"], "n1");
+        assert_eq!(agent["Config"]["Server"], true);
         // Nomad only places jobs with services on nodes that report version 1.8.0 or later.
-        assert_eq!(reply["Config"]["Version"], "2.1.0");
-        assert_eq!(reply["Member"]["Name"], "n1");
-        assert_eq!(reply["Meta"], json!({"consul-network-segment": ""}));
-        assert_eq!(reply["Coord"]["Vec"].as_array().unwrap().len(), 8);
-        assert_eq!(reply["Stats"]["consul"]["server"], "true");
+        assert_eq!(agent["Config"]["Version"], "2.1.0");
+        assert_eq!(agent["Member"]["Name"], "n1");
+        assert_eq!(agent["Meta"], json!({"consul-network-segment": ""}));
+        assert_eq!(agent["Coord"]["Vec"].as_array().unwrap().len(), 8);
+        assert_eq!(agent["Stats"]["consul"]["server"], "true");
         assert_eq!(
-            reply["Stats"]["agent"],
+            agent["Stats"]["agent"],
             json!({"check_monitors": "0", "check_ttls": "1", "checks": "1", "services": "1"})
         );
     }
@@ -448,8 +500,10 @@ mod agent_info {
                 "DelegateMin": 2, "DelegateMax": 5, "DelegateCur": 4,
             }])
         );
+
         let wan = node.get("/v1/agent/members?wan=1").await.json();
         assert_eq!(wan[0]["Name"], "n1.dc1");
+
         let reply = node.get("/v1/agent/members?segment=red").await;
         let text = "Network segments are not supported: no segment is named \"red\"";
         assert_eq!((reply.status, reply.text().as_str()), (400, text));
@@ -471,6 +525,7 @@ mod agent_info {
             "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
         let reply = node.get(&format!("{path}?relay-factor=6")).await;
         assert_eq!((reply.status, reply.text().as_str()), (400, range_error));
+
         for (body, text) in [
             ("", "Request decode failed: EOF"),
             (r#"{"Key": "AAAA"}"#, "Bad request: key has 3 bytes, it must have 16, 24 or 32"),
@@ -481,6 +536,7 @@ mod agent_info {
                 assert_eq!((reply.status, reply.text().as_str()), (400, text), "{method}");
             }
         }
+
         let reply = request(node.address, "PATCH", path, &[], "").await;
         let allow = "OPTIONS,GET,POST,PUT,DELETE";
         assert_eq!((reply.status, reply.header("Allow")), (405, Some(allow)));

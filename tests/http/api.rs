@@ -31,7 +31,9 @@ fn web(node: &str, id: &str, tags: &[&str], status: &str) -> Value {
 /// Asserts that a PUT fails with 400 and changes nothing, and returns the error message.
 async fn rejection_message(address: SocketAddr, path: &str, body: &str) -> String {
     let before = get(address, "/v1/catalog/nodes").await;
+
     let reply = put(address, path, body).await;
+
     assert_eq!(reply.status, 400, "{body}: {}", reply.text());
     assert_eq!(reply.header("Content-Type"), Some("text/plain; charset=utf-8"));
     let after = get(address, "/v1/catalog/nodes").await;
@@ -46,6 +48,7 @@ mod general_rules {
     async fn responses_are_compact_json_with_go_escapes() {
         let api = InProcessApi::start().await;
         register(api.address, json!({"Node": "a<b>&", "Address": "10.0.0.1"})).await;
+
         let reply = get(api.address, "/v1/catalog/nodes").await;
         assert_eq!(reply.header("Content-Type"), Some("application/json"));
         assert_eq!(reply.header("Vary"), Some("Accept-Encoding"));
@@ -61,6 +64,7 @@ mod general_rules {
         // As in Consul, the value of `pretty` is ignored.
         let reply = get(api.address, "/v1/catalog/datacenters?pretty=false").await;
         assert_eq!(reply.text(), "[\n    \"dc1\"\n]\n");
+
         // `true` selects development mode, in which responses are always pretty.
         let development = InProcessApi::start_with(config(), true).await;
         let reply = get(development.address, "/v1/catalog/datacenters").await;
@@ -71,10 +75,12 @@ mod general_rules {
     async fn gzip_is_served_when_accepted() {
         let api = InProcessApi::start().await;
         let accept = [("Accept-Encoding", "gzip")];
+
         // A body that fits in one packet is not compressed.
         let reply = request(api.address, "GET", "/v1/catalog/datacenters", &accept, "").await;
         assert_eq!(reply.header("Content-Encoding"), None);
         assert_eq!(reply.text(), "[\"dc1\"]");
+
         let value = "v".repeat(1_400);
         request(api.address, "PUT", "/v1/kv/a", &[], &value).await;
         // The second read is answered from the cache. Metrics are never cached.
@@ -87,6 +93,7 @@ mod general_rules {
             flate2::read::GzDecoder::new(&*reply.body).read_to_string(&mut text).unwrap();
             assert!(text.contains(part), "{path}");
         }
+
         // A client that rejects every content coding still gets a normal response rather than 406.
         // An error would be misleading for a write, which has already taken effect by the time its
         // response is encoded.
@@ -104,6 +111,7 @@ mod general_rules {
         for name in ["Content-Type", "Content-Length", "X-Consul-Index", "Vary"] {
             assert_eq!(head.header(name), get_reply.header(name), "{name}");
         }
+
         let accept_gzip = [("Accept-Encoding", "gzip")];
         let head = request(api.address, "HEAD", "/v1/catalog/nodes", &accept_gzip, "").await;
         assert_eq!((head.status, head.body.len()), (200, 0));
@@ -116,12 +124,14 @@ mod general_rules {
         assert_eq!((reply.status, reply.text().as_str()), (405, "method PUT not allowed"));
         assert_eq!(reply.header("Allow"), Some("OPTIONS,GET"));
         assert_eq!(reply.header("Vary"), Some("Accept-Encoding"));
+
         for method in ["POST", "GET", "DELETE", "BREW"] {
             let reply = request(api.address, method, "/v1/catalog/register", &[], "").await;
             assert_eq!(reply.status, 405, "{method}");
             assert_eq!(reply.text(), format!("method {method} not allowed"));
             assert_eq!(reply.header("Allow"), Some("OPTIONS,PUT"));
         }
+
         let options = request(api.address, "OPTIONS", "/v1/health/service/web", &[], "").await;
         assert_eq!((options.status, options.body.len()), (200, 0));
         assert_eq!(options.header("Allow"), Some("OPTIONS,GET"));
@@ -142,6 +152,7 @@ mod general_rules {
             let link = format!("<a href=\"{target}\">Moved Permanently</a>.\n\n");
             assert_eq!(reply.text(), link);
         }
+
         let reply = put(api.address, "//x", "").await;
         assert_eq!((reply.status, reply.body.len()), (301, 0));
     }
@@ -151,6 +162,7 @@ mod general_rules {
         let api = InProcessApi::start().await;
         let reply = get(api.address, "/").await;
         assert_eq!((reply.status, reply.header("Location")), (301, Some("ui/")));
+
         let mut ui_disabled = config();
         ui_disabled.ui = false;
         let api = InProcessApi::start_with(ui_disabled, false).await;
@@ -166,6 +178,7 @@ mod general_rules {
             let path = "/v1/catalog/nodes?token=z";
             assert_eq!(request(api.address, "GET", path, &[header], "").await.status, 200);
         }
+
         let mut connection = Connection::open(api.address).await;
         let text = "GET /v1/status/leader HTTP/1.1\r\nHost: <evil>:99999\r\nHost: two\r\n\r\n";
         connection.send(text.as_bytes()).await;
@@ -178,6 +191,7 @@ mod general_rules {
         let mut with_allowed_host = config();
         with_allowed_host.allowed_hosts = vec!["proxy.example".to_owned()];
         let api = InProcessApi::start_with(with_allowed_host, false).await;
+
         for (host, status) in [
             ("evil.example", 403),
             ("evil.service.consul", 403),
@@ -203,6 +217,7 @@ mod general_rules {
             let body = r#"{"Node": "x"}"#;
             let reply = request(api.address, "PUT", path, &[header], body).await;
             assert_eq!(reply.status, status, "{header:?}");
+
             let read = request(api.address, "GET", "/v1/catalog/nodes", &[header], "").await;
             assert_eq!(read.status, 200, "{header:?}");
         }
@@ -214,12 +229,14 @@ mod general_rules {
         for path in ["/v1/catalog/nodes?ns=default", "/v1/catalog/nodes?ns="] {
             assert_eq!(get(api.address, path).await.status, 200);
         }
+
         let reply = get(api.address, "/v1/catalog/nodes?ns=x").await;
         assert_eq!(reply.status, 400);
         assert_eq!(
             reply.text(),
             "Bad request: Invalid query parameter: \"ns\" - Namespaces are a Consul Enterprise feature"
         );
+
         let header = [("X-Consul-Namespace", "default")];
         let reply = request(api.address, "GET", "/v1/catalog/nodes", &header, "").await;
         assert_eq!(reply.status, 400);
@@ -286,7 +303,9 @@ mod reads {
             assert_eq!(reply.header("X-Consul-KnownLeader"), Some("false"));
             assert_eq!(reply.index(), 1);
         }
+
         assert_eq!(get(api.address, "/v1/catalog/nodes?dc=DC1").await.status, 200);
+
         let body = r#"{"Datacenter":"dc2","Node":"a","Address":"10.0.0.1"}"#;
         let text = rejection_message(api.address, "/v1/catalog/register", body).await;
         assert_eq!(text, "No path to datacenter");
@@ -311,9 +330,11 @@ mod reads {
             let reply = get(api.address, path).await;
             assert_eq!((reply.status, reply.text().as_str()), (200, body), "{path}");
             assert!(reply.index() >= 1);
+
             let overlong_name_path = path.replace("nope", &"x".repeat(300));
             assert_eq!(get(api.address, &overlong_name_path).await.text(), body);
         }
+
         for (path, text) in [
             ("/v1/catalog/service/", "Missing service name"),
             ("/v1/catalog/node/", "Missing node name"),
@@ -370,11 +391,13 @@ mod catalog {
     async fn responses_match_consuls_json_shapes() {
         let api = InProcessApi::start().await;
         register(api.address, full_registration()).await;
+
         let service = r#"{"ID":"w1","Service":"Web","Tags":["b","A"],"Address":"10.1.1.1","TaggedAddresses":{"lan":{"Address":"10.1.1.2","Port":81}},"Meta":{"v":"1"},"Port":8080,"Weights":{"Passing":10,"Warning":2},"EnableTagOverride":true,"Proxy":{"Mode":"","MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":2,"ModifyIndex":2}"#;
         let node = r#"{"ID":"40e4a748-2192-161a-0510-9bf59fe950b5","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{"lan":"10.0.0.1","wan":"1.2.3.4"},"Meta":{"rack":"1"},"CreateIndex":2,"ModifyIndex":2}"#;
         let disk = r#"{"Node":"n1","CheckID":"disk","Name":"disk","Status":"warning","Notes":"","Output":"","ServiceID":"","ServiceName":"","ServiceTags":[],"Type":"","Interval":"","Timeout":"","ExposedPort":0,"Definition":{},"CreateIndex":2,"ModifyIndex":2}"#;
         let http = r#"{"Node":"n1","CheckID":"w1-http","Name":"http","Status":"passing","Notes":"n","Output":"o","ServiceID":"w1","ServiceName":"Web","ServiceTags":["b","A"],"Type":"http","Interval":"","Timeout":"","ExposedPort":0,"Definition":{"Interval":"5s","Timeout":"1s","HTTP":"http://x/","Header":{"A":["1","2"]},"Method":"GET","TLSSkipVerify":true},"CreateIndex":2,"ModifyIndex":2}"#;
         let row = r#"[{"ID":"40e4a748-2192-161a-0510-9bf59fe950b5","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{"lan":"10.0.0.1","wan":"1.2.3.4"},"NodeMeta":{"rack":"1"},"ServiceKind":"","ServiceID":"w1","ServiceName":"Web","ServiceTags":["b","A"],"ServiceAddress":"10.1.1.1","ServiceTaggedAddresses":{"lan":{"Address":"10.1.1.2","Port":81}},"ServiceWeights":{"Passing":10,"Warning":2},"ServiceMeta":{"v":"1"},"ServicePort":8080,"ServiceSocketPath":"","ServiceEnableTagOverride":true,"ServiceProxy":{"Mode":"","MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":2,"ModifyIndex":2}]"#;
+
         for (path, expected) in [
             ("/v1/catalog/nodes", format!("[{node}]")),
             ("/v1/catalog/service/wEB", row.to_owned()),
@@ -406,17 +429,21 @@ mod catalog {
     #[tokio::test]
     async fn absent_fields_are_null_empty_or_omitted_per_endpoint() {
         let api = InProcessApi::start().await;
-        let body = json!({"Node": "n1", "Address": "h.example", "Service": {"Service": "web", "Weights": {"Passing": 0, "Warning": 0}}});
+        let service = json!({"Service": "web", "Weights": {"Passing": 0, "Warning": 0}});
+        let body = json!({"Node": "n1", "Address": "h.example", "Service": service});
         register(api.address, body).await;
-        let row = get(api.address, "/v1/catalog/service/web").await.json();
-        let row = &row[0];
+
+        let catalog = get(api.address, "/v1/catalog/service/web").await.json();
+        let row = &catalog[0];
         assert_eq!(row["ServiceMeta"], json!({}));
         assert_eq!(row["ServiceTags"], json!([]));
         assert_eq!(row["NodeMeta"], Value::Null);
         assert_eq!(row["TaggedAddresses"], Value::Null);
         assert!(row.get("ServiceTaggedAddresses").is_none());
         assert_eq!(row["ServiceWeights"], json!({"Passing": 1, "Warning": 1}));
-        assert_eq!((&row["ServiceID"], &row["ServicePort"]), (&json!("web"), &json!(0)));
+        assert_eq!(row["ServiceID"], "web");
+        assert_eq!(row["ServicePort"], 0);
+
         let health = get(api.address, "/v1/health/service/web").await.json();
         assert_eq!(health[0]["Service"]["Meta"], Value::Null);
         assert!(health[0]["Service"].get("TaggedAddresses").is_none());
@@ -429,8 +456,10 @@ mod catalog {
         for (node, id) in [("b", "2"), ("a", "9"), ("B2", "1"), ("b", "1"), ("a", "1")] {
             register(api.address, web(node, id, &[], "passing")).await;
         }
+
         let catalog = get(api.address, "/v1/catalog/service/web").await.json();
         let health = get(api.address, "/v1/health/service/web").await.json();
+
         let catalog_order: Vec<_> = catalog
             .as_array()
             .unwrap()
@@ -443,6 +472,7 @@ mod catalog {
             .iter()
             .map(|row| (row["Node"]["Node"].clone(), row["Service"]["ID"].clone()))
             .collect();
+
         assert_eq!(catalog_order, health_order);
         let expected = [("a", "1"), ("a", "9"), ("b", "1"), ("b", "2"), ("B2", "1")];
         assert_eq!(catalog_order, expected.map(|(node, id)| (json!(node), json!(id))));
@@ -457,13 +487,15 @@ mod catalog {
         third["NodeMeta"] = json!({"rack": "9", "ssd": ""});
         third["Checks"] = json!([{"Name": "disk", "Status": "critical"}]);
         register(api.address, third).await;
+
         // Returns the IDs of the matching instances, concatenated.
         let ids = async |query: &str| {
             let path = format!("/v1/health/service/web?{query}");
-            let rows = get(api.address, &path).await.json();
-            let rows = rows.as_array().unwrap().iter();
-            rows.map(|row| row["Service"]["ID"].as_str().unwrap().to_owned()).collect::<String>()
+            let body = get(api.address, &path).await.json();
+            let rows = body.as_array().unwrap();
+            rows.iter().map(|row| row["Service"]["ID"].as_str().unwrap()).collect::<String>()
         };
+
         assert_eq!(ids("tag=v1").await, "123");
         assert_eq!(ids("tag=v1&tag=BLUE").await, "1");
         assert_eq!(ids("passing").await, "1");
@@ -471,6 +503,7 @@ mod catalog {
         assert_eq!(ids("passing=false&near=_agent").await, "123");
         assert_eq!(ids("node-meta=rack:9&node-meta=ssd").await, "3");
         assert_eq!(ids("node-meta=rack").await, "");
+
         let services = get(api.address, "/v1/catalog/services?node-meta=rack:9").await;
         assert_eq!(services.json(), json!({"web": ["v1"]}));
         let nodes = get(api.address, "/v1/catalog/nodes?node-meta=rack:9").await.json();
@@ -485,14 +518,18 @@ mod catalog {
         let remove = async |body: Value| {
             put(api.address, "/v1/catalog/deregister", &body.to_string()).await.text()
         };
+
         assert_eq!(remove(json!({"Node": "a", "ServiceID": "nope"})).await, "true");
         assert_eq!(remove(json!({"node": "A", "serviceid": "1"})).await, "true");
         let rows = get(api.address, "/v1/health/service/web").await.json();
         assert_eq!(rows.as_array().unwrap().len(), 1);
+
         assert_eq!(remove(json!({"Node": "a", "CheckID": "service:2"})).await, "true");
         assert_eq!(get(api.address, "/v1/health/node/a").await.text(), "[]");
+
         assert_eq!(remove(json!({"Node": "a"})).await, "true");
         assert_eq!(get(api.address, "/v1/catalog/nodes").await.text(), "[]");
+
         let text = rejection_message(api.address, "/v1/catalog/deregister", "{}").await;
         assert_eq!(text, "Must provide node");
     }
@@ -560,8 +597,9 @@ mod bad_input {
 
     #[tokio::test]
     async fn invalid_registrations_are_rejected() {
-        let named = |name: &str| body_with(&format!(r#""Service":{{"Service":"{name}"}}"#));
-        let check =
+        let with_service_name =
+            |name: &str| body_with(&format!(r#""Service":{{"Service":"{name}"}}"#));
+        let with_check =
             |extra_fields: &str| body_with(&format!(r#""Check":{{"Name":"c",{extra_fields}}}"#));
         assert_all_rejected(&[
             ("{}", "Must provide node"),
@@ -572,13 +610,13 @@ mod bad_input {
                 &body_with(r#""Service":{"Service":"w","Address":"0.0.0.0"}"#),
                 "Invalid service address",
             ),
-            (&named(""), "service name is empty"),
-            (&named("../x"), "label of 0 bytes"),
-            (&named(&"x".repeat(64)), "label of 64 bytes, 1 to 63 are allowed"),
-            (&named(&["x"; 91].join(".")), "181 bytes, at most 180 are allowed"),
-            (&check(r#""Status":"bogus""#), "\"bogus\" is none of passing, warning, critical"),
-            (&check(r#""Node":"b""#), "check node \"b\" does not match node \"a\""),
-            (&check(r#""ServiceID":"x""#), "Missing service registration on node \"a\""),
+            (&with_service_name(""), "service name is empty"),
+            (&with_service_name("../x"), "label of 0 bytes"),
+            (&with_service_name(&"x".repeat(64)), "label of 64 bytes, 1 to 63 are allowed"),
+            (&with_service_name(&["x"; 91].join(".")), "181 bytes, at most 180 are allowed"),
+            (&with_check(r#""Status":"bogus""#), "\"bogus\" is none of passing, warning, critical"),
+            (&with_check(r#""Node":"b""#), "check node \"b\" does not match node \"a\""),
+            (&with_check(r#""ServiceID":"x""#), "Missing service registration on node \"a\""),
             (&body_with(r#""Check":{}"#), "check id is empty"),
         ])
         .await;
@@ -618,7 +656,7 @@ mod blocking {
     use super::*;
 
     /// Starts a blocking query and returns its connection.
-    async fn start_blocking_query(address: SocketAddr, path: String) -> Connection {
+    async fn start_blocking_query(address: SocketAddr, path: &str) -> Connection {
         let mut connection = Connection::open(address).await;
         let text = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
         assert!(connection.send(text.as_bytes()).await);
@@ -630,7 +668,9 @@ mod blocking {
         let api = InProcessApi::start().await;
         let empty = get(api.address, "/v1/catalog/nodes").await;
         assert_eq!((empty.index(), empty.text().as_str()), (1, "[]"));
+
         register(api.address, json!({"Node": "n1", "Address": "10.0.0.1"})).await;
+
         // If the write had not raised `X-Consul-Index` above 1, this query would block for the full
         // 60 s.
         let path = "/v1/catalog/nodes?index=1&wait=60s";
@@ -644,13 +684,15 @@ mod blocking {
         register(api.address, web("a", "1", &[], "passing")).await;
         let first = get(api.address, "/v1/health/service/web").await;
         let path = format!("/v1/health/service/web?index={}&wait=60s", first.index());
-        let mut waiting = start_blocking_query(api.address, path).await;
+        let mut waiting = start_blocking_query(api.address, &path).await;
+
         register(api.address, web("a", "1", &[], "passing")).await;
         let mut other = web("z", "9", &[], "passing");
         other["Service"]["Service"] = json!("other");
         register(api.address, other).await;
         assert_eq!(get(api.address, "/v1/health/service/web").await.index(), first.index());
         assert!(!waiting.has_response());
+
         register(api.address, web("a", "1", &[], "critical")).await;
         let woken = waiting.reply().await.unwrap();
         assert!(woken.index() > first.index());
@@ -662,13 +704,16 @@ mod blocking {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
         let index = get(api.address, "/v1/catalog/services").await.index();
+
         let started = herald_runtime::clock::monotonic();
         let path = format!("/v1/catalog/services?index={index}&wait=400ms");
         let reply = get(api.address, &path).await;
         assert_eq!((reply.status, reply.index()), (200, index));
         assert!(started.elapsed() >= Duration::from_millis(400));
+
         let future_index_path = format!("/v1/catalog/services?index={}&wait=50ms", index + 1000);
         assert_eq!(get(api.address, &future_index_path).await.index(), index);
+
         for query in ["index=0&wait=60s", "wait=60s", "index=9999&wait=-1s"] {
             let reply = get(api.address, &format!("/v1/catalog/nodes?{query}")).await;
             assert_eq!(reply.status, 200, "{query} does not block");
@@ -682,11 +727,12 @@ mod blocking {
         let path = "/v1/catalog/services?node-meta=rack:1";
         let first = get(api.address, path).await;
         assert_eq!(first.json(), json!({}));
-        let mut waiting =
-            start_blocking_query(api.address, format!("{path}&index={}&wait=60s", first.index()))
-                .await;
+
+        let blocking_path = format!("{path}&index={}&wait=60s", first.index());
+        let mut waiting = start_blocking_query(api.address, &blocking_path).await;
         let body = json!({"Node": "a", "Address": "10.0.0.1", "NodeMeta": {"rack": "1"}});
         register(api.address, body).await;
+
         assert_eq!(waiting.reply().await.unwrap().json(), json!({"web": []}));
     }
 
@@ -695,14 +741,15 @@ mod blocking {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
         // The registration above has Raft index 2, and nothing newer exists, so the query blocks.
-        let mut waiting =
-            start_blocking_query(api.address, "/v1/catalog/nodes?index=2&wait=600s".to_owned())
-                .await;
+        let path = "/v1/catalog/nodes?index=2&wait=600s";
+        let mut waiting = start_blocking_query(api.address, path).await;
         crate::support::eventually(async || {
             api.metrics.to_openmetrics().contains("herald_http_blocking_queries 1")
         })
         .await;
+
         assert!(api.tasks.stop(Duration::from_secs(2)).await);
+
         let reply = waiting.reply().await.unwrap();
         assert_eq!((reply.status, reply.header("Retry-After")), (500, Some("1")));
     }
@@ -718,18 +765,24 @@ mod page {
         body["Service"]["Service"] = json!("<script>alert(1)</script>");
         body["Node"] = json!("<img src=x>");
         register(api.address, body).await;
+
         let reply = get(api.address, "/ui/plain?name=%22%3E%3Cscript").await;
         assert_eq!(reply.status, 200);
         assert!(!reply.text().contains("\"><script"));
+
         let reply = get(api.address, "/ui/plain").await;
         let text = reply.text();
         assert!(text.contains("&lt;script&gt;alert(1)&lt;/script&gt;"));
         // `<n1>`, with its angle brackets, is the name of the only gossip member that
         // `InProcessApi` reports.
-        assert!(text.contains("&lt;img src=x&gt;") && text.contains("&lt;n1&gt;"));
-        assert!(!text.contains("<script") && !text.contains("<img") && !text.contains("<b>"));
+        assert!(text.contains("&lt;n1&gt;"));
+        assert!(text.contains("&lt;img src=x&gt;"));
+        for markup in ["<script", "<img", "<b>"] {
+            assert!(!text.contains(markup), "{markup}");
+        }
         assert!(reply.header("Content-Security-Policy").unwrap().starts_with("default-src 'none'"));
         assert_eq!(reply.header("X-Content-Type-Options"), Some("nosniff"));
+
         assert_eq!(get(api.address, "/ui/console.css").await.status, 200);
         assert_eq!(get(api.address, "/ui/x").await.status, 404);
     }
@@ -742,6 +795,7 @@ mod page {
                               "Service": {"Service": format!("s{position:03}")}});
             register(api.address, body).await;
         }
+
         let text = get(api.address, "/ui/plain").await.text();
         assert!(text.contains("the first 500 of 600"));
         assert!(!text.contains("s599"));

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use crate::support::http::{Connection, get, put, request};
+use crate::support::http::{Connection, get, put};
 use crate::support::in_process::InProcessApi;
 
 /// Registers the instance `id` on `node`. The service name is the part of `id` before the first
@@ -22,7 +22,7 @@ mod unread_bodies {
     use super::*;
 
     /// A request sent after the one under test, to check that the connection is still usable.
-    const NEXT: &str = "GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    const FOLLOW_UP: &str = "GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
     /// Builds a request with a `Content-Length` header. `target` is the method and path, and
     /// `fields` holds extra header lines.
@@ -61,15 +61,16 @@ mod unread_bodies {
                 chunked,
             ] {
                 // Pipeline the follow-up request in the same write.
-                connection.send((request.clone() + NEXT).as_bytes()).await;
+                connection.send((request.clone() + FOLLOW_UP).as_bytes()).await;
                 let reply = connection.reply().await.expect(target);
                 assert_eq!(reply.status, status, "{target}");
                 assert_eq!(reply.header("Connection"), None, "{target}");
                 assert_eq!(connection.reply().await.expect(target).status, 200, "{target}");
+
                 // Send the body separately from the header.
                 let (head, body) = request.split_once("\r\n\r\n").unwrap();
                 connection.send(format!("{head}\r\n\r\n").as_bytes()).await;
-                connection.send((body.to_owned() + NEXT).as_bytes()).await;
+                connection.send((body.to_owned() + FOLLOW_UP).as_bytes()).await;
                 assert_eq!(connection.reply().await.expect(target).status, status, "{target}");
                 assert_eq!(connection.reply().await.expect(target).status, 200, "{target}");
             }
@@ -100,14 +101,11 @@ mod unsupported {
     #[tokio::test]
     async fn unsupported_feature_is_501_with_a_message() {
         let api = InProcessApi::start().await;
-        for (method, path, text) in
-            [("GET", "/v1/config/service-defaults", "herald has no service mesh")]
-        {
-            let reply = request(api.address, method, path, &[], "").await;
-            assert_eq!((reply.status, &*reply.text()), (501, text), "{path}");
-            let media_type = reply.header("Content-Type");
-            assert_eq!(media_type, Some("text/plain; charset=utf-8"), "{path}");
-        }
+
+        let reply = get(api.address, "/v1/config/service-defaults").await;
+
+        assert_eq!((reply.status, &*reply.text()), (501, "herald has no service mesh"));
+        assert_eq!(reply.header("Content-Type"), Some("text/plain; charset=utf-8"));
     }
 
     #[tokio::test]
@@ -152,10 +150,22 @@ mod other_datacenters_and_peers {
         "/v1/health/state/any",
     ];
 
+    /// Returns whether `body` is `[]`, `null` or an object without data. Each endpoint uses one of
+    /// these for an empty result.
+    fn is_empty_result(body: &Value) -> bool {
+        match body {
+            Value::Null => true,
+            Value::Array(rows) => rows.is_empty(),
+            Value::Object(fields) => fields.values().all(Value::is_null),
+            _ => false,
+        }
+    }
+
     #[tokio::test]
     async fn other_datacenters_partitions_and_peers_never_return_local_instances() {
         let api = InProcessApi::start().await;
         register(api.address, "a", "web-1", &["t"]).await;
+
         for path in READS {
             for (query, text) in [
                 ("datacenter=dc2", "No path to datacenter"),
@@ -167,16 +177,14 @@ mod other_datacenters_and_peers {
                 assert_eq!(reply.status, 400, "{path}?{query}");
                 assert!(reply.text().contains(text), "{}", reply.text());
             }
+
             // `?peer` names a peered cluster. herald has no cluster peering, so the result is
-            // empty: `[]`, `null`, or an object without data, depending on the endpoint.
+            // empty.
             let reply = get(api.address, &format!("{path}?peer=other&near=_agent")).await;
             let body = reply.json();
-            let empty = match &body {
-                Value::Object(body) => body.values().all(Value::is_null),
-                body => *body == json!([]) || body.is_null(),
-            };
             assert_eq!(reply.status, 200, "{path}");
-            assert!(empty, "{path}: {body}");
+            assert!(is_empty_result(&body), "{path}: {body}");
+
             // `datacenter` takes precedence over `dc`.
             let local_path = format!("{path}?datacenter=dc1&dc=dc2&namespace=default");
             let reply = get(api.address, &local_path).await;
@@ -196,20 +204,21 @@ mod other_datacenters_and_peers {
 mod watches {
     use super::*;
 
+    /// Reads the service list with four different query strings.
+    async fn service_lists(address: SocketAddr) -> Vec<String> {
+        let mut lists = Vec::new();
+        for query in ["", "?stale", "?cached", "?node-meta=rack:1"] {
+            let path = format!("/v1/catalog/services{query}");
+            lists.push(get(address, &path).await.text());
+        }
+        lists
+    }
+
+    /// The service list shows no instances. But the server rotates the order of the tags with each
+    /// instance change, so that clients that compare responses notice the change.
     #[tokio::test]
     async fn service_list_changes_with_every_instance_change() {
         let api = InProcessApi::start().await;
-        // This closure reads the service list with four different query strings. The list shows no
-        // instances. But the server rotates the order of the tags with each instance change, so
-        // that clients that compare responses notice the change.
-        let lists = async || {
-            let mut lists = Vec::new();
-            for query in ["", "?stale", "?cached", "?node-meta=rack:1"] {
-                let path = format!("/v1/catalog/services{query}");
-                lists.push(get(api.address, &path).await.text());
-            }
-            lists
-        };
         let add = async |id: &str, port: u16| {
             let service = json!({"ID": id, "Service": "web", "Tags": ["a", "b"], "Port": port});
             let body = json!({
@@ -218,23 +227,26 @@ mod watches {
             put(api.address, "/v1/catalog/register", &body.to_string()).await;
         };
         add("1", 1).await;
-        let mut previous = lists().await;
+        let mut previous = service_lists(api.address).await;
+
         // Each step adds an instance or changes the port of one.
         for (id, port) in [("2", 1), ("3", 1), ("3", 2), ("1", 2), ("4", 1)] {
             add(id, port).await;
-            let current = lists().await;
+            let current = service_lists(api.address).await;
             for (current, previous) in current.iter().zip(&previous) {
                 assert_ne!(current, previous, "{id} {port}");
             }
+
             // An identical registration leaves the list unchanged.
             add(id, port).await;
-            assert_eq!(lists().await, current);
+            assert_eq!(service_lists(api.address).await, current);
             previous = current;
         }
+
         for id in ["4", "2"] {
             let body = json!({"Node": id, "ServiceID": id}).to_string();
             put(api.address, "/v1/catalog/deregister", &body).await;
-            let current = lists().await;
+            let current = service_lists(api.address).await;
             for (current, previous) in current.iter().zip(&previous) {
                 assert_ne!(current, previous, "without {id}");
             }
@@ -249,8 +261,10 @@ mod watches {
         register(api.address, "n", "web-1", &[]).await;
         let list = async || get(api.address, "/v1/catalog/services").await.text();
         let before = list().await;
+
         register(api.address, "n", "web-2", &[]).await;
         register(api.address, "n", "web-3", &[]).await;
+
         assert_ne!(list().await, before);
     }
 
@@ -269,11 +283,16 @@ mod watches {
             });
             put(api.address, "/v1/catalog/register", &body.to_string()).await;
         }
-        let rows = get(api.address, "/v1/health/checks/web").await.json();
-        let rows = rows.as_array().unwrap().iter();
-        let text = |row: &Value, key: &str| row[key].as_str().unwrap().to_owned();
-        let found: Vec<_> = rows.map(|row| text(row, "Node") + &text(row, "CheckID")).collect();
-        assert_eq!(found, ["ac1", "ac2", "ac3", "ac4", "bc1", "bc3"]);
+
+        let checks = get(api.address, "/v1/health/checks/web").await.json();
+
+        let mut order = Vec::new();
+        for check in checks.as_array().unwrap() {
+            let node = check["Node"].as_str().unwrap();
+            let id = check["CheckID"].as_str().unwrap();
+            order.push(format!("{node}/{id}"));
+        }
+        assert_eq!(order, ["a/c1", "a/c2", "a/c3", "a/c4", "b/c1", "b/c3"]);
     }
 
     #[tokio::test]
@@ -283,6 +302,7 @@ mod watches {
             let reply = get(api.address, &format!("/v1/{path}?cached")).await;
             let cache_headers = (reply.header("X-Cache"), reply.header("Age"));
             assert_eq!(cache_headers, (Some("HIT"), Some("0")), "{path}");
+
             let reply = get(api.address, &format!("/v1/{path}")).await;
             assert_eq!((reply.header("X-Cache"), reply.header("Age")), (None, None));
         }

@@ -53,29 +53,33 @@ async fn read(agent: &TestAgent, path: &str) -> Value {
 /// tables) becomes a run of `T`s of the same width.
 fn mask_times(text: &str) -> String {
     let time = Regex::new(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z").unwrap();
-    let masked = time.replace_all(text, |captures: &regex::Captures<'_>| match captures.get(1) {
-        Some(_) => "T".to_owned(),
-        None => "T".repeat(captures[0].len()),
+    let masked = time.replace_all(text, |captures: &regex::Captures<'_>| {
+        let has_milliseconds = captures.get(1).is_some();
+        if has_milliseconds { "T".to_owned() } else { "T".repeat(captures[0].len()) }
     });
     masked.into_owned()
 }
 
 /// Returns one field of each row.
 pub(crate) fn column(rows: &Value, name: &str) -> Vec<Value> {
-    let rows = rows.as_array().unwrap().iter();
-    rows.map(|row| row[name].clone()).collect()
+    rows.as_array().unwrap().iter().map(|row| row[name].clone()).collect()
+}
+
+/// Builds an expected entry of `Causes`. A cause is a fault, with the number of instances of one
+/// service that it affects.
+fn cause(kind: &str, text: &str, status: &str, service: &str, instances: u32) -> Value {
+    json!({
+        "Kind": kind, "Text": text, "Status": status, "Instances": instances, "Since": "T",
+        "Services": [{"Name": service, "Instances": instances}], "More": 0,
+    })
 }
 
 #[tokio::test]
 async fn overview_counts_instances_and_groups_faults() {
     let agent = start_unhealthy_agent().await;
+
     let overview = read(&agent, "overview").await;
-    // This closure builds an expected entry of `Causes`. A cause is a fault, with the number of
-    // instances of one service that it affects.
-    let cause = |kind, text, status, service, instances| {
-        json!({"Kind": kind, "Text": text, "Status": status, "Instances": instances, "Since": "T",
-               "Services": [{"Name": service, "Instances": instances}], "More": 0})
-    };
+
     let mut node_cause = cause("node", "Node c does not answer", "critical", "web", 1);
     node_cause["Node"] = json!("c");
     let expected = json!({
@@ -97,6 +101,7 @@ async fn overview_counts_instances_and_groups_faults() {
     for (name, value) in expected.as_object().unwrap() {
         assert_eq!(&overview[name], value, "{name}");
     }
+
     let services = read(&agent, "overview/services").await;
     // The rows are sorted by name. The services are `consul`, `db`, `mail` and `web`, and the first
     // three nodes are `a`, `b` and `c`. `Up` counts a row's instances that are not critical.
@@ -104,9 +109,9 @@ async fn overview_counts_instances_and_groups_faults() {
     let nodes = read(&agent, "overview/nodes").await;
     assert_eq!(column(&nodes, "Up")[..3], [2, 1, 0]);
     assert_eq!(column(&nodes, "Status")[..3], ["passing", "passing", "critical"]);
-    let counts = |total, passing, critical| json!({"Total": total, "Passing": passing, "Warning": 0, "Critical": critical});
+
     let summary = read(&agent, "catalog-overview").await;
-    assert_eq!(summary["Nodes"], json!([counts(4, 3, 1)]));
+    assert_eq!(summary["Nodes"], json!([{"Total": 4, "Passing": 3, "Warning": 0, "Critical": 1}]));
     assert_eq!(column(&summary["Services"], "Critical"), [0, 2, 0, 1]);
 }
 
@@ -118,33 +123,42 @@ async fn service_downtime_starts_at_its_first_fault() {
         overview.json()["Troubled"][0].clone()
     };
     agent.register_in_catalog(instance("db", "a", "critical", "refused")).await;
-    let (before, timestamp) = (troubled().await, herald_runtime::clock::timestamp());
+    let before = troubled().await;
+    let timestamp = herald_runtime::clock::timestamp();
     // Let the clock advance, so that the second fault has a later timestamp.
     eventually(async || herald_runtime::clock::timestamp() > timestamp).await;
+
     let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
     agent.register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1", "Check": dead})).await;
+
     let after = troubled().await;
     assert_eq!(after["Output"], "Node a does not answer");
-    assert!(before["Since"].is_string() && after["Since"] == before["Since"]);
+    assert!(before["Since"].is_string());
+    assert_eq!(after["Since"], before["Since"]);
 }
 
 #[tokio::test]
 async fn overview_is_truncated_and_reports_totals() {
     let agent = TestAgent::start_registered().await;
     for number in 0..210 {
+        let service = format!("s{number:03}");
         // Each service gets a different output of over 4,000 bytes, so each has its own cause.
-        let (service, output) = (format!("s{number:03}"), format!("{number} {:4000}.", ""));
+        let output = format!("{number} {:4000}.", "");
         agent.register_in_catalog(instance(&service, "a", "critical", &output)).await;
     }
+
     let overview = read(&agent, "overview").await;
+
     assert_eq!(overview["Headline"], "s000, s001, s002 and 207 more are down");
     // The overview lists at most 20 causes and 200 troubled (down or degraded) services.
-    let length = |name: &str| overview[name].as_array().unwrap().len();
-    assert_eq!((length("Causes"), length("Troubled")), (20, 200));
+    assert_eq!(overview["Causes"].as_array().unwrap().len(), 20);
+    assert_eq!(overview["Troubled"].as_array().unwrap().len(), 200);
     assert_eq!(overview["CauseCount"], 210);
     assert!(overview.to_string().len() < 50_000);
+
     let printed = run_cli(&agent, "status").await.out;
-    assert!(printed.contains("\nand 190 more\n") && printed.ends_with("\nand 10 more\n"));
+    assert!(printed.contains("\nand 190 more\n"));
+    assert!(printed.ends_with("\nand 10 more\n"));
 }
 
 #[tokio::test]
@@ -152,9 +166,11 @@ async fn overview_blocking_query_wakes_on_output_change() {
     let agent = start_unhealthy_agent().await;
     let path = "/v1/internal/ui/overview";
     let index = get(agent.http_address(), path).await.index();
-    let path = format!("{path}?index={index}");
+    let blocking_path = format!("{path}?index={index}");
+
     let change = agent.register_in_catalog(instance("web", "b", "warning", "disk 92 % full"));
-    let (reply, ()) = tokio::join!(get(agent.http_address(), &path), change);
+    let (reply, ()) = tokio::join!(get(agent.http_address(), &blocking_path), change);
+
     assert!(reply.index() > index);
     eventually(async || read(&agent, "overview").await["Causes"][2]["Text"] == "disk 92 % full")
         .await;
@@ -165,13 +181,15 @@ async fn history_filters_by_service_node_kind_and_time() {
     let agent = start_unhealthy_agent().await;
     let texts =
         async |query: &str| column(&read(&agent, &format!("history?{query}")).await, "Text");
+
     let newest = ["Node c failed", "web on c: new check web is critical"];
     assert_eq!(texts("service=WEB&limit=2").await, newest);
     assert_eq!(texts("service=mail").await, ["mail on a was registered"]);
     let registered = ["web on c was registered", "Node c was registered"];
     assert_eq!(texts("node=c&kind=registration").await, registered);
-    assert_eq!(texts("until=1").await, [""; 0]);
-    assert_eq!(texts("since=99999999999999").await, [""; 0]);
+    assert!(texts("until=1").await.is_empty());
+    assert!(texts("since=99999999999999").await.is_empty());
+
     for (query, error) in [
         (
             "kind=x",
@@ -197,8 +215,10 @@ async fn locks_are_listed_with_their_sessions() {
 async fn status_prints_what_is_down_and_why() {
     let agent = start_unhealthy_agent().await;
     let leader = read(&agent, "overview").await["Leader"].clone();
+
     let finished = run_cli(&agent, "status").await;
-    let expected = "\
+
+    let template = "\
 db is down
 
 Servers:    1 of 1 alive, quorum is 1, leader is LEADER
@@ -218,8 +238,9 @@ Service  State     Up      Since                 Why
 db       down      0 of 2  TTTTTTTTTTTTTTTTTTTT  dial tcp …: refused
 web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
 ";
-    let expected = expected.replace("LEADER", leader.as_str().unwrap());
-    let expected = expected.replace("VERSION", env!("CARGO_PKG_VERSION"));
+    let expected = template
+        .replace("LEADER", leader.as_str().unwrap())
+        .replace("VERSION", env!("CARGO_PKG_VERSION"));
     assert_eq!((finished.code, mask_times(&finished.out)), (3, expected));
 }
 
@@ -227,9 +248,10 @@ web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
 async fn exit_code_and_watch_output_of_status_command_follow_service_health() {
     let agent = TestAgent::start_registered().await;
     let address = format!("-http-addr={}", agent.http_address());
-    let mut watch = command(program(), &["status", "-watch", &address]);
-    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let mut watch =
+        command(program(), &["status", "-watch", &address]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+
     // Each case is the status of the check of `web` (`None` before `web` is registered), and the
     // expected exit code and first line. The second of the "2 services" is `consul`.
     for (status, code, headline) in [
@@ -243,13 +265,22 @@ async fn exit_code_and_watch_output_of_status_command_follow_service_health() {
             // print.
             agent.register_in_catalog(instance("web", "a", status, "\u{1b}[2J")).await;
         }
+
         let finished = run_cli(&agent, "status").await;
         assert_eq!((finished.code, finished.out.lines().next()), (code, Some(headline)));
         assert!(!finished.out.contains('\u{1b}'));
-        let watch_prints_headline =
-            async { while lines.next_line().await.unwrap().unwrap() != headline {} };
+
+        let watch_prints_headline = async {
+            loop {
+                let line = lines.next_line().await.unwrap().expect("the watch keeps running");
+                if line == headline {
+                    break;
+                }
+            }
+        };
         tokio::time::timeout(PROCESS_TIMEOUT, watch_prints_headline).await.unwrap();
     }
+
     let unreachable = run_cli(&agent, "status -http-addr=127.0.0.1:1").await;
     assert_eq!((unreachable.code, unreachable.out.as_str()), (1, ""));
 }
@@ -258,6 +289,7 @@ async fn exit_code_and_watch_output_of_status_command_follow_service_health() {
 async fn history_prints_the_oldest_change_first() {
     let agent = start_unhealthy_agent().await;
     agent.register_in_catalog(instance("mail", "a", "critical", "no route\nmore")).await;
+
     let finished = run_cli(&agent, "history -service=mail -since=1h").await;
     let expected = "\
 Time                  Service  Change                                 From     To           Output
@@ -265,30 +297,36 @@ TTTTTTTTTTTTTTTTTTTT  mail     mail on a was registered                        1
 TTTTTTTTTTTTTTTTTTTT  mail     mail on a: check mail turned critical  passing  critical     no route
 ";
     assert_eq!((finished.code, mask_times(&finished.out).as_str()), (0, expected));
+
     run_cli(&agent, "history -until=1h -format=json").await.assert_output(0, "[]\n", "");
+
     let limited = run_cli(&agent, "history -limit=1").await;
     assert_eq!(limited.err, "Showing the newest 1; raise -limit to see more.\n");
 }
 
 #[tokio::test]
 async fn assets_have_csp_etag_and_compression() {
-    let agent =
-        TestAgent::with_config(r#"{"ui": true, "ui_config": {"content_path": "a/b"}}"#).await;
+    let config = r#"{"ui": true, "ui_config": {"content_path": "a/b"}}"#;
+    let agent = TestAgent::with_config(config).await;
     let fetch = async |path, headers| request(agent.http_address(), "GET", path, headers, "").await;
+
     let page = fetch("/a/b/", &[]).await;
     // The page embeds the relative path to the server's root, as HTML-escaped JSON.
     assert!(page.text().contains("&#34;root&#34;:&#34;../../&#34;"));
     let policy = page.header("Content-Security-Policy").unwrap();
     assert!(policy.starts_with("default-src 'none'; script-src 'self';"));
+
     let plain = fetch("/a/b/pages/keys.js", &[]).await;
     let gzipped = fetch("/a/b/pages/keys.js", &[("Accept-Encoding", "gzip")]).await;
     let unzipped = std::io::read_to_string(flate2::read::GzDecoder::new(&gzipped.body[..]));
     assert_eq!(unzipped.unwrap(), plain.text());
+
     let if_none_match = [("If-None-Match", plain.header("ETag").unwrap())];
     assert_eq!(fetch("/a/b/pages/keys.js", &if_none_match).await.status, 304);
     // Another file has another ETag.
     assert_eq!(fetch("/a/b/main.js", &if_none_match).await.status, 200);
     assert_eq!(fetch("/ui/", &[]).await.status, 404);
+
     // Each of these paths redirects to a relative URL.
     for (path, target) in
         [("/", "a/b/"), ("/a/b", "b/"), ("/a/b/dc1/nodes/n", "./../../#/dc1/nodes/n")]

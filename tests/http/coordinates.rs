@@ -38,6 +38,7 @@ async fn update_coordinate(address: SocketAddr, coordinate: &Value) -> Reply {
 async fn update_and_wait(address: SocketAddr, coordinate: &Value) {
     let reply = update_coordinate(address, coordinate).await;
     assert_eq!((reply.status, reply.body.len()), (200, 0));
+
     let path = format!("/v1/coordinate/node/{}", coordinate["Node"].as_str().unwrap());
     eventually(async || {
         let reply = get(address, &path).await;
@@ -67,8 +68,10 @@ mod coordinate {
         let api = InProcessApi::start().await;
         let empty = get(api.address, "/v1/coordinate/nodes").await;
         assert_eq!((empty.status, empty.text().as_str()), (200, "[]"));
+
         register(api.address, "K1", "passing").await;
         update_and_wait(api.address, &coordinate_at("K1", 0)).await;
+
         let expected = "[{\"Node\":\"K1\",\"Segment\":\"\",\"Coord\":{\"Vec\":[0,0,0,0,0,0,0,0],\
                      \"Error\":1.5,\"Adjustment\":0,\"Height\":0.00001}}]";
         for path in ["nodes", "node/K1", "node/k1", "nodes?segment="] {
@@ -78,6 +81,7 @@ mod coordinate {
             assert_eq!(reply.header("X-Consul-Knownleader"), Some("true"));
             assert_eq!(reply.header("X-Consul-Effective-Consistency"), None);
         }
+
         let other_segment = get(api.address, "/v1/coordinate/nodes?segment=x").await;
         assert_eq!(other_segment.text(), "[]");
     }
@@ -88,6 +92,7 @@ mod coordinate {
         let reply = update_coordinate(api.address, &coordinate_at("nobody", 1)).await;
         assert_eq!((reply.status, reply.body.len()), (200, 0));
         assert_eq!(reply.header("Content-Type"), None);
+
         register(api.address, "a", "passing").await;
         update_and_wait(api.address, &coordinate_at("a", 1)).await;
         for path in ["node/nobody", "node/a?segment=x", "node/no%20name%00"] {
@@ -101,6 +106,7 @@ mod coordinate {
     async fn invalid_updates_are_rejected() {
         let api = InProcessApi::start().await;
         register(api.address, "a", "passing").await;
+
         for (body, status, text) in [
             (r#"{"Node":"a","Coord":{"Vec":[1]}}"#, 500, "incompatible coordinate"),
             (r#"{"Node":"a","#, 400, "Request decode failed: unexpected EOF"),
@@ -109,13 +115,15 @@ mod coordinate {
             let reply = put(api.address, "/v1/coordinate/update", body).await;
             assert_eq!((reply.status, reply.text().as_str()), (status, text));
         }
-        let other = "/v1/coordinate/update?dc=dc2";
-        let other = put(api.address, other, &coordinate_at("a", 1).to_string()).await;
-        assert_eq!((other.status, other.text().as_str()), (400, "No path to datacenter"));
+
+        let path = "/v1/coordinate/update?dc=dc2";
+        let reply = put(api.address, path, &coordinate_at("a", 1).to_string()).await;
+        assert_eq!((reply.status, reply.text().as_str()), (400, "No path to datacenter"));
         for path in ["nodes?dc=dc2", "node/a?dc=dc2"] {
             let reply = get(api.address, &format!("/v1/coordinate/{path}")).await;
             assert_eq!((reply.status, reply.index()), (400, 1));
         }
+
         let options = request(api.address, "OPTIONS", "/v1/coordinate/update", &[], "").await;
         assert_eq!(options.header("Allow"), Some("OPTIONS,PUT"));
     }
@@ -123,29 +131,35 @@ mod coordinate {
     #[tokio::test]
     async fn coordinate_update_does_not_wake_queries_for_other_nodes_or_the_catalog() {
         let api = four_nodes().await;
-        let before = get(api.address, "/v1/coordinate/nodes").await.index();
-        let nodes = get(api.address, "/v1/catalog/nodes").await;
+        let index_of_all = get(api.address, "/v1/coordinate/nodes").await.index();
+        let catalog_before = get(api.address, "/v1/catalog/nodes").await;
         let index_of_b = get(api.address, "/v1/coordinate/node/b").await.index();
         let mut waiting = Connection::open(api.address).await;
         let request = format!(
             "GET /v1/coordinate/node/b?index={index_of_b}&wait=60s HTTP/1.1\r\nHost: localhost\r\n\r\n"
         );
         waiting.send(request.as_bytes()).await;
+
         update_and_wait(api.address, &coordinate_at("a", 0.6)).await;
-        assert!(get(api.address, "/v1/coordinate/nodes").await.index() > before);
+        assert!(get(api.address, "/v1/coordinate/nodes").await.index() > index_of_all);
         assert!(!waiting.has_response());
+
         update_and_wait(api.address, &coordinate_at("b", 0.7)).await;
         let woken = waiting.reply().await.unwrap();
         assert_eq!(woken.json()[0], coordinate_at("b", 0.7));
         assert!(woken.index() > index_of_b);
-        let after = get(api.address, "/v1/catalog/nodes").await;
-        assert_eq!((after.index(), after.body), (nodes.index(), nodes.body));
+
+        let catalog_after = get(api.address, "/v1/catalog/nodes").await;
+        assert_eq!(catalog_after.index(), catalog_before.index());
+        assert_eq!(catalog_after.body, catalog_before.body);
     }
 
     #[tokio::test]
     async fn coordinate_is_removed_with_its_node() {
         let api = four_nodes().await;
+
         put(api.address, "/v1/catalog/deregister", r#"{"Node":"b"}"#).await;
+
         let remaining = get(api.address, "/v1/coordinate/nodes").await.json();
         let names: Vec<_> = remaining.as_array().unwrap().iter().map(|row| &row["Node"]).collect();
         assert_eq!(names, ["a", "d"]);
@@ -177,12 +191,13 @@ mod near {
     /// Returns the node name of each row, separated by spaces.
     fn nodes(reply: &Reply) -> String {
         let rows = reply.json();
-        let rows = rows.as_array().unwrap().iter();
-        let name = |row: &Value| {
-            let node = row["Node"].get("Node").unwrap_or(&row["Node"]);
-            node.as_str().unwrap().to_owned()
-        };
-        rows.map(name).collect::<Vec<_>>().join(" ")
+        let mut names = Vec::new();
+        for row in rows.as_array().unwrap() {
+            // `Node` is an object in the rows of `/v1/health/service`, and a name in all others.
+            let name = row["Node"].get("Node").unwrap_or(&row["Node"]);
+            names.push(name.as_str().unwrap());
+        }
+        names.join(" ")
     }
 
     #[tokio::test]
