@@ -19,26 +19,25 @@ async fn register(address: SocketAddr, body: Value) {
 /// Registers the nodes `n-a` and `n-b` with one instance of `web` each, and an instance of `db` on
 /// `n-a`.
 async fn populate(address: SocketAddr) {
+    // The columns are the node, its address and its rack, and the version and the status of `web`.
     for (node, ip, rack, version, status) in
         [("n-a", "10.0.0.1", "1", "v1", "passing"), ("n-b", "10.0.0.2", "2", "v2", "critical")]
     {
         let id = format!("web-{version}");
-        register(
-            address,
-            json!({
-                "Node": node, "Address": ip, "NodeMeta": {"rack": rack},
-                "Service": {
-                    "ID": id, "Service": "web", "Tags": [version], "Port": 80,
-                    "Meta": {"version": version},
-                },
-                "Checks": [
-                    {"CheckID": "serfHealth", "Name": "Serf", "Status": "passing"},
-                    {"CheckID": "http", "Name": "http", "Status": status, "ServiceID": id},
-                ],
-            }),
-        )
-        .await;
+        let web = json!({
+            "Node": node, "Address": ip, "NodeMeta": {"rack": rack},
+            "Service": {
+                "ID": id, "Service": "web", "Tags": [version], "Port": 80,
+                "Meta": {"version": version},
+            },
+            "Checks": [
+                {"CheckID": "serfHealth", "Name": "Serf", "Status": "passing"},
+                {"CheckID": "http", "Name": "http", "Status": status, "ServiceID": id},
+            ],
+        });
+        register(address, web).await;
     }
+
     let db = json!({
         "Node": "n-a", "Address": "10.0.0.1", "NodeMeta": {"rack": "1"},
         "Service": {"ID": "db-1", "Service": "db", "Port": 5432},
@@ -55,15 +54,15 @@ async fn get_filtered(address: SocketAddr, path: &str, filter: &str) -> Reply {
 fn column(reply: &Reply, pointer: &str) -> Vec<String> {
     assert_eq!(reply.status, 200, "{}", reply.text());
     let rows = reply.json();
-    let values = rows.as_array().unwrap().iter();
     let text = |row: &Value| row.pointer(pointer).unwrap().as_str().unwrap().to_owned();
-    values.map(text).collect()
+    rows.as_array().unwrap().iter().map(text).collect()
 }
 
 #[tokio::test]
 async fn health_of_a_service_is_filtered_by_node_service_and_checks() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
+
     for (filter, expected) in [
         ("", &["n-a", "n-b"][..]),
         ("Node.Meta.rack == 2", &["n-b"]),
@@ -80,6 +79,7 @@ async fn health_of_a_service_is_filtered_by_node_service_and_checks() {
         let reply = get_filtered(api.address, "/v1/health/service/web", filter).await;
         assert_eq!(column(&reply, "/Node/Node"), expected, "{filter}");
     }
+
     let path = "/v1/health/service/web?passing&tag=v2";
     let reply = get_filtered(api.address, path, "Service.Port == 80").await;
     assert_eq!(reply.text(), "[]", "all conditions must hold");
@@ -89,6 +89,7 @@ async fn health_of_a_service_is_filtered_by_node_service_and_checks() {
 async fn every_check_listing_can_be_filtered() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
+
     for (path, filter, expected) in [
         ("checks/web", "Status == critical", &["n-b"][..]),
         ("checks/web", "v1 in ServiceTags", &["n-a"]),
@@ -107,6 +108,7 @@ async fn every_check_listing_can_be_filtered() {
 async fn nodes_and_services_of_the_catalog_are_filtered() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
+
     for (path, filter, expected) in [
         ("nodes", "Meta.rack == 1", &["n-a"][..]),
         ("nodes", "Address matches `\\.2$`", &["n-b"]),
@@ -124,6 +126,7 @@ async fn nodes_and_services_of_the_catalog_are_filtered() {
 async fn service_list_is_filtered_by_instance_and_shows_only_matching_tags() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
+
     let path = "/v1/catalog/services";
     for (path, filter, expected) in [
         (path, "ServiceName == web", json!({"web": ["v1", "v2"]})),
@@ -138,8 +141,7 @@ async fn service_list_is_filtered_by_instance_and_shows_only_matching_tags() {
         // The server rotates the tags with each change to an instance, so sort them before
         // comparing.
         for tags in body.as_object_mut().unwrap().values_mut() {
-            let tags = tags.as_array_mut().unwrap();
-            tags.sort_by_key(ToString::to_string);
+            tags.as_array_mut().unwrap().sort_by_key(ToString::to_string);
         }
         assert_eq!((reply.status, body), (200, expected), "{path} {filter}");
     }
@@ -149,6 +151,7 @@ async fn service_list_is_filtered_by_instance_and_shows_only_matching_tags() {
 async fn node_services_are_filtered_without_dropping_the_node() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
+
     let reply = get_filtered(api.address, "/v1/catalog/node/n-a", "Port == 5432").await;
     let body = reply.json();
     assert_eq!(body["Node"]["Node"], json!("n-a"));
@@ -160,6 +163,7 @@ async fn node_services_are_filtered_without_dropping_the_node() {
     let body = reply.json();
     assert_eq!(body["Services"].as_array().unwrap().len(), 1);
     assert_eq!(body["Services"][0]["ID"], json!("web-v1"));
+
     let reply = get_filtered(api.address, path, "Service == nothing").await;
     assert_eq!(reply.json()["Services"], json!([]));
     assert_eq!(reply.json()["Node"]["Node"], json!("n-a"));
@@ -177,6 +181,7 @@ async fn services_and_checks_of_the_agent_are_filtered() {
         let reply = put(api.address, path, &body.to_string()).await;
         assert_eq!(reply.status, 200, "{}", reply.text());
     }
+
     for (path, filter, expected) in [
         ("services", "Meta.kind == web", &["web"][..]),
         ("services", "db in Tags and Port != 80", &["db"]),
@@ -188,8 +193,8 @@ async fn services_and_checks_of_the_agent_are_filtered() {
         ("checks", "CheckID matches `db$`", &["service:db"]),
     ] {
         let reply = get_filtered(api.address, &format!("/v1/agent/{path}"), filter).await;
-        let body_json = reply.json();
-        let ids: Vec<_> = body_json.as_object().unwrap().keys().collect();
+        let body = reply.json();
+        let ids: Vec<_> = body.as_object().unwrap().keys().collect();
         assert_eq!(ids, expected, "{path} {filter}");
     }
 }
@@ -199,6 +204,7 @@ async fn invalid_filter_is_rejected_everywhere_with_the_reason() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
     let prefix = "Failed to create boolean expression evaluator: ";
+
     for path in [
         "health/service/web",
         "health/service/missing",
@@ -216,20 +222,24 @@ async fn invalid_filter_is_rejected_everywhere_with_the_reason() {
         let text = format!("{prefix}Selector \"Bogus\" is not valid");
         assert_eq!((reply.status, reply.text()), (400, text), "{path}");
         assert_eq!(reply.header("X-Consul-Index"), Some("1"), "{path}");
+
         // A filter that is only spaces is a syntax error. The message starts with the position, as
         // `line:column (offset)`.
         let reply = get_filtered(api.address, &path, "  ").await;
         let start = format!("{prefix}1:3 (2): no match found, expected: ");
         assert_eq!(reply.status, 400, "{path}");
         assert!(reply.text().starts_with(&start), "{}", reply.text());
+
         // An empty filter means no filter.
         let reply = get_filtered(api.address, &path, "").await;
         assert_eq!(reply.status, 200, "{path}");
     }
+
     for path in ["/v1/agent/services", "/v1/agent/checks"] {
         let reply = get_filtered(api.address, path, "Bogus == 1").await;
         let text = format!("{prefix}Selector \"Bogus\" is not valid");
         assert_eq!((reply.status, reply.text()), (400, text), "{path}");
+
         let reply = get_filtered(api.address, path, " ").await;
         let start = format!("{prefix}1:2 (1): ");
         assert!(reply.text().starts_with(&start), "{}", reply.text());
@@ -264,6 +274,7 @@ async fn start_blocking_query(
 async fn filtered_blocking_query_wakes_on_every_matching_change() {
     let api = InProcessApi::start().await;
     populate(api.address).await;
+
     // In each case the filter matches nothing at first, and a change then makes it match one row.
     // Each case changes a different part of the catalog.
     for (path, filter, change) in [
@@ -318,8 +329,10 @@ async fn filtered_blocking_query_wakes_on_every_matching_change() {
     ] {
         let before = get_filtered(api.address, path, filter).await;
         assert_eq!(before.text(), "[]", "{path} {filter}");
+
         let mut waiting = start_blocking_query(api.address, path, filter, before.index()).await;
         register(api.address, change).await;
+
         let woken = waiting.reply().await.unwrap();
         assert_eq!(woken.json().as_array().unwrap().len(), 1, "{path} {filter}");
         assert!(woken.index() > before.index());
@@ -331,10 +344,12 @@ async fn filter_length_limit_is_exact() {
     let http_config = herald_http::Config { header_timeout: Duration::from_secs(60), ..config() };
     let api = InProcessApi::start_with(http_config, false).await;
     populate(api.address).await;
+
     // Pad the filter with spaces to exactly 8,192 bytes.
     let filter = format!("{:8192}", "Node == `n-a`");
     let reply = get_filtered(api.address, "/v1/catalog/nodes", &filter).await;
     assert_eq!(column(&reply, "/Node"), ["n-a"]);
+
     let reply = get_filtered(api.address, "/v1/catalog/nodes", &format!("{filter} ")).await;
     assert_eq!(reply.status, 400);
     assert!(reply.text().ends_with("filter has 8193 bytes, at most 8192 are allowed"));
@@ -353,6 +368,7 @@ async fn members_are_filtered_by_name_status_and_tags() {
         let members = get(agent.http_address(), &path).await.json();
         assert_eq!(members.as_array().unwrap().len(), count, "{filter}");
     }
+
     let unknown = get(agent.http_address(), "/v1/agent/members?filter=Node==a").await;
     assert_eq!(unknown.status, 400);
     agent.stop().await;

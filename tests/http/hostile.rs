@@ -23,50 +23,74 @@ const ODD_VALUES: [&str; 9] = [
 const SKIPPED: [&str; 4] =
     ["/v1/agent/leave", "/v1/agent/join/", "/v1/agent/monitor", "/v1/agent/dns/queries"];
 
+/// Replaces each placeholder in `path`, such as `{name}`, with `value`.
+fn fill_placeholders(path: &str, value: &str) -> String {
+    path.split('/').map(|segment| if segment.starts_with('{') { value } else { segment }).join("/")
+}
+
+/// Returns the definition of `parameter`, following its `$ref` if it has one.
+fn resolve_parameter<'a>(openapi: &'a Value, parameter: &'a Value) -> &'a Value {
+    let Some(reference) = parameter["$ref"].as_str() else {
+        return parameter;
+    };
+    // A reference is `#` followed by a JSON pointer.
+    openapi.pointer(&reference[1..]).expect("the reference names a shared parameter")
+}
+
 /// Returns the targets that put `value` into the path of an operation, and into each of its query
 /// parameters in turn.
-fn targets(api: &Value, path: &str, operation: &Value, value: &str) -> Vec<String> {
-    let fill = |value| {
-        let segments = path.split('/').map(|it| if it.starts_with('{') { value } else { it });
-        segments.collect::<Vec<_>>().join("/")
+fn targets(openapi: &Value, path: &str, operation: &Value, value: &str) -> Vec<String> {
+    let mut targets = vec![fill_placeholders(path, value)];
+    let Some(parameters) = operation["parameters"].as_array() else {
+        return targets;
     };
-    let mut targets = vec![fill(value)];
-    for parameter in operation["parameters"].as_array().into_iter().flatten() {
-        let shared = parameter["$ref"].as_str().and_then(|it| api.pointer(&it[1..]));
-        let parameter = shared.unwrap_or(parameter);
-        let name = parameter["name"].as_str().unwrap();
-        if parameter["in"] == "query" {
+
+    let valid_path = fill_placeholders(path, "consul");
+    for parameter in parameters {
+        let definition = resolve_parameter(openapi, parameter);
+        let name = definition["name"].as_str().unwrap();
+        if definition["in"] == "query" {
             // The first `wait` counts. The second keeps a valid index from blocking the request.
-            targets.push(format!("{}?{name}={value}&wait=1ms", fill("consul")));
+            targets.push(format!("{valid_path}?{name}={value}&wait=1ms"));
         }
     }
     targets
 }
 
+/// Sends a request, and asserts that the response has no injected header or markup.
+async fn assert_nothing_injected(agent: &TestAgent, method: &str, target: &str) {
+    let headers = [("Content-Type", "text/html"), ("Accept", "text/html")];
+    // A handler that panics closes the connection, which makes `request` fail.
+    let reply = request(agent.http_address(), method, target, &headers, "").await;
+
+    assert_eq!(reply.header("X-Injected"), None, "{method} {target}");
+    let content_type = reply.header("Content-Type").unwrap_or_default();
+    if content_type.contains("html") {
+        assert!(!reply.text().contains("<b>"), "{method} {target}");
+    }
+}
+
 #[tokio::test]
 async fn odd_parameters_get_a_response_without_injected_content_from_every_endpoint() {
     let agent = TestAgent::start_registered().await;
-    let api: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
-    let paths = api["paths"].as_object().unwrap().iter();
-    let mut count = 0;
-    for (path, operations) in
-        paths.filter(|(path, _)| !SKIPPED.iter().any(|it| path.starts_with(it)))
-    {
+    let openapi: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
+
+    let mut request_count = 0;
+    for (path, operations) in openapi["paths"].as_object().unwrap() {
+        if SKIPPED.iter().any(|prefix| path.starts_with(prefix)) {
+            continue;
+        }
         for (method, operation) in operations.as_object().unwrap() {
-            let method = method.to_uppercase();
-            let all = ODD_VALUES.iter().flat_map(|it| targets(&api, path, operation, it));
-            for target in all.unique() {
-                // A handler that panics closes the connection, which makes `request` fail.
-                let headers = [("Content-Type", "text/html"), ("Accept", "text/html")];
-                let reply = request(agent.http_address(), &method, &target, &headers, "").await;
-                assert_eq!(reply.header("X-Injected"), None, "{method} {target}");
-                let is_html = reply.header("Content-Type").is_some_and(|it| it.contains("html"));
-                assert!(!(is_html && reply.text().contains("<b>")), "{method} {target}");
-                count += 1;
+            let odd_targets =
+                ODD_VALUES.iter().flat_map(|value| targets(&openapi, path, operation, value));
+            for target in odd_targets.unique() {
+                assert_nothing_injected(&agent, &method.to_uppercase(), &target).await;
+                request_count += 1;
             }
         }
     }
-    assert!(count > 1_000, "{count}");
+
+    assert!(request_count > 1_000, "{request_count}");
     assert_eq!(put(agent.http_address(), "/v1/kv/a", "b").await.json(), true);
     agent.stop().await;
 }
@@ -76,6 +100,7 @@ async fn service_names_that_machines_look_up_on_their_own_are_reserved() {
     let agent = TestAgent::start().await;
     let address = agent.http_address();
     agent.register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1"})).await;
+
     for name in ["wpad", "WPAD", "isatap", "localhost"] {
         let service = json!({"ID": "other", "Service": name});
         for (path, body) in [
@@ -91,11 +116,14 @@ async fn service_names_that_machines_look_up_on_their_own_are_reserved() {
             assert!((400..500).contains(&reply.status), "{path}: {text}");
             assert!(text.contains("is reserved"), "{path}: {text}");
         }
+
         let instances = get(address, &format!("/v1/catalog/service/{name}")).await;
         assert_eq!(instances.json(), json!([]));
     }
+
     agent.register(json!({"Name": "wpad-files"})).await;
     agent.stop().await;
+
     let from_file = TestAgent::try_with_config(r#"{"service": {"name": "wpad"}}"#).await;
     assert!(from_file.err().unwrap().to_string().contains("is reserved"));
 }

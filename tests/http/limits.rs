@@ -12,6 +12,9 @@ use crate::support::cluster::{TestCluster, wait_until};
 use crate::support::http::{Connection, get, put};
 use crate::support::in_process::{InProcessApi, config};
 
+/// The default limit on the size of a request body.
+const MAX_BODY_BYTES: usize = 2 * 1024 * 1024;
+
 async fn start_with_limits(configure: impl FnOnce(&mut Config)) -> InProcessApi {
     let mut config = config();
     configure(&mut config);
@@ -30,14 +33,20 @@ fn limit_hit_once(api: &InProcessApi, limit: &str) -> bool {
     api.metrics.to_openmetrics().contains(&line)
 }
 
+/// Returns 64 KiB of spaces as one chunk of a chunked body.
+fn chunk_of_64_kib() -> String {
+    format!("10000\r\n{}\r\n", " ".repeat(0x10000))
+}
+
 #[tokio::test]
 async fn oversized_body_is_413() {
     let api = InProcessApi::start().await;
-    // Pad the 33 bytes of JSON with spaces to exactly 2 MiB.
-    let largest_body =
-        format!("{{\"Node\":\"a\",\"Address\":\"10.0.0.1\"}}{}", " ".repeat(2 * 1024 * 1024 - 33));
-    assert_eq!(largest_body.len(), 2 * 1024 * 1024);
+    let registration = r#"{"Node":"a","Address":"10.0.0.1"}"#;
+    let padding = " ".repeat(MAX_BODY_BYTES - registration.len());
+    let largest_body = format!("{registration}{padding}");
+
     assert_eq!(put(api.address, "/v1/catalog/register", &largest_body).await.text(), "true");
+
     let reply = put(api.address, "/v1/catalog/register", &format!("{largest_body} ")).await;
     assert_eq!(reply.status, 413);
     assert_eq!(reply.text(), "Request body(2097153 bytes) too large, max size: 2097152 bytes.");
@@ -49,11 +58,10 @@ async fn oversized_body_is_413() {
 #[tokio::test]
 async fn huge_content_length_is_413_immediately() {
     let api = InProcessApi::start().await;
-    for method in ["PUT", "GET"] {
+    for target in ["PUT /v1/catalog/register", "GET /v1/catalog/nodes"] {
         let mut connection = Connection::open(api.address).await;
         let text = format!(
-            "{method} /v1/catalog/{} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000000000000\r\n\r\n",
-            if method == "PUT" { "register" } else { "nodes" }
+            "{target} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000000000000\r\n\r\n"
         );
         connection.send(text.as_bytes()).await;
         assert_eq!(connection.reply().await.unwrap().status, 413);
@@ -68,13 +76,14 @@ async fn endless_chunked_body_is_413() {
     let mut connection = Connection::open(api.address).await;
     let head = "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n";
     connection.send(head.as_bytes()).await;
-    let chunk = format!("10000\r\n{}\r\n", " ".repeat(0x10000));
+    let chunk = chunk_of_64_kib();
     for _ in 0..100 {
         if !connection.send(chunk.as_bytes()).await {
             break;
         }
     }
     assert_eq!(connection.reply().await.unwrap().status, 413);
+
     // A chunk size that is not hexadecimal is a bad request.
     let mut connection = Connection::open(api.address).await;
     connection.send(format!("{head}zz\r\n").as_bytes()).await;
@@ -85,8 +94,8 @@ async fn endless_chunked_body_is_413() {
 #[tokio::test]
 async fn chunked_bodies_cannot_evade_the_limits_of_keys_and_transactions() {
     let api = InProcessApi::start().await;
-    // A chunk has 64 KiB. A value may have 512 KiB, and a transaction 2 MiB.
-    let chunk = format!("10000\r\n{}\r\n", " ".repeat(0x10000));
+    let chunk = chunk_of_64_kib();
+    // A value may have 512 KiB, and a transaction 2 MiB. Each body has one chunk more.
     for (path, chunks) in [("/v1/kv/large", 9), ("/v1/txn", 33)] {
         let mut connection = Connection::open(api.address).await;
         let head = format!("PUT {path} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked");
@@ -105,11 +114,13 @@ async fn a_huge_header_is_431() {
         format!("GET / HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n", "x".repeat(10_000_000));
     connection.send(text.as_bytes()).await;
     assert_eq!(connection.reply().await.unwrap().status, 431);
+
     // Too many header fields (101) are rejected in the same way.
     let mut connection = Connection::open(api.address).await;
     let text = format!("GET / HTTP/1.1\r\n{}\r\n", "X: x\r\n".repeat(101));
     connection.send(text.as_bytes()).await;
     assert_eq!(connection.reply().await.unwrap().status, 431);
+
     assert!(api.metrics.to_openmetrics().contains("herald_http_limits_total{limit=\"Header\"} 2"));
     assert_still_serving(&api).await;
 }
@@ -121,6 +132,7 @@ async fn a_slow_body_is_408() {
     let text =
         "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nContent-Length: 33\r\n\r\n{";
     connection.send(text.as_bytes()).await;
+
     let reply = connection.reply().await.unwrap();
     assert_eq!((reply.status, reply.header("Connection")), (408, Some("close")));
     assert!(reply.text().contains("50ms"));
@@ -136,11 +148,13 @@ async fn slow_headers_get_408_and_idle_connections_are_closed() {
         config.idle_timeout = Duration::from_millis(100);
     })
     .await;
+
     let mut slow = Connection::open(api.address).await;
     slow.send(b"GET / HTTP/1.1\r\n").await;
     assert_eq!(slow.reply().await.unwrap().status, 408);
     assert!(slow.is_closed().await);
     assert!(limit_hit_once(&api, "HeaderTime"));
+
     let mut idle = Connection::open(api.address).await;
     idle.send(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
     assert_eq!(idle.reply().await.unwrap().status, 200);
@@ -155,14 +169,17 @@ async fn connections_over_the_limits_are_rejected() {
         config.max_connections_per_client = herald_runtime::conn_limit::ClientLimit::uniform(2);
     })
     .await;
+
     let mut first = Connection::open(api.address).await;
     first.send(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
     assert_eq!(first.reply().await.unwrap().status, 200);
+
     let second = Connection::open(api.address).await;
     let mut third = Connection::open(api.address).await;
     let reply = third.reply().await.unwrap();
     assert_eq!((reply.status, reply.header("Retry-After")), (429, Some("1")));
     assert!(third.is_closed().await);
+
     drop(second);
     crate::support::eventually(async || {
         api.metrics.to_openmetrics().contains("herald_http_connections 1")
@@ -196,6 +213,7 @@ async fn log_line_about_a_rejected_connection_names_the_setting() {
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap", limit]);
     server.start();
     wait_until(async || server.get("/v1/agent/self").await.is_ok()).await;
+
     let address = (server.ip, 8500).into();
     let _open = [Connection::open(address).await, Connection::open(address).await];
     wait_until(async || server.log().contains("limits.http_max_conns_per_client")).await;
@@ -204,15 +222,18 @@ async fn log_line_about_a_rejected_connection_names_the_setting() {
 #[tokio::test]
 async fn concurrent_request_bodies_share_one_memory_limit() {
     let api = start_with_limits(|config| config.max_total_body_bytes = 100).await;
-    // The first request stalls after 80 bytes of its body, which leaves no room for a second body.
+
+    // The first request stalls after 80 bytes of its body, so a second body exceeds the limit.
     let mut first = Connection::open(api.address).await;
     let head = "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nContent-Length: 90\r\n\r\n";
     first.send(format!("{head}{}", " ".repeat(80)).as_bytes()).await;
+
     let body = format!("{{\"Node\":\"a\",\"Address\":\"10.0.0.1\"}}{}", " ".repeat(60));
     crate::support::eventually(async || {
         put(api.address, "/v1/catalog/register", &body).await.status == 503
     })
     .await;
+
     drop(first);
     crate::support::eventually(async || {
         put(api.address, "/v1/catalog/register", &body).await.status == 200
@@ -222,23 +243,30 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
-    let (entered, (release, released)) = (Arc::new(Notify::new()), mpsc::sync_channel::<()>(0));
     let limited = Config { max_total_body_bytes: 100, ..config() };
     let api = InProcessApi::start_with(limited, false).await;
     let body = "x".repeat(60);
+
     // Raft evaluates this rule for each write. So it blocks the first request while its body is
-    // still in memory.
-    let gate = (Arc::clone(&entered), Mutex::new(released));
+    // still in memory, until `release` is dropped.
+    let entered = Arc::new(Notify::new());
+    let (release, released) = mpsc::sync_channel::<()>(0);
+    let entered_in_rule = Arc::clone(&entered);
+    let released_in_rule = Mutex::new(released);
     api.raft.set_timestamp_rule(move |_| {
-        gate.0.notify_one();
-        gate.1.lock().unwrap().recv().is_ok()
+        entered_in_rule.notify_one();
+        released_in_rule.lock().unwrap().recv().is_ok()
     });
-    let (first, second) = tokio::join!(put(api.address, "/v1/kv/a", &body), async {
+
+    let blocked_write = put(api.address, "/v1/kv/a", &body);
+    let concurrent_write = async {
         entered.notified().await;
         let reply = put(api.address, "/v1/kv/b", &body).await;
         drop(release);
         reply
-    });
+    };
+    let (first, second) = tokio::join!(blocked_write, concurrent_write);
+
     assert_eq!((first.status, second.status), (200, 503));
     assert_eq!(put(api.address, "/v1/kv/b", &body).await.status, 200);
 }
@@ -262,6 +290,7 @@ async fn garbage_is_400_and_pipelined_requests_are_answered_in_order() {
         let status = connection.reply().await.unwrap().status;
         assert_eq!(status, 400, "{}", String::from_utf8_lossy(garbage));
     }
+
     let mut connection = Connection::open(api.address).await;
     let request = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     let both = request("/v1/catalog/datacenters") + &request("/v1/status/leader");
@@ -283,6 +312,7 @@ async fn half_closed_client_still_gets_its_response() {
         );
         assert!(connection.send(text.as_bytes()).await);
         connection.finish_sending().await;
+
         let reply = connection.reply_to("PUT").await.expect("a response");
         assert_eq!((reply.status, reply.text().as_str()), (200, "true"));
         assert!(connection.is_closed().await);

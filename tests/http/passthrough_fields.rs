@@ -22,60 +22,69 @@ async fn passthrough_fields_are_returned_as_registered() {
         "Service": "web", "Port": 80, "Meta": {}, "SocketPath": "/run/web.sock",
         "Locality": locality, "Connect": {"Native": true},
     });
-    let body = json!({"Node": "a", "Address": "10.0.0.1", "Service": service});
+    let with_fields = json!({"Node": "a", "Address": "10.0.0.1", "Service": service});
     let plain = json!({"Node": "a", "Address": "10.0.0.1", "Service": {"Service": "db"}});
-    for body in [body, plain] {
+    for body in [with_fields, plain] {
         let reply = put(api.address, "/v1/catalog/register", &body.to_string()).await;
         assert_eq!(reply.text(), "true");
     }
+
     let row = first_row(&api, "/v1/catalog/service/web").await;
     assert_eq!(row["ServiceSocketPath"], "/run/web.sock");
     assert_eq!(row["ServiceLocality"], locality);
     assert_eq!(row["ServiceConnect"], json!({"Native": true}));
+
     let returned = first_row(&api, "/v1/health/service/web").await["Service"].clone();
     assert_eq!(returned["SocketPath"], "/run/web.sock");
     assert_eq!(returned["Locality"], locality);
     assert_eq!(returned["Connect"], json!({"Native": true}));
     assert_eq!(returned["Meta"], json!({}));
+
     let usage = get(api.address, "/v1/operator/usage").await.json();
     let mesh = &usage["Usage"]["dc1"]["ConnectServiceInstances"];
     assert_eq!(mesh["connect-native"], 1, "{usage}");
+
     // Fields that were not registered stay absent.
     let returned = first_row(&api, "/v1/health/service/db").await["Service"].clone();
-    assert_eq!((&returned["Meta"], &returned["Connect"]), (&Value::Null, &json!({})));
-    assert!(returned.get("SocketPath").is_none() && returned.get("Locality").is_none());
+    assert_eq!(returned["Meta"], Value::Null);
+    assert_eq!(returned["Connect"], json!({}));
+    assert!(returned.get("SocketPath").is_none());
+    assert!(returned.get("Locality").is_none());
 }
 
-/// Returns the `Proxy` object of a sidecar proxy, and a service definition that contains it.
-fn proxy() -> (Value, Value) {
-    let proxy_config = json!({
+/// Returns the `Proxy` object of a sidecar proxy.
+fn proxy_config() -> Value {
+    json!({
         "DestinationServiceName": "web", "LocalServicePort": 8080, "Mode": "direct",
         "Config": {"limit": 0, "ratio": 0.5, "names": ["a", null]},
         "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}],
         "MeshGateway": {"Mode": "local"}, "Expose": {"Checks": true},
-    });
-    let body = json!({
-        "Kind": "connect-proxy", "Port": 21_000, "Proxy": proxy_config, "Connect": {"Native": true},
-        "Meta": {},
-    });
-    (proxy_config, body)
+    })
+}
+
+/// Returns the service definition of a sidecar proxy, without a name.
+fn proxy_service() -> Value {
+    json!({
+        "Kind": "connect-proxy", "Port": 21_000, "Proxy": proxy_config(),
+        "Connect": {"Native": true}, "Meta": {},
+    })
 }
 
 #[tokio::test]
 async fn proxy_fields_are_returned_by_the_catalog() {
     let api = InProcessApi::start().await;
-    let (proxy_config, mut service) = proxy();
+    let mut service = proxy_service();
     service["Service"] = "web-proxy".into();
     let body = json!({"Node": "a", "Address": "10.0.0.1", "Service": service});
     let reply = put(api.address, "/v1/catalog/register", &body.to_string()).await;
     assert_eq!(reply.text(), "true");
+
     let row = first_row(&api, "/v1/catalog/service/web-proxy").await;
-    assert_eq!(
-        (&row["ServiceProxy"], &row["ServiceKind"]),
-        (&proxy_config, &json!("connect-proxy"))
-    );
+    assert_eq!(row["ServiceProxy"], proxy_config());
+    assert_eq!(row["ServiceKind"], "connect-proxy");
     let row = first_row(&api, "/v1/health/service/web-proxy").await;
-    assert_eq!(row["Service"]["Proxy"], proxy_config);
+    assert_eq!(row["Service"]["Proxy"], proxy_config());
+
     // A value of the wrong type is rejected, and the error names the field.
     let body = json!({"Node": "a", "Address": "10.0.0.1", "Service":
         {"Service": "x", "Proxy": {"Upstreams": [], "LocalServicePort": "80"}}});
@@ -87,16 +96,20 @@ async fn proxy_fields_are_returned_by_the_catalog() {
 #[tokio::test]
 async fn proxy_fields_registered_at_the_agent_are_returned_by_agent_and_catalog() {
     let agent = TestAgent::start().await;
-    let (proxy_config, mut service) = proxy();
+    let mut service = proxy_service();
     service["Name"] = "web-proxy".into();
     agent.register(service).await;
+
     let returned = get(agent.http_address(), "/v1/agent/service/web-proxy").await.json();
-    assert_eq!((&returned["Proxy"], &returned["Kind"]), (&proxy_config, &json!("connect-proxy")));
+    assert_eq!(returned["Proxy"], proxy_config());
+    assert_eq!(returned["Kind"], "connect-proxy");
     assert_eq!(returned["Connect"], json!({"Native": true}));
+
     eventually(async || {
         let rows = get(agent.http_address(), "/v1/health/service/web-proxy").await.json();
         let service = &rows[0]["Service"];
-        (&service["Proxy"], &service["Meta"]) == (&proxy_config, &json!({}))
+        service["Proxy"] == proxy_config()
+            && service["Meta"] == json!({})
             && service["Connect"] == json!({"Native": true})
     })
     .await;
@@ -111,6 +124,7 @@ async fn named_port_marked_as_default_becomes_the_service_port() {
     agent
         .register_in_catalog(json!({"Node": "x", "Address": "10.0.0.1", "Service": service}))
         .await;
+
     assert_eq!(agent.query("web.service.consul SRV").await.data(), ["1 1 82 x.node.dc1.consul."]);
     agent.stop().await;
 }
@@ -118,8 +132,9 @@ async fn named_port_marked_as_default_becomes_the_service_port() {
 #[tokio::test]
 async fn agent_reports_service_mesh_as_disabled() {
     let agent = TestAgent::start().await;
-    let returned = get(agent.http_address(), "/v1/agent/self").await.json()["DebugConfig"].take();
-    assert_eq!(json!([returned["ConnectEnabled"], returned["GRPCPort"]]), json!([false, -1]));
+    let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
+    assert_eq!(agent_self["DebugConfig"]["ConnectEnabled"], false);
+    assert_eq!(agent_self["DebugConfig"]["GRPCPort"], -1);
     agent.stop().await;
 }
 

@@ -22,8 +22,9 @@ async fn groups(agent: &TestAgent, query: &str) -> Vec<Value> {
 
 /// Returns the value of the label `__meta_consul_{name}` in each target group, joined by spaces.
 async fn labels(agent: &TestAgent, query: &str, name: &str) -> String {
-    let (groups, name) = (groups(agent, query).await, format!("__meta_consul_{name}"));
-    let values = groups.iter().map(|group| group["labels"][&name].as_str().unwrap());
+    let groups = groups(agent, query).await;
+    let label = format!("__meta_consul_{name}");
+    let values = groups.iter().map(|group| group["labels"][&label].as_str().unwrap());
     values.collect::<Vec<_>>().join(" ")
 }
 
@@ -39,6 +40,7 @@ async fn each_instance_is_a_group_with_consul_sd_labels() {
         },
     });
     agent.register_in_catalog(registration).await;
+
     let expected = json!({"targets": ["10.1.0.1:80"], "labels": {
         "__meta_consul_address": "10.0.0.1",
         "__meta_consul_dc": "dc1",
@@ -56,6 +58,7 @@ async fn each_instance_is_a_group_with_consul_sd_labels() {
         "__meta_consul_tags": ",v2,eu,",
     }});
     assert_eq!(groups(&agent, "service=web").await, [expected]);
+
     // The keys `a-b` and `a_b` map to the same label, which must appear only once.
     let text = discover(&agent, "service=web").await.text();
     assert_eq!(text.matches("metadata_a_b").count(), 1);
@@ -77,6 +80,7 @@ async fn target_is_the_service_address_or_else_the_node_address() {
         let groups = groups(&agent, "service=web").await;
         assert_eq!(groups[0]["targets"], json!([target]));
     }
+
     // As in Prometheus's own Consul discovery, an empty tag list is two separators.
     assert_eq!(labels(&agent, "service=web", "tags").await, ",,");
 }
@@ -84,6 +88,7 @@ async fn target_is_the_service_address_or_else_the_node_address() {
 #[tokio::test]
 async fn parameters_select_the_instances() {
     let agent = TestAgent::start_registered().await;
+    // The second tag is also the region of the node.
     for (service, node, status, tags) in [
         ("web", "a", "passing", ["v1", "eu"]),
         ("web", "b", "warning", ["v2", "eu"]),
@@ -95,6 +100,7 @@ async fn parameters_select_the_instances() {
         registration["NodeMeta"] = json!({"region": tags[1]});
         agent.register_in_catalog(registration).await;
     }
+
     // Each case is a query string and the nodes of the instances that it selects. `n1` is the
     // agent's own node, which has the service `consul`.
     for (query, nodes) in [
@@ -114,6 +120,7 @@ async fn parameters_select_the_instances() {
     ] {
         assert_eq!(labels(&agent, query, "node").await, nodes, "{query}");
     }
+
     let health = labels(&agent, "", "health").await;
     assert_eq!(health, "passing warning critical passing");
 }
@@ -131,9 +138,9 @@ async fn health_label_shows_maintenance_as_such() {
         registration["Check"]["CheckID"] = json!(check);
         registration["Check"]["ServiceID"] = json!(service_id);
         agent.register_in_catalog(registration).await;
+
         assert_eq!(labels(&agent, "service=web", "health").await, health);
-        let node = json!({"Node": "a"});
-        agent.put("/v1/catalog/deregister", node).await;
+        agent.put("/v1/catalog/deregister", json!({"Node": "a"})).await;
     }
 }
 
@@ -152,6 +159,7 @@ async fn bad_parameters_are_rejected() {
         assert_eq!(reply.status, 400, "{query}");
         assert!(reply.text().contains(reason), "{query}: {}", reply.text());
     }
+
     let put_reply = put(agent.http_address(), "/v1/prometheus/sd", "").await;
     assert_eq!(put_reply.status, 405);
 }

@@ -11,7 +11,7 @@ use crate::support::http::{Reply, get, put, request};
 
 /// Starts a server with the service `db` on the nodes `e1` to `e4`, whose checks are passing,
 /// passing, warning and critical. The instance on node `eN` has port N.
-async fn server(configuration: &str) -> TestAgent {
+async fn start_server(configuration: &str) -> TestAgent {
     let server = TestAgent::with_config(configuration).await;
     for (number, status, tags) in [
         (1, "passing", ["Primary", "eu"]),
@@ -64,10 +64,11 @@ fn db_query(name: &str, mut conditions: Value) -> Value {
 }
 
 /// Returns the ports of a result, in order. Each port is its node's number.
-fn ports(reply: &Reply) -> Vec<u64> {
+fn ports(reply: &Reply) -> Vec<u16> {
     let result = reply.json();
-    let rows = result["Nodes"].as_array().unwrap().iter();
-    rows.map(|row| row["Service"]["Port"].as_u64().unwrap()).collect()
+    let rows = result["Nodes"].as_array().unwrap();
+    let port = |row: &Value| u16::try_from(row["Service"]["Port"].as_u64().unwrap()).unwrap();
+    rows.iter().map(port).collect()
 }
 
 /// Returns the TTLs of the answer and additional records, without consecutive duplicates.
@@ -80,15 +81,17 @@ fn ttls(answer: &Answer) -> Vec<u32> {
 
 #[tokio::test]
 async fn query_crud_works_on_server_and_client() {
-    let server = server("{}").await;
+    let server = start_server("{}").await;
     let client = joined_client(&server, r#"{"server": false}"#).await;
     for agent in [&server, &client] {
         let empty = read(agent, "").await;
         assert_eq!(empty.json(), json!([]));
+
         let blocking_path = format!("?index={}", empty.index());
         let failover = json!({"Targets": [{"Datacenter": "dc9"}]});
         let query = db_query("One", json!({"Tags": [], "Failover": failover}));
         let (listed, id) = tokio::join!(read(agent, &blocking_path), create(agent, query));
+
         let mut expected_query = json!({
             "ID": id, "Name": "One", "Session": "", "Token": "", "DNS": {"TTL": ""},
             "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": false},
@@ -103,6 +106,7 @@ async fn query_crud_works_on_server_and_client() {
         assert_eq!(listed.json(), json!([expected_query]));
         assert_eq!(read(agent, &path).await.json(), json!([expected_query]));
         assert_eq!(read(agent, "/one/explain").await.json()["Query"], expected_query);
+
         // Clients update a query by sending back the definition that they read, with all of its
         // fields.
         expected_query["Service"]["Tags"] = json!(["none"]);
@@ -113,6 +117,7 @@ async fn query_crud_works_on_server_and_client() {
             "Failovers": 0, "Index": 1, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
         });
         assert_eq!(read(agent, &format!("{path}/execute?index=1")).await.json(), expected);
+
         assert_eq!(send(agent, "DELETE", &path, &Value::Null).await.status, 200);
         for path in [&path, "/one/execute", "/one/explain"] {
             let reply = read(agent, path).await;
@@ -127,9 +132,10 @@ async fn query_crud_works_on_server_and_client() {
 async fn http_and_dns_select_the_same_instances_at_any_agent() {
     // The agent's `only_passing` setting must have no effect: only the `OnlyPassing` field of the
     // prepared query decides whether warning instances are included.
-    let server = server(r#"{"dns_config": {"only_passing": true}}"#).await;
+    let server = start_server(r#"{"dns_config": {"only_passing": true}}"#).await;
     let client =
         joined_client(&server, r#"{"server": false, "dns_config": {"allow_stale": false}}"#).await;
+
     for (name, conditions, expected) in [
         ("all", json!({}), &[1, 2, 3][..]),
         ("passing", json!({"OnlyPassing": true}), &[1, 2]),
@@ -144,9 +150,11 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
         for agent in [&server, &client] {
             let mut actual = ports(&read(agent, &format!("/{name}/execute")).await);
             actual.sort_unstable();
-            assert!(actual.into_iter().eq(expected.iter().map(|port| u64::from(*port))), "{name}");
+            assert_eq!(actual, expected, "{name}");
+
             let services = agent.query(&format!("_{name}._tcp.query.consul SRV")).await;
             assert_eq!(services.ports(), expected, "{name}");
+
             let addresses = agent.query(&format!("{id}.query.dc1.consul A")).await;
             let expected_addresses: Vec<_> =
                 expected.iter().map(|number| format!("10.0.0.{number}")).collect();
@@ -154,6 +162,7 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
             assert_eq!(addresses.code() == ResponseCode::NXDomain, expected.is_empty(), "{name}");
         }
     }
+
     for (question, code) in [
         ("none.query.consul A", ResponseCode::NXDomain),
         ("all.query.dc9.consul A", ResponseCode::NXDomain),
@@ -171,7 +180,7 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
 
 #[tokio::test]
 async fn instances_are_shuffled_or_sorted_by_distance() {
-    let server = server("{}").await;
+    let server = start_server("{}").await;
     let client = joined_client(&server, r#"{"server": false}"#).await;
     for (node, position) in [("e1", 0.5), ("e2", 3.0), ("e3", 1.0)] {
         let coordinate = json!({"Vec": [position, 0, 0, 0, 0, 0, 0, 0], "Height": 0.00001});
@@ -180,15 +189,18 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
     }
     // Add a fourth eligible instance, with port 9, on the client's own node.
     client.register(json!({"Name": "db", "Port": 9})).await;
-    for (name, near) in [("any", ""), ("far", "E2"), ("own", "_agent"), ("asker", "_ip")] {
+
+    for (name, near) in [("any", ""), ("far", "E2"), ("own", "_agent"), ("caller", "_ip")] {
         create(&server, db_query(name, json!({"Near": near, "Tags": ["!x"]}))).await;
     }
+
     let order = async |agent, path| ports(&read(agent, path).await);
     eventually(async || order(&server, "/any/execute").await.len() == 4).await;
     // Without `Near` the order is random, so each of these instances comes first at some point.
     for first in [1, 2, 3] {
         eventually(async || order(&server, "/any/execute?limit=1").await == [first]).await;
     }
+
     eventually(async || get(server.http_address(), "/v1/coordinate/node/e3").await.status == 200)
         .await;
     // Repeat, so that a random order cannot pass by chance.
@@ -196,20 +208,16 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
         assert_eq!(order(&client, "/far/execute?limit=3").await, [2, 3, 1]);
         assert_eq!(order(&client, "/own/execute?limit=1").await, [9]);
         assert_eq!(order(&client, "/far/execute?limit=1&near=e3").await, [3]);
+
         // With `Near` set to `_ip`, results are sorted by distance from the first address in this
         // header. That address belongs to `e2`.
         let forwarded = [("X-Forwarded-For", "10.0.0.2, 10.0.0.1")];
-        let reply = request(
-            client.http_address(),
-            "GET",
-            "/v1/query/asker/execute?limit=1",
-            &forwarded,
-            "",
-        )
-        .await;
+        let path = "/v1/query/caller/execute?limit=1";
+        let reply = request(client.http_address(), "GET", path, &forwarded, "").await;
         assert_eq!(ports(&reply), [2]);
+
         for (agent, name, nearest_nodes) in
-            [(&server, "far", "e2 e3 e1"), (&client, "own", "c1"), (&client, "asker", "c1")]
+            [(&server, "far", "e2 e3 e1"), (&client, "own", "c1"), (&client, "caller", "c1")]
         {
             let targets = agent.query(&format!("{name}.query.consul SRV")).await.targets();
             // The first two characters of a target are its node's name.
@@ -224,7 +232,7 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
 
 #[tokio::test]
 async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
-    let server = server(r#"{"dns_config": {"service_ttl": {"db": "7s"}}}"#).await;
+    let server = start_server(r#"{"dns_config": {"service_ttl": {"db": "7s"}}}"#).await;
     let template = json!({
         "Name": "geo-", "DNS": {"TTL": "1m"},
         "Template": {"Type": "name_prefix_match", "Regexp": "^geo-(db)-?(.*)$", "RemoveEmptyTags": true},
@@ -236,12 +244,13 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
     create(&server, catch_all).await;
     create(&server, json!({"Name": "geo-0", "Service": {"Service": "db"}, "DNS": {"TTL": "0s"}}))
         .await;
+
     let explained = read(&server, "/geo-db-us/explain").await.json();
     let service = &explained["Query"]["Service"];
-    assert_eq!(
-        json!([service["Service"], service["Tags"], service["Failover"]["Datacenters"]]),
-        json!(["db", ["us"], ["db-us"]])
-    );
+    assert_eq!(service["Service"], "db");
+    assert_eq!(service["Tags"], json!(["us"]));
+    assert_eq!(service["Failover"]["Datacenters"], json!(["db-us"]));
+
     for (name, ports, ttl) in [
         // The first two names match the template `geo-`. `db` matches the catch-all template, which
         // has no TTL of its own, so `service_ttl` applies. The query `geo-0` takes precedence over
@@ -252,10 +261,14 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
         ("geo-0", &[1, 2, 3], 0),
     ] {
         let answer = server.query(&format!("{name}.query.consul SRV")).await;
-        assert_eq!((answer.ports(), ttls(&answer)), (ports.to_vec(), vec![ttl]), "{name}");
+        assert_eq!(answer.ports(), ports, "{name}");
+        assert_eq!(ttls(&answer), [ttl], "{name}");
     }
+
     let by_id = read(&server, &format!("/{id}/execute")).await;
-    assert!(by_id.status == 400 && by_id.text().ends_with("not by ID"));
+    assert_eq!(by_id.status, 400);
+    assert!(by_id.text().ends_with("not by ID"));
+
     let explanation =
         get(server.http_address(), "/v1/dns/explain?name=geo-db-eu.query.consul").await.json();
     assert_eq!(
@@ -264,6 +277,7 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
     );
     assert_eq!(explanation["TTL"], json!({"Seconds": 60, "Source": "DNS.TTL of the query"}));
     assert_eq!(explanation["Answers"][0]["Records"], 2);
+
     let metrics = get(server.http_address(), "/v1/agent/metrics?format=prometheus").await;
     assert!(metrics.text().contains("\nherald_prepared_queries 3"));
     server.stop().await;
@@ -272,19 +286,28 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
 #[tokio::test]
 async fn query_is_deleted_with_its_session() {
     let server = TestAgent::start_registered().await;
-    let session = put(server.http_address(), "/v1/session/create", "").await.json();
-    let session = session["ID"].as_str().unwrap();
+    let created = put(server.http_address(), "/v1/session/create", "").await.json();
+    let session = created["ID"].as_str().unwrap();
     let id = create(&server, json!({"Session": session, "Service": {"Service": "consul"}})).await;
     assert_eq!(ports(&read(&server, &format!("/{id}/execute")).await).len(), 1);
+
     put(server.http_address(), &format!("/v1/session/destroy/{session}"), "").await;
+
     assert_eq!(read(&server, "").await.json(), json!([]));
     server.stop().await;
 }
 
-/// Returns (field name, invalid value, fragment of the expected error) for each case. `id` is the
-/// ID of an existing query named `taken`.
-fn invalid_fields(id: &str) -> Vec<(&'static str, Value, &'static str)> {
-    vec![
+/// A value that makes a prepared query invalid.
+struct InvalidField {
+    name: &'static str,
+    value: Value,
+    /// A fragment of the expected error.
+    error: &'static str,
+}
+
+/// Returns the invalid values to test. `id` is the ID of an existing query named `taken`.
+fn invalid_fields(id: &str) -> Vec<InvalidField> {
+    let cases = [
         ("Name", json!(""), "Must be bound to a session"),
         ("Name", json!("TAKEN"), "name 'TAKEN' aliases an existing query name"),
         ("Name", json!(id), "aliases an existing query ID"),
@@ -308,7 +331,8 @@ fn invalid_fields(id: &str) -> Vec<(&'static str, Value, &'static str)> {
             json!({"Service": "db", "Failover": {"NearestN": 1, "Targets": [{}]}}),
             "Targets cannot",
         ),
-    ]
+    ];
+    cases.into_iter().map(|(name, value, error)| InvalidField { name, value, error }).collect()
 }
 
 #[tokio::test]
@@ -316,17 +340,20 @@ async fn invalid_definition_is_rejected_and_changes_nothing() {
     let server = TestAgent::start().await;
     let id = create(&server, db_query("taken", json!({}))).await;
     let before = read(&server, "").await;
-    for (field, value, text) in invalid_fields(&id) {
+
+    for InvalidField { name, value, error } in invalid_fields(&id) {
         let mut query = db_query("new", json!({}));
-        query[field] = value;
+        query[name] = value;
         let reply = send(&server, "POST", "", &query).await;
-        assert!(reply.status == 400 && reply.text().contains(text), "{text}: {}", reply.text());
+        assert_eq!(reply.status, 400, "{error}: {}", reply.text());
+        assert!(reply.text().contains(error), "{error}: {}", reply.text());
     }
     for method in ["PUT", "DELETE"] {
         let reply = send(&server, method, "/taken", &db_query("new", json!({}))).await;
         assert_eq!(reply.text(), "Cannot modify non-existent prepared query: 'taken'");
     }
     assert_eq!(read(&server, "/taken/execute?limit=x").await.status, 400);
+
     let after = read(&server, "").await;
     assert_eq!((after.index(), after.json()), (before.index(), before.json()));
     server.stop().await;
@@ -334,7 +361,7 @@ async fn invalid_definition_is_rejected_and_changes_nothing() {
 
 #[tokio::test]
 async fn client_without_servers_returns_servfail_for_queries() {
-    let server = server("{}").await;
+    let server = start_server("{}").await;
     let client = joined_client(&server, r#"{"server": false}"#).await;
     server.stop().await;
     assert_eq!(client.query("any.query.consul A").await.code(), ResponseCode::ServFail);
@@ -349,11 +376,10 @@ async fn number_of_prepared_queries_per_client_address_is_limited() {
         let body = json!({"Name": name, "Service": {"Service": "web"}}).to_string();
         crate::kv::status_and_text(agent.http_address(), "POST query", &body).await
     };
+
     assert!(create("first").await.starts_with("200 "));
     let rejected = create("second").await;
-    assert!(
-        rejected.starts_with("429 ") && rejected.contains("max_prepared_queries_per_client"),
-        "{rejected}"
-    );
+    assert!(rejected.starts_with("429 "), "{rejected}");
+    assert!(rejected.contains("max_prepared_queries_per_client"), "{rejected}");
     agent.stop().await;
 }

@@ -47,13 +47,13 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
 
 #[tokio::test]
 async fn server_and_client_respond_as_recorded() {
-    let id = |number| format!("-node-id=00000000-0000-4000-8000-00000000000{number}");
+    let node_id_flag = |number| format!("-node-id=00000000-0000-4000-8000-00000000000{number}");
     // This flag keeps gossip from declaring either agent failed when the machine is busy.
     let slow_suspicion = "-hcl=gossip_lan { suspicion_mult = 100 }";
     let mut cluster = TestCluster::empty();
     // Start the server `s1` and the client agent `w1`. The numbers select their loopback addresses.
-    cluster.add(1, &["-bootstrap", "-ui", slow_suspicion, &id(1)]);
-    let client = cluster.client_with("w1", 2, &["-ui", slow_suspicion, &id(2)]);
+    cluster.add(1, &["-bootstrap", "-ui", slow_suspicion, &node_id_flag(1)]);
+    let client = cluster.client_with("w1", 2, &["-ui", slow_suspicion, &node_id_flag(2)]);
     let server = &cluster.servers[0];
     populate(server, &client).await;
 
@@ -62,8 +62,9 @@ async fn server_and_client_respond_as_recorded() {
         compare("server.txt", async |path| http_response(server, path).await).await,
         compare("client.txt", async |path| http_response(&client, path).await).await,
         compare("rpc.txt", async |call| rpc_response(&pool, server, call).await).await,
-    ];
-    assert!(differences.concat().is_empty(), "{}", differences.concat());
+    ]
+    .concat();
+    assert!(differences.is_empty(), "{differences}");
 }
 
 /// Returns the path of a file in `tests/vectors/answers`.
@@ -78,8 +79,10 @@ async fn populate(server: &Server, client: &Server) {
         let rows = client.get(path).await.unwrap_or_default();
         rows.as_array().is_some_and(|rows| rows.len() == count)
     };
+
     // Wait for the `serfHealth` checks of both agents.
     wait_until(async || has_rows("/v1/health/state/passing", 2).await).await;
+
     for line in fs::read_to_string(vector("fill.txt")).unwrap().lines() {
         let (path, body) = line.split_once(' ').unwrap();
         for agent in [client, server] {
@@ -87,6 +90,7 @@ async fn populate(server: &Server, client: &Server) {
             assert_eq!(reply.status, 200, "{line}: {}", reply.text());
         }
     }
+
     // `fill.txt` registers the service `own` on each agent, and gives the node `b` a coordinate.
     // The `node-meta` query matches the nodes of the two agents once they have synced.
     wait_until(async || {
@@ -101,18 +105,24 @@ async fn populate(server: &Server, client: &Server) {
 async fn compare(file: &str, send: impl AsyncFn(&str) -> String) -> String {
     let recorded = fs::read_to_string(vector(file)).unwrap();
     let lines: Vec<_> = recorded.lines().collect();
-    let (mut responses, mut differences) = (String::new(), String::new());
+
+    let mut responses = String::new();
+    let mut differences = String::new();
     for pair in lines.chunks(2) {
-        let (request, expected) = (pair[0].strip_prefix("> ").unwrap(), pair[1]);
+        let request = pair[0].strip_prefix("> ").unwrap();
+        let expected = pair[1];
+
         let mut response = send(request).await.replace('\n', "\\n");
         for (pattern, mask) in &*MASKS {
             response = pattern.replace_all(&response, *mask).into_owned();
         }
+
         writeln!(responses, "> {request}\n{response}").unwrap();
         if response != expected {
             writeln!(differences, "{file}: {request}\n- {expected}\n+ {response}").unwrap();
         }
     }
+
     if std::env::var_os("HERALD_RECORD").is_some() {
         fs::write(vector(file), responses).unwrap();
     }
@@ -122,15 +132,22 @@ async fn compare(file: &str, send: impl AsyncFn(&str) -> String) -> String {
 /// Sends a GET, and formats the status, headers and body as they appear in the recordings.
 async fn http_response(agent: &Server, path: &str) -> String {
     let reply = get((agent.ip, 8500).into(), path).await;
-    let headers = reply.headers.iter();
-    let mut headers: Vec<_> =
-        headers.map(|(name, value)| format!("{name}={value}").to_lowercase()).collect();
+
+    let mut headers: Vec<_> = reply
+        .headers
+        .iter()
+        .map(|(name, value)| format!("{name}={value}").to_lowercase())
+        .collect();
     headers.retain(|header| !header.starts_with("date=") && !header.starts_with("content-length="));
     // This header was added after the recordings were made.
     headers.retain(|header| header != "x-consul-default-acl-policy=allow");
     headers.sort();
-    let body = if reply.status == 200 && VOLATILE.iter().any(|part| path.contains(part)) {
-        format!("{:?}", reply.json().as_object().unwrap().keys().collect::<Vec<_>>())
+
+    let is_volatile = VOLATILE.iter().any(|part| path.contains(part));
+    let body = if reply.status == 200 && is_volatile {
+        let document = reply.json();
+        let keys: Vec<_> = document.as_object().unwrap().keys().collect();
+        format!("{keys:?}")
     } else {
         reply.text()
     };
@@ -142,6 +159,7 @@ async fn rpc_response(pool: &Pool, server: &Server, call: &str) -> String {
     let (method, request) = call.split_once(' ').unwrap();
     let mut body = Vec::new();
     write_msgpack(&serde_json::from_str(request).unwrap(), &mut Writer::old_dialect(&mut body));
+
     let deadline = herald_runtime::clock::now() + TIMEOUT;
     match pool.call((server.ip, 8300).into(), method, &body, deadline).await {
         Ok(response) => format_msgpack(&mut Reader::new(&response)),
@@ -180,13 +198,18 @@ fn format_msgpack(reader: &mut Reader<'_>) -> String {
         0xcb => format!("{:?}", reader.float().unwrap()),
         0xa0..=0xbf | 0xda | 0xdb => format!("{:?}", reader.string().unwrap()),
         0x90..=0x9f | 0xdc | 0xdd => {
-            let items = (0..reader.array().unwrap()).map(|_| format_msgpack(reader));
-            format!("[{}]", items.collect::<Vec<_>>().join(","))
+            let length = reader.array().unwrap();
+            let items: Vec<_> = (0..length).map(|_| format_msgpack(reader)).collect();
+            format!("[{}]", items.join(","))
         }
         0x80..=0x8f | 0xde | 0xdf => {
-            let pairs = (0..reader.map().unwrap())
-                .map(|_| format_msgpack(reader) + ":" + &format_msgpack(reader));
-            format!("{{{}}}", pairs.collect::<Vec<_>>().join(","))
+            let mut pairs = Vec::new();
+            for _ in 0..reader.map().unwrap() {
+                let key = format_msgpack(reader);
+                let value = format_msgpack(reader);
+                pairs.push(format!("{key}:{value}"));
+            }
+            format!("{{{}}}", pairs.join(","))
         }
         _ => reader.signed::<i64>().unwrap().to_string(),
     }

@@ -35,10 +35,10 @@ fn web(id: &str, tags: &[&str]) -> Value {
 
 /// Returns the instance IDs in a response of `/v1/health/service`.
 fn ids(reply: &Reply) -> Vec<String> {
-    let rows = reply.json();
-    let rows = rows.as_array().expect("the response is a JSON array").iter();
+    let body = reply.json();
+    let rows = body.as_array().expect("the response is a JSON array");
     let id = |row: &Value| row["Service"]["ID"].as_str().unwrap().to_owned();
-    rows.map(id).collect()
+    rows.iter().map(id).collect()
 }
 
 /// The requests that Prometheus sends for `consul_sd_configs`.
@@ -73,6 +73,7 @@ mod prometheus {
         for field in ["Node", "Address", "Datacenter", "Meta", "TaggedAddresses"] {
             assert!(!row["Node"][field].is_null(), "{field} in {row}");
         }
+
         // Only instances with both tags match. Registering another such instance wakes the watch.
         let waiting = watch(address, format!("{WEB}&index={}", instances.index()));
         agent.register(web("web-2", &["v1", "metrics", "x"])).await;
@@ -85,8 +86,8 @@ mod prometheus {
         agent.put("/v1/agent/service/deregister/web-2", Value::Null).await;
         let mut after = await_wakeup(waiting).await;
         while after.json().get("web").is_some() {
-            after =
-                await_wakeup(watch(address, format!("{SERVICES}&index={}", after.index()))).await;
+            let waiting = watch(address, format!("{SERVICES}&index={}", after.index()));
+            after = await_wakeup(waiting).await;
         }
         agent.stop().await;
     }
@@ -97,9 +98,11 @@ mod prometheus {
         agent.register(web("web-1", &["metrics", "v1"])).await;
         let path = "/v1/health/service/web?stale=&tag=metrics&tag=v1";
         let first = get(agent.http_address(), path).await;
+
         let start = monotonic();
-        let second = format!("{path}&index={}&wait=1600ms", first.index());
-        let second = get(agent.http_address(), &second).await;
+        let blocking_path = format!("{path}&index={}&wait=1600ms", first.index());
+        let second = get(agent.http_address(), &blocking_path).await;
+
         // Prometheus gives up on a request 15 s after its wait time has passed. The server adds
         // jitter of at most 1/16 of the wait time, which must fit in those 15 s.
         assert!(start.elapsed() >= Duration::from_millis(1_600));
@@ -123,6 +126,7 @@ mod prometheus {
         let agent = TestAgent::with_config(r#"{"node_meta": {"rack": "a"}}"#).await;
         let address = agent.http_address();
         agent.register(web("web-1", &[])).await;
+
         let services = get(address, &format!("{SERVICES}&node-meta=rack:a&index=0")).await;
         assert_eq!(services.json()["web"], json!([]));
         let services = get(address, &format!("{SERVICES}&node-meta=rack:b&index=0")).await;
@@ -137,6 +141,17 @@ mod prometheus {
 mod traefik {
     use super::*;
 
+    /// Returns the node name and the instance ID of each row, given the JSON pointers to them.
+    fn order(rows: &Value, node_pointer: &str, id_pointer: &str) -> Vec<String> {
+        let mut instances = Vec::new();
+        for row in rows.as_array().unwrap() {
+            let node = row.pointer(node_pointer).unwrap();
+            let id = row.pointer(id_pointer).unwrap();
+            instances.push(format!("{node} {id}"));
+        }
+        instances
+    }
+
     #[tokio::test]
     async fn catalog_and_health_rows_can_be_matched_by_position() {
         let agent = TestAgent::start_registered().await;
@@ -149,20 +164,19 @@ mod traefik {
                 "Check": {"CheckID": id, "Name": "c", "Status": "passing", "ServiceID": id}});
             agent.register_in_catalog(body).await;
         }
+
         let services = get(address, "/v1/catalog/services?stale=").await;
         assert_eq!(services.json()["web"], json!(["traefik.enable=true"]));
+
         for parameters in ["stale=", "consistent=", "cached=", "tag=traefik.enable%3Dtrue&stale="] {
             let path = |group: &str| format!("/v1/{group}/service/web?{parameters}");
             let catalog = get(address, &path("catalog")).await.json();
             let health = get(address, &path("health")).await.json();
-            let key = |node: &Value, id: &Value| format!("{node} {id}");
-            let catalog = catalog.as_array().unwrap().iter();
-            let catalog: Vec<_> = catalog.map(|row| key(&row["Node"], &row["ServiceID"])).collect();
-            let health = health.as_array().unwrap().iter();
-            let health: Vec<_> =
-                health.map(|row| key(&row["Node"]["Node"], &row["Service"]["ID"])).collect();
-            assert_eq!(catalog.len(), 5, "{parameters}");
-            assert_eq!(catalog, health, "{parameters}");
+
+            let catalog_order = order(&catalog, "/Node", "/ServiceID");
+            let health_order = order(&health, "/Node/Node", "/Service/ID");
+            assert_eq!(catalog_order.len(), 5, "{parameters}");
+            assert_eq!(catalog_order, health_order, "{parameters}");
         }
         agent.stop().await;
     }
@@ -174,12 +188,14 @@ mod traefik {
         agent.register(web("web-1", &["a"])).await;
         let path = "/v1/health/service/web?stale=&tag=a";
         let first = get(address, path).await;
+
         let waiting = watch(address, format!("{path}&index={}&wait=300000ms", first.index()));
         agent.put("/v1/agent/check/fail/service:web-1", Value::Null).await;
+
         let after = await_wakeup(waiting).await.json();
-        let failing = after[0]["Checks"].as_array().unwrap().iter();
-        let mut failing = failing.filter(|check| check["Status"] == "critical");
-        assert_eq!(failing.next().unwrap()["CheckID"], "service:web-1");
+        let checks = after[0]["Checks"].as_array().unwrap();
+        let failing = checks.iter().find(|check| check["Status"] == "critical").unwrap();
+        assert_eq!(failing["CheckID"], "service:web-1");
         agent.stop().await;
     }
 }
@@ -197,7 +213,7 @@ mod spring_cloud {
         })
     }
 
-    fn ttl() -> Value {
+    fn ttl_check() -> Value {
         json!({"Script": null, "DockerContainerID": null, "Shell": null, "Interval": null,
                "TTL": "30s", "HTTP": null, "Method": null, "Header": {}, "TCP": null,
                "Timeout": null, "DeregisterCriticalServiceAfter": "10m", "TLSSkipVerify": null,
@@ -208,19 +224,23 @@ mod spring_cloud {
     async fn registers_with_nulls_and_sends_heartbeats() {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
-        let mut check = ttl();
+        let mut check = ttl_check();
+
         // Consul removed `Script` in 1.1, so the field is rejected even when it is null.
         let rejected =
             put(address, "/v1/agent/service/register", &registration(&check).to_string()).await;
         assert_eq!(rejected.status, 400, "{}", rejected.text());
+
         check.as_object_mut().unwrap().remove("Script");
         let path = "/v1/agent/service/register?token=";
         let reply = put(address, path, &registration(&check).to_string()).await;
         assert_eq!((reply.status, reply.body.len()), (200, 0), "{}", reply.text());
+
         let heartbeat = put(address, "/v1/agent/check/pass/service:orders-8080?note=", "").await;
         assert_eq!(heartbeat.status, 200);
         let healthy = "/v1/health/service/orders?passing=true&tag=&token=&dc=";
         assert_eq!(ids(&get(address, healthy).await), ["orders-8080"]);
+
         let deregistered =
             put(address, "/v1/agent/service/deregister/orders-8080?token=", "").await;
         assert_eq!(deregistered.status, 200);
@@ -237,6 +257,7 @@ mod spring_cloud {
             "Header": {"X-Config-Token": ["abc"]}, "Timeout": "5s", "TLSSkipVerify": false,
             "DeregisterCriticalServiceAfter": "60s"});
         agent.register(registration(&check)).await;
+
         let checks = get(agent.http_address(), "/v1/agent/checks").await.json();
         assert_eq!(checks["service:orders-8080"]["Type"], "http");
         assert_eq!(checks["service:orders-8080"]["Status"], "critical");
@@ -249,19 +270,24 @@ mod spring_cloud {
     async fn sets_and_reads_a_status_through_maintenance() {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
-        let mut check = ttl();
+        let mut check = ttl_check();
         check.as_object_mut().unwrap().remove("Script");
         agent.register(registration(&check)).await;
         let path = "/v1/agent/service/maintenance/orders-8080?enable=";
         let maintenance_statuses = async || {
             let checks = get(address, "/v1/health/checks/orders").await.json();
-            let checks = checks.as_array().unwrap().iter();
-            let maintenance_statuses =
-                checks.filter(|check| check["Name"] == "Service Maintenance Mode");
-            maintenance_statuses.map(|check| check["Status"].clone()).collect::<Vec<_>>()
+            checks
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter(|check| check["Name"] == "Service Maintenance Mode")
+                .map(|check| check["Status"].clone())
+                .collect::<Vec<_>>()
         };
+
         assert_eq!(put(address, &format!("{path}true"), "").await.status, 200);
         assert_eq!(maintenance_statuses().await, ["critical"]);
+
         assert_eq!(put(address, &format!("{path}false"), "").await.status, 200);
         assert!(maintenance_statuses().await.is_empty());
         agent.stop().await;
@@ -275,10 +301,12 @@ mod spring_cloud {
         let first = get(address, "/v1/catalog/services?wait=2s&token=").await;
         let text = first.header("X-Consul-Index").unwrap();
         assert!(text.parse::<u64>().unwrap() > 0);
+
         let waiting =
             watch(address, format!("/v1/catalog/services?wait=2s&index={}&token=", first.index()));
         agent.register(web("web-1", &[])).await;
         assert!(await_wakeup(waiting).await.json().get("web").is_some());
+
         let leader = get(address, "/v1/status/leader").await.json();
         assert!(leader.as_str().unwrap().parse::<SocketAddr>().is_ok());
         let agent_self = get(address, "/v1/agent/self").await.json();
@@ -303,6 +331,7 @@ mod consul_template {
         for check in first.json()[0]["Checks"].as_array().unwrap() {
             assert!(known.contains(&check["Status"].as_str().unwrap()), "{check}");
         }
+
         let waiting = watch(address, format!("{path}&index={}&wait=60000ms", first.index()));
         agent.put("/v1/agent/check/warn/service:web-1", Value::Null).await;
         assert!(ids(&await_wakeup(waiting).await).is_empty());
@@ -315,9 +344,11 @@ mod consul_template {
         let address = agent.http_address();
         let current = get(address, "/v1/catalog/nodes?stale=").await;
         let future_index = current.index() + 1_000;
+
         let start = monotonic();
         let path = format!("/v1/catalog/nodes?stale=&index={future_index}&wait=800ms");
         let reply = get(address, &path).await;
+
         // A query whose `index` parameter is higher than the current `X-Consul-Index` blocks for
         // its wait time, but for at most a second. It then returns the current index.
         assert!(start.elapsed() >= Duration::from_millis(800));

@@ -291,6 +291,24 @@ fn generate(description: &str, number: usize, session: &str) -> Value {
     }
 }
 
+/// Returns the field at `path`, whose keys are separated by dots.
+fn get_field<'a>(object: &'a Value, path: &str) -> &'a Value {
+    let mut field = object;
+    for key in path.split('.') {
+        field = &field[key];
+    }
+    field
+}
+
+/// Sets the field at `path`, and creates the objects that enclose it.
+fn set_field(object: &mut Value, path: &str, value: Value) {
+    let mut field = object;
+    for key in path.split('.') {
+        field = &mut field[key];
+    }
+    *field = value;
+}
+
 /// Returns the ID that a write has generated, if any.
 fn generated_id(reply: &Reply) -> Option<String> {
     let body: Value = serde_json::from_slice(&reply.body).ok()?;
@@ -309,25 +327,28 @@ struct Fixture {
     agent: AgentProcess,
     address: SocketAddr,
     session: String,
-    cases: usize,
+    case_count: usize,
     written: Vec<Written>,
 }
 
 impl Fixture {
     async fn start() -> Self {
         let agent = AgentProcess::start(program(), &["-dev", "-log-level=warn"]).await;
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, agent.ports().0));
+        let http_port = agent.ports().0;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, http_port));
+
         let host = json!({
             "Node": "host", "Address": "10.0.0.1", "Service": {"Service": "owner"},
             "Check": {"CheckID": "alive", "Status": "passing"},
         });
         let reply = send(address, "PUT catalog/register", &host.to_string()).await;
         assert_eq!(reply.status, 200, "{}", reply.text());
+
         Self {
             agent,
             address,
             session: create_session(address, json!({"Node": "host", "NodeChecks": []})).await,
-            cases: 0,
+            case_count: 0,
             written: Vec::new(),
         }
     }
@@ -336,30 +357,31 @@ impl Fixture {
     async fn check_field(&mut self, endpoint: Endpoint, line: &str) {
         let (path, rest) = line.split_once(' ').unwrap();
         let (outcome, description) = rest.split_once(' ').unwrap();
-        self.cases += 1;
-        let name = format!("object{}", self.cases);
-        let value = generate(description, self.cases, &self.session);
+
+        self.case_count += 1;
+        let name = format!("object{}", self.case_count);
+        let value = generate(description, self.case_count, &self.session);
         let mut object = endpoint.minimal_object(&name);
-        *path.split('.').fold(&mut object, |parent, key| &mut parent[key]) = value.clone();
+        set_field(&mut object, path, value.clone());
 
         let reply = endpoint.write(self.address, object).await;
+        // A field that need not be stored may be refused.
         if reply.status == 400 && outcome != "stored" {
             return;
         }
         assert_eq!(reply.status, 200, "{endpoint:?} {line}: {}", reply.text());
+
         let id = generated_id(&reply).unwrap_or(name);
         let returned = endpoint.read(self.address, &id).await;
         match outcome {
-            "stored" => {
-                let found = path.split('.').fold(&returned, |parent, key| &parent[key]);
-                assert_eq!(*found, value, "{endpoint:?} {line}");
-            }
+            "stored" => assert_eq!(*get_field(&returned, path), value, "{endpoint:?} {line}"),
             "reported" => {
                 self.agent.wait_for_line(&["WARN", path, "was ignored"]).await;
             }
             _ => assert_eq!(outcome, "derived"),
         }
 
+        // What herald returns can be written again, and then reads back the same.
         let reply = endpoint.write(self.address, returned.clone()).await;
         assert_eq!(reply.status, 200, "{endpoint:?} {returned}: {}", reply.text());
         let id = generated_id(&reply).unwrap_or(id);
@@ -370,6 +392,7 @@ impl Fixture {
 
     async fn save_and_restore(&self) {
         let archive = send(self.address, "GET snapshot", "").await.body;
+
         let length = archive.len();
         let head = format!(
             "PUT /v1/snapshot HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n"
