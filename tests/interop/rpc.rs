@@ -138,9 +138,8 @@ impl Pair {
         loop {
             let direct = self.server.get(path).await;
             let forwarded = self.agent.get(path).await;
-            if comparable(&forwarded) == comparable(&direct)
-                || herald_runtime::clock::now() > deadline
-            {
+            let is_match = comparable(&forwarded) == comparable(&direct);
+            if is_match || herald_runtime::clock::now() > deadline {
                 assert_eq!(comparable(&forwarded), comparable(&direct), "{path}");
                 return forwarded;
             }
@@ -149,10 +148,21 @@ impl Pair {
     }
 }
 
-/// Returns the parts of a response that must match.
-fn comparable(reply: &Reply) -> (u16, Option<&str>, Value) {
+/// The parts of a response that must match.
+#[derive(Debug, PartialEq)]
+struct ComparableReply<'a> {
+    status: u16,
+    index: Option<&'a str>,
+    body: Value,
+}
+
+fn comparable(reply: &Reply) -> ComparableReply<'_> {
     let body = serde_json::from_slice(&reply.body).unwrap_or_else(|_| json!(reply.text()));
-    (reply.status, reply.header("X-Consul-Index"), without_later_fields(body))
+    ComparableReply {
+        status: reply.status,
+        index: reply.header("X-Consul-Index"),
+        body: without_later_fields(body),
+    }
 }
 
 /// Waits until `agent` returns exactly these records, in any order. An empty list means NXDOMAIN.
@@ -166,11 +176,12 @@ async fn wait_for_answer(agent: &HttpAgent, question: &str, code: &str, expected
     let deadline = herald_runtime::clock::now() + Duration::from_secs(15);
     loop {
         let answer = agent.query(question).await;
-        let actual = (format!("{:?}", answer.code()), answer.data());
-        let is_match = actual.0 == code && actual.1 == expected;
+        let actual_code = format!("{:?}", answer.code());
+        let records = answer.data();
+        let is_match = actual_code == code && records == expected;
         if is_match || herald_runtime::clock::now() > deadline {
-            assert_eq!(actual.0, code, "{question}: {:?}", actual.1);
-            assert_eq!(actual.1, expected, "{question}");
+            assert_eq!(actual_code, code, "{question}: {records:?}");
+            assert_eq!(records, expected, "{question}");
             return;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

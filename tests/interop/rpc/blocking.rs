@@ -37,6 +37,7 @@ async fn blocking_query_wakes_only_for_its_own_service() {
     register(&pair, "web", "web-1").await;
     let path = "/v1/health/service/web";
     let index = index_of(&pair, path, 1).await;
+
     // A change to another service does not wake the query.
     let blocking = format!("{path}?index={index}&wait=2s");
     let started = monotonic();
@@ -44,6 +45,7 @@ async fn blocking_query_wakes_only_for_its_own_service() {
     assert_eq!(reply.index(), index);
     assert!(started.elapsed() >= Duration::from_secs(2));
     assert!(started.elapsed() < Duration::from_secs(10));
+
     // A change to the watched service wakes the query.
     let blocking = format!("{path}?index={index}&wait=15s");
     let started = monotonic();
@@ -51,9 +53,8 @@ async fn blocking_query_wakes_only_for_its_own_service() {
     assert!(started.elapsed() < Duration::from_secs(10));
     assert!(reply.index() > index);
     assert_eq!(reply.json().as_array().unwrap().len(), 2);
-    let header = |name| reply.header(name);
-    assert_eq!(header("X-Consul-KnownLeader"), Some("true"));
-    assert_eq!(header("X-Consul-LastContact"), Some("0"));
+    assert_eq!(reply.header("X-Consul-KnownLeader"), Some("true"));
+    assert_eq!(reply.header("X-Consul-LastContact"), Some("0"));
 }
 
 #[tokio::test]
@@ -67,6 +68,7 @@ async fn blocking_query_on_a_missing_service_wakes_on_registration() {
         let (reply, ()) = tokio::join!(pair.agent.get(&blocking), register(&pair, "new", "new-1"));
         assert_eq!(reply.json().as_array().unwrap().len(), 1, "{path}");
         assert!(reply.index() > index, "{path}");
+
         pair.put_ok("/v1/agent/service/deregister/new-1").await;
         pair.wait_for_count("new", "", 0).await;
     }
@@ -76,28 +78,27 @@ async fn blocking_query_on_a_missing_service_wakes_on_registration() {
 #[ignore = "needs Consul"]
 async fn list_endpoints_support_blocking_queries() {
     let pair = pair().await;
-    for (number, path) in [
+    let paths = [
         "/v1/catalog/services",
         "/v1/catalog/node/c",
         "/v1/health/node/c",
         "/v1/health/state/any",
         "/v1/internal/ui/services",
         "/v1/internal/ui/nodes",
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let before = pair.agent.get(path).await;
-        let index = before.index();
+    ];
+    for (number, path) in paths.into_iter().enumerate() {
+        let index = pair.agent.get(path).await.index();
         let id = format!("s-{number}");
         let blocking = format!("{path}?index={index}&wait=15s");
         let change = pair.register(json!({"Name": id, "Port": 80, "Check": {"TTL": "1h"}}));
         let started = monotonic();
         let (reply, ()) = tokio::join!(pair.agent.get(&blocking), change);
+
         assert!(started.elapsed() < Duration::from_secs(10), "{path}");
         assert!(reply.index() > index, "{path}");
         assert!(reply.text().contains(&id), "{path}: {}", reply.text());
     }
+
     // The node list changes only when a node is registered, so it needs a different write.
     let path = "/v1/catalog/nodes";
     let index = pair.agent.get(path).await.index();
@@ -114,12 +115,14 @@ async fn agent_cache_follows_changes_at_the_server() {
     let pair = pair().await;
     register(&pair, "web", "web-1").await;
     pair.wait_for_count("web", "", 1).await;
+
     let path = "/v1/health/service/web?cached";
     let first = pair.agent.get(path).await;
     assert_eq!(first.header("X-Cache"), Some("MISS"));
     let second = pair.agent.get(path).await;
     assert_eq!(second.header("X-Cache"), Some("HIT"));
     assert_eq!(second.json(), first.json());
+
     register(&pair, "web", "web-2").await;
     wait_within(10, "the cache has the second instance", async || {
         let reply = pair.agent.get(path).await;
@@ -142,12 +145,14 @@ async fn many_blocking_queries_do_not_stall_other_calls() {
         let path = format!("{path}?index={index}&wait=20s");
         blocking.spawn(async move { http::get(address, &path).await });
     }
+
     // The agent's other calls still go through.
     for number in 0..5 {
         register(&pair, "other", &format!("other-{number}")).await;
     }
     pair.wait_for_count("other", "", 5).await;
     assert_eq!(pair.agent.get("/v1/catalog/nodes").await.status, 200);
+
     register(&pair, "web", "web-2").await;
     while let Some(reply) = blocking.join_next().await {
         let reply = reply.unwrap();

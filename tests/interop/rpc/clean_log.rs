@@ -4,9 +4,9 @@
 //! (`pair.agent`), which joins it. In a control run (`is_control`), a Consul server takes the place
 //! of the herald server.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::{is_control, pair, wait_within};
+use super::{Pair, is_control, join, pair, wait_within};
 
 /// Warnings that are expected with a herald server and with a Consul server alike.
 const EXPECTED_WARNINGS: &[&str] = &[
@@ -34,6 +34,7 @@ async fn normal_run_leaves_no_warnings_in_the_agent_log() {
         pair.put_ok(&format!("/v1/agent/check/{state}/beat")).await;
     }
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
+
     for path in [
         "/v1/health/service/web",
         "/v1/health/service/web?cached",
@@ -52,6 +53,7 @@ async fn normal_run_leaves_no_warnings_in_the_agent_log() {
     for question in ["web.service.consul SRV", "c.node.consul A", "consul NS"] {
         pair.agent.query(question).await;
     }
+
     pair.put_ok("/v1/agent/maintenance?enable=true").await;
     pair.put_ok("/v1/agent/maintenance?enable=false").await;
     pair.put_ok("/v1/agent/service/deregister/web-1").await;
@@ -61,15 +63,24 @@ async fn normal_run_leaves_no_warnings_in_the_agent_log() {
         pair.server.get("/v1/coordinate/node/c").await.status == 200
     })
     .await;
+
     let log = pair.agent.process.log();
     assert!(log.contains("Synced service"), "the agent's log was not captured");
     // The agent starts without a server, and logs sync failures until it finds one. Ignore that
     // part of the log.
-    let (_, log) = log.split_once("adding server").unwrap();
-    assert_eq!(unexpected_warnings(log), Vec::<&str>::new());
+    let (_, after_join) = log.split_once("adding server").unwrap();
+    assert_eq!(unexpected_warnings(after_join), Vec::<&str>::new());
     if !is_control() {
         assert_eq!(unexpected_warnings(&pair.server.process.log()), Vec::<&str>::new());
     }
+}
+
+/// Waits until the server has `service`, and returns the service's `ModifyIndex`.
+async fn modify_index(pair: &Pair, service: &Value) -> Value {
+    let name = service["Name"].as_str().unwrap();
+    pair.wait_for_count(name, "", 1).await;
+    let rows = pair.server.get(&format!("/v1/health/service/{name}")).await.json();
+    rows[0]["Service"]["ModifyIndex"].clone()
 }
 
 #[tokio::test]
@@ -89,33 +100,29 @@ async fn anti_entropy_finds_services_in_sync_and_rewrites_none() {
     for service in &services {
         pair.register(service.clone()).await;
     }
-    // This closure waits until the server has `service`, and returns the service's `ModifyIndex`.
-    let index = async |pair: &super::Pair, service: &serde_json::Value| {
-        let name = service["Name"].as_str().unwrap();
-        pair.wait_for_count(name, "", 1).await;
-        let path = format!("/v1/health/service/{name}");
-        pair.server.get(&path).await.json()[0]["Service"]["ModifyIndex"].clone()
-    };
-    let mut written = Vec::new();
+    let mut indexes = Vec::new();
     for service in &services {
-        written.push(index(&pair, service).await);
+        indexes.push(modify_index(&pair, service).await);
     }
+
     // After a restart, the agent compares all its persisted services with the server's catalog.
     pair.agent.process.kill().unwrap();
-    let before = pair.agent.process.log().len();
+    let restart_offset = pair.agent.process.log().len();
     pair.agent.restart().await;
-    super::join(&pair.agent, pair.server.address).await;
+    join(&pair.agent, pair.server.address).await;
     // The agent logs "Service in sync" for an unchanged service, and "Synced service" for one that
     // it rewrites.
     wait_within(60, "every service was compared", async || {
         let log = pair.agent.process.log();
-        log[before..].matches("Service in sync").count() >= services.len()
-            || log[before..].contains("Synced service")
+        let since_restart = &log[restart_offset..];
+        since_restart.matches("Service in sync").count() >= services.len()
+            || since_restart.contains("Synced service")
     })
     .await;
+
     let log = pair.agent.process.log();
-    assert!(!log[before..].contains("Synced service"));
-    for (service, before) in services.iter().zip(&written) {
-        assert_eq!(index(&pair, service).await, *before, "{service}");
+    assert!(!log[restart_offset..].contains("Synced service"));
+    for (service, index) in services.iter().zip(indexes) {
+        assert_eq!(modify_index(&pair, service).await, index, "{service}");
     }
 }

@@ -28,15 +28,18 @@ async fn unsupported_methods_fail_immediately() {
     let pair = pair().await;
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"})).await;
     let no_body = Value::Null;
+
     // Agents poll these, and would log an error each time.
     for path in ["/v1/config/service-defaults", "/v1/connect/intentions"] {
         let reply = request_with_deadline(&pair, "GET", path, &no_body).await;
         assert_eq!((reply.status, reply.json()), (200, json!([])), "{path}");
     }
+
     let reply = request_with_deadline(&pair, "GET", "/v1/discovery-chain/web", &no_body).await;
     let error = reply.text();
     assert_eq!(reply.status, 500, "{error}");
     assert!(error.contains("rpc: can't find") && error.contains("DiscoveryChain.Get"), "{error}");
+
     // Features that Consul can disable (ACLs and Connect) are reported as disabled, and an unknown
     // prepared query is not found.
     for (path, status) in
@@ -46,6 +49,7 @@ async fn unsupported_methods_fail_immediately() {
         assert_eq!(reply.status, status, "{path}: {}", reply.text());
     }
     assert_eq!(format!("{:?}", pair.agent.query("none.query.consul A").await.code()), "NXDomain");
+
     // Other calls still work over the same connection.
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
     assert_eq!(pair.wait_for_same_response("/v1/health/service/web").await.status, 200);
@@ -83,6 +87,7 @@ async fn errors_have_consuls_messages() {
         assert_eq!(reply.status, 500, "{path} {body}: {actual}");
         assert!(actual.contains(expected), "{path} {body}: {actual}");
     };
+
     for (path, expected) in [
         (
             "/v1/health/service/web?filter=(",
@@ -93,15 +98,19 @@ async fn errors_have_consuls_messages() {
     ] {
         assert_rejected("GET", path, &Value::Null, expected).await;
     }
+
     for (body, expected) in &invalid_registrations() {
         assert_rejected("PUT", "/v1/catalog/register", body, expected).await;
     }
+
     let text = "rpc error making call: Must provide node";
     assert_rejected("PUT", "/v1/catalog/deregister", &json!({}), text).await;
+
     let body = json!({"Node": "c", "Coord": {"Vec": [0.0], "Error": 1.0}});
     let text = "rpc error making call: incompatible coordinate";
     assert_rejected("PUT", "/v1/coordinate/update", &body, text).await;
     assert!(!pair.server.has_node("ext").await, "nothing has changed");
+
     let missing = pair.agent.query("web.service.dc9.consul A").await;
     assert_eq!(format!("{:?}", missing.code()), "NXDomain");
 }

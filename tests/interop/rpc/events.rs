@@ -31,12 +31,14 @@ async fn events_go_both_ways() {
     // "bm93" is "now" in base64.
     assert_eq!(wait_for_event(&pair.server, "deploy").await, "bm93");
     assert_eq!(wait_for_event(&pair.agent, "deploy").await, "bm93");
+
     let path = "/v1/event/fire/drain?node=%5Ec$";
     let fired = pair.agent.put(path, &Value::Null).await;
     assert_eq!(fired.status, 200, "{}", fired.text());
     assert_eq!(fired.json()["NodeFilter"], "^c$");
     // The filter matches only the agent, so the server does not list this event.
     assert_eq!(wait_for_event(&pair.agent, "drain").await, Value::Null);
+
     let path = "/v1/event/fire/back";
     let fired = pair.server.put(path, &json!("it is")).await;
     assert_eq!(fired.status, 200, "{}", fired.text());
@@ -58,18 +60,20 @@ async fn agent_and_server_list_each_other_as_members() {
         let listed = agent.run(&["members"]).await;
         assert_eq!(listed.code, 0, "{}", listed.err);
         for row in expected {
-            let mut lines = listed.out.lines();
-            let line = lines.find(|line| line.split_whitespace().take(4).eq(row));
-            assert!(line.is_some(), "{row:?} is not in\n{}", listed.out);
+            let is_listed = listed.out.lines().any(|line| line.split_whitespace().take(4).eq(row));
+            assert!(is_listed, "{row:?} is not in\n{}", listed.out);
         }
     }
+
     // The agent reports that it knows one server.
     let agent_self = pair.agent.get("/v1/agent/self").await.json();
     assert_eq!(agent_self["Stats"]["consul"]["known_servers"], "1");
+
     let nodes = pair.agent.run(&["catalog", "nodes"]).await;
     assert_eq!(nodes.code, 0, "{}", nodes.err);
     // The output is a heading and two nodes.
     assert_eq!(nodes.out.lines().count(), 3, "{}", nodes.out);
+
     let services = pair.agent.run(&["catalog", "services", "-tags"]).await;
     assert_eq!(services.code, 0, "{}", services.err);
     assert!(services.out.starts_with("consul"), "{}", services.out);

@@ -17,6 +17,7 @@ async fn agent_forwards_keys_sessions_and_transactions() {
         send(address, "GET health/node/c", "").await.json()[0].is_object()
     })
     .await;
+
     let id = create_session(address, json!({"TTL": "1h", "Behavior": "delete"})).await;
     assert!(try_acquire(address, "a/lock", &id).await);
     assert_eq!(status_and_text(address, "PUT kv/a/b/c?flags=7&cas=0", "v").await, "200 true");
@@ -39,8 +40,8 @@ async fn agent_forwards_keys_sessions_and_transactions() {
     // exists.
     assert_eq!(transact(address, &[kv_op("cas", "t")]).await.status, 409);
 
-    let blocking_read =
-        format!("GET kv/a/lock?index={}", send(address, "GET kv/a/lock", "").await.index());
+    let index = send(address, "GET kv/a/lock", "").await.index();
+    let blocking_read = format!("GET kv/a/lock?index={index}");
     // With the behaviour `delete`, destroying the session deletes the key that it has locked.
     let destroy = format!("PUT session/destroy/{id}");
     let (deleted, _) = tokio::join!(send(address, &blocking_read, ""), send(address, &destroy, ""));

@@ -23,18 +23,17 @@ async fn register(pair: &Pair, number: u8) {
 }
 
 /// Returns the IDs of all checks that the server has for the agent's node.
-async fn checks(pair: &Pair) -> Vec<String> {
+async fn check_ids(pair: &Pair) -> Vec<String> {
     let checks = pair.server.get("/v1/health/node/c").await.json();
-    let checks = checks.as_array().unwrap().iter();
-    checks.map(|check| check["CheckID"].as_str().unwrap().to_owned()).collect()
+    let id = |check: &Value| check["CheckID"].as_str().unwrap().to_owned();
+    checks.as_array().unwrap().iter().map(id).collect()
 }
 
 /// Returns the status of the agent's `serfHealth` check.
 async fn serf_health(pair: &Pair) -> Value {
     let checks = pair.server.get("/v1/health/node/c").await.json();
-    let mut checks = checks.as_array().unwrap().iter();
-    let found = checks.find(|check| check["CheckID"] == "serfHealth");
-    found.map_or(Value::Null, |check| check["Status"].clone())
+    let check = checks.as_array().unwrap().iter().find(|check| check["CheckID"] == "serfHealth");
+    check.expect("the node has a `serfHealth` check")["Status"].clone()
 }
 
 #[tokio::test]
@@ -46,6 +45,7 @@ async fn maintenance_removes_and_restores_a_service_or_the_node() {
     let question = "web.service.consul A";
     let both: &[&str] = &["10.1.0.1", "10.1.0.2"];
     pair.wait_for_records(question, both).await;
+
     let path = "/v1/agent/service/maintenance/web-1";
     pair.put_ok(&format!("{path}?enable=true&reason=upgrade")).await;
     pair.wait_for_records(question, &["10.1.0.2"]).await;
@@ -53,16 +53,19 @@ async fn maintenance_removes_and_restores_a_service_or_the_node() {
     assert_eq!(critical[0]["CheckID"], "_service_maintenance:web-1");
     assert_eq!(critical[0]["Notes"], "upgrade");
     assert_eq!(critical[0]["ServiceName"], "web");
+
     pair.put_ok(&format!("{path}?enable=false")).await;
     pair.wait_for_records(question, both).await;
+
     let finished = pair.agent.run(&["maint", "-enable", "-reason=disk"]).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
     pair.wait_for_no_eligible_instances(question).await;
-    assert!(checks(&pair).await.contains(&"_node_maintenance".into()));
+    assert!(check_ids(&pair).await.contains(&"_node_maintenance".into()));
+
     let finished = pair.agent.run(&["maint", "-disable"]).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
     pair.wait_for_records(question, both).await;
-    assert!(!checks(&pair).await.contains(&"_node_maintenance".into()));
+    assert!(!check_ids(&pair).await.contains(&"_node_maintenance".into()));
 }
 
 #[tokio::test]
@@ -82,16 +85,19 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     let question = "web.service.consul A";
     pair.wait_for_records(question, &["10.1.0.1", "10.1.0.2"]).await;
     // The checks are `serfHealth`, `disk`, `extra` and one for each instance.
-    wait_within(10, "all checks are in the catalog", async || checks(&pair).await.len() == 5).await;
+    wait_within(10, "all checks are in the catalog", async || check_ids(&pair).await.len() == 5)
+        .await;
+
     pair.put_ok("/v1/agent/check/deregister/disk").await;
     pair.put_ok("/v1/agent/service/deregister/web-1").await;
     pair.wait_for_records(question, &["10.1.0.2"]).await;
     wait_within(10, "the deregistered checks are gone", async || {
-        let mut remaining = checks(&pair).await;
+        let mut remaining = check_ids(&pair).await;
         remaining.sort();
         remaining == ["extra", "serfHealth", "service:web-2"]
     })
     .await;
+
     let finished = pair.agent.run(&["leave"]).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
     wait_for_status(&pair.server, "c", "left").await;
@@ -100,6 +106,7 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     pair.wait_for_records("c.node.consul A", &[]).await;
     let services = pair.server.get("/v1/catalog/services").await.json();
     assert_eq!(services["web"], Value::Null);
+
     // The agent can rejoin.
     wait_within(15, "the agent has exited", async || {
         pair.agent.process.exit_status().unwrap().is_some()
@@ -121,6 +128,7 @@ async fn killed_agent_is_omitted_from_dns_and_restores_its_services_on_restart()
     let question = "web.service.consul A";
     let both: &[&str] = &["10.1.0.1", "10.1.0.2"];
     pair.wait_for_records(question, both).await;
+
     // The agent must have saved the server in its serf snapshot, so that it rejoins when it
     // restarts.
     wait_until_persisted(&pair.agent, "h", &pair.server).await;
@@ -128,6 +136,7 @@ async fn killed_agent_is_omitted_from_dns_and_restores_its_services_on_restart()
     wait_for_status(&pair.server, "c", "failed").await;
     pair.wait_for_no_eligible_instances(question).await;
     assert_eq!(serf_health(&pair).await, "critical");
+
     // The failed agent's services stay in the catalog. Deregister one there, to check that the
     // agent restores it.
     pair.wait_for_count("web", "", 2).await;
@@ -135,6 +144,7 @@ async fn killed_agent_is_omitted_from_dns_and_restores_its_services_on_restart()
     let deregistered = pair.server.put("/v1/catalog/deregister", &body).await;
     assert_eq!(deregistered.status, 200, "{}", deregistered.text());
     pair.wait_for_count("web", "", 1).await;
+
     pair.agent.restart().await;
     wait_for_status(&pair.server, "c", "alive").await;
     pair.wait_for_records(question, both).await;
@@ -150,6 +160,7 @@ async fn agent_resyncs_everything_to_a_server_that_lost_its_catalog() {
     pair.wait_for_records(question, &["10.1.0.1"]).await;
     wait_until_persisted(&pair.server, "c", &pair.server).await;
     wait_until_persisted(&pair.agent, "h", &pair.server).await;
+
     pair.server.process.kill().unwrap();
     // Without a server, reads fail at once instead of waiting.
     let failed = pair.agent.get("/v1/health/service/web").await;
@@ -158,12 +169,14 @@ async fn agent_resyncs_everything_to_a_server_that_lost_its_catalog() {
     let failed = pair.agent.get("/v1/health/service/web").await;
     let expected = (500, "No known Consul servers");
     assert_eq!((failed.status, failed.text().as_str()), expected);
+
     // Delete the Raft data, or the server (herald or Consul) would restore its catalog on restart.
     let raft = pair.server.directory.0.join("data/raft");
     std::fs::remove_dir_all(&raft).unwrap();
     pair.server.restart().await;
     wait_for_status(&pair.agent, "h", "alive").await;
     wait_for_status(&pair.server, "c", "alive").await;
+
     wait_within(60, "the instance is back", async || {
         pair.server.query(question).await.data() == ["10.1.0.1"]
     })
@@ -180,15 +193,17 @@ async fn a_server_that_leaves_is_no_longer_known_to_the_agent() {
     let mut pair = pair().await;
     register(&pair, 1).await;
     pair.wait_for_count("web", "", 1).await;
+
     let finished = pair.server.run(&["leave"]).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
     wait_within(30, "the server has exited", async || {
         pair.server.process.exit_status().unwrap().is_some()
     })
     .await;
+
     wait_within(30, "the agent knows no server", async || {
         let reply = pair.agent.get("/v1/catalog/nodes").await;
-        (reply.status, reply.text().as_str()) == (500, "No known Consul servers")
+        reply.status == 500 && reply.text() == "No known Consul servers"
     })
     .await;
     assert_eq!(pair.agent.statuses().await["h"], "left");

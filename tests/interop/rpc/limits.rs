@@ -41,26 +41,26 @@ async fn responses_larger_than_the_yamux_window_arrive_intact() {
     while let Some(reply) = registering.join_next().await {
         assert_eq!(reply.unwrap().status, 200);
     }
+
     let reply = pair.wait_for_same_response("/v1/health/service/big").await;
     assert!(reply.body.len() > 3 * 256 * 1024, "{}", reply.body.len());
     assert_eq!(reply.json().as_array().unwrap().len(), 1_000);
+
     // Concurrent reads share the connection, and small ones are not starved.
     let mut reading = tokio::task::JoinSet::new();
     for number in 0..20 {
         let address = pair.agent.http();
-        let path = match number % 2 {
-            0 => "/v1/health/service/big",
-            _ => "/v1/catalog/datacenters",
+        let (path, expected_rows) = match number % 2 {
+            0 => ("/v1/health/service/big", 1_000),
+            _ => ("/v1/catalog/datacenters", 1),
         };
-        reading.spawn(async move { (path, http::get(address, path).await) });
+        reading.spawn(async move {
+            let reply = http::get(address, path).await;
+            assert_eq!(reply.status, 200, "{path}");
+            assert_eq!(reply.json().as_array().unwrap().len(), expected_rows, "{path}");
+        });
     }
-    while let Some(read) = reading.join_next().await {
-        let (path, reply) = read.unwrap();
-        assert_eq!(reply.status, 200, "{path}");
-        let count = reply.json().as_array().unwrap().len();
-        let expected = if path.ends_with("big") { 1_000 } else { 1 };
-        assert_eq!(count, expected, "{path}");
-    }
+    reading.join_all().await;
 }
 
 #[tokio::test]
@@ -69,20 +69,18 @@ async fn connection_survives_keepalive_pings() {
     let pair = pair().await;
     pair.register(json!({"Name": "web", "Port": 80})).await;
     pair.wait_for_count("web", "", 1).await;
+
     // The agent sends a keepalive ping every 30 s and closes the connection if the ping is not
     // answered within 10 s. A 42 s query outlasts both periods together.
     let path = "/v1/health/service/web";
     let index = pair.agent.get(path).await.index();
     let blocking_path = format!("{path}?index={index}&wait=42s");
-    let address = pair.agent.http();
     let started = monotonic();
-    let pending = async {
-        let mut connection = http::Connection::open(address).await;
-        let request = format!("GET {blocking_path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-        connection.send(request.as_bytes()).await;
-        connection.reply_within(Duration::from_secs(60)).await
-    };
-    let reply = pending.await.expect("a response");
+    let mut connection = http::Connection::open(pair.agent.http()).await;
+    let request = format!("GET {blocking_path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    connection.send(request.as_bytes()).await;
+    let reply = connection.reply_within(Duration::from_secs(60)).await.expect("a response");
+
     assert_eq!((reply.status, reply.index()), (200, index));
     assert!(started.elapsed() >= Duration::from_secs(42));
     let log = pair.agent.process.log();
@@ -93,12 +91,11 @@ async fn connection_survives_keepalive_pings() {
 #[ignore = "needs Consul"]
 async fn agents_see_each_other_through_the_server() {
     let pair = pair().await;
-    let address = loopback(3);
-    let second = HttpAgent::consul("d", address, Role::Client, json!({}));
-    let second = second.await;
+    let second = HttpAgent::consul("d", loopback(3), Role::Client, json!({})).await;
     // The second agent joins through the first, and discovers the server itself.
     join(&second, pair.agent.address).await;
     wait_for_status(&second, "h", "alive").await;
+
     for (agent, number) in [(&pair.agent, 1), (&second, 2)] {
         let body = json!({"ID": format!("web-{number}"), "Name": "web", "Port": 80,
             "Address": format!("10.1.0.{number}")});
@@ -109,6 +106,7 @@ async fn agents_see_each_other_through_the_server() {
         wait_for_records(agent, "web.service.consul A", &["10.1.0.1", "10.1.0.2"]).await;
         wait_for_records(agent, "d.node.consul A", &[&loopback(3).to_string()]).await;
     }
+
     // An updated registration replaces the old one.
     let body = json!({"ID": "web-2", "Name": "web", "Port": 81, "Tags": ["new"],
         "Address": "10.1.0.9"});
@@ -139,9 +137,11 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     pair.wait_for_count("web", "", 1).await;
     pair.wait_for_count("web-sidecar-proxy", "", 1).await;
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
+
     let path = "/v1/catalog/service/web-sidecar-proxy";
     wait_within(10, "both return the same row", async || {
-        let (forwarded, direct) = (pair.agent.get(path).await, pair.server.get(path).await);
+        let forwarded = pair.agent.get(path).await;
+        let direct = pair.server.get(path).await;
         without_proxy(&forwarded) == without_proxy(&direct)
     })
     .await;
@@ -150,22 +150,25 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     assert_eq!(row["ServiceKind"], "connect-proxy");
     // The agent gets back the proxy configuration that it registered.
     assert_eq!(row["ServiceProxy"]["Upstreams"][0]["DestinationName"], "db");
+
     // herald has no service mesh, so the proxy configuration has no effect, and herald warns the
     // operator.
     if !is_control() {
         let log = pair.server.process.log();
-        let warnings = log.lines().filter(|line| line.contains("mesh"));
-        let warnings: Vec<&str> =
-            warnings.filter(|line| line.contains("web-sidecar-proxy")).collect();
+        let warnings: Vec<&str> = log
+            .lines()
+            .filter(|line| line.contains("mesh") && line.contains("web-sidecar-proxy"))
+            .collect();
         assert_eq!(warnings.len(), 1, "{warnings:?}");
     }
+
     // The agent keeps making service mesh calls for the proxy, which herald does not support. They
     // do not affect its other calls.
     pair.register(json!({"Name": "db", "Port": 81})).await;
     pair.wait_for_count("db", "", 1).await;
     wait_within(10, "the agent has synced all services", async || {
-        pair.agent.get("/v1/catalog/node/c").await.json()["Services"].as_object().unwrap().len()
-            == 3
+        let node = pair.agent.get("/v1/catalog/node/c").await.json();
+        node["Services"].as_object().unwrap().len() == 3
     })
     .await;
 }
@@ -181,11 +184,13 @@ async fn services_resync_when_herald_replaces_a_consul_server() {
     let reply = agent.put("/v1/agent/service/register", &body).await;
     assert_eq!(reply.status, 200, "{}", reply.text());
     wait_for_records(&agent, "web.service.consul A", &["10.1.0.1"]).await;
+
     old.process.kill().unwrap();
     wait_for_status(&agent, "s", "failed").await;
     let server = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     join(&server, agent.address).await;
     wait_for_status(&agent, "h", "alive").await;
+
     // The agent runs a full sync when it discovers a new server.
     for agent in [&server, &agent] {
         wait_for_records(agent, "web.service.consul A", &["10.1.0.1"]).await;

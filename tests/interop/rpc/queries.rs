@@ -20,16 +20,19 @@ async fn agent_manages_and_executes_prepared_queries() {
         assert_eq!(reply.status, 200, "{method} {path}: {}", reply.text());
         reply
     };
+
     let mut query = json!({
         "Name": "web-", "Template": {"Type": "name_prefix_match"}, "DNS": {"TTL": "9s"},
         "Service": {"Service": "web", "Tags": ["${name.suffix}"], "Near": "_agent"},
     });
     let id = send("POST", "/v1/query", &query).await.json()["ID"].take();
     let path = format!("/v1/query/{}", id.as_str().unwrap());
+
     wait_for_records(&pair.agent, "web-a.query.consul A", &["10.1.0.1"]).await;
     wait_for_records(&pair.agent, "web-c.query.consul A", &[]).await;
     pair.wait_for_records("web-b.query.consul A", &["10.1.0.2"]).await;
     assert_eq!(pair.agent.query("web-a.query.consul A").await.message.answers[0].ttl, 9);
+
     for (path, pointer, expected) in [
         ("/v1/query", "/0/ID", &id),
         (&path, "/0/Service/Tags", &query["Service"]["Tags"]),
@@ -39,10 +42,12 @@ async fn agent_manages_and_executes_prepared_queries() {
     ] {
         assert_eq!(pair.agent.get(path).await.json().pointer(pointer), Some(expected), "{path}");
     }
+
     // Negate the tag, so that `web-a` now selects the instance without the tag `a`.
     query["Service"]["Tags"] = json!(["!${name.suffix}"]);
     send("PUT", &path, &query).await;
     wait_for_records(&pair.agent, "web-a.query.consul A", &["10.1.0.2"]).await;
+
     send("DELETE", &path, &Value::Null).await;
     assert_eq!(pair.agent.get(&path).await.status, 404);
     wait_for_records(&pair.agent, "web-a.query.consul A", &[]).await;

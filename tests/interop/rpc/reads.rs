@@ -25,6 +25,7 @@ async fn populated() -> Pair {
         }))
         .await;
     }
+
     let body = json!({
         "Node": "ext", "Address": "10.2.0.1", "NodeMeta": {"rack": "r2"},
         "TaggedAddresses": {"lan": "10.2.0.1"},
@@ -45,10 +46,10 @@ async fn populated() -> Pair {
 
 /// Returns the sorted instance IDs in a response.
 fn ids(reply: &Reply) -> Vec<String> {
-    let rows = reply.json();
-    let rows = rows.as_array().unwrap().iter();
+    let body = reply.json();
+    let rows = body.as_array().unwrap();
     let mut ids: Vec<String> =
-        rows.map(|row| row["Service"]["ID"].as_str().unwrap().to_owned()).collect();
+        rows.iter().map(|row| row["Service"]["ID"].as_str().unwrap().to_owned()).collect();
     ids.sort();
     ids
 }
@@ -80,8 +81,10 @@ async fn health_endpoints_match_for_all_parameters() {
         assert_eq!(reply.status, 200, "{query}: {}", reply.text());
         assert_eq!(ids(&reply), expected, "{query}");
     }
+
     let near = pair.agent.get("/v1/health/service/web?near=_agent").await;
     assert_eq!(ids(&near), all);
+
     for path in [
         "/v1/health/service/none",
         "/v1/health/node/c",
@@ -130,29 +133,33 @@ async fn catalog_endpoints_match_for_all_parameters() {
     ] {
         assert_eq!(pair.wait_for_same_response(path).await.status, 200, "{path}");
     }
+
     let leader = pair.agent.get("/v1/status/leader").await.json();
     assert_eq!(leader, format!("{}:8300", loopback(1)));
     let nodes = pair.agent.get("/v1/catalog/nodes").await.json();
-    let nodes = nodes.as_array().unwrap().iter();
-    let nodes: Vec<&Value> = nodes.map(|node| &node["Node"]).collect();
-    assert_eq!(nodes, ["c", "ext", "h"]);
+    let names: Vec<&Value> = nodes.as_array().unwrap().iter().map(|node| &node["Node"]).collect();
+    assert_eq!(names, ["c", "ext", "h"]);
+
     // No service uses the service mesh, so these lists are empty.
     for path in ["/v1/health/connect/web", "/v1/catalog/connect/web"] {
         let reply = pair.agent.get(path).await;
         assert_eq!((reply.status, reply.json()), (200, json!([])), "{path}");
     }
+
     // The endpoints for Consul's web UI have their own row format.
     let page = pair.agent.get("/v1/internal/ui/nodes").await.json();
-    let page = page.as_array().unwrap();
-    assert_eq!(page.len(), 3);
-    let agent_node = page.iter().find(|node| node["Node"] == "c").unwrap();
+    let node_rows = page.as_array().unwrap();
+    assert_eq!(node_rows.len(), 3);
+    let agent_node = node_rows.iter().find(|node| node["Node"] == "c").unwrap();
     assert_eq!(agent_node["Services"].as_array().unwrap().len(), 2);
     assert_eq!(agent_node["Checks"].as_array().unwrap().len(), 3);
+
     let page = pair.agent.get("/v1/internal/ui/node/ext").await.json();
     assert_eq!(page["Services"][0]["ID"], "web-3");
+
     let page = pair.agent.get("/v1/internal/ui/services").await.json();
-    let page = page.as_array().unwrap();
-    let web = page.iter().find(|service| service["Name"] == "web").unwrap();
+    let service_rows = page.as_array().unwrap();
+    let web = service_rows.iter().find(|service| service["Name"] == "web").unwrap();
     assert_eq!(web["Nodes"], json!(["c", "c", "ext"]));
     assert_eq!(web["ChecksWarning"], 1);
 }
@@ -196,17 +203,22 @@ async fn dns_answers_match() {
             wait_for_records(agent, question, expected).await;
         }
     }
+
     for question in ["web.service.consul ANY", "ext.node.consul ANY"] {
         let answer = pair.agent.query(question).await;
         let records = answer.message.answers.iter();
         let data: Vec<String> = records.map(|record| dig::format_rdata(&record.data)).collect();
         assert!(data.contains(&"10.2.0.1".to_owned()), "{question}: {data:?}");
     }
+
     // SRV targets come with glue records.
     let answer = pair.agent.query("web.service.consul SRV").await;
     let targets = answer.targets();
-    let glue = targets.iter().filter_map(|target| answer.glue(target));
-    let mut glue: Vec<String> = glue.map(|address| address.to_string()).collect();
+    let mut glue: Vec<String> = targets
+        .iter()
+        .filter_map(|target| answer.glue(target))
+        .map(|address| address.to_string())
+        .collect();
     glue.sort();
     assert_eq!(glue, instances);
 }
@@ -217,6 +229,7 @@ async fn coordinates_match_and_near_sorts_by_them() {
     let pair = populated().await;
     let missing = pair.agent.get("/v1/coordinate/node/none").await;
     assert_eq!(missing.status, 404, "{}", missing.text());
+
     // Wait until the catalog has a coordinate for the agent and for the server. The agent sends its
     // coordinate within half a minute.
     for node in ["c", "h"] {
@@ -227,11 +240,13 @@ async fn coordinates_match_and_near_sorts_by_them() {
         })
         .await;
     }
+
     let row = pair.wait_for_same_response("/v1/coordinate/node/c").await.json()[0].clone();
     assert_eq!(row["Segment"], "");
     assert_eq!(row["Coord"]["Vec"].as_array().unwrap().len(), 8);
     assert!(row["Coord"]["Error"].as_f64().unwrap() > 0.0);
     assert_eq!(pair.wait_for_same_response("/v1/coordinate/nodes").await.status, 200);
+
     // The node `ext` has no coordinate, so it sorts last, through the agent and at the server.
     let near = pair.agent.get("/v1/health/service/web?near=_agent").await;
     let rows = near.json();

@@ -25,6 +25,7 @@ async fn service_keeps_all_registered_fields() {
     }))
     .await;
     pair.wait_for_count("web", "", 1).await;
+
     let row = pair.server.get("/v1/health/service/web").await.json()[0].clone();
     let service = &row["Service"];
     for (key, expected) in [
@@ -41,6 +42,7 @@ async fn service_keeps_all_registered_fields() {
     }
     let wan = json!({"Address": "198.51.100.1", "Port": 80});
     assert_eq!(service["TaggedAddresses"]["wan"], wan);
+
     let node = &row["Node"];
     assert_eq!(node["Node"], "c");
     assert_eq!(node["Address"], loopback(2).to_string());
@@ -48,8 +50,9 @@ async fn service_keeps_all_registered_fields() {
     assert_eq!(node["TaggedAddresses"]["lan_ipv4"], loopback(2).to_string());
     let agent_self = pair.agent.get("/v1/agent/self").await.json();
     assert_eq!(node["ID"], agent_self["Config"]["NodeID"]);
+
     let checks = row["Checks"].as_array().unwrap();
-    let check = checks.iter().find(|it| it["CheckID"] == "web-ttl").unwrap();
+    let check = checks.iter().find(|check| check["CheckID"] == "web-ttl").unwrap();
     for (key, expected) in [
         ("Name", json!("alive")),
         ("Notes", json!("says so itself")),
@@ -61,11 +64,13 @@ async fn service_keeps_all_registered_fields() {
     ] {
         assert_eq!(check[key], expected, "{key}");
     }
+
     let listed = pair.server.get("/v1/catalog/services").await.json();
     let mut tags: Vec<&str> =
         listed["web"].as_array().unwrap().iter().map(|tag| tag.as_str().unwrap()).collect();
     tags.sort_unstable();
     assert_eq!(tags, ["primary", "v1"]);
+
     let row = pair.server.get("/v1/catalog/service/web").await.json()[0].clone();
     assert_eq!(row["ServiceAddress"], "10.1.0.1");
     assert_eq!(row["ServicePort"], 8080);
@@ -88,6 +93,7 @@ async fn ttl_check_states_reach_dns() {
     let target = "0a010001.addr.dc1.consul.";
     // The weight is 3 while the check is passing and 2 while it is warning.
     let srv = |weight: u8| format!("1 {weight} 8080 {target}");
+
     pair.put_ok("/v1/agent/check/pass/beat?note=fine").await;
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
     pair.wait_for_records("web.service.consul SRV", &[&srv(3)]).await;
@@ -96,13 +102,16 @@ async fn ttl_check_states_reach_dns() {
     pair.wait_for_records("v2.web.service.consul A", &[]).await;
     pair.wait_for_records("c.node.consul A", &[&loopback(2).to_string()]).await;
     wait_for_output(&pair, "beat", "fine").await;
+
     pair.put_ok("/v1/agent/check/warn/beat?note=slow").await;
     pair.wait_for_records("web.service.consul SRV", &[&srv(2)]).await;
     wait_for_output(&pair, "beat", "slow").await;
     pair.wait_for_count("web", "passing", 0).await;
+
     pair.put_ok("/v1/agent/check/fail/beat?note=down").await;
     pair.wait_for_no_eligible_instances("web.service.consul SRV").await;
     wait_for_output(&pair, "beat", "down").await;
+
     pair.put_ok("/v1/agent/check/pass/beat").await;
     pair.wait_for_records("web.service.consul SRV", &[&srv(3)]).await;
     pair.wait_for_count("web", "passing", 1).await;
@@ -111,9 +120,9 @@ async fn ttl_check_states_reach_dns() {
 /// Waits until the server has this output for one of the agent's checks.
 async fn wait_for_output(pair: &Pair, check: &str, expected: &str) {
     wait_within(10, &format!("{check} has the output {expected}"), async || {
-        let checks = pair.server.get("/v1/health/node/c").await.json();
-        let mut checks = checks.as_array().unwrap().iter();
-        checks.any(|row| row["CheckID"] == check && row["Output"] == expected)
+        let body = pair.server.get("/v1/health/node/c").await.json();
+        let checks = body.as_array().unwrap();
+        checks.iter().any(|row| row["CheckID"] == check && row["Output"] == expected)
     })
     .await;
 }
@@ -138,6 +147,7 @@ async fn http_check_results_reach_dns() {
     }))
     .await;
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
+
     healthy.store(false, Ordering::Relaxed);
     pair.wait_for_no_eligible_instances("web.service.consul A").await;
     let checks = pair.server.get("/v1/health/checks/web").await.json();
@@ -145,6 +155,7 @@ async fn http_check_results_reach_dns() {
     assert_eq!(checks[0]["Type"], "http");
     let output = checks[0]["Output"].as_str().unwrap();
     assert!(output.contains("503") && output.contains("ill"), "{output}");
+
     healthy.store(true, Ordering::Relaxed);
     pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
 }

@@ -65,11 +65,13 @@ async fn mutual_tls_works() {
     let [certificate, key] = authority.sign("c");
     let agent = json!({"cert_file": certificate, "key_file": key, "ca_file": ca,
         "verify_outgoing": true, "verify_server_hostname": true});
+
     let pair = pair_with(server, agent).await;
     assert_discovery_works(&pair).await;
+
     let body = pair.agent.get("/v1/agent/members").await.json();
-    let mut members = body.as_array().unwrap().iter();
-    let server_member = members.find(|member| member["Name"] == "h").unwrap();
+    let members = body.as_array().unwrap();
+    let server_member = members.iter().find(|member| member["Name"] == "h").unwrap();
     assert_eq!(server_member["Tags"]["use_tls"], "1");
 }
 
@@ -92,25 +94,29 @@ async fn key_rotation_on_the_server_reaches_the_agent() {
     let encrypted = json!({"encrypt": key});
     let pair = pair_with(encrypted.clone(), encrypted).await;
     assert_discovery_works(&pair).await;
+
     let new_key = "mP9wcGQXNFzUmqQAYyWnGWDFBxSQOgeAgBJHbbmnjgI=";
     // After each step, `keys` maps each key to the number of members that have it.
-    for (flag, keys) in [
-        ("-install", json!({key: 2, new_key: 2})),
-        ("-use", json!({key: 2, new_key: 2})),
-        ("-remove", json!({new_key: 2})),
+    for (flag, argument, keys) in [
+        ("-install", new_key, json!({key: 2, new_key: 2})),
+        ("-use", new_key, json!({key: 2, new_key: 2})),
+        ("-remove", key, json!({new_key: 2})),
     ] {
-        let argument = if flag == "-remove" { key } else { new_key };
         let finished = pair.server.run(&["keyring", flag, argument]).await;
         assert_eq!(finished.code, 0, "{flag}: {}{}", finished.out, finished.err);
-        let keyrings = pair.server.get("/v1/operator/keyring").await.json();
-        let mut keyrings = keyrings.as_array().unwrap().iter();
-        let keyring = keyrings.find(|keyring| keyring["WAN"] == false).unwrap();
-        assert_eq!((&keyring["NumNodes"], &keyring["Keys"]), (&json!(2), &keys));
+
+        let body = pair.server.get("/v1/operator/keyring").await.json();
+        let keyrings = body.as_array().unwrap();
+        let lan_keyring = keyrings.iter().find(|keyring| keyring["WAN"] == false).unwrap();
+        assert_eq!(lan_keyring["NumNodes"], 2);
+        assert_eq!(lan_keyring["Keys"], keys);
     }
+
     // A client agent does not forward keyring operations.
     let rejected = pair.agent.get("/v1/operator/keyring").await;
     let expected = "keyring operations must run against a server node";
     assert_eq!((rejected.status, rejected.text().as_str()), (500, expected));
+
     pair.put_ok("/v1/agent/service/deregister/web").await;
     pair.wait_for_records("web.service.consul A", &[]).await;
 }
@@ -124,9 +130,11 @@ async fn plaintext_agent_is_rejected_when_tls_is_required() {
     let server = json!({"cert_file": certificate, "key_file": key, "ca_file": ca,
         "verify_incoming": true});
     let pair = joined_pair(server, json!({})).await;
+
     let reply = pair.agent.get("/v1/catalog/nodes").await;
     assert_eq!(reply.status, 500, "{}", reply.text());
     assert!(reply.text().contains("rpc error"), "{}", reply.text());
+
     // Gossip needs no TLS, so the agent is still a member, and the server adds a catalog node for
     // it. That node lacks the metadata `rack: r1`, which the agent can sync only over RPC.
     wait_within(10, "the agent is a node", async || pair.server.has_node("c").await).await;
