@@ -30,6 +30,7 @@ const OBJECTS: [(&str, &str, &str); 5] = [
 async fn consul_commands_manage_objects_that_both_programs_print_alike() {
     let site = Site::start_with(&consul(), "deny").await;
     site.write_login_files();
+
     let mut selectors = Vec::new();
     for (kind, flags, label) in OBJECTS {
         let created = run_consul(&site, &format!("acl {kind} create -meta {flags}")).await;
@@ -47,6 +48,7 @@ async fn consul_commands_manage_objects_that_both_programs_print_alike() {
         assert_eq!(site.ok(&read).await, updated);
         selectors.push((kind, selector));
     }
+
     for kind in ["policy", "role", "binding-rule"] {
         let list = format!("acl {kind} list -meta");
         assert_eq!(site.ok(&list).await, run_consul(&site, &list).await);
@@ -54,18 +56,21 @@ async fn consul_commands_manage_objects_that_both_programs_print_alike() {
     // In these two lists, herald shows more than Consul 1.8.7 does.
     assert!(run_consul(&site, "acl token list").await.contains("by-consul"));
     assert!(run_consul(&site, "acl auth-method list").await.contains("by-consul"));
-    let clone = run_consul(&site, &format!("acl token clone {}", selectors[2].1)).await;
+
+    let (_, token_selector) = selectors.iter().find(|(kind, _)| *kind == "token").unwrap();
+    let clone = run_consul(&site, &format!("acl token clone {token_selector}")).await;
     assert_eq!(field(&clone, "Description"), "by-consul");
+
     let set = "acl set-agent-token replication x";
     assert_eq!(site.ok(set).await, run_consul(&site, set).await);
 
     // Each program ends a login that the other has made.
-    for (first, second) in [(&*consul(), program()), (program(), &*consul())] {
+    for (login_binary, logout_binary) in [(&*consul(), program()), (program(), &*consul())] {
         let login = "login -method m -bearer-token-file jwt -token-sink-file sink";
-        site.run(first, "", login).await.assert_output(0, "", "");
+        site.run(login_binary, "", login).await.assert_output(0, "", "");
         let read = "acl token read -self -token-file sink";
         assert_eq!(site.ok(read).await, run_consul(&site, read).await);
-        site.run(second, "", "logout -token-file sink").await.assert_output(0, "", "");
+        site.run(logout_binary, "", "logout -token-file sink").await.assert_output(0, "", "");
     }
 
     for (kind, selector) in selectors.iter().rev() {

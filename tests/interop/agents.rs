@@ -18,6 +18,9 @@ use crate::support::http::{self, Reply};
 
 const SERF: &str = "serf";
 
+/// How long an agent may take to start, or to reach the state that a test waits for.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The LAN gossip port. All agents can use the same one, because each has its own address.
 pub(super) const PORT: u16 = 8301;
 
@@ -30,18 +33,26 @@ fn gossip_timers() -> Value {
     })
 }
 
-/// Removes the fields that Consul has had since 1.10, if they are empty, as they are for 1.8's agents.
-pub(super) fn without_later_fields(mut value: Value) -> Value {
-    let later = ["ExposedPort", "Interval", "Mode", "ServiceSocketPath", "Timeout"];
-    match &mut value {
-        Value::Array(rows) => rows.iter_mut().for_each(|it| *it = without_later_fields(it.take())),
-        Value::Object(fields) => fields.retain(|name, it| {
-            *it = without_later_fields(it.take());
-            !(later.contains(&&**name) && (*it == "" || *it == 0))
-        }),
-        _ => {}
+/// The fields that Consul has had since 1.10.
+const LATER_FIELDS: [&str; 5] = ["ExposedPort", "Interval", "Mode", "ServiceSocketPath", "Timeout"];
+
+/// Removes the [`LATER_FIELDS`] at any depth if they are empty, as they are for 1.8's agents.
+pub(super) fn without_later_fields(value: Value) -> Value {
+    match value {
+        Value::Array(rows) => rows.into_iter().map(without_later_fields).collect(),
+        Value::Object(fields) => {
+            let mut kept = serde_json::Map::new();
+            for (name, field) in fields {
+                let is_empty = field == "" || field == 0;
+                if is_empty && LATER_FIELDS.contains(&name.as_str()) {
+                    continue;
+                }
+                kept.insert(name, without_later_fields(field));
+            }
+            Value::Object(kept)
+        }
+        other => other,
     }
-    value
 }
 
 /// Member statuses by member name.
@@ -59,27 +70,29 @@ pub(super) trait Agent {
 
 /// Waits at most 30 s until `agent` sees `name` with this status.
 pub(super) async fn wait_for_status(agent: &impl Agent, name: &str, status: &str) {
-    let result = tokio::time::timeout(Duration::from_secs(30), async {
+    let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
         loop {
-            if agent.statuses().await.get(name).is_some_and(|it| it == status) {
+            if agent.statuses().await.get(name).is_some_and(|actual| actual == status) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    let in_time = result.await.is_ok();
+
+    let in_time = wait.await.is_ok();
     let actual = agent.statuses().await;
     assert!(in_time, "{name} is not {status} but {actual:?}");
 }
 
 /// Waits at most 30 s until `agent` no longer knows `name`.
 pub(super) async fn wait_until_forgotten(agent: &impl Agent, name: &str) {
-    let result = tokio::time::timeout(Duration::from_secs(30), async {
+    let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
         while agent.statuses().await.contains_key(name) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    let in_time = result.await.is_ok();
+
+    let in_time = wait.await.is_ok();
     let actual = agent.statuses().await;
     assert!(in_time, "{name} is still known: {actual:?}");
 }
@@ -91,14 +104,14 @@ pub(super) async fn wait_until_forgotten(agent: &impl Agent, name: &str) {
 /// function keeps firing user events through the agent `herald`, which must be in the same pool.
 pub(super) async fn wait_until_persisted(agent: &impl Agent, name: &str, herald: &HttpAgent) {
     let line = format!("alive: {name} ");
-    let result = tokio::time::timeout(Duration::from_secs(30), async {
+    let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
         while !std::fs::read_to_string(agent.snapshot()).is_ok_and(|text| text.contains(&line)) {
             let fired = http::put(herald.http(), "/v1/event/fire/news", "").await;
             assert_eq!(fired.status, 200, "{}", fired.text());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
-    result.await.expect("the member is persisted within 30 s");
+    wait.await.expect("the member is persisted within 30 s");
 }
 
 /// A herald or Consul agent with its HTTP API on port 8500.
@@ -151,8 +164,10 @@ impl HttpAgent {
         for (key, value) in extra.as_object().unwrap() {
             config[key] = value.clone();
         }
+
         let file = directory.write("agent.json", &config.to_string());
         let arguments = ["agent", "-config-file", file.to_str().unwrap()];
+
         let agent = Self {
             process: start_in(&directory, program, &arguments),
             directory,
@@ -170,13 +185,13 @@ impl HttpAgent {
     }
 
     async fn wait_until_ready(&self) {
-        let result = tokio::time::timeout(Duration::from_secs(30), async {
+        let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
             while tokio::net::TcpStream::connect(self.http()).await.is_err() {
                 assert!(self.process.is_running(), "the agent has exited");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        result.await.expect("the agent responds within 30 s");
+        wait.await.expect("the agent responds within 30 s");
     }
 
     /// Returns the address of the HTTP API.
@@ -218,26 +233,27 @@ impl HttpAgent {
     /// Returns whether the catalog has a node with this name.
     pub(super) async fn has_node(&self, name: &str) -> bool {
         let nodes = self.get("/v1/catalog/nodes").await.json();
-        let mut nodes = nodes.as_array().unwrap().iter();
-        nodes.any(|node| node["Node"] == name)
+        nodes.as_array().unwrap().iter().any(|node| node["Node"] == name)
     }
 
     /// Waits until the agent reports a leader, which in these tests is the agent itself.
     pub(super) async fn wait_for_leader(&self) {
-        let result = tokio::time::timeout(Duration::from_secs(30), async {
+        let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
             // Without a leader, the response is just `""`.
             while self.get("/v1/status/leader").await.text().len() < 5 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
-        result.await.expect("a leader is elected within 30 s");
+        wait.await.expect("a leader is elected within 30 s");
     }
 }
 
 impl Agent for HttpAgent {
     async fn statuses(&self) -> Statuses {
         let members = self.get("/v1/agent/members").await.json();
-        let members = members.as_array().unwrap().iter().map(|member| {
+        let mut statuses = Statuses::new();
+        for member in members.as_array().unwrap() {
+            let name = member["Name"].as_str().unwrap();
             let status = match member["Status"].as_u64().unwrap() {
                 0 => "none",
                 1 => "alive",
@@ -245,16 +261,15 @@ impl Agent for HttpAgent {
                 3 => "left",
                 _ => "failed",
             };
-            (member["Name"].as_str().unwrap().to_owned(), status.to_owned())
-        });
-        members.collect()
+            statuses.insert(name.to_owned(), status.to_owned());
+        }
+        statuses
     }
 
     async fn tags(&self, name: &str) -> Option<BTreeMap<String, String>> {
         let members = self.get("/v1/agent/members").await.json();
-        let members = members.as_array().unwrap().clone();
-        let found = members.into_iter().find(|member| member["Name"] == name);
-        found.map(|member| serde_json::from_value(member["Tags"].clone()).unwrap())
+        let member = members.as_array().unwrap().iter().find(|member| member["Name"] == name)?;
+        Some(serde_json::from_value(member["Tags"].clone()).unwrap())
     }
 
     fn snapshot(&self) -> PathBuf {
@@ -294,13 +309,13 @@ impl SerfAgent {
     }
 
     async fn wait_until_ready(&self) {
-        let result = tokio::time::timeout(Duration::from_secs(30), async {
+        let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
             while self.run(&["members"], &[]).await.code != 0 {
                 assert!(self.process.is_running(), "the agent has exited");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
-        result.await.expect("the agent responds within 30 s");
+        wait.await.expect("the agent responds within 30 s");
     }
 
     /// Runs a serf command against the agent. `extra` holds further arguments, which need not be
@@ -315,8 +330,8 @@ impl SerfAgent {
     async fn members(&self) -> Vec<Value> {
         let listed = self.run(&["members", "-format=json"], &[]).await;
         assert_eq!(listed.code, 0, "{}", listed.err);
-        let listed: Value = serde_json::from_str(&listed.out).unwrap();
-        listed["members"].as_array().unwrap().clone()
+        let document: Value = serde_json::from_str(&listed.out).unwrap();
+        document["members"].as_array().unwrap().clone()
     }
 }
 
@@ -328,9 +343,9 @@ impl Agent for SerfAgent {
     }
 
     async fn tags(&self, name: &str) -> Option<BTreeMap<String, String>> {
-        let mut members = self.members().await.into_iter();
-        let found = members.find(|member| member["name"] == name);
-        found.map(|member| serde_json::from_value(member["tags"].clone()).unwrap())
+        let members = self.members().await;
+        let member = members.iter().find(|member| member["name"] == name)?;
+        Some(serde_json::from_value(member["tags"].clone()).unwrap())
     }
 
     fn snapshot(&self) -> PathBuf {

@@ -25,25 +25,28 @@ async fn pair() -> (HttpAgent, HttpAgent) {
     (server, client)
 }
 
-/// Removes service mesh fields and empty values, so that herald's and Consul's rows can be
+/// The service mesh fields and the definition of a check, which are not compared.
+const IGNORED_FIELDS: [&str; 5] =
+    ["Proxy", "Connect", "ServiceProxy", "ServiceConnect", "Definition"];
+
+/// Removes the [`IGNORED_FIELDS`] and empty values, so that herald's and Consul's rows can be
 /// compared.
 fn normalised(value: Value) -> Value {
-    let mut value = without_later_fields(value);
-    match &mut value {
-        Value::Array(rows) => rows.iter_mut().for_each(|row| *row = normalised(row.take())),
+    match without_later_fields(value) {
+        Value::Array(rows) => rows.into_iter().map(normalised).collect(),
         Value::Object(fields) => {
-            for name in ["Proxy", "Connect", "ServiceProxy", "ServiceConnect", "Definition"] {
-                fields.remove(name);
+            let mut kept = serde_json::Map::new();
+            for (name, original) in fields {
+                let field = normalised(original);
+                let is_empty = field.is_null() || field == json!({}) || field == json!([]);
+                if !is_empty && !IGNORED_FIELDS.contains(&name.as_str()) {
+                    kept.insert(name, field);
+                }
             }
-            fields.retain(|_, value| {
-                *value = normalised(value.take());
-                // An empty value may be `null`, `{}` or `[]`.
-                !(value.is_null() || *value == json!({}) || *value == json!([]))
-            });
+            Value::Object(kept)
         }
-        _ => {}
+        other => other,
     }
-    value
 }
 
 /// Sends the same GET to both agents. Returns the server's reply, then the client's.
@@ -56,6 +59,7 @@ async fn get_from_both(server: &HttpAgent, client: &HttpAgent, path: &str) -> (R
 #[ignore = "needs Consul"]
 async fn herald_client_registrations_reach_a_consul_server() {
     let (server, client) = pair().await;
+
     let service = json!({
         "Name": "web", "Port": 80, "Tags": ["a"], "Meta": {"k": "v"}, "Check": {"TTL": "1h"}
     });
@@ -63,11 +67,13 @@ async fn herald_client_registrations_reach_a_consul_server() {
     assert_eq!(registered.status, 200, "{}", registered.text());
     let passed = client.put("/v1/agent/check/pass/service:web", &Value::Null).await;
     assert_eq!(passed.status, 200, "{}", passed.text());
+
     eventually(async || {
         let rows = server.get("/v1/health/service/web?passing").await.json();
         rows.as_array().is_some_and(|rows| rows.len() == 1)
     })
     .await;
+
     for path in [
         "catalog/nodes",
         "catalog/services",
@@ -94,9 +100,11 @@ async fn herald_client_registrations_reach_a_consul_server() {
         })
         .await;
     }
+
     let deregistered = client.put("/v1/agent/service/deregister/web", &Value::Null).await;
     assert_eq!(deregistered.status, 200, "{}", deregistered.text());
     eventually(async || server.get("/v1/catalog/service/web").await.json() == json!([])).await;
+
     let finished = client.run(&["leave"]).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
     eventually(async || !server.has_node("h").await).await;
@@ -120,14 +128,17 @@ async fn herald_client_forwards_blocking_queries_and_errors_of_a_consul_server()
         assert!(early.index() > first.index(), "the query did not block");
         first = early;
     };
+
     let body = json!({
         "Node": "x", "Address": "10.0.0.1", "Service": {"Service": "db", "Port": 5432}
     });
     let written = client.put("/v1/catalog/register", &body).await;
     assert_eq!((written.status, written.text().trim()), (200, "true"));
+
     let limit = std::time::Duration::from_secs(15);
-    let woken = tokio::time::timeout(limit, waiting).await;
-    let woken = woken.expect("the query wakes long before its timeout");
+    let woken = tokio::time::timeout(limit, waiting)
+        .await
+        .expect("the query wakes long before its timeout");
     assert!(woken.index() > first.index());
     assert_eq!(woken.json()[0]["Service"]["Port"], 5432);
 
@@ -140,6 +151,7 @@ async fn herald_client_forwards_blocking_queries_and_errors_of_a_consul_server()
     let text = rejected.text();
     let prefix = "rpc error making call: failed inserting check: Missing service registration";
     assert!(text.starts_with(prefix), "{text}");
+
     let deregistered = client.put("/v1/catalog/deregister", &json!({"Node": "x"})).await;
     assert_eq!((deregistered.status, deregistered.text().trim()), (200, "true"));
     assert!(!server.has_node("x").await);
@@ -157,16 +169,21 @@ async fn herald_client_applies_filters_that_a_consul_server_does_not_support() {
         });
         assert_eq!(server.put("/v1/catalog/register", &body).await.status, 200);
     };
+
     register("a", "web", "passing").await;
     register("b", "web", "warning").await;
+
     for query in ["passing", "tag=A", "node-meta=rack:a", "filter=Node.Node==a"] {
         let rows = client.get(&format!("/v1/health/service/web?{query}")).await.json();
+        assert_eq!(rows[0]["Node"]["Node"], "a", "{query}");
         // Only the instance on `a` matches, so there is no second row.
-        assert_eq!((&rows[0]["Node"]["Node"], &rows[1]), (&json!("a"), &Value::Null), "{query}");
+        assert_eq!(rows[1], Value::Null, "{query}");
     }
+
     let path = "/v1/catalog/services?filter=Node==a";
     let mut latest = client.get(path).await;
     assert_eq!(latest.json(), json!({"web": ["a"]}));
+
     let watch = async {
         // The agents' own registrations may also wake the query.
         while latest.json()["db"].is_null() {
@@ -176,6 +193,7 @@ async fn herald_client_applies_filters_that_a_consul_server_does_not_support() {
         }
     };
     tokio::join!(watch, register("a", "db", "passing"));
+
     assert!(client.get("/ui/plain").await.text().contains(">web</a></td>"));
 }
 
@@ -186,6 +204,7 @@ async fn console_data_matches_consul_and_the_overview_follows_changes() {
     let register = async |body| {
         assert_eq!(server.put("/v1/catalog/register", &body).await.status, 200);
     };
+
     // `instance` builds the catalog registration of a service on a node, with one check that has
     // the given status and output.
     let mut tagged = instance("web", "b", "warning", "slow");
@@ -195,6 +214,7 @@ async fn console_data_matches_consul_and_the_overview_follows_changes() {
     register(tagged).await;
     register(instance("web", "a", "passing", "")).await;
     register(json!({"Node": "bare", "Address": "10.0.0.2"})).await;
+
     for path in ["services", "services?filter=Node.Node==a", "node/bare", "node/none", "node/"] {
         let (consul_reply, herald_reply) =
             get_from_both(&server, &client, &format!("internal/ui/{path}")).await;
@@ -204,6 +224,7 @@ async fn console_data_matches_consul_and_the_overview_follows_changes() {
             "{path}"
         );
     }
+
     eventually(async || {
         let (consul_reply, herald_reply) =
             get_from_both(&server, &client, "internal/ui/nodes").await;
@@ -215,10 +236,9 @@ async fn console_data_matches_consul_and_the_overview_follows_changes() {
     let mut latest = client.get(path).await;
     // The leader is the server `s`. The overview lists `web` under `Troubled` because one instance
     // has a warning, but both of its instances count as up.
-    assert_eq!(
-        (&latest.json()["Leader"], &latest.json()["Troubled"][0]["Up"]),
-        (&json!("s"), &json!(2))
-    );
+    assert_eq!(latest.json()["Leader"], "s");
+    assert_eq!(latest.json()["Troubled"][0]["Up"], 2);
+
     let watch = async {
         while latest.json()["Troubled"][0]["Up"] != 1 {
             latest = client.get(&format!("{path}?index={}", latest.index())).await;

@@ -7,7 +7,7 @@ use crate::support::cluster::wait_until;
 use crate::support::loopback;
 
 /// Starts three servers with `bootstrap_expect`, and waits for a leader.
-async fn servers() -> Vec<HttpAgent> {
+async fn start_servers() -> Vec<HttpAgent> {
     let first = loopback(1).to_string();
     let start = async |number: u8| {
         let extra = json!({
@@ -32,9 +32,10 @@ async fn wait_for_leader(servers: &[&HttpAgent]) -> usize {
             leaders.push(server.get("/v1/status/leader").await.json());
         }
         leaders.dedup();
-        let is_leader =
-            |server: &&HttpAgent| leaders == [json!(format!("{}:8300", server.address))];
-        leader = servers.iter().position(is_leader);
+        let [agreed] = leaders.as_slice() else {
+            return false;
+        };
+        leader = servers.iter().position(|server| *agreed == format!("{}:8300", server.address));
         leader.is_some()
     })
     .await;
@@ -44,12 +45,15 @@ async fn wait_for_leader(servers: &[&HttpAgent]) -> usize {
 /// Returns the names of the services that the catalog lists on the node `c`, which belongs to the
 /// Consul client agent. The catalog is read through `agent`.
 async fn services(agent: &HttpAgent) -> Vec<String> {
-    let node = agent.get("/v1/catalog/node/c").await;
-    let Some(services) = (node.status == 200).then(|| node.json()["Services"].clone()) else {
+    let reply = agent.get("/v1/catalog/node/c").await;
+    if reply.status != 200 {
+        return Vec::new();
+    }
+    let node = reply.json();
+    let Some(services) = node["Services"].as_object() else {
         return Vec::new();
     };
-    let services = services.as_object().into_iter().flatten();
-    services.map(|(name, _)| name.clone()).collect()
+    services.keys().cloned().collect()
 }
 
 /// Resolves the addresses of a service through an agent's DNS.
@@ -62,7 +66,7 @@ async fn resolve(agent: &HttpAgent, service: &str) -> Vec<String> {
 async fn consul_client_survives_the_loss_of_the_herald_leader() {
     let extra = json!({"retry_join": [loopback(1).to_string()], "retry_interval": "1s"});
     let client = HttpAgent::consul("c", loopback(9), Role::Client, extra).await;
-    let mut servers = servers().await;
+    let mut servers = start_servers().await;
     wait_for_status(&client, "s1", "alive").await;
     let expected = vec![loopback(9).to_string()];
     register(&client, "before").await;
@@ -71,6 +75,7 @@ async fn consul_client_survives_the_loss_of_the_herald_leader() {
     let leader_index = wait_for_leader(&servers.iter().collect::<Vec<_>>()).await;
     servers.remove(leader_index).process.kill().unwrap();
     let others: Vec<_> = servers.iter().collect();
+
     // Earlier registrations remain, and new ones succeed.
     register(&client, "after").await;
     wait_for_leader(&others).await;
@@ -83,14 +88,16 @@ async fn consul_client_survives_the_loss_of_the_herald_leader() {
     for server in &others {
         wait_until(async || services(server).await == ["after", "before"]).await;
     }
+
     // A blocking query through the client is woken by a later change.
     let initial = client.get("/v1/health/service/later").await;
     assert_eq!(initial.json(), json!([]));
     let path = format!("/v1/health/service/later?index={}&wait=60s", initial.index());
     let (woken, ()) = tokio::join!(client.get(&path), register(&client, "later"));
     assert_eq!(woken.json()[0]["Service"]["Service"], "later");
-    let deregistered = client.put("/v1/agent/service/deregister/before", &Value::Null);
-    assert_eq!(deregistered.await.status, 200);
+
+    let deregistered = client.put("/v1/agent/service/deregister/before", &Value::Null).await;
+    assert_eq!(deregistered.status, 200);
     for server in &others {
         wait_until(async || services(server).await == ["after", "later"]).await;
     }
@@ -107,13 +114,14 @@ async fn rejected_service_does_not_stop_the_sync_of_a_consul_client() {
     let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
     assert_eq!(client.put(path, &web).await.status, 200);
     wait_until(async || !resolve(&server, "web").await.is_empty()).await;
+
     // Consul accepts these names, and sends its services before its checks.
     for reserved in ["consul", "wpad"] {
         register(&client, reserved).await;
     }
 
-    let failed = client.put("/v1/agent/check/fail/service:web", &Value::Null);
-    assert_eq!(failed.await.status, 200);
+    let failed = client.put("/v1/agent/check/fail/service:web", &Value::Null).await;
+    assert_eq!(failed.status, 200);
 
     wait_until(async || resolve(&server, "web").await.is_empty()).await;
     assert_eq!(services(&server).await, ["web"]);

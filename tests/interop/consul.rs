@@ -7,24 +7,33 @@ use super::agents::{Agent as _, HttpAgent, Role, wait_for_status, wait_until_per
 use crate::support::eventually;
 use crate::support::loopback;
 
-/// Returns the status and output of a node's `serfHealth` check in the catalog of `agent`.
-async fn serf_health(agent: &HttpAgent, node: &str) -> Option<(String, String)> {
-    let checks = agent.get(&format!("/v1/health/node/{node}")).await.json();
-    let checks = checks.as_array()?.clone();
-    let check = checks.into_iter().find(|it| it["CheckID"] == "serfHealth")?;
-    let text = |key: &str| check[key].as_str().unwrap().to_owned();
-    Some((text("Status"), text("Output")))
+/// The expected state of a `serfHealth` check.
+#[derive(Clone, Copy)]
+struct SerfHealth {
+    status: &'static str,
+    output: &'static str,
 }
 
-/// The status and output of the `serfHealth` check of a live member.
-const PASSING: (&str, &str) = ("passing", "Agent alive and reachable");
-/// The status and output of the `serfHealth` check of a failed member.
-const CRITICAL: (&str, &str) = ("critical", "Agent not live or unreachable");
+/// The `serfHealth` check of a live member.
+const PASSING: SerfHealth = SerfHealth { status: "passing", output: "Agent alive and reachable" };
+/// The `serfHealth` check of a failed member.
+const CRITICAL: SerfHealth =
+    SerfHealth { status: "critical", output: "Agent not live or unreachable" };
 
-/// Waits until a node's `serfHealth` check has this status and output.
-async fn wait_for_serf_health(agent: &HttpAgent, node: &str, (status, output): (&str, &str)) {
-    let expected = Some((status.to_owned(), output.to_owned()));
-    eventually(async || serf_health(agent, node).await == expected).await;
+/// Waits until the `serfHealth` check of `node` is as expected in the catalog of `agent`.
+async fn wait_for_serf_health(agent: &HttpAgent, node: &str, expected: SerfHealth) {
+    eventually(async || {
+        let body = agent.get(&format!("/v1/health/node/{node}")).await.json();
+        let Some(checks) = body.as_array() else {
+            return false;
+        };
+        checks.iter().any(|check| {
+            check["CheckID"] == "serfHealth"
+                && check["Status"] == expected.status
+                && check["Output"] == expected.output
+        })
+    })
+    .await;
 }
 
 /// Waits until a Consul client has completed `count` anti-entropy syncs. A test must wait for this
@@ -38,13 +47,13 @@ async fn wait_for_sync(client: &HttpAgent, count: usize) {
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn herald_server_tracks_a_consul_client_through_kill_restart_and_leave() {
-    let extra = json!({});
-    let mut client = HttpAgent::consul("c", loopback(2), Role::Client, extra).await;
+    let mut client = HttpAgent::consul("c", loopback(2), Role::Client, json!({})).await;
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, json!({})).await;
     let joined = client.join(herald.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     wait_for_status(&herald, "c", "alive").await;
     wait_for_status(&client, "h", "alive").await;
+
     let listed = herald.run(&["members"]).await;
     let row = listed.out.lines().find(|line| line.starts_with("c ")).unwrap();
     let columns: Vec<&str> = row.split_whitespace().collect();
@@ -52,6 +61,7 @@ async fn herald_server_tracks_a_consul_client_through_kill_restart_and_leave() {
     assert_eq!(columns[..5], expected, "{row}");
     wait_for_serf_health(&herald, "c", PASSING).await;
     wait_for_sync(&client, 1).await;
+
     // The node is critical after a kill, passing after a restart, and removed after a leave. Before
     // the kill, the client must have saved the server in its serf snapshot, so that it rejoins when
     // it restarts.
@@ -59,10 +69,12 @@ async fn herald_server_tracks_a_consul_client_through_kill_restart_and_leave() {
     client.process.kill().unwrap();
     wait_for_status(&herald, "c", "failed").await;
     wait_for_serf_health(&herald, "c", CRITICAL).await;
+
     client.restart().await;
     wait_for_status(&herald, "c", "alive").await;
     wait_for_serf_health(&herald, "c", PASSING).await;
     wait_for_sync(&client, 2).await;
+
     let finished = client.run(&["leave"]).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
     wait_for_status(&herald, "c", "left").await;
@@ -72,33 +84,30 @@ async fn herald_server_tracks_a_consul_client_through_kill_restart_and_leave() {
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
-    let extra = json!({});
-    let server = HttpAgent::consul("s", loopback(1), Role::Server, extra).await;
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
     server.wait_for_leader().await;
     let mut client = HttpAgent::herald("h", loopback(2), Role::Client, json!({})).await;
-    client.join(server.address).await.assert_output(
-        0,
-        "Successfully joined cluster by contacting 1 nodes.\n",
-        "",
-    );
+    let joined = client.join(server.address).await;
+    joined.assert_output(0, "Successfully joined cluster by contacting 1 nodes.\n", "");
     wait_for_status(&server, "h", "alive").await;
     wait_for_serf_health(&server, "h", PASSING).await;
+
     let listed = server.run(&["members"]).await;
     let row = listed.out.lines().find(|line| line.starts_with("h ")).unwrap();
     let columns: Vec<&str> = row.split_whitespace().collect();
-    assert_eq!(
-        columns[..5],
-        // herald reports the Consul version that it imitates.
-        ["h", &format!("{}:8301", loopback(2)), "alive", "client", "2.1.0"],
-        "{row}"
-    );
+    // herald reports the Consul version that it imitates.
+    let expected = ["h", &format!("{}:8301", loopback(2)), "alive", "client", "2.1.0"];
+    assert_eq!(columns[..5], expected, "{row}");
+
     // The client must have saved the server in its serf snapshot, so that it rejoins when it
     // restarts.
     wait_until_persisted(&client, "s", &client).await;
     client.process.kill().unwrap();
     wait_for_status(&server, "h", "failed").await;
+
     client.restart().await;
     wait_for_status(&server, "h", "alive").await;
+
     client.run(&["leave"]).await.assert_output(0, "Graceful leave complete\n", "");
     wait_for_status(&server, "h", "left").await;
 }
@@ -106,20 +115,20 @@ async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
-    let extra = json!({});
-    let server = HttpAgent::consul("s", loopback(1), Role::Server, extra).await;
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
     server.wait_for_leader().await;
-    let client = HttpAgent::consul("c", loopback(2), Role::Client, json!({}));
-    let client = client.await;
+    let client = HttpAgent::consul("c", loopback(2), Role::Client, json!({})).await;
     assert_eq!(client.join(server.address).await.code, 0);
     wait_for_status(&client, "s", "alive").await;
     let herald = HttpAgent::herald("h", loopback(3), Role::Server, json!({})).await;
+
     // The join fails both through the server and through one of its clients.
     for target in [server.address, client.address] {
         let rejected = herald.join(target).await;
         assert_eq!(rejected.code, 1, "{}", rejected.out);
         assert!(rejected.err.contains("'s'"), "the error names the member: {}", rejected.err);
     }
+
     assert_eq!(herald.statuses().await.len(), 1);
     for agent in [&server, &client] {
         assert!(!agent.statuses().await.contains_key("h"));
@@ -129,14 +138,15 @@ async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn consul_server_that_joins_a_herald_pool_is_rejected() {
-    let extra = json!({});
-    let server = HttpAgent::consul("s", loopback(1), Role::Server, extra).await;
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
     server.wait_for_leader().await;
     let herald = HttpAgent::herald("h", loopback(2), Role::Server, json!({})).await;
     let client = HttpAgent::herald("c", loopback(3), Role::Client, json!({})).await;
     assert_eq!(client.join(herald.address).await.code, 0);
     wait_for_status(&herald, "c", "alive").await;
+
     let _ = server.join(herald.address).await;
+
     // herald counts and logs the rejection, and loses none of its members because of it.
     eventually(async || {
         let metrics = herald.get("/v1/agent/metrics?format=prometheus").await.text();
@@ -150,6 +160,7 @@ async fn consul_server_that_joins_a_herald_pool_is_rejected() {
     assert!(!statuses.contains_key("s"), "{statuses:?}");
     assert_eq!(statuses["c"], "alive");
     assert!(!herald.has_node("s").await);
+
     // The Consul server has not learned of the members of herald's pool. If it had, it would add
     // the herald server as a Raft peer.
     let statuses = server.statuses().await;

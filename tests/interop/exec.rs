@@ -18,8 +18,10 @@ async fn assert_exec_and_watch_interoperate(server: &HttpAgent, client: &HttpAge
         let path = format!("/v1/health/node/{node}");
         eventually(async || server.get(&path).await.text().contains("passing")).await;
     }
+
     let exec = ["exec", "echo hi; exit 3"];
-    for finished in <[_; 2]>::from(tokio::join!(server.run(&exec), client.run(&exec))) {
+    let (from_server, from_client) = tokio::join!(server.run(&exec), client.run(&exec));
+    for finished in [from_server, from_client] {
         for line in [
             "    s: hi",
             "    c: hi",
@@ -32,6 +34,7 @@ async fn assert_exec_and_watch_interoperate(server: &HttpAgent, client: &HttpAge
         // `exec` exits with 2 if the command failed on any node.
         assert_eq!(finished.code, 2);
     }
+
     assert_eq!(server.put("/v1/kv/a/b?flags=7", &json!(1)).await.status, 200);
     for watch in [
         ["watch", "-type=key", "-key=a/b"],
@@ -39,7 +42,9 @@ async fn assert_exec_and_watch_interoperate(server: &HttpAgent, client: &HttpAge
         ["watch", "-type=keyprefix", "-prefix=/a"],
         ["watch", "-type=keyprefix", "-prefix=none"],
     ] {
-        server.run(&watch).await.assert_output(0, &client.run(&watch).await.out, "");
+        let at_server = server.run(&watch).await;
+        let at_client = client.run(&watch).await;
+        at_server.assert_output(0, &at_client.out, "");
     }
 }
 

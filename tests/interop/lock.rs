@@ -24,16 +24,20 @@ async fn herald_lock_and_consul_lock_exclude_each_other_and_pass_the_lock_betwee
             for binary in [holding, waiting].into_iter().take(limit) {
                 holders.push(start(binary).wait_for_line("held").await);
             }
+
             let flags = format!("-n={limit} -timeout=100ms");
             let timed_out = finish(lock(waiting, address, &flags, "echo ran")).await;
             timed_out.assert_output(1, "", TIMED_OUT);
+
             let contender = start(waiting).wait_for_line("Attempting lock acquisition").await;
             assert_eq!(holders.remove(0).finish().await.code, 0);
             holders.push(contender.wait_for_line("held").await);
+
             for holder in holders {
                 let finished = holder.finish().await;
                 assert_eq!((finished.code, finished.err.as_str()), (0, ""));
             }
+
             // The last holder has deleted the lock's key.
             let text = "Error! No key exists at: p/.lock\n";
             run_cli(&agent, "kv get p/.lock").await.assert_output(1, "", text);

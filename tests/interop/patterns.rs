@@ -37,20 +37,26 @@ const TEXTS: [&str; 16] = [
     "{1,2}<~\\",
 ];
 
-/// Set the environment variable `GO` to the path of another `go` binary to compare with that
-/// release. Set `SEED` to generate different expressions.
-#[test]
-#[ignore = "needs Go"]
-fn generated_expressions_behave_as_in_go() {
-    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
-    let (mut random, tokens) =
-        (SmallRng::seed_from_u64(seed), TOKENS.split_whitespace().collect::<Vec<_>>());
-    let mut expression = || {
-        let length = random.random_range(1..=6);
-        (0..length).map(|_| *tokens.choose(&mut random).unwrap()).collect::<String>()
-    };
-    let expressions: Vec<_> = (0..5_000).map(|_| expression()).collect();
+/// The number of expressions to compare.
+const EXPRESSION_COUNT: usize = 5_000;
 
+/// Generates expressions of one to six [`TOKENS`].
+fn generate_expressions(seed: u64) -> Vec<String> {
+    let mut random = SmallRng::seed_from_u64(seed);
+    let tokens: Vec<_> = TOKENS.split_whitespace().collect();
+    let mut expressions = Vec::new();
+    for _ in 0..EXPRESSION_COUNT {
+        let length = random.random_range(1..=6);
+        let expression: String =
+            (0..length).map(|_| *tokens.choose(&mut random).unwrap()).collect();
+        expressions.push(expression);
+    }
+    expressions
+}
+
+/// Matches each expression against the [`TEXTS`] with Go. The result for an expression is `None` if
+/// Go rejects it, and otherwise the capture groups for each text.
+fn match_in_go(expressions: &[String]) -> Vec<Option<Vec<Vec<String>>>> {
     let directory = Directory::new();
     let input = json!({"Expressions": expressions, "Texts": TEXTS});
     let go = std::env::var("GO").unwrap_or_else(|_| "/usr/lib/go-1.19/bin/go".to_owned());
@@ -60,19 +66,30 @@ fn generated_expressions_behave_as_in_go() {
         .output()
         .expect("Go is installed");
     assert!(output.status.success(), "{output:?}");
-    // For each expression: `None` if Go rejects it, and otherwise the capture groups for each text.
-    let go_groups: Vec<Option<Vec<Vec<String>>>> = serde_json::from_slice(&output.stdout).unwrap();
-    assert!(
-        go_groups.iter().flatten().count() > expressions.len() / 4,
-        "too few of the generated expressions are valid"
-    );
+    serde_json::from_slice(&output.stdout).unwrap()
+}
 
-    let differences = expressions.iter().zip(go_groups).filter_map(|(expression, go_groups)| {
+/// Set the environment variable `GO` to the path of another `go` binary to compare with that
+/// release. Set `SEED` to generate different expressions.
+#[test]
+#[ignore = "needs Go"]
+fn generated_expressions_behave_as_in_go() {
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
+    let expressions = generate_expressions(seed);
+
+    let go_results = match_in_go(&expressions);
+    let valid_count = go_results.iter().filter(|result| result.is_some()).count();
+    assert!(valid_count > expressions.len() / 4, "too few of the generated expressions are valid");
+
+    let mut differences = Vec::new();
+    for (expression, go_groups) in expressions.iter().zip(go_results) {
         let herald_groups =
             Pattern::new(expression).ok().map(|pattern| TEXTS.map(|text| pattern.groups(text)));
-        (json!(herald_groups) != json!(go_groups))
-            .then(|| format!("{expression}\n  herald: {herald_groups:?}\n  Go:     {go_groups:?}"))
-    });
-    let differences: Vec<_> = differences.collect();
+        if json!(herald_groups) != json!(go_groups) {
+            differences.push(format!(
+                "{expression}\n  herald: {herald_groups:?}\n  Go:     {go_groups:?}"
+            ));
+        }
+    }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }

@@ -22,6 +22,10 @@ use crate::support::proxy::TestCa;
 const PORT: u16 = 8300;
 /// The server name in certificates.
 const NAME: &str = "server.dc1.consul";
+/// The timeout of one call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// An empty msgpack map.
+const EMPTY_MAP: [u8; 1] = [0x80];
 
 type CallResult = Result<Vec<u8>, CallError>;
 
@@ -45,15 +49,16 @@ impl Fixture {
     }
 
     async fn call(&self, method: &str, request: &Value) -> CallResult {
-        let deadline = clock::now() + Duration::from_secs(60);
-        let pool = &self.pool;
-        pool.call(self.address, method, &encode(request), deadline).await
+        let deadline = clock::now() + CALL_TIMEOUT;
+        self.pool.call(self.address, method, &encode(request), deadline).await
     }
 
     /// Like `call`, but spawns the call into `calls`.
     fn spawn_call(&self, calls: &mut JoinSet<CallResult>, method: &'static str, request: &Value) {
-        let (pool, server, body) = (self.pool.clone(), self.address, encode(request));
-        let deadline = clock::now() + Duration::from_secs(60);
+        let pool = self.pool.clone();
+        let server = self.address;
+        let body = encode(request);
+        let deadline = clock::now() + CALL_TIMEOUT;
         calls.spawn(async move { pool.call(server, method, &body, deadline).await });
     }
 
@@ -86,9 +91,8 @@ impl Fixture {
         waited.await.expect("the service is registered within 30 s");
     }
 
-    /// Queries the service `web`. Returns the Raft index in the response and the number of
-    /// instances.
-    async fn web(&self) -> (u64, usize) {
+    /// Queries the service `web`.
+    async fn web(&self) -> Instances {
         let response = self.call("Health.ServiceNodes", &query(0)).await;
         instances(&response.unwrap())
     }
@@ -104,11 +108,17 @@ fn query(index: u64) -> Value {
     })
 }
 
-/// Returns the Raft index and the number of instances in a `Health.ServiceNodes` response.
-fn instances(response: &[u8]) -> (u64, usize) {
-    let index = Reader::new(field(response, "Index")).unsigned().unwrap();
-    let nodes = Reader::new(field(response, "Nodes")).array().unwrap();
-    (index, nodes)
+/// The Raft index and the number of instances in a `Health.ServiceNodes` response.
+struct Instances {
+    index: u64,
+    count: usize,
+}
+
+fn instances(response: &[u8]) -> Instances {
+    Instances {
+        index: Reader::new(field(response, "Index")).unsigned().unwrap(),
+        count: Reader::new(field(response, "Nodes")).array().unwrap(),
+    }
 }
 
 /// Returns the raw value of a field in a msgpack map.
@@ -179,16 +189,18 @@ async fn assert_waiting(calls: &mut JoinSet<CallResult>) {
 #[ignore = "needs Consul"]
 async fn herald_and_consul_servers_answer_calls() {
     for fixture in servers(PoolConfig::default(), json!({})).await {
-        let peers = fixture.call("Status.Peers", &json!({})).await.unwrap();
-        let mut peers = Reader::new(&peers);
+        let response = fixture.call("Status.Peers", &json!({})).await.unwrap();
+        let mut peers = Reader::new(&response);
         assert_eq!(peers.array().unwrap(), 1);
         assert_eq!(peers.string().unwrap(), fixture.address.to_string());
+
         let pong = fixture.call("Status.Ping", &json!({})).await.unwrap();
-        // 0x80 is an empty msgpack map.
-        assert_eq!(pong, [0x80]);
-        assert_eq!(fixture.web().await.1, 0);
+        assert_eq!(pong, EMPTY_MAP);
+
+        assert_eq!(fixture.web().await.count, 0);
         fixture.register("web1").await;
-        assert_eq!(fixture.web().await.1, 1);
+        assert_eq!(fixture.web().await.count, 1);
+
         let unknown = fixture.call("Status.Nope", &json!({})).await.unwrap_err();
         let expected = "rpc error making call: rpc: can't find method Status.Nope";
         assert_eq!(unknown.to_string(), expected);
@@ -202,14 +214,17 @@ async fn herald_and_consul_servers_answer_calls() {
 async fn blocking_query_returns_on_a_change() {
     for fixture in servers(PoolConfig::default(), json!({})).await {
         fixture.register("web1").await;
-        let (index, _) = fixture.web().await;
+        let index = fixture.web().await.index;
         let mut calls = JoinSet::new();
         fixture.spawn_call(&mut calls, "Health.ServiceNodes", &query(index));
         assert_waiting(&mut calls).await;
+
         fixture.register("web2").await;
+
         let response = calls.join_next().await.unwrap().unwrap().unwrap();
-        let (new_index, count) = instances(&response);
-        assert!(new_index > index && count == 2, "{index} {new_index} {count}");
+        let woken = instances(&response);
+        assert!(woken.index > index, "{index} {}", woken.index);
+        assert_eq!(woken.count, 2);
     }
 }
 
@@ -218,20 +233,22 @@ async fn blocking_query_returns_on_a_change() {
 async fn three_hundred_blocking_queries_share_a_connection() {
     for fixture in servers(PoolConfig::default(), json!({})).await {
         fixture.register("web1").await;
-        let (index, _) = fixture.web().await;
+        let index = fixture.web().await.index;
         let mut calls = JoinSet::new();
         for _ in 0..300 {
             fixture.spawn_call(&mut calls, "Health.ServiceNodes", &query(index));
         }
         assert_waiting(&mut calls).await;
+
         // The blocking queries use up the first connection pool's capacity, so register through a
         // second pool.
         let other = Fixture::new(fixture.server, PoolConfig::default());
         other.register("web2").await;
+
         let responses = calls.join_all().await;
         assert_eq!(responses.len(), 300);
         for response in responses {
-            assert_eq!(instances(&response.unwrap()).1, 2);
+            assert_eq!(instances(&response.unwrap()).count, 2);
         }
     }
 }
@@ -241,10 +258,11 @@ async fn three_hundred_blocking_queries_share_a_connection() {
 async fn calls_fail_when_the_server_is_killed_and_resume_when_it_returns() {
     for mut fixture in servers(PoolConfig::default(), json!({})).await {
         fixture.register("web1").await;
-        let (index, _) = fixture.web().await;
+        let index = fixture.web().await.index;
         let mut calls = JoinSet::new();
         fixture.spawn_call(&mut calls, "Health.ServiceNodes", &query(index));
         assert_waiting(&mut calls).await;
+
         fixture.server.process.kill().unwrap();
         let error = calls.join_next().await.unwrap().unwrap().unwrap_err();
         assert_eq!(error.to_string(), "rpc error making call: EOF");
@@ -252,17 +270,24 @@ async fn calls_fail_when_the_server_is_killed_and_resume_when_it_returns() {
         let start = "rpc error getting client: failed to get conn: dial tcp";
         let refused = format!("{start} {}: connect: connection refused", fixture.address);
         assert_eq!(error.to_string(), refused);
+
         fixture.server.restart().await;
         fixture.wait_for_leader().await;
         fixture.register("web1").await;
-        assert_eq!(fixture.web().await.1, 1);
+        assert_eq!(fixture.web().await.count, 1);
     }
+}
+
+/// Returns the default configuration of a pool, with TLS.
+fn with_tls(config: &TlsConfig) -> PoolConfig {
+    PoolConfig { tls: Some(Tls::load(config, NAME).unwrap()), ..PoolConfig::default() }
 }
 
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn tls_calls_succeed_only_with_a_trusted_ca() {
-    let (authority, other_ca) = (TestCa::new(), TestCa::new());
+    let authority = TestCa::new();
+    let other_ca = TestCa::new();
     authority.sign(NAME);
     authority.sign("client");
     let file = |name: &str| authority.path(name);
@@ -274,24 +299,23 @@ async fn tls_calls_succeed_only_with_a_trusted_ca() {
         verify_server_hostname: true,
         ..TlsConfig::default()
     };
-    let strict =
-        PoolConfig { tls: Some(Tls::load(&config, NAME).unwrap()), ..PoolConfig::default() };
-    let wrong_ca = TlsConfig { ca_file: Some(other_ca.path("ca.pem")), ..config };
-    let wrong_ca =
-        PoolConfig { tls: Some(Tls::load(&wrong_ca, NAME).unwrap()), ..PoolConfig::default() };
+    let strict = with_tls(&config);
+    let wrong_ca = with_tls(&TlsConfig { ca_file: Some(other_ca.path("ca.pem")), ..config });
     let extra = json!({
         "cert_file": file(&format!("{NAME}.pem")), "key_file": file(&format!("{NAME}.key")),
         "ca_file": file("ca.pem"), "verify_incoming": true, "verify_outgoing": true,
     });
+
     for fixture in servers(strict, extra).await {
         fixture.register("web1").await;
-        assert_eq!(fixture.web().await.1, 1);
+        assert_eq!(fixture.web().await.count, 1);
+
         for config in [wrong_ca.clone(), PoolConfig::default()] {
             let is_secure = config.tls.is_some();
             let other = Pool::new(config, &Metrics::new(), &Tasks::new());
-            let deadline = clock::now() + Duration::from_secs(60);
-            let result = other.call(fixture.address, "Status.Ping", &[0x80], deadline);
-            let error = result.await.unwrap_err();
+            let deadline = clock::now() + CALL_TIMEOUT;
+            let result = other.call(fixture.address, "Status.Ping", &EMPTY_MAP, deadline).await;
+            let error = result.unwrap_err();
             // With the wrong CA, the TLS handshake fails, which is a connect error. Without TLS,
             // the connection succeeds and the server closes it afterwards, so the call fails with a
             // different error.

@@ -22,16 +22,18 @@ async fn run_client_script(name: &str) {
     directory.write("test.json", r#"{"encrypt": "AAAAAAAAAAAAAAAAAAAAAA=="}"#);
     let agent = TestAgent::with_config_dir(&directory).await;
     let address = agent.http_address();
+
     let run = Command::new("python3")
         .args([SCRIPT, &address.ip().to_string(), &address.port().to_string()])
         .env("PYTHONPATH", path)
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let run = tokio::time::timeout(Duration::from_secs(120), run).await;
-    let output = run.expect("the script exits in time").unwrap();
-    let (out, error) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let finished = tokio::time::timeout(Duration::from_secs(120), run).await;
+
+    let output = finished.expect("the script exits in time").unwrap();
+    let out = String::from_utf8_lossy(&output.stdout);
+    let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{out}{error}");
     assert_eq!(out, "18 groups passed\n");
     agent.stop().await;

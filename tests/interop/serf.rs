@@ -29,10 +29,11 @@ async fn pair(extra: serde_json::Value, flags: &[&str]) -> (HttpAgent, SerfAgent
 async fn herald_and_serf_see_each_other_alive_with_their_tags() {
     let flags = ["-tag=role=cache", "-tag=rack=r 1"];
     let (herald, serf) = pair(json!({}), &flags).await;
-    let tags = herald.tags("s").await.unwrap();
-    let tags: Vec<(&str, &str)> = tags.iter().map(|(k, v)| (&**k, &**v)).collect();
-    assert_eq!(tags, [("rack", "r 1"), ("role", "cache")]);
-    let tags = serf.tags("h").await.unwrap();
+
+    let serf_tags = herald.tags("s").await.unwrap();
+    assert_eq!(json!(serf_tags), json!({"rack": "r 1", "role": "cache"}));
+
+    let herald_tags = serf.tags("h").await.unwrap();
     for (key, value) in [
         ("role", "consul"),
         ("dc", "dc1"),
@@ -42,9 +43,10 @@ async fn herald_and_serf_see_each_other_alive_with_their_tags() {
         ("bootstrap", "1"),
         ("wan_join_port", "8302"),
     ] {
-        assert_eq!(tags.get(key).map(String::as_str), Some(value), "{key}");
+        assert_eq!(herald_tags.get(key).map(String::as_str), Some(value), "{key}");
     }
-    assert!(tags["impl"].starts_with("herald/"), "{tags:?}");
+    assert!(herald_tags["impl"].starts_with("herald/"), "{herald_tags:?}");
+
     // A member whose `role` tag is not that of a Consul agent does not become a catalog node.
     assert!(!herald.has_node("s").await);
 }
@@ -56,8 +58,10 @@ async fn killed_serf_agent_is_marked_failed_and_is_alive_again_after_a_restart()
     // The serf agent must have saved the herald agent in its snapshot of known peers, so that it
     // rejoins when it restarts.
     wait_until_persisted(&serf, "h", &herald).await;
+
     serf.process.kill().unwrap();
     wait_for_status(&herald, "s", "failed").await;
+
     serf.restart().await;
     wait_for_status(&herald, "s", "alive").await;
     wait_for_status(&serf, "h", "alive").await;
@@ -68,8 +72,10 @@ async fn killed_serf_agent_is_marked_failed_and_is_alive_again_after_a_restart()
 async fn killed_herald_agent_is_marked_failed_and_is_alive_again_after_a_restart() {
     let (mut herald, serf) = pair(json!({}), &[]).await;
     wait_until_persisted(&herald, "s", &herald).await;
+
     herald.process.kill().unwrap();
     wait_for_status(&serf, "h", "failed").await;
+
     herald.restart().await;
     wait_for_status(&serf, "h", "alive").await;
     wait_for_status(&herald, "s", "alive").await;
@@ -84,8 +90,10 @@ async fn leave_is_seen_by_the_other_side() {
     let joined = second.run(&["join", &target], &[]).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     wait_for_status(&herald, "t", "alive").await;
+
     assert_eq!(serf.run(&["leave"], &[]).await.code, 0);
     wait_for_status(&herald, "s", "left").await;
+
     herald.run(&["leave"]).await.assert_output(0, "Graceful leave complete\n", "");
     wait_for_status(&second, "h", "left").await;
 }
@@ -100,9 +108,11 @@ async fn force_leave_works_from_either_side() {
     second.process.kill().unwrap();
     wait_for_status(&serf, "t", "failed").await;
     wait_for_status(&herald, "t", "failed").await;
+
     herald.run(&["force-leave", "t"]).await.assert_output(0, "", "");
     wait_for_status(&serf, "t", "left").await;
     wait_for_status(&herald, "t", "left").await;
+
     // Prune `t` from the serf side. Then kill serf and prune it from the herald side. With only two
     // members left, herald detects the failure without confirmation from a third.
     let pruned = serf.run(&["force-leave", "-prune", "t"], &[]).await;
@@ -126,6 +136,7 @@ async fn user_events_go_both_ways() {
         log.contains("user-event: consul:event:deploy")
     })
     .await;
+
     // Build an event payload as Consul does: a msgpack map with the keys `ID`, `n` (name), `p`
     // (payload) and `v` (version).
     let mut payload = b"\x84\xa2ID\xd9\x24b54fe110-7af5-cafc-d1fb-afc8ba432b1c".to_vec();
@@ -150,6 +161,7 @@ async fn encrypted_pool_can_be_joined_only_with_its_key() {
     let encrypted = json!({"encrypt": KEYS[0]});
     let flag = format!("-encrypt={}", KEYS[0]);
     let (herald, serf) = pair(encrypted, &[&flag]).await;
+
     for (number, extra) in [(3, json!({"encrypt": KEYS[1]})), (4, json!({}))] {
         let other = HttpAgent::herald("other", loopback(number), Role::Client, extra).await;
         let rejected = other.join(serf.address).await;
@@ -158,6 +170,7 @@ async fn encrypted_pool_can_be_joined_only_with_its_key() {
         assert_eq!(rejected.code, 1, "{}", rejected.out);
         assert_eq!(other.statuses().await.len(), 1);
     }
+
     assert!(!serf.statuses().await.contains_key("other"));
     assert!(!herald.statuses().await.contains_key("other"));
 }
@@ -168,6 +181,7 @@ async fn keys_are_rotated_across_herald_and_serf_agents() {
     let encrypted = json!({"encrypt": KEYS[0]});
     let flag = format!("-encrypt={}", KEYS[0]);
     let (herald, serf) = pair(encrypted, &[&flag]).await;
+
     // Switch to the second key with serf's commands. They affect only the LAN pool, because serf is
     // not in herald's WAN pool.
     for step in ["-install", "-use"] {
@@ -179,6 +193,7 @@ async fn keys_are_rotated_across_herald_and_serf_agents() {
     for key in KEYS {
         assert!(listed.out.contains(&format!("{key}  [2/2]")), "{}", listed.out);
     }
+
     // Switch back to the first key with herald's commands, which affect its LAN and WAN pools. Then
     // remove the second key with serf's command.
     for step in ["-install", "-use"] {
@@ -191,6 +206,7 @@ async fn keys_are_rotated_across_herald_and_serf_agents() {
     assert_eq!(listed.code, 0, "{}", listed.err);
     assert!(listed.out.contains(&format!("{} [2/2]", KEYS[0])), "{}", listed.out);
     assert!(!listed.out.contains(KEYS[1]), "{}", listed.out);
+
     // Gossip still works after the rotation.
     let fired = herald.run(&["event", "-name=after", "x"]).await;
     assert_eq!(fired.code, 0, "{}", fired.err);

@@ -20,28 +20,29 @@ async fn herald_server_replaces_a_consul_server_while_clients_keep_running() {
         assert_eq!(client.join(server.address).await.code, 0);
     }
     wait_for_status(&first, "c2", "alive").await;
+
     // herald cannot join while the Consul server is alive, but can once that server has failed.
     let herald = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     assert_eq!(herald.join(first.address).await.code, 1);
+
     server.process.kill().unwrap();
     wait_for_status(&first, "s", "failed").await;
     wait_for_status(&second, "s", "failed").await;
-    herald.join(first.address).await.assert_output(
-        0,
-        "Successfully joined cluster by contacting 1 nodes.\n",
-        "",
-    );
+    let joined = herald.join(first.address).await;
+    joined.assert_output(0, "Successfully joined cluster by contacting 1 nodes.\n", "");
     for client in [&first, &second] {
         wait_for_status(client, "h", "alive").await;
     }
     for name in ["c1", "c2"] {
         wait_for_status(&herald, name, "alive").await;
     }
+
     // The clients appear in the new server's catalog, and the old server does not.
     for name in ["c1", "c2", "h"] {
         eventually(async || herald.has_node(name).await).await;
     }
     assert!(!herald.has_node("s").await);
+
     // herald lists itself as a live server.
     let listed = herald.run(&["members"]).await;
     assert!(listed.out.contains("server"), "{}", listed.out);

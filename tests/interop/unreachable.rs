@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, wait_for_status};
+use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, Statuses, wait_for_status};
 use crate::support::cluster::wait_until;
 use crate::support::loopback;
 
@@ -29,18 +29,29 @@ async fn wait_for_instances(agent: &HttpAgent, instances: usize) {
     assert_eq!(rows.as_array().unwrap().len(), instances);
 }
 
-/// Returns two responses about the node `c1`: the node with its services, and its checks. Both
-/// include the Raft indexes of the entries.
-async fn entries(agent: &HttpAgent) -> [Value; 2] {
-    let node = agent.get("/v1/catalog/node/c1").await.json();
-    [node, agent.get("/v1/health/node/c1").await.json()]
+/// What an agent reports about the node `c1` and the pool. The catalog entries include their Raft
+/// indexes.
+#[derive(Debug, PartialEq)]
+struct ClusterState {
+    node: Value,
+    checks: Value,
+    members: Statuses,
+}
+
+async fn cluster_state(agent: &HttpAgent) -> ClusterState {
+    ClusterState {
+        node: agent.get("/v1/catalog/node/c1").await.json(),
+        checks: agent.get("/v1/health/node/c1").await.json(),
+        members: agent.statuses().await,
+    }
 }
 
 #[tokio::test]
 #[ignore = "needs Consul and serf"]
 async fn killed_consul_agent_is_omitted_from_answers_while_members_and_catalog_stay_the_same() {
     let server = HttpAgent::herald("h", loopback(1), Role::Server, slow_suspicion()).await;
-    let (mut first, second) = (consul_client("c1", 2).await, consul_client("c2", 3).await);
+    let mut first = consul_client("c1", 2).await;
+    let second = consul_client("c2", 3).await;
     // Use serf's slowest timers, with which a suspect member is declared dead only after half a
     // minute.
     let join = format!("-join={}:{PORT}", server.address);
@@ -51,18 +62,18 @@ async fn killed_consul_agent_is_omitted_from_answers_while_members_and_catalog_s
         wait_for_status(&second, name, "alive").await;
     }
     // Wait until the checks of `c1` include `serfHealth`, so that the catalog no longer changes.
-    wait_until(async || entries(&second).await[1][0]["CheckID"] == "serfHealth").await;
-    let before = (entries(&second).await, second.statuses().await);
+    wait_until(async || cluster_state(&second).await.checks[0]["CheckID"] == "serfHealth").await;
+    let before = cluster_state(&second).await;
 
     first.process.kill().unwrap();
     wait_for_instances(&server, 1).await;
     wait_for_instances(&second, 1).await;
-    assert_eq!((entries(&second).await, second.statuses().await), before);
-    assert_eq!(serf.statuses().await, before.1);
+    assert_eq!(cluster_state(&second).await, before);
+    assert_eq!(serf.statuses().await, before.members);
 
     first.restart().await;
     wait_for_instances(&second, 2).await;
-    assert_eq!((entries(&second).await, second.statuses().await), before);
+    assert_eq!(cluster_state(&second).await, before);
     for log in [second.process.log(), serf.process.log()] {
         assert!(!log.contains("EventMemberFailed"), "{log}");
     }
