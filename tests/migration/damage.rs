@@ -13,14 +13,22 @@ use super::{consul_file, files, unpack};
 const LOG: &str = "raft/raft.db";
 const STATE: &str = "raft/snapshots/2-34-1797823868279/state.bin";
 
+/// The size of the two meta pages with which the BoltDB file [`LOG`] begins.
+const META_PAGES_BYTES: usize = 8_192;
+
 /// Returns why the takeover fails after `damage`, and asserts that it has written nothing.
+///
+/// `damage` gets the data directory. Its result, such as an open file, lives until the takeover has
+/// failed.
 pub(super) fn refusal<T>(role: &str, damage: impl FnOnce(&Path) -> T) -> String {
     let directory = Directory::new();
     unpack(role, &directory.0);
     let _held = damage(&directory.0);
     let before = files(&directory.0);
-    let result =
-        herald_import::Directory::detect(&directory.0).unwrap().take_over(role == "server");
+
+    let consul = herald_import::Directory::detect(&directory.0).unwrap();
+    let result = consul.take_over(role == "server");
+
     assert!(files(&directory.0) == before);
     result.unwrap_err().to_string()
 }
@@ -38,17 +46,20 @@ pub(super) fn assert_says(error: &str, file: &str, reason: &str) {
 
 #[test]
 fn damaged_log_is_refused() {
-    assert_says(
-        &refusal("server", |it| edit(&it.join(LOG), |it| it[..8_192].fill(7))),
-        LOG,
-        "BoltDB",
-    );
-    assert_says(&refusal("server", |it| edit(&it.join(LOG), |it| it.truncate(20_000))), LOG, "");
-    assert_says(
-        &refusal("server", |it| edit(&it.join(LOG), |it| it[8_192..].fill(0))),
-        LOG,
-        "page",
-    );
+    let error = refusal("server", |data| {
+        edit(&data.join(LOG), |bytes| bytes[..META_PAGES_BYTES].fill(7));
+    });
+    assert_says(&error, LOG, "BoltDB");
+
+    let error = refusal("server", |data| {
+        edit(&data.join(LOG), |bytes| bytes.truncate(20_000));
+    });
+    assert_says(&error, LOG, "");
+
+    let error = refusal("server", |data| {
+        edit(&data.join(LOG), |bytes| bytes[META_PAGES_BYTES..].fill(0));
+    });
+    assert_says(&error, LOG, "page");
 }
 
 #[test]
@@ -57,9 +68,12 @@ fn damaged_snapshot_is_skipped_if_the_log_has_the_same_writes() {
     unpack("server", &directory.0);
     let read = || herald_import::read_server(&directory.0).unwrap().unwrap();
     let intact = read();
-    edit(&directory.0.join(STATE), |it| it[100] ^= 1);
+
+    edit(&directory.0.join(STATE), |bytes| bytes[100] ^= 1);
     let replayed = read();
-    assert_eq!((replayed.kept(), replayed.position), (intact.kept(), intact.position));
+
+    assert_eq!(replayed.kept(), intact.kept());
+    assert_eq!(replayed.position, intact.position);
 }
 
 #[test]
@@ -142,17 +156,21 @@ fn running_consul_is_found_by_its_file_and_not_by_the_path() {
 
 #[test]
 fn directory_of_a_running_consul_is_refused() {
-    let lock = |directory: &Path| File::open(directory.join(LOG)).inspect(|it| it.lock().unwrap());
-    assert_says(&refusal("server", lock), LOG, "Consul is running");
-    let error = refusal("agent", |it| File::open(it.join("serf/local.snapshot")));
+    let error = refusal("server", |data| {
+        let log = File::open(data.join(LOG)).unwrap();
+        log.lock().unwrap();
+        log
+    });
+    assert_says(&error, LOG, "Consul is running");
+
+    let error = refusal("agent", |data| File::open(data.join("serf/local.snapshot")));
     assert_says(&error, "serf/local.snapshot", "Consul is running");
 }
 
-/// Replaces bytes that are not zero, since most of a log is padding.
+/// Replaces bytes that are neither zero nor equal to the byte before, since most of a log is padding.
 fn mutate(bytes: &mut [u8], changes: &[(Index, u8)]) {
-    let used: Vec<_> = (0..bytes.len())
-        .filter(|it| bytes[*it] != 0 && bytes[*it] != bytes[it.saturating_sub(1)])
-        .collect();
+    let is_padding = |offset: usize| bytes[offset] == 0 || bytes[offset] == bytes[offset - 1];
+    let used: Vec<_> = (1..bytes.len()).filter(|&offset| !is_padding(offset)).collect();
     for (position, value) in changes {
         bytes[*position.get(&used)] = *value;
     }
@@ -166,7 +184,7 @@ proptest! {
         let directory = Directory::new();
         unpack("server", &directory.0);
         fs::remove_file(directory.0.join(STATE)).unwrap();
-        edit(&directory.0.join(LOG), |it| mutate(it, &changes));
+        edit(&directory.0.join(LOG), |bytes| mutate(bytes, &changes));
         drop(herald_import::read_server(&directory.0));
     }
 

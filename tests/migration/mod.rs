@@ -1,5 +1,5 @@
-//! Moving in from Consul, as far as that can be tested without running it. `tests/e2e/migration` swaps
-//! real Consul servers.
+//! Migration from Consul, as far as it can be tested without running Consul. `tests/e2e/migration`
+//! swaps real Consul servers.
 
 mod damage;
 mod published;
@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 /// Reads a file in `tests/vectors`.
 fn vector(name: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors").join(name))
-        .unwrap()
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors").join(name);
+    std::fs::read_to_string(path).unwrap()
 }
 
 /// Returns a binary file that Consul has written.
@@ -34,10 +34,15 @@ fn unpack(role: &str, directory: &Path) {
 
 /// Returns the content of every file below `directory`.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = std::fs::read_dir(directory).unwrap().map(|it| it.unwrap().path());
-    let read = |path: PathBuf| match std::fs::read(&path) {
-        Ok(content) => [(path, content)].into(),
-        Err(_) => files(&path),
-    };
-    paths.flat_map(read).collect()
+    let mut contents = BTreeMap::new();
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            contents.extend(files(&path));
+        } else {
+            let content = std::fs::read(&path).unwrap();
+            contents.insert(path, content);
+        }
+    }
+    contents
 }

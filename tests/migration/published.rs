@@ -12,7 +12,6 @@ use crate::support::loopback;
 
 /// Starts an agent with `files/NAME`, whose `/etc/consul.d` is `shared`.
 fn start(name: &str, number: u8, shared: &Directory) -> Server {
-    let (directory, ip) = (Directory::new(), loopback(number));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/migration/files").join(name);
     let mut text = std::fs::read_to_string(source).unwrap();
     text = text.replace("/etc/consul.d", shared.0.to_str().unwrap()).replace("TOKEN", ROOT);
@@ -20,6 +19,9 @@ fn start(name: &str, number: u8, shared: &Directory) -> Server {
     for server in 1..=3 {
         text = text.replace(&format!("10.0.0.{server}"), &loopback(server).to_string());
     }
+
+    let directory = Directory::new();
+    let ip = loopback(number);
     let arguments = [
         "agent".to_owned(),
         format!("-config-file={}", directory.write(name, &text).display()),
@@ -36,7 +38,7 @@ fn start(name: &str, number: u8, shared: &Directory) -> Server {
 async fn assert_resolves(agent: &Server, service: &str, count: usize) {
     wait_until(async || {
         assert!(agent.is_running(), "{}", agent.log());
-        agent.try_addresses(service).await.is_some_and(|it| it.len() == count)
+        agent.try_addresses(service).await.is_some_and(|addresses| addresses.len() == count)
     })
     .await;
 }
@@ -45,13 +47,15 @@ async fn assert_resolves(agent: &Server, service: &str, count: usize) {
 async fn single_server() {
     let server = start("single.hcl", 1, &Directory::new());
     assert_resolves(&server, "consul", 1).await;
+
     let log = server.log();
-    let warnings: Vec<_> =
-        log.lines().filter(|it| it.contains("[WARN]") && it.contains("service mesh")).collect();
-    assert!(
-        matches!(warnings[..], [only] if only.contains("connect.enabled") && only.contains("ports.grpc")),
-        "{log}"
-    );
+    let warnings: Vec<_> = log
+        .lines()
+        .filter(|line| line.contains("[WARN]") && line.contains("service mesh"))
+        .collect();
+    assert_eq!(warnings.len(), 1, "{log}");
+    assert!(warnings[0].contains("connect.enabled"), "{log}");
+    assert!(warnings[0].contains("ports.grpc"), "{log}");
 }
 
 #[tokio::test]
@@ -62,20 +66,26 @@ async fn three_servers_and_a_client_agent_with_tls_and_acls() {
         command.current_dir(&shared.0);
         assert_eq!(finish(command).await.code, 0);
     }
+
     let _servers = [1, 2, 3].map(|number| start("server.hcl", number, &shared));
     let client = start("client.hcl", 4, &shared);
+
     assert_resolves(&client, "consul", 3).await;
     assert_resolves(&client, "web", 1).await;
 }
 
 #[tokio::test]
 async fn beside_nomad() {
-    assert_resolves(&start("nomad.hcl", 1, &Directory::new()), "consul", 1).await;
+    let shared = Directory::new();
+    let server = start("nomad.hcl", 1, &shared);
+    assert_resolves(&server, "consul", 1).await;
 }
 
 #[tokio::test]
 async fn in_docker() {
-    assert_resolves(&start("docker.json", 1, &Directory::new()), "consul", 1).await;
+    let shared = Directory::new();
+    let server = start("docker.json", 1, &shared);
+    assert_resolves(&server, "consul", 1).await;
 }
 
 #[tokio::test]
@@ -89,16 +99,14 @@ async fn what_needs_a_missing_feature_is_refused_with_the_alternative() {
         ),
     ] {
         let directory = Directory::new();
-        let file = directory.write(
-            "consul.hcl",
-            &format!("data_dir = \"/tmp\"\nbind_addr = \"127.0.0.1\"\n{settings}"),
-        );
+        // The settings under test are on line 3.
+        let config = format!("data_dir = \"/tmp\"\nbind_addr = \"127.0.0.1\"\n{settings}");
+        let file = directory.write("consul.hcl", &config);
+
         let refused = herald(&["validate", file.to_str().unwrap()]).await;
-        assert!(
-            refused.code == 1
-                && refused.err.contains("consul.hcl:3")
-                && refused.err.contains(expected),
-            "{refused:?}"
-        );
+
+        assert_eq!(refused.code, 1, "{refused:?}");
+        assert!(refused.err.contains("consul.hcl:3"), "{refused:?}");
+        assert!(refused.err.contains(expected), "{refused:?}");
     }
 }

@@ -26,9 +26,13 @@ const HEADERS: u8 = 1;
 const PING: u8 = 6;
 const END_OR_ACK: u8 = 1;
 
-/// The size of a frame's header and of a message's prefix.
+/// The size of an HTTP/2 frame's header.
 const HEADER_BYTES: usize = 9;
+/// The size of a gRPC message's prefix: a compression flag and a length of 4 bytes.
 const PREFIX_BYTES: usize = 5;
+
+/// The `Op` of a recorded update that removes an instance.
+const OP_DEREGISTER: u64 = 1;
 
 /// Starts a server whose own node is in no recording.
 async fn start() -> TestAgent {
@@ -44,75 +48,106 @@ fn recording(name: &str) -> Value {
     serde_json::from_str(&vector(&format!("streaming/{name}.json"))).unwrap()
 }
 
-fn bytes(frame: &Value) -> Vec<u8> {
-    data_encoding::HEXLOWER.decode(frame["hex"].as_str().unwrap_or_default().as_bytes()).unwrap()
+/// Returns the bytes of a recorded frame or message.
+fn raw_bytes(frame: &Value) -> Vec<u8> {
+    let hex = frame["hex"].as_str().unwrap_or_default();
+    data_encoding::HEXLOWER.decode(hex.as_bytes()).unwrap()
 }
 
-/// Returns what must be the same in an event of Consul and one of herald.
-fn comparable(event: &Event) -> (bool, bool, Vec<InstanceUpdate>) {
-    let convert = |mut update: InstanceUpdate| {
-        let row = update.row.as_mut().unwrap();
-        let (node, service) = (row.node.as_mut().unwrap(), row.service.as_mut().unwrap());
-        if update.is_removed {
-            // An agent reads no other field of an instance that has gone.
-            return InstanceUpdate::removal(&node.name, &service.id, &service.name);
-        }
-        (node.indexes, service.indexes, service.proxy) = (None, None, None);
-        for check in &mut row.checks {
-            check.indexes = None;
-            // One recording has an invented type, which herald derives from the definition instead.
-            check.check_type = check.check_type.replace("ktype", "http");
-        }
-        row.checks.sort_by(|one, other| one.id.cmp(&other.id));
-        update
-    };
-    let updates = updates(event).unwrap().into_iter().map(convert).collect();
-    (event.new_snapshot_to_follow, event.end_of_snapshot, updates)
+/// What must be the same in an event of Consul and one of herald.
+#[derive(Debug, PartialEq)]
+struct ComparableEvent {
+    new_snapshot_to_follow: bool,
+    end_of_snapshot: bool,
+    updates: Vec<InstanceUpdate>,
 }
 
-/// Makes the write that causes the recorded `event`. It is built from the recording's own decoding, so
-/// that a wrong field number in herald makes a difference.
-async fn cause(agent: &TestAgent, event: &Value) {
-    // One write to a node changes all its instances.
-    let update = &event.pointer("/EventBatch/Events/0").unwrap_or(event)["ServiceHealth"];
-    let row = &update["CheckServiceNode"];
-    let (node, service) = (&row["Node"], &row["Service"]);
-    if update["Op"] == 1 {
-        let body = json!({"Node": node["Node"], "ServiceID": service["ID"]});
-        agent.put("/v1/catalog/deregister", body).await;
-    } else if update.is_object() {
-        let mut checks = row["Checks"].clone();
-        for check in checks.as_array_mut().into_iter().flatten() {
-            let definition = check["Definition"].as_object_mut().unwrap();
-            definition.values_mut().for_each(to_rpc);
-        }
-        let registration = json!({
-            "Datacenter": "dc1", "ID": node["ID"], "Node": node["Node"], "Address": node["Address"],
-            "NodeMeta": node["Meta"], "TaggedAddresses": node["TaggedAddresses"], "Service": service, "Checks": checks,
-            "Locality": node["Locality"],
-        });
-        // Unlike the HTTP API, the agent RPC takes every field of a check.
-        let mut call = vec![0];
-        for value in [json!({"ServiceMethod": "Catalog.Register", "Seq": 1}), registration] {
-            wire::json::write(&value, &mut Writer::old_dialect(&mut call));
-        }
-        let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
-        stream.write_all(&call).await.unwrap();
-        let mut response = Vec::new();
-        stream.read_buf(&mut response).await.unwrap();
-        assert_eq!(wire::json::read(&mut Reader::new(&response)).unwrap()["Error"], "");
+fn comparable(event: &Event) -> ComparableEvent {
+    ComparableEvent {
+        new_snapshot_to_follow: event.new_snapshot_to_follow,
+        end_of_snapshot: event.end_of_snapshot,
+        updates: updates(event).unwrap().into_iter().map(comparable_update).collect(),
     }
 }
 
+/// Removes from an update what may differ between Consul and herald.
+fn comparable_update(mut update: InstanceUpdate) -> InstanceUpdate {
+    let row = update.row.as_mut().unwrap();
+    let node = row.node.as_mut().unwrap();
+    let service = row.service.as_mut().unwrap();
+    if update.is_removed {
+        // An agent reads no other field of a removed instance.
+        return InstanceUpdate::removal(&node.name, &service.id, &service.name);
+    }
+
+    node.indexes = None;
+    service.indexes = None;
+    service.proxy = None;
+    for check in &mut row.checks {
+        check.indexes = None;
+        // One recording has an invented type, which herald derives from the definition instead.
+        check.check_type = check.check_type.replace("ktype", "http");
+    }
+    row.checks.sort_by(|one, other| one.id.cmp(&other.id));
+    update
+}
+
+/// Makes the write that causes the recorded `event`. It is built from the recording's own decoding,
+/// so that a wrong field number in herald makes a difference.
+async fn cause_event(agent: &TestAgent, event: &Value) {
+    // One write to a node changes all its instances, so it causes a whole batch.
+    let first_event = event.pointer("/EventBatch/Events/0").unwrap_or(event);
+    let update = &first_event["ServiceHealth"];
+    let row = &update["CheckServiceNode"];
+    if update["Op"] == OP_DEREGISTER {
+        let body = json!({"Node": row["Node"]["Node"], "ServiceID": row["Service"]["ID"]});
+        agent.put("/v1/catalog/deregister", body).await;
+    } else if update.is_object() {
+        register_over_rpc(agent, row).await;
+    }
+}
+
+/// Registers a recorded row through the agent RPC. Unlike the HTTP API, that takes every field of a
+/// check.
+async fn register_over_rpc(agent: &TestAgent, row: &Value) {
+    let mut checks = row["Checks"].clone();
+    if let Some(checks) = checks.as_array_mut() {
+        for check in checks {
+            let definition = check["Definition"].as_object_mut().unwrap();
+            definition.values_mut().for_each(convert_to_rpc_form);
+        }
+    }
+    let node = &row["Node"];
+    let registration = json!({
+        "Datacenter": "dc1", "ID": node["ID"], "Node": node["Node"], "Address": node["Address"],
+        "NodeMeta": node["Meta"], "TaggedAddresses": node["TaggedAddresses"],
+        "Locality": node["Locality"], "Service": row["Service"], "Checks": checks,
+    });
+
+    // The first byte of the connection selects Consul's RPC.
+    let mut call = vec![0];
+    let header = json!({"ServiceMethod": "Catalog.Register", "Seq": 1});
+    for value in [header, registration] {
+        wire::json::write(&value, &mut Writer::old_dialect(&mut call));
+    }
+    let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
+    stream.write_all(&call).await.unwrap();
+
+    let mut response = Vec::new();
+    stream.read_buf(&mut response).await.unwrap();
+    assert_eq!(wire::json::read(&mut Reader::new(&response)).unwrap()["Error"], "");
+}
+
 /// Converts a duration or a map of headers to the form that the agent RPC has.
-fn to_rpc(value: &mut Value) {
+fn convert_to_rpc_form(value: &mut Value) {
     if let Some(seconds) = value.get("seconds").or(value.get("Seconds")) {
         *value = (seconds.as_u64().unwrap() * 1_000_000_000).into();
     } else if *value == json!({}) {
         *value = Value::Null;
-    }
-    for (_, header) in value.as_object_mut().into_iter().flatten() {
-        *header = header["Value"].take();
+    } else if let Some(headers) = value.as_object_mut() {
+        for header in headers.values_mut() {
+            *header = header["Value"].take();
+        }
     }
 }
 
@@ -128,14 +163,23 @@ impl Peer {
     /// Sends the request in the first of `frames`, once the catalog has the instances of the recorded
     /// snapshot. Returns whether there is such a snapshot.
     async fn subscribe(&mut self, agent: &TestAgent, frames: &[Value]) -> bool {
-        let later = frames.iter().filter(|it| it["from"] == "server" && it["what"] == "DATA");
-        let mut events = later.map(|it| &it["message"]).peekable();
-        let has_snapshot = frames[0]["message"]["Index"].is_null()
-            || events.peek().unwrap()["NewSnapshotToFollow"] == true;
-        for event in events.take_while(|it| has_snapshot && it["EndOfSnapshot"] != true) {
-            cause(agent, event).await;
+        let events: Vec<&Value> = frames
+            .iter()
+            .filter(|frame| frame["from"] == "server" && frame["what"] == "DATA")
+            .map(|frame| &frame["message"])
+            .collect();
+        let is_resuming = !frames[0]["message"]["Index"].is_null();
+        let has_snapshot = !is_resuming || events[0]["NewSnapshotToFollow"] == true;
+        if has_snapshot {
+            for event in events {
+                if event["EndOfSnapshot"] == true {
+                    break;
+                }
+                cause_event(agent, event).await;
+            }
         }
-        self.stream.write_all(&bytes(&frames[0])).await.unwrap();
+
+        self.stream.write_all(&raw_bytes(&frames[0])).await.unwrap();
         // Consul may resume without a snapshot. herald always sends one, which agents accept.
         if !has_snapshot {
             assert!(self.read_event().await.new_snapshot_to_follow);
@@ -148,81 +192,113 @@ impl Peer {
     async fn read_frame(&mut self) -> bool {
         let mut header = [0; HEADER_BYTES];
         tokio::time::timeout(TIMEOUT, self.stream.read_exact(&mut header)).await.unwrap().unwrap();
-        let mut payload = vec![0; (&header[..]).get_uint(3).try_into().unwrap()];
+        // The header begins with a length of 3 bytes, the type and the flags (RFC 9113 §4.1).
+        let mut fields = &header[..];
+        let length = usize::try_from(fields.get_uint(3)).unwrap();
+        let frame_type = fields.get_u8();
+        let is_end_or_ack = fields.get_u8() & END_OR_ACK != 0;
+
+        let mut payload = vec![0; length];
         self.stream.read_exact(&mut payload).await.unwrap();
-        match (header[3], header[4] & END_OR_ACK != 0) {
-            (DATA, _) => self.data.extend(payload),
-            (PING, true) => self.unanswered_pings -= 1,
-            (HEADERS, true) => return true,
+        match frame_type {
+            DATA => self.data.extend(payload),
+            PING if is_end_or_ack => self.unanswered_pings -= 1,
+            HEADERS if is_end_or_ack => return true,
             _ => {}
         }
         false
     }
 
+    /// Reads frames until a whole message has arrived, and decodes it.
     async fn read_event(&mut self) -> Event {
         loop {
-            let length =
-                self.data.get(1..PREFIX_BYTES).map(|mut it| it.get_u32() as usize + PREFIX_BYTES);
-            if let Some(length) = length.filter(|it| *it <= self.data.len()) {
-                return Event::decode(&self.data.split_to(length)[PREFIX_BYTES..]).unwrap();
+            if let Some(mut length_field) = self.data.get(1..PREFIX_BYTES) {
+                let length = PREFIX_BYTES + length_field.get_u32() as usize;
+                if length <= self.data.len() {
+                    let message = self.data.split_to(length);
+                    return Event::decode(&message[PREFIX_BYTES..]).unwrap();
+                }
             }
-            assert!(!self.read_frame().await, "the stream has ended");
+            let has_ended = self.read_frame().await;
+            assert!(!has_ended, "the stream has ended");
         }
+    }
+
+    /// Reads frames until one ends a stream.
+    async fn read_to_end_of_stream(&mut self) {
+        while !self.read_frame().await {}
     }
 }
 
 async fn wait_for_subscriptions(agent: &TestAgent, count: usize) {
-    let (path, gauge) =
-        ("/v1/agent/metrics?format=prometheus", format!("herald_subscriptions {count}\n"));
+    let path = "/v1/agent/metrics?format=prometheus";
+    let gauge = format!("herald_subscriptions {count}\n");
     eventually(async || get(agent.http_address(), path).await.text().contains(&gauge)).await;
 }
 
+/// Replays the recorded connection `name`, and compares each event with the recorded one.
 async fn replay(name: &str) {
     let agent = start().await;
-    let empty = get(agent.http_address(), "/v1/snapshot").await.body;
+    let empty_archive = get(agent.http_address(), "/v1/snapshot").await.body;
     let stream = TcpStream::connect(agent.rpc()).await.unwrap();
     let mut peer = Peer { stream, data: BytesMut::new(), unanswered_pings: 0 };
     let recording = recording(name);
     let frames = recording.as_array().unwrap();
-    let (mut is_in_snapshot, mut open) = (false, 0);
+
+    let mut is_in_snapshot = false;
+    let mut open_streams = 0;
     for (position, frame) in frames.iter().enumerate() {
-        let is_flagged = frame["flags"].as_u64().is_some_and(|it| it & u64::from(END_OR_ACK) != 0);
-        match (frame["from"].as_str().unwrap(), frame["what"].as_str().unwrap()) {
+        let flags = frame["flags"].as_u64().unwrap_or(0);
+        let is_end_or_ack = flags & u64::from(END_OR_ACK) != 0;
+        let sender = frame["from"].as_str().unwrap();
+        let frame_type = frame["what"].as_str().unwrap();
+        match (sender, frame_type) {
             ("agent", "DATA") => {
                 is_in_snapshot = peer.subscribe(&agent, &frames[position..]).await;
-                open += 1;
+                open_streams += 1;
             }
-            ("agent", what) => {
-                peer.unanswered_pings += usize::from(what == "PING" && !is_flagged);
-                open -= usize::from(what == "RST_STREAM");
-                peer.stream.write_all(&bytes(frame)).await.unwrap();
+            ("agent", _) => {
+                if frame_type == "PING" && !is_end_or_ack {
+                    peer.unanswered_pings += 1;
+                }
+                if frame_type == "RST_STREAM" {
+                    open_streams -= 1;
+                }
+                peer.stream.write_all(&raw_bytes(frame)).await.unwrap();
             }
             (_, "DATA") => {
                 if !is_in_snapshot {
-                    cause(&agent, &frame["message"]).await;
+                    cause_event(&agent, &frame["message"]).await;
                 }
-                let expected = Event::decode(&bytes(frame)[HEADER_BYTES + PREFIX_BYTES..]).unwrap();
+                let expected =
+                    Event::decode(&raw_bytes(frame)[HEADER_BYTES + PREFIX_BYTES..]).unwrap();
                 let event = peer.read_event().await;
                 assert_eq!(comparable(&event), comparable(&expected), "frame {position}");
                 assert_eq!(event.index > 0, expected.index > 0, "frame {position}");
-                is_in_snapshot &= !event.end_of_snapshot;
+                if event.end_of_snapshot {
+                    is_in_snapshot = false;
+                }
             }
-            (_, "HEADERS") if is_flagged => {
-                agent.http.send(Method::PUT, "/v1/snapshot", empty.clone().into()).await.unwrap();
-                while !peer.read_frame().await {}
-                open -= 1;
+            (_, "HEADERS") if is_end_or_ack => {
+                // The recorded server has ended the stream. A restore makes herald do the same.
+                let archive = empty_archive.clone().into();
+                agent.http.send(Method::PUT, "/v1/snapshot", archive).await.unwrap();
+                peer.read_to_end_of_stream().await;
+                open_streams -= 1;
             }
             _ => {}
         }
     }
+
     while peer.unanswered_pings > 0 {
         peer.read_frame().await;
     }
     assert!(peer.data.is_empty(), "herald has sent more events than Consul");
-    wait_for_subscriptions(&agent, open).await;
+    wait_for_subscriptions(&agent, open_streams).await;
     agent.stop().await;
 }
 
+/// Defines one test for each recorded connection.
 macro_rules! replays {
     ($($name:ident)*) => {$(
         #[tokio::test]
@@ -237,29 +313,28 @@ replays!(connection connection_restored v116_connection v116_batch v116_resumed 
 #[tokio::test]
 async fn single_messages_have_the_recorded_fields() {
     let recordings = [recording("messages"), recording("v116_messages")];
-    for message in recordings.iter().flat_map(|it| it.as_array().unwrap()) {
-        let (decoded, bytes) = (&message["decoded"], bytes(message));
+    for message in recordings.iter().flat_map(|messages| messages.as_array().unwrap()) {
+        let decoded = &message["decoded"];
+        let bytes = raw_bytes(message);
         if message["message"] == "SubscribeRequest" {
-            assert_eq!(
-                SubscribeRequest::decode(&*bytes).unwrap().encode_to_vec(),
-                bytes,
-                "{decoded}"
-            );
+            let reencoded = SubscribeRequest::decode(&*bytes).unwrap().encode_to_vec();
+            assert_eq!(reencoded, bytes, "{decoded}");
             continue;
         }
+
         let update = &decoded["ServiceHealth"];
         let service = &update["CheckServiceNode"]["Service"];
         // The recorded connections have the other kinds of event, and herald has no proxies.
-        if service.is_object() && update["Op"] != 1 && service["Kind"].is_null() {
+        if service.is_object() && update["Op"] != OP_DEREGISTER && service["Kind"].is_null() {
             let agent = start().await;
-            cause(&agent, decoded).await;
+            cause_event(&agent, decoded).await;
             let channel = Channel::open(agent.rpc()).await.unwrap();
-            let mut subscription =
-                channel.subscribe(&request(service["Service"].as_str().unwrap())).await.unwrap();
-            assert_eq!(
-                comparable(&subscription.next().await.unwrap()),
-                comparable(&Event::decode(&*bytes).unwrap())
-            );
+            let name = service["Service"].as_str().unwrap();
+            let mut subscription = channel.subscribe(&request(name)).await.unwrap();
+
+            let event = subscription.next().await.unwrap();
+            let expected = Event::decode(&*bytes).unwrap();
+            assert_eq!(comparable(&event), comparable(&expected));
             agent.stop().await;
         }
     }

@@ -23,7 +23,7 @@ async fn call(address: SocketAddr, method: &str, path: &str, body: &Value) {
 }
 
 /// Creates two auth methods with a binding rule each, and a service with a name that herald reserves.
-async fn fill(address: SocketAddr) {
+async fn populate(address: SocketAddr) {
     let key = rcgen::KeyPair::generate().unwrap().public_key_pem();
     for name in ["first", "second"] {
         let method = json!({"Name": name, "Type": "jwt",
@@ -39,7 +39,8 @@ async fn fill(address: SocketAddr) {
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
-    let (directory, ip) = (Directory::new(), loopback(1));
+    let directory = Directory::new();
+    let ip = loopback(1);
     let data = directory.0.join("data");
     let settings = json!({"server": true, "bootstrap": true, "bind_addr": ip, "client_addr": ip,
         "data_dir": data, "performance": {"raft_multiplier": 1}, "disable_update_check": true,
@@ -49,8 +50,9 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
     command.args(["agent", "-config-file"]).arg(&file);
     let mut agent = Process::start(command, &directory.0.join("consul.log")).unwrap();
     wait_until(async || agent.log().contains("Synced node info")).await;
+
     let address = SocketAddr::from((ip, 8500));
-    fill(address).await;
+    populate(address).await;
     fs::write(data.join("services/empty"), "").unwrap();
     let url = address.to_string();
     let variables = [("CONSUL_HTTP_ADDR", &*url), ("CONSUL_HTTP_TOKEN", ROOT)];
@@ -70,14 +72,14 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
     }
     assert!(files(&data.join("raft/snapshots")).is_empty());
 
-    let other = json!({"data_dir": directory.0.join("other"), "bind_addr": ip});
-    let other = directory.write("other.json", &other.to_string());
+    let other_settings = json!({"data_dir": directory.0.join("other"), "bind_addr": ip});
+    let other = directory.write("other.json", &other_settings.to_string());
     let checked = herald_with(&variables, &["migrate", "check", other.to_str().unwrap()]).await;
     assert!(checked.out.contains("but Consul runs on"), "{checked:?}");
 
     // The backup lacks the second method, and leaves such a snapshot in the directory.
-    let backup = directory.0.join("backup.snap");
-    let backup = backup.to_str().unwrap();
+    let backup_path = directory.0.join("backup.snap");
+    let backup = backup_path.to_str().unwrap();
     let mut save = herald_testkit::command(consul());
     save.envs(variables).args(["snapshot", "save", backup]);
     assert!(save.output().unwrap().status.success());
@@ -85,6 +87,7 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
     let names_the_method =
         |line: &str| line.contains("binding rules (1") && line.contains("second");
     assert!(verified.out.lines().any(names_the_method), "{verified:?}");
+
     agent.kill().unwrap();
     let imported = herald_import::read_server(&data).unwrap().unwrap();
     assert_eq!(imported.state.acl.all(AuthMethod::KIND).count(), 2);

@@ -22,6 +22,8 @@ async fn http_is_served_on_a_unix_socket_which_outlives_a_crash() {
         format!(r#"-hcl=addresses {{ http = "{address}" }} unix_sockets {{ mode = "0640" }}"#);
     let mut cluster = TestCluster::empty();
     let server = cluster.add(1, &["-bootstrap", &settings]);
+
+    // The second round finds the socket file that the killed server has left behind.
     for _ in 0..2 {
         wait_until(async || herald(&["members", "-http-addr", &address]).await.out.contains("s1"))
             .await;
@@ -36,6 +38,7 @@ async fn every_response_has_the_configured_headers() {
     let config = json!({"http_config": {"response_headers": {"Access-Control-Allow-Origin": "*"}}});
     let agent = TestAgent::with_config(&config.to_string()).await;
     put(agent.http_address(), "/v1/kv/a", "1").await;
+
     // A repeated read is answered before the router.
     for path in
         ["/v1/kv/a", "/v1/kv/a", "/v1/kv/a", "/v1/kv/missing", "/v1/agent/self", "/v1/nothing"]
@@ -47,13 +50,13 @@ async fn every_response_has_the_configured_headers() {
 }
 
 /// Waits for a metric that begins with `start` and ends with `end`.
-async fn receive(socket: &UdpSocket, start: &str, end: &str) {
+async fn wait_for_metric(socket: &UdpSocket, start: &str, end: &str) {
     let mut buffer = [0; 2_048];
     let wait = async {
         loop {
             let length = socket.recv(&mut buffer).await.unwrap();
             let mut lines = str::from_utf8(&buffer[..length]).unwrap().lines();
-            if lines.any(|it| it.starts_with(start) && it.ends_with(end)) {
+            if lines.any(|line| line.starts_with(start) && line.ends_with(end)) {
                 return;
             }
         }
@@ -63,22 +66,25 @@ async fn receive(socket: &UdpSocket, start: &str, end: &str) {
 
 #[tokio::test]
 async fn metrics_reach_statsd_and_dogstatsd() {
-    let bind = async || UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let (plain, tagged) = (bind().await, bind().await);
+    let statsd = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let dogstatsd = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let config = json!({"telemetry": {
-        "statsd_address": plain.local_addr().unwrap(), "dogstatsd_addr": tagged.local_addr().unwrap(),
+        "statsd_address": statsd.local_addr().unwrap(),
+        "dogstatsd_addr": dogstatsd.local_addr().unwrap(),
         "dogstatsd_tags": ["env:test"], "statsd_interval": "100ms", "consul_metric_names": true,
     }});
     let agent = TestAgent::with_config(&config.to_string()).await;
+
     put(agent.http_address(), "/v1/kv/a", "1").await;
+
     tokio::join!(
         async {
-            receive(&plain, "herald_raft_commit_seconds.kv:", "").await;
-            receive(&plain, "consul.state.kv_entries:1|g", "").await;
+            wait_for_metric(&statsd, "herald_raft_commit_seconds.kv:", "").await;
+            wait_for_metric(&statsd, "consul.state.kv_entries:1|g", "").await;
         },
         async {
-            receive(&tagged, "herald_raft_commit_seconds:", "|#env:test,table:kv").await;
-            receive(&tagged, "herald_raft_is_leader:1|g", "|#env:test").await;
+            wait_for_metric(&dogstatsd, "herald_raft_commit_seconds:", "|#env:test,table:kv").await;
+            wait_for_metric(&dogstatsd, "herald_raft_is_leader:1|g", "|#env:test").await;
         },
     );
     agent.stop().await;
@@ -120,6 +126,7 @@ async fn retry_join_runs_a_program_again_until_it_prints_a_live_address() {
     let server = TestAgent::start_registered().await;
     let config = json!({"server": false, "retry_join": [program], "retry_interval": "100ms"});
     let agent = TestAgent::try_named("n2", &config.to_string()).await.unwrap();
+
     directory.write("addresses", &format!("127.0.0.1:1 {}\n", server.lan()));
     eventually(async || {
         get(server.http_address(), "/v1/agent/members").await.text().contains("\"n2\"")
@@ -142,8 +149,10 @@ async fn changed_files_are_reloaded_without_a_signal() {
     let agent = TestAgent::with_config_dir(&directory).await;
     let has_service =
         async || get(agent.http_address(), "/v1/agent/services").await.json()["web"].is_object();
+
     let file = directory.write("web.hcl", r#"service { name = "web" }"#);
     eventually(async || has_service().await).await;
+
     std::fs::remove_file(file).unwrap();
     eventually(async || !has_service().await).await;
     agent.stop().await;
@@ -153,8 +162,10 @@ async fn changed_files_are_reloaded_without_a_signal() {
 async fn watch_takes_a_filter() {
     let agent = TestAgent::start_registered().await;
     agent.register_in_catalog(json!({"Node": "other", "Address": "10.0.0.1"})).await;
+
     let shown = run_cli(&agent, "watch -type=nodes -filter=Node==other").await;
     assert!(shown.out.contains("\"other\"") && !shown.out.contains("\"n1\""), "{shown:?}");
+
     let refused = run_cli(&agent, "watch -type=key -key=a -filter=Node==other").await;
     assert!(refused.code == 1 && refused.err.contains("filter"), "{refused:?}");
     agent.stop().await;

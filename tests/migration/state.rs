@@ -29,12 +29,14 @@ async fn get(agent: &Server, path: &str) -> Value {
     call(agent, "GET", path, "").await.json()
 }
 
-/// Starts a server on Consul's directory, and returns it with the files that it found there.
+/// Starts a server on Consul's directory. Returns it with a function that asserts that Consul's
+/// files are unchanged.
 async fn take_over() -> (Server, impl Fn()) {
     let mut server = TestCluster::empty().prepare("otter", 1, &SERVER_FLAGS);
     let data = server.directory.0.join("data");
     unpack("server", &data);
     let before = files(&data);
+
     server.start();
     wait_until(async || !server.leader().await.is_empty()).await;
     let assert_unchanged = move || {
@@ -57,6 +59,7 @@ pub(super) async fn assert_rows(server: &Server, name: &str) {
             services.push(service);
         }
     }
+
     let mut tables = vec![("services", Value::from(services))];
     for (table, path) in [
         ("nodes", "catalog/nodes"),
@@ -71,54 +74,68 @@ pub(super) async fn assert_rows(server: &Server, name: &str) {
     for (table, rows) in tables {
         assert_eq!(comparable(&rows), comparable(&expected[table]), "{table}");
     }
+
     for (table, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
-        // One token has expired since, and each release has its own rules for management.
-        let rows = expected[table].as_array().unwrap().iter();
-        for row in
-            rows.filter(|it| it["ExpirationTime"].is_null() && it["Name"] != "global-management")
-        {
+        for row in expected[table].as_array().unwrap() {
+            // One token has expired since, and each release has its own rules for management.
+            if !row["ExpirationTime"].is_null() || row["Name"] == "global-management" {
+                continue;
+            }
             let found = get(server, &format!("acl/{kind}/{}", row[id].as_str().unwrap())).await;
             assert_eq!(comparable(&json!([found])), comparable(&json!([row])));
         }
     }
 }
 
-/// Removes the fields that are null, zero or empty, which Consul's releases write in different ways.
+/// Returns whether `value` is null, false, zero or empty.
+fn is_default(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(flag) => !flag,
+        Value::Number(number) => number.as_u64() == Some(0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+    }
+}
+
+/// Removes the fields that have default values, which Consul's releases write in different ways.
 fn without_defaults(value: &Value) -> Value {
-    let is_default =
-        |it: &Value| ["null", "0", "false", "\"\"", "[]", "{}"].contains(&&*it.to_string());
     match value {
         Value::Array(items) => items.iter().map(without_defaults).collect(),
-        Value::Object(fields) => {
-            let fields = fields.iter().map(|(name, it)| (name.clone(), without_defaults(it)));
-            fields.filter(|(_, it)| !is_default(it)).collect()
-        }
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, field)| (name.clone(), without_defaults(field)))
+            .filter(|(_, field)| !is_default(field))
+            .collect(),
         other => other.clone(),
     }
 }
 
-/// Returns the rows in a fixed order, and without what the HTTP API shows in another form than Consul stores.
+/// Returns the rows in a fixed order and a comparable form.
 fn comparable(rows: &Value) -> Vec<String> {
     let rows = without_defaults(rows);
     // The new server has registered itself, at another address.
-    let others = rows.as_array().unwrap().iter().filter(|it| it["Node"] != "otter").cloned();
-    let convert = |mut row: Value| {
-        row["ExpiresIn"] = Value::Null;
-        if row["SecretID"].is_string() {
-            row["Type"] = Value::Null;
+    let others = rows.as_array().unwrap().iter().filter(|row| row["Node"] != "otter").cloned();
+    others.map(comparable_row).sorted().collect()
+}
+
+/// Returns a row as text. Fields that the HTTP API shows in another form than Consul stores are
+/// removed or converted.
+fn comparable_row(mut row: Value) -> String {
+    row["ExpiresIn"] = Value::Null;
+    if row["SecretID"].is_string() {
+        row["Type"] = Value::Null;
+    }
+    for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter"] {
+        if let Some(value) = row.pointer_mut(&format!("/Definition/{name}"))
+            && let Some(nanoseconds) = value.as_u64()
+        {
+            let duration = std::time::Duration::from_nanos(nanoseconds);
+            *value = herald_types::duration::format(duration).into();
         }
-        for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter"] {
-            if let Some(value) = row.pointer_mut(&format!("/Definition/{name}"))
-                && let Some(nanoseconds) = value.as_u64()
-            {
-                *value =
-                    herald_types::duration::format(std::time::Duration::from_nanos(nanoseconds))
-                        .into();
-            }
-        }
-        without_defaults(&row).to_string()
-    };
-    others.map(convert).sorted().collect()
+    }
+    without_defaults(&row).to_string()
 }
 
 #[tokio::test]
@@ -164,27 +181,26 @@ async fn restore_takes_consuls_archive() {
     server.start();
     wait_until(async || !server.leader().await.is_empty()).await;
     wait_until(async || call(&server, "GET", "acl/token/self", "").await.status == 200).await;
-    let archive = server.directory.0.join("consul.snap");
-    fs::write(&archive, consul_file("archive.snap")).unwrap();
-    let (archive, address) = (archive.to_str().unwrap(), format!("{}:8500", server.client));
+    let archive_path = server.directory.0.join("consul.snap");
+    fs::write(&archive_path, consul_file("archive.snap")).unwrap();
+    let archive = archive_path.to_str().unwrap();
+    let address = format!("{}:8500", server.client);
 
     let verified = herald(&["snapshot", "verify", archive]).await;
-    assert!(
-        verified.code == 0 && verified.out.contains("Left out: config entries (2)"),
-        "{verified:?}"
-    );
+    assert_eq!(verified.code, 0, "{verified:?}");
+    assert!(verified.out.contains("Left out: config entries (2)"), "{verified:?}");
+
     let variables = [("CONSUL_HTTP_ADDR", &*address), ("CONSUL_HTTP_TOKEN", TOKEN)];
     let restored = herald_with(&variables, &["snapshot", "restore", archive]).await;
-    assert!(
-        restored.code == 0 && format!("{restored:?}").contains("config entries (2)"),
-        "{restored:?}"
-    );
+    assert_eq!(restored.code, 0, "{restored:?}");
+    assert!(format!("{restored:?}").contains("config entries (2)"), "{restored:?}");
     assert_rows(&server, "archive.json").await;
 }
 
 #[tokio::test]
 async fn client_agent_on_consuls_directory_has_its_registrations() {
-    let (directory, ip) = (Directory::new(), loopback(1));
+    let directory = Directory::new();
+    let ip = loopback(1);
     let data = directory.0.join("data");
     unpack("agent", &data);
     // The recorded result of the TTL check has expired since.
@@ -193,30 +209,31 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
         json!({"CheckID": "shop-ttl", "Output": "hello", "Status": "passing", "Expires": u32::MAX});
     fs::write(state, result.to_string()).unwrap();
     fs::write(data.join("services/empty"), "").unwrap();
-    let arguments =
+    let command_line =
         format!("agent -node=heron -bind={ip} -client={ip} -data-dir={}", data.display());
-    let agent = Server::spawn(
-        "heron",
-        ip,
-        directory,
-        &arguments.split(' ').map(str::to_owned).collect_vec(),
-    );
+    let arguments = command_line.split(' ').map(str::to_owned).collect_vec();
+
+    let agent = Server::spawn("heron", ip, directory, &arguments);
     wait_until(async || agent.get("/v1/agent/self").await.is_ok()).await;
 
     let service = &get(&agent, "agent/services").await["shop-1"];
-    let fields = json!([service["Service"], service["Port"], service["Tags"], service["Meta"]]);
-    assert_eq!(fields, json!(["shop", 8080, ["v1"], {"version": "1.2"}]));
+    assert_eq!(service["Service"], "shop");
+    assert_eq!(service["Port"], 8080);
+    assert_eq!(service["Tags"], json!(["v1"]));
+    assert_eq!(service["Meta"], json!({"version": "1.2"}));
+
     let checks = get(&agent, "agent/checks").await;
-    let fields = |id: &str| {
-        json!([
-            checks[id]["Name"],
-            checks[id]["ServiceID"],
-            checks[id]["Type"],
-            checks[id]["Status"]
-        ])
-    };
-    assert_eq!(fields("shop-ttl"), json!(["Service 'shop' check", "shop-1", "ttl", "passing"]));
-    assert_eq!(fields("shop-http"), json!(["http", "shop-1", "http", "critical"]));
+    // The columns are the ID of a check, and its expected name, type and status.
+    for (id, name, check_type, status) in [
+        ("shop-ttl", "Service 'shop' check", "ttl", "passing"),
+        ("shop-http", "http", "http", "critical"),
+    ] {
+        assert_eq!(checks[id]["Name"], name, "{id}");
+        assert_eq!(checks[id]["ServiceID"], "shop-1", "{id}");
+        assert_eq!(checks[id]["Type"], check_type, "{id}");
+        assert_eq!(checks[id]["Status"], status, "{id}");
+    }
+
     let id = fs::read_to_string(data.join("node-id")).unwrap();
     assert_eq!(get(&agent, "agent/self").await["Config"]["NodeID"], id);
     wait_until(async || agent.log().contains("services/empty: it is empty")).await;
@@ -224,7 +241,8 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
 
 #[tokio::test]
 async fn agent_starts_without_an_unusable_node_id_or_token_file() {
-    let (directory, ip) = (Directory::new(), loopback(1));
+    let directory = Directory::new();
+    let ip = loopback(1);
     let data = directory.0.join("data");
     unpack("agent", &data);
     fs::write(data.join("node-id"), "").unwrap();
@@ -255,8 +273,8 @@ async fn swapped_client_agent_keeps_results_unless_the_machine_has_rebooted() {
         // Consul has sent the result of the TCP check to the catalog, and saved that of the TTL check.
         let registration = json!({"Node": name, "ID": id, "Address": ip,
             "Check": {"CheckID": "tcp", "Name": "tcp", "Status": "passing"}});
-        let register = server.put("/v1/catalog/register", &registration);
-        register.await.unwrap();
+        server.put("/v1/catalog/register", &registration).await.unwrap();
+
         let directory = Directory::new();
         let data = directory.0.join("data");
         let members = format!("alive: s1 {}:8301\n", server.ip);
@@ -270,10 +288,12 @@ async fn swapped_client_agent_keeps_results_unless_the_machine_has_rebooted() {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, content).unwrap();
             if status == "critical" {
+                // Files that are older than the boot stand for a reboot since Consul wrote them.
                 let file = fs::File::open(path).unwrap();
                 file.set_modified(std::time::UNIX_EPOCH).unwrap();
             }
         }
+
         // The TCP check fails if it runs, which only a critical one does this early.
         let config = json!({"node_name": name, "bind_addr": ip, "client_addr": ip, "data_dir": data,
             "checks": [{"name": "tcp", "tcp": "127.0.0.1:1", "interval": "100000h"},
@@ -294,16 +314,17 @@ async fn swapped_client_agent_keeps_results_unless_the_machine_has_rebooted() {
 async fn files_for_a_recovery_and_a_bootstrap_work_in_the_configured_directory() {
     let (mut server, assert_unchanged) = take_over().await;
     let data = server.directory.0.join("data");
+    // The only number in the refusal is the reset index.
     let refusal = call(&server, "PUT", "acl/bootstrap", "").await.text();
     let index: String = refusal.chars().filter(char::is_ascii_digit).collect();
-    std::fs::write(data.join("acl-bootstrap-reset"), index).unwrap();
+    fs::write(data.join("acl-bootstrap-reset"), index).unwrap();
     let bootstrap = call(&server, "PUT", "acl/bootstrap", "").await;
     assert_eq!(bootstrap.status, 200, "{refusal}");
 
     server.kill();
     let id = SERVER_FLAGS[1].trim_start_matches("-node-id=");
-    let peers = serde_json::json!([{"id": id, "address": format!("{}:8300", server.ip)}]);
-    std::fs::write(data.join("raft/peers.json"), peers.to_string()).unwrap();
+    let peers = json!([{"id": id, "address": format!("{}:8300", server.ip)}]);
+    fs::write(data.join("raft/peers.json"), peers.to_string()).unwrap();
     server.start();
 
     wait_until(async || !server.leader().await.is_empty()).await;

@@ -12,6 +12,7 @@ use crate::support::eventually;
 use crate::support::http::{self, get};
 use crate::support::subscription::{Channel, Ended, Subscription, request, updates};
 
+// The gRPC status codes with which a server ends a call.
 const UNKNOWN: u8 = 2;
 const INVALID_ARGUMENT: u8 = 3;
 const RESOURCE_EXHAUSTED: u8 = 8;
@@ -24,15 +25,15 @@ fn registration(node: &str, service: &str, tag: &str) -> Value {
 }
 
 fn nodes(updates: Vec<InstanceUpdate>) -> Vec<String> {
-    updates.into_iter().map(|it| it.row.unwrap().node.unwrap().name).collect()
+    updates.into_iter().map(|update| update.row.unwrap().node.unwrap().name).collect()
 }
 
 async fn next_nodes(subscription: &mut Subscription) -> Vec<String> {
     nodes(updates(&subscription.next().await.unwrap()).unwrap())
 }
 
-/// Reads the remaining events, and returns the status.
-async fn end(mut subscription: Subscription) -> Ended {
+/// Reads the remaining events, and returns the gRPC status and its message.
+async fn read_to_end(mut subscription: Subscription) -> Ended {
     loop {
         if let Err(error) = subscription.next().await {
             return error.downcast().unwrap();
@@ -40,21 +41,30 @@ async fn end(mut subscription: Subscription) -> Ended {
     }
 }
 
+/// Reads the remaining events, and returns the gRPC status.
+async fn final_status(subscription: Subscription) -> u8 {
+    let Ended(status, _) = read_to_end(subscription).await;
+    status
+}
+
+/// Subscribes to the instances of `service` with an ACL token.
+async fn subscribe_as(channel: &Channel, token: &str, service: &str) -> Subscription {
+    let request = SubscribeRequest { token: token.to_owned(), ..request(service) };
+    channel.subscribe(&request).await.unwrap()
+}
+
+/// Sends a PUT with the management token.
+async fn put_as_root(agent: &TestAgent, path: &str, body: &Value) -> http::Reply {
+    let headers = [("X-Consul-Token", ROOT)];
+    http::request(agent.http_address(), "PUT", path, &headers, &body.to_string()).await
+}
+
 #[tokio::test]
 async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
     let tokens = json!({"initial_management": ROOT, "agent": ROOT});
     let config = json!({"acl": {"enabled": true, "default_policy": "deny", "tokens": tokens}});
     let agent = TestAgent::with_config(&config.to_string()).await;
-    let put = async |path: &str, body: Value| {
-        http::request(
-            agent.http_address(),
-            "PUT",
-            path,
-            &[("X-Consul-Token", ROOT)],
-            &body.to_string(),
-        )
-        .await
-    };
+    let put = async |path: &str, body: Value| put_as_root(&agent, path, &body).await;
     let register =
         async |node, tag| put("/v1/catalog/register", registration(node, "web", tag)).await.status;
     eventually(async || register("open", "").await == 200).await;
@@ -64,15 +74,11 @@ async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
     let token = put("/v1/acl/token", json!({"Policies": [{"Name": "web"}]})).await.json();
     let secret = token["SecretID"].as_str().unwrap();
     let channel = Channel::open(agent.rpc()).await.unwrap();
-    let subscribe = async |token: &str| {
-        channel
-            .subscribe(&SubscribeRequest { token: token.to_owned(), ..request("web") })
-            .await
-            .unwrap()
-    };
+    let subscribe = async |token: &str| subscribe_as(&channel, token, "web").await;
 
-    let (mut all, mut some, mut none) =
-        (subscribe(ROOT).await, subscribe(secret).await, subscribe("").await);
+    let mut all = subscribe(ROOT).await;
+    let mut some = subscribe(secret).await;
+    let mut none = subscribe("").await;
     assert_eq!(nodes(all.snapshot().await.unwrap()), ["closed", "open"]);
     assert_eq!(nodes(some.snapshot().await.unwrap()), ["open"]);
     assert_eq!(none.snapshot().await.unwrap(), []);
@@ -87,23 +93,22 @@ async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
     put("/v1/acl/policy", json!({"Name": "others", "Rules": rules})).await;
     let denied = put("/v1/acl/token", json!({"Policies": [{"Name": "others"}]})).await.json();
     for (token, count) in [(secret, 1), (denied["SecretID"].as_str().unwrap(), 0)] {
-        let request = SubscribeRequest { token: token.to_owned(), ..request("WEB") };
-        assert_eq!(
-            channel.subscribe(&request).await.unwrap().snapshot().await.unwrap().len(),
-            count
-        );
+        let mut subscription = subscribe_as(&channel, token, "WEB").await;
+        assert_eq!(subscription.snapshot().await.unwrap().len(), count);
     }
 
     let path = format!("/v1/acl/policy/{}", policy["ID"].as_str().unwrap());
     put(&path, json!({"Name": "web", "Rules": r#"node_prefix "" { policy = "read" }"#})).await;
-    assert_eq!(end(some).await.0, ABORTED);
+    assert_eq!(final_status(some).await, ABORTED);
     assert_eq!(subscribe(secret).await.snapshot().await.unwrap(), []);
     // The other token's subscription goes on.
     register("open", "again").await;
     assert_eq!(next_nodes(&mut all).await, ["open"]);
 
-    let Ended(status, message) = end(subscribe("00000000-1111-4222-8333-444444444444").await).await;
-    assert!(status == UNKNOWN && message.contains("ACL not found"), "{status} {message}");
+    let unknown_token = subscribe("00000000-1111-4222-8333-444444444444").await;
+    let Ended(status, message) = read_to_end(unknown_token).await;
+    assert_eq!(status, UNKNOWN, "{message}");
+    assert!(message.contains("ACL not found"), "{message}");
     agent.stop().await;
 }
 
@@ -112,10 +117,12 @@ async fn slow_subscriber_begins_again_and_delays_nobody() {
     let agent = TestAgent::start_registered().await;
     let channel = Channel::open(agent.rpc()).await.unwrap();
     let subscribe = async |service| channel.subscribe(&request(service)).await.unwrap();
-    let (slow, mut fast, mut other) =
-        (subscribe("web").await, subscribe("WEB").await, subscribe("db").await);
+    let slow = subscribe("web").await;
+    let mut fast = subscribe("WEB").await;
+    let mut other = subscribe("db").await;
     fast.snapshot().await.unwrap();
     other.snapshot().await.unwrap();
+
     // The first changes fill the stream's window of 64 kB.
     for number in 0..60 {
         let mut registration = registration("a", "web", "");
@@ -123,7 +130,8 @@ async fn slow_subscriber_begins_again_and_delays_nobody() {
         agent.register_in_catalog(registration).await;
         assert_eq!(next_nodes(&mut fast).await, ["a"]);
     }
-    assert_eq!(end(slow).await.0, ABORTED);
+
+    assert_eq!(final_status(slow).await, ABORTED);
     // No event of the other service precedes this one.
     agent.register_in_catalog(registration("b", "db", "")).await;
     assert_eq!(next_nodes(&mut other).await, ["b"]);
@@ -134,20 +142,25 @@ async fn slow_subscriber_begins_again_and_delays_nobody() {
 async fn bad_call_is_ended_at_once_and_the_connection_stays() {
     let agent = TestAgent::start_registered().await;
     let channel = Channel::open(agent.rpc()).await.unwrap();
+
     for (path, message, status) in [
         ("/hashicorp.consul.internal.peering.PeeringService/PeeringList", &[][..], UNIMPLEMENTED),
         (SUBSCRIBE_PATH, &[0xff], INVALID_ARGUMENT),
         (SUBSCRIBE_PATH, &[0; 9_000], INVALID_ARGUMENT),
     ] {
-        assert_eq!(end(channel.call(path, message).await.unwrap()).await.0, status, "{path}");
+        let subscription = channel.call(path, message).await.unwrap();
+        assert_eq!(final_status(subscription).await, status, "{path}");
     }
+
     for (request, status) in [
         (SubscribeRequest { topic: 3, ..request("web") }, INVALID_ARGUMENT),
         (request(""), INVALID_ARGUMENT),
         (SubscribeRequest { datacenter: "nope".to_owned(), ..request("web") }, UNAVAILABLE),
     ] {
-        assert_eq!(end(channel.subscribe(&request).await.unwrap()).await.0, status, "{request:?}");
+        let subscription = channel.subscribe(&request).await.unwrap();
+        assert_eq!(final_status(subscription).await, status, "{request:?}");
     }
+
     let mut subscription = channel.subscribe(&request("consul")).await.unwrap();
     assert_eq!(nodes(subscription.snapshot().await.unwrap()), ["n1"]);
     agent.stop().await;
@@ -166,13 +179,13 @@ async fn subscriber_follows_a_service_in_another_datacenter() {
     let request = SubscribeRequest { datacenter: "dc2".to_owned(), ..request("web") };
     let mut subscription = channel.subscribe(&request).await.unwrap();
     assert_eq!(nodes(subscription.snapshot().await.unwrap()), ["a"]);
+
     far.register_in_catalog(registration("b", "web", "")).await;
     assert_eq!(next_nodes(&mut subscription).await, ["b"]);
+
     far.put("/v1/catalog/deregister", json!({"Node": "a"})).await;
-    assert_eq!(
-        updates(&subscription.next().await.unwrap()).unwrap(),
-        [InstanceUpdate::removal("a", "web", "web")]
-    );
+    let event = subscription.next().await.unwrap();
+    assert_eq!(updates(&event).unwrap(), [InstanceUpdate::removal("a", "web", "web")]);
     near.stop().await;
     far.stop().await;
 }
@@ -183,7 +196,9 @@ async fn server_without_a_leader_closes_its_connections() {
     let channel = Channel::open((cluster.servers[0].ip, 8300).into()).await.unwrap();
     let mut subscription = channel.subscribe(&request("web")).await.unwrap();
     subscription.snapshot().await.unwrap();
+
     cluster.servers[1].kill();
+
     let ended = tokio::time::timeout(std::time::Duration::from_secs(60), subscription.next()).await;
     assert!(ended.unwrap().unwrap_err().is::<h2::Error>());
 }
@@ -195,7 +210,11 @@ async fn subscriptions_count_as_reads() {
     let channel = Channel::open(agent.rpc()).await.unwrap();
     eventually(async || {
         let snapshot = channel.subscribe(&request("web")).await.unwrap().snapshot().await;
-        snapshot.is_err_and(|it| it.downcast::<Ended>().unwrap().0 == RESOURCE_EXHAUSTED)
+        let Err(error) = snapshot else {
+            return false;
+        };
+        let Ended(status, _) = error.downcast::<Ended>().unwrap();
+        status == RESOURCE_EXHAUSTED
     })
     .await;
     agent.stop().await;

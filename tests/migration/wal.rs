@@ -11,7 +11,9 @@ use super::state::{SERVER_FLAGS, assert_rows};
 use super::{consul_file, files, unpack};
 use crate::support::cluster::{TestCluster, wait_until};
 
+/// A sealed segment, whose first entry has the index 36.
 const SEALED: &str = "raft/wal/00000000000000000036-0000000000000002.wal";
+/// The list of the log's segments.
 const LIST: &str = "raft/wal/wal-meta.db";
 
 /// Adds the log `name` to the server's directory `data`.
@@ -22,12 +24,14 @@ fn add_log(name: &str, data: &Path) {
     fs::rename(logs.0.join(name), data.join("raft/wal")).unwrap();
 }
 
+/// Like `add_log`, but also removes the server's BoltDB log.
 fn replace_log(name: &str, data: &Path) {
     add_log(name, data);
     fs::remove_file(data.join("raft/raft.db")).unwrap();
 }
 
-/// The entries that must not count would delete all keys.
+/// Asserts that a server takes over the state in the log `name`. The entries that it must ignore
+/// would delete all keys.
 async fn assert_swap(name: &str) {
     let mut server = TestCluster::empty().prepare("otter", 1, &SERVER_FLAGS);
     let data = server.directory.0.join("data");
@@ -73,7 +77,9 @@ fn raft_db_is_preferred_as_in_consul() {
         let imported = herald_import::read_server(&directory.0).unwrap();
         imported.unwrap().position
     };
+
     assert_eq!(position(), LogPosition { term: 2, index: 47 });
+
     fs::remove_file(directory.0.join("raft/raft.db")).unwrap();
     assert_eq!(position(), LogPosition { term: 2, index: 48 });
 }
@@ -94,6 +100,7 @@ fn damaged_or_missing_file_is_refused() {
         edit(&data.join(SEALED), |bytes| bytes[100] ^= 1);
     });
     assert_says(&error, SEALED, "entry 36 is missing");
+
     for file in [SEALED, LIST] {
         let error = refusal("server", |data| {
             replace_log("whole", data);

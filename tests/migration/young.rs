@@ -17,24 +17,32 @@ async fn start() -> (TestCluster, Server) {
     cluster.add(1, &flags);
     let agent = cluster.client_with("c1", 9, &[SLOW_SUSPICION, r#"-hcl=service { name = "web" }"#]);
     let server = &cluster.servers[0];
-    wait_until(async || server.get("/v1/agent/members").await.is_ok_and(|it| it[1].is_object()))
-        .await;
+    // Wait until the agent has joined as the second member.
+    wait_until(async || {
+        server.get("/v1/agent/members").await.is_ok_and(|members| members[1].is_object())
+    })
+    .await;
+
     agent.signal(Signal::SIGSTOP);
     cluster.add(2, &flags);
     cluster.wait_for_leader().await;
     (cluster, agent)
 }
 
+/// Returns whether `server` answers a query for `service` with NXDOMAIN.
 async fn denies(server: &Server, service: &str) -> bool {
-    server.query(&format!("{service}.service.consul A")).await.to_string().contains("NXDOMAIN")
+    let answer = server.query(&format!("{service}.service.consul A")).await;
+    answer.to_string().contains("NXDOMAIN")
 }
 
 #[tokio::test]
 async fn answers_wait_until_the_agents_have_registered() {
     let (cluster, agent) = start().await;
     let server = &cluster.servers[0];
-    wait_until(async || server.try_addresses("consul").await.is_some_and(|it| !it.is_empty()))
-        .await;
+    wait_until(async || {
+        server.try_addresses("consul").await.is_some_and(|addresses| !addresses.is_empty())
+    })
+    .await;
     assert_eq!(server.extended_errors("web").await, [NOT_READY]);
 
     let read = get(SocketAddr::from((server.client, 8500)), "/v1/health/service/web");
@@ -43,6 +51,7 @@ async fn answers_wait_until_the_agents_have_registered() {
         agent.signal(Signal::SIGCONT);
     };
     let (reply, ()) = tokio::join!(read, resume);
+
     assert!(reply.status == 500 || reply.json()[0]["Service"]["ID"] == "web", "{}", reply.text());
     wait_until(async || denies(server, "nothing").await).await;
     assert_eq!(server.addresses("web").await, [agent.ip.to_string()]);
@@ -53,6 +62,8 @@ async fn wait_for_an_agent_that_never_registers_ends() {
     let (cluster, _agent) = start().await;
     let server = &cluster.servers[0];
     let reply = get(SocketAddr::from((server.client, 8500)), "/v1/catalog/service/web").await;
-    assert!(reply.status == 500 && reply.text().starts_with("Not ready"), "{}", reply.text());
+
+    assert_eq!(reply.status, 500, "{}", reply.text());
+    assert!(reply.text().starts_with("Not ready"), "{}", reply.text());
     wait_until(async || denies(server, "web").await).await;
 }
