@@ -38,11 +38,11 @@ async fn settings_that_are_left_out_keep_their_values() {
     let put = async |query: &str, body: &str| {
         call(&client, &format!("PUT {CONFIGURATION}{query}"), body).await
     };
-    assert_eq!(
-        put("", r#"{"MaxTrailingLogs": 7, "LastContactThreshold": null}"#).await.text(),
-        "true"
-    );
+
+    let partial = r#"{"MaxTrailingLogs": 7, "LastContactThreshold": null}"#;
+    assert_eq!(put("", partial).await.text(), "true");
     assert_eq!(put("?cas=0", r#"{"MaxTrailingLogs": 8}"#).await.text(), "false");
+
     for (body, reason) in [
         ("", "EOF"),
         (r#"{"Bogus": 1}"#, "Bogus"),
@@ -53,6 +53,7 @@ async fn settings_that_are_left_out_keep_their_values() {
         let reply = put("", body).await;
         assert!(reply.status == 400 && reply.text().contains(reason), "{body}: {}", reply.text());
     }
+
     let updated =
         succeeds(&client, "operator autopilot set-config -cleanup-dead-servers false").await;
     assert_eq!(updated, "Configuration updated!\n");
@@ -61,6 +62,7 @@ async fn settings_that_are_left_out_keep_their_values() {
         "CleanupDeadServers = false\nLastContactThreshold = 200ms\nMaxTrailingLogs = 7\nMinQuorum = 0\n\
          ServerStabilizationTime = 1s\nRedundancyZoneTag = \"\"\nDisableUpgradeMigration = false\nUpgradeVersionTag = \"\"\n"
     );
+
     wait_for_output(&client, "operator usage instances", "dc1         2      1         1").await;
     wait_for_output(&client, "operator upgrade status", "not possible, the data needs herald")
         .await;
@@ -70,6 +72,7 @@ async fn settings_that_are_left_out_keep_their_values() {
 async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
     let mut cluster = TestCluster::start(3).await;
     succeeds(&cluster.servers[0], "status -wait").await;
+
     cluster.servers[2].kill();
     // Gossip has not noticed yet.
     fails(&cluster.servers[0], "leave", "which is no quorum").await;
@@ -79,7 +82,7 @@ async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
     wait_until(async || call(first, "GET /v1/operator/autopilot/health", "").await.status == 429)
         .await;
     wait_for_output(first, "operator autopilot state", "Failure Tolerance:  0").await;
-    // The health comes from the leader, but this column from the gossip of the agent that is asked.
+    // The health comes from the leader, but this column from the gossip of the queried agent.
     wait_until(async || {
         let peers = cli(first, "operator raft list-peers").await.out;
         let is_failed = |line: &str| line.starts_with("s3") && line.contains(" failed ");
@@ -96,6 +99,7 @@ async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
     })
     .await;
     succeeds(first, &format!("snapshot save -stale {}", file(first, "a.snap"))).await;
+
     // The server that died first has kept its vote.
     cluster.servers[2].start();
     cluster.wait_for_leader().await;
@@ -115,7 +119,7 @@ async fn leadership_moves_without_a_failed_write() {
     load.finish(&cluster).await;
 }
 
-/// A leader that hears of no successor cannot respond to the writes that it has in flight.
+/// A leader that learns of no successor cannot respond to the writes that it has in flight.
 #[tokio::test]
 async fn stopping_leader_follows_its_successor_before_it_exits() {
     let mut cluster = TestCluster::with_slow_suspicion().await;
@@ -134,52 +138,60 @@ async fn live_server_is_removed_only_by_force_and_then_returns() {
     let cluster = TestCluster::start(3).await;
     succeeds(&cluster.servers[0], "status -wait").await;
     let leader = cluster.wait_for_leader().await;
-    let (asked, target) = (&cluster.servers[(leader + 1) % 3], &cluster.servers[(leader + 2) % 3]);
+    // One follower gets the requests to remove the other.
+    let follower = &cluster.servers[(leader + 1) % 3];
+    let target = &cluster.servers[(leader + 2) % 3];
+
     for (query, status, text) in [
         ("", 400, "Must specify either ?id"),
         ("id=a&address=b", 400, "Must specify only one of ?id or ?address"),
         ("address=x", 500, r#"address "x" was not found in the Raft configuration"#),
         ("id=x", 500, r#"id "x" was not found in the Raft configuration"#),
     ] {
-        let reply = call(asked, &format!("DELETE /v1/operator/raft/peer?{query}"), "").await;
+        let reply = call(follower, &format!("DELETE /v1/operator/raft/peer?{query}"), "").await;
         assert!(reply.status == status && reply.text().contains(text), "{query}: {}", reply.text());
     }
-    let notice = cli(asked, &format!("force-leave {}", target.name)).await;
-    assert!(
-        notice.code == 0 && notice.err.contains("is alive, so nothing was changed"),
-        "{notice:?}"
-    );
-    fails(asked, &format!("force-leave -prune {}", target.name), "is alive").await;
+
+    let notice = cli(follower, &format!("force-leave {}", target.name)).await;
+    assert_eq!(notice.code, 0, "{notice:?}");
+    assert!(notice.err.contains("is alive, so nothing was changed"), "{notice:?}");
+    fails(follower, &format!("force-leave -prune {}", target.name), "is alive").await;
     let prune = format!("PUT /v1/agent/force-leave/{}?prune", target.name);
-    let reply = call(asked, &prune, "").await;
-    assert!(reply.status == 200 && reply.text().contains("is alive"));
+    let reply = call(follower, &prune, "").await;
+    assert_eq!(reply.status, 200);
+    assert!(reply.text().contains("is alive"));
+
     let line = format!("operator raft remove-peer -id={}", target.name);
-    fails(asked, &line, "run `herald leave` there, or pass -force").await;
-    assert!(succeeds(asked, &format!("{line} -force")).await.starts_with("Removed peer with id "));
+    fails(follower, &line, "run `herald leave` there, or pass -force").await;
+    let removed = succeeds(follower, &format!("{line} -force")).await;
+    assert!(removed.starts_with("Removed peer with id "));
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
 }
 
 #[tokio::test]
 async fn health_names_the_threshold_that_a_server_misses() {
     let cluster = TestCluster::with_slow_suspicion().await;
-    let leader = cluster.wait_for_leader().await;
-    cluster.servers[(leader + 1) % 3].signal(Signal::SIGSTOP);
-    wait_for_output(&cluster.servers[leader], "operator autopilot state", "it has not responded")
-        .await;
-    cluster.servers[(leader + 1) % 3].signal(Signal::SIGCONT);
+    let leader_position = cluster.wait_for_leader().await;
+    let leader = &cluster.servers[leader_position];
+    let follower = &cluster.servers[(leader_position + 1) % 3];
+
+    follower.signal(Signal::SIGSTOP);
+    wait_for_output(leader, "operator autopilot state", "it has not responded").await;
+
+    follower.signal(Signal::SIGCONT);
     let path = "/v1/operator/autopilot/health";
-    wait_until(async || {
-        cluster.servers[leader].get(path).await.is_ok_and(|it| it["FailureTolerance"] == 1)
-    })
-    .await;
+    wait_until(async || leader.get(path).await.is_ok_and(|health| health["FailureTolerance"] == 1))
+        .await;
 }
 
 #[tokio::test]
 async fn renamed_server_keeps_its_vote() {
     let mut cluster = TestCluster::start(3).await;
+
     cluster.servers[2].kill();
     cluster.servers[2].add_flag("-node=s9");
     cluster.servers[2].start();
+
     cluster.wait_for_voters(&["s1", "s2", "s9"]).await;
     register_at(&cluster.servers[2], &json!({"Name": "web"})).await;
     succeeds(&cluster.servers[2], "status -wait").await;
@@ -191,20 +203,26 @@ async fn peers_file_recovers_two_of_five_servers_from_the_newer_log() {
     cluster.servers[0].kill();
     wait_until(async || cluster.servers[1].register("web", WEB).await.is_ok()).await;
     cluster.wait_for_addresses("web", &[WEB]).await;
+
     for server in &mut cluster.servers[1..] {
         server.kill();
     }
     let mut forgotten = cluster.servers.swap_remove(2);
     cluster.servers.truncate(2);
-    let entry = |it: &Server| json!({"id": node_id(it), "address": format!("{}:8300", it.ip), "non_voter": false});
+    let entry = |server: &Server| {
+        let address = format!("{}:8300", server.ip);
+        json!({"id": node_id(server), "address": address, "non_voter": false})
+    };
     let peers: Value = cluster.servers.iter().map(entry).collect();
 
+    // A file without voters stops the server, and is left in place.
     let first = &mut cluster.servers[0];
     let path = file(first, "data/raft/peers.json");
     std::fs::write(&path, "[]").unwrap();
     first.start();
     first.wait_for_exit().await;
-    assert!(first.log().contains("Need at least one voter") && std::fs::exists(&path).unwrap());
+    assert!(first.log().contains("Need at least one voter"));
+    assert!(std::fs::exists(&path).unwrap());
 
     // A server that waits for the other says so, and can be stopped.
     std::fs::write(&path, peers.to_string()).unwrap();
@@ -221,6 +239,7 @@ async fn peers_file_recovers_two_of_five_servers_from_the_newer_log() {
     cluster.wait_for_addresses("more", &[WEB]).await;
     assert!(!std::fs::exists(path).unwrap());
     fails(&cluster.servers[1], "leave", "this is the only voter").await;
+
     forgotten.start();
     wait_for_output(&cluster.servers[1], "status", "s3: not in the Raft configuration").await;
 }
@@ -234,9 +253,10 @@ async fn force_leave_works_at_agents_that_started_after_the_failure() {
     wait_until(async || health().await.contains("passing")).await;
     failed.kill();
     wait_until(async || health().await.contains("critical")).await;
+
     let late = cluster.client("late", 8);
     wait_until(async || late.get("/v1/catalog/nodes").await.is_ok()).await;
-    // This agent hears of the pool only from the other late one.
+    // This agent learns of the pool only from the other late one.
     let join = format!("-retry-join={}", late.ip);
     let later = TestCluster::empty().client_with("later", 9, &[&join]);
     wait_until(async || later.get("/v1/catalog/nodes").await.is_ok()).await;

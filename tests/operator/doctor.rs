@@ -1,4 +1,4 @@
-//! The findings of `herald doctor`, each brought about for real, and the archive of `herald debug`.
+//! The findings of `herald doctor`, each with a real cause, and the archive of `herald debug`.
 //! Backups and disk space are tested with their features, and the resolver in `tests/e2e/operator`.
 
 use std::io::Read as _;
@@ -13,15 +13,20 @@ use crate::support::cluster::{SLOW_SUSPICION, TestCluster};
 use crate::support::network::{Network, Partition};
 
 /// Waits until `check` has `status`, with a text that contains `text`.
-async fn wait_for_finding(agent: &Server, (check, status): (&str, &str), text: &str) {
+async fn wait_for_finding(agent: &Server, check: &str, status: &str, text: &str) {
     wait_until(async || {
         let findings = agent.get("/v1/agent/diagnosis").await.unwrap_or(json!([]));
-        findings.as_array().unwrap().iter().any(|it| {
-            assert_eq!(it["Status"] == "ok", it["Fix"].is_null(), "{it}");
-            it["Check"] == check
-                && it["Status"] == status
-                && it["Text"].as_str().unwrap().contains(text)
-        })
+        for finding in findings.as_array().unwrap() {
+            // Exactly the findings that report a problem have a fix.
+            assert_eq!(finding["Status"] == "ok", finding["Fix"].is_null(), "{finding}");
+            if finding["Check"] == check
+                && finding["Status"] == status
+                && finding["Text"].as_str().unwrap().contains(text)
+            {
+                return true;
+            }
+        }
+        false
     })
     .await;
 }
@@ -32,15 +37,17 @@ async fn closed_ports_are_found_for_each_transport() {
     let network = Network::new("doctor", 2);
     let cluster = network.cluster_with(1, &[SLOW_SUSPICION]).await;
     let client = network.start(2, &[SLOW_SUSPICION.to_owned()]);
+
     for (check, protocol, port) in [
         ("gossip over UDP", "udp", "8301"),
         ("gossip over TCP", "tcp", "8301"),
         ("server port", "tcp", "8300"),
     ] {
-        wait_for_finding(&client, (check, "ok"), "1 of 1").await;
+        wait_for_finding(&client, check, "ok", "1 of 1").await;
+
         network.partition(0, Partition::Port(protocol, port));
-        wait_for_finding(&client, (check, "failure"), &format!("{}:{port}", cluster.servers[0].ip))
-            .await;
+        let address = format!("{}:{port}", cluster.servers[0].ip);
+        wait_for_finding(&client, check, "failure", &address).await;
         network.heal(0);
     }
 }
@@ -60,17 +67,20 @@ async fn skewed_clock_and_expiring_certificate_are_found() {
     }
     start_with_fake_clock(&mut server);
     cluster.servers.push(server);
-    let (server, client) = (&cluster.servers[0], cluster.client("c1", 9));
-    wait_for_finding(&client, ("clock", "ok"), "within a second").await;
+    let server = &cluster.servers[0];
+    let client = cluster.client("c1", 9);
+
+    wait_for_finding(&client, "clock", "ok", "within a second").await;
     set_clock_offset(server, "-60");
-    wait_for_finding(&client, ("clock", "warning"), "s1 is 60 s behind this host").await;
+    wait_for_finding(&client, "clock", "warning", "s1 is 60 s behind this host").await;
+
     for (offset, status, text) in [
         ("+0", "ok", "19 more days"),
         ("+10d", "warning", "within 10 days"),
         ("+21d", "failure", "has expired"),
     ] {
         set_clock_offset(server, offset);
-        wait_for_finding(server, ("certificate for https", status), text).await;
+        wait_for_finding(server, "certificate for https", status, text).await;
     }
 }
 
@@ -82,22 +92,25 @@ async fn slow_disk_and_few_descriptors_are_found() {
     let wrapper = "prlimit --nofile=1024 strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_exit=40ms";
     server.wrapper = wrapper.split(' ').map(str::to_owned).collect();
     server.start();
-    wait_for_finding(&server, ("fsync", "warning"), "a sync takes ").await;
-    wait_for_finding(&server, ("file descriptors", "warning"), " of 1024 ").await;
+    wait_for_finding(&server, "fsync", "warning", "a sync takes ").await;
+    wait_for_finding(&server, "file descriptors", "warning", " of 1024 ").await;
 }
 
 #[tokio::test]
 async fn number_and_health_of_voters_are_judged() {
     let mut cluster = TestCluster::start(3).await;
-    wait_for_finding(&cluster.servers[0], ("voters", "ok"), "3 voters, of which 1 may fail").await;
-    wait_for_finding(&cluster.servers[0], ("backup", "warning"), "no server saves snapshots").await;
+    wait_for_finding(&cluster.servers[0], "voters", "ok", "3 voters, of which 1 may fail").await;
+    wait_for_finding(&cluster.servers[0], "backup", "warning", "no server saves snapshots").await;
+
     cluster.servers[2].kill();
     wait_for_finding(
         &cluster.servers[0],
-        ("voters", "warning"),
+        "voters",
+        "warning",
         "s3: it has failed; 0 more may fail",
     )
     .await;
+
     wait_until(async || cli(&cluster.servers[0], "force-leave s3").await.code == 0).await;
     wait_for_output(
         &cluster.servers[0],
@@ -105,8 +118,9 @@ async fn number_and_health_of_voters_are_judged() {
         "Fix: add a server, so that their number is odd",
     )
     .await;
+
     cluster.servers[1].kill();
-    wait_for_finding(&cluster.servers[0], ("voters", "failure"), "no leader").await;
+    wait_for_finding(&cluster.servers[0], "voters", "failure", "no leader").await;
 }
 
 #[tokio::test]
@@ -117,6 +131,7 @@ async fn debug_archive_has_no_secrets() {
     let server = &cluster.servers[0];
     let write = async || cli(server, &format!("kv put -token={ROOT} a hunter2")).await.code == 0;
     wait_until(write).await;
+
     let output = file(server, "report");
     let line = format!("debug -token={ROOT} -duration=1s -interval=1s -output={output}");
     let traffic = async {
@@ -128,10 +143,11 @@ async fn debug_archive_has_no_secrets() {
     let (saved, ()) = tokio::join!(succeeds(server, &line), traffic);
     assert_eq!(saved, format!("Saved debug archive: {output}.tar.gz\n"));
     fails(server, &line, "exists already").await;
-    let mut content = Vec::new();
+
+    let mut bytes = Vec::new();
     let archive = std::fs::File::open(format!("{output}.tar.gz")).unwrap();
-    flate2::read::GzDecoder::new(archive).read_to_end(&mut content).unwrap();
-    let content = String::from_utf8_lossy(&content);
+    flate2::read::GzDecoder::new(archive).read_to_end(&mut bytes).unwrap();
+    let content = String::from_utf8_lossy(&bytes);
     for expected in [
         "/herald.log",
         "1000ms/metrics.txt",

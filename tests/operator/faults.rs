@@ -1,4 +1,4 @@
-//! Faults of a server that its operators must hear of, or that must not need them at all.
+//! Faults that a server must report to its operators, or recover from by itself.
 
 use std::fs;
 use std::time::Duration;
@@ -15,6 +15,9 @@ use herald_http_client::HttpClient;
 
 use super::*;
 use crate::support::cluster::TestCluster;
+
+/// The Extended DNS Error for a stale answer (RFC 8914 §4.4).
+const STALE_ANSWER: u16 = 3;
 
 /// Configures a server that bootstraps alone, with `injection` applied to each sync of its log.
 fn with_sync_fault(injection: &str) -> Server {
@@ -76,6 +79,7 @@ async fn servers_that_a_recovery_has_left_out_stand_down() {
     let client = cluster.client("c1", 9);
     wait_until(async || cli(&client, "kv put cluster old").await.code == 0).await;
     cluster.wait_for_same_catalog().await;
+
     cluster.servers.iter_mut().for_each(Server::kill);
     let mut left_out = cluster.servers.split_off(2);
     let entry =
@@ -103,7 +107,7 @@ async fn servers_that_a_recovery_has_left_out_stand_down() {
         assert_eq!(read.text(), "new");
     }
 
-    // They remember it, even if no server of the recovered cluster is there to tell them.
+    // They stay stopped after a restart, even if no server of the recovered cluster is running.
     drop(client);
     drop(cluster);
     left_out.iter_mut().for_each(Server::kill);
@@ -124,6 +128,7 @@ async fn download_of_a_snapshot_fails_if_its_server_is_killed() {
         assert_eq!(written.status, 200);
     }
     wait_until(async || client.get("/v1/kv/?keys").await.is_ok()).await;
+
     let mut connection = TcpStream::connect((client.client, 8500)).await.unwrap();
     let host = client.client;
     let request = format!("GET /v1/snapshot HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
@@ -176,8 +181,7 @@ async fn stuck_server_says_so_and_stops_feeding_the_watchdog() {
     wait_until(async || !is_fed_within(Duration::from_secs(1)).await).await;
     wait_until(async || server.log().contains("the Raft thread makes no progress")).await;
     assert_eq!(server.addresses("web").await, [WEB.to_string()]);
-    // This is the code for a stale answer (RFC 8914 §4.4).
-    wait_until(async || server.extended_errors("web").await == [3]).await;
+    wait_until(async || server.extended_errors("web").await == [STALE_ANSWER]).await;
     wait_for_output(&server, "status", "s1: it is stuck").await;
 
     ptrace::detach(raft_thread, None).unwrap();
@@ -200,6 +204,7 @@ async fn raft_stats_have_the_current_term() {
     let request = b"\0\x82\xadServiceMethod\xb0Status.RaftStats\xa3Seq\x01\x80";
     let mut connection = TcpStream::connect((server.ip, 8300)).await.unwrap();
     connection.write_all(request).await.unwrap();
+    // Read up to the key `LastTerm`. Its value is small, so it is the next byte.
     let mut response = Vec::new();
     while !response.ends_with(b"LastTerm") {
         response.push(connection.read_u8().await.unwrap());

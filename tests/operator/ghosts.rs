@@ -9,22 +9,25 @@ use crate::support::cluster::TestCluster;
 #[tokio::test]
 async fn removed_instance_stays_away_until_it_is_reregistered() {
     let cluster = TestCluster::start(1).await;
-    let (server, mut client) = (&cluster.servers[0], cluster.client("c1", 9));
+    let server = &cluster.servers[0];
+    let mut client = cluster.client("c1", 9);
     let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
     register_at(&client, &web).await;
     register_at(server, &web).await;
+
     fails(server, "catalog remove web", "2 nodes have an instance").await;
     fails(server, "catalog remove db", "Cannot find an instance with the ID").await;
     fails(server, "catalog remove consul", "the servers manage their own service").await;
 
-    // The agent is away, and syncs all that it has when it returns.
+    // The agent is down during the removal, and runs a full sync when it restarts.
     client.kill();
-    assert!(
-        succeeds(server, "catalog remove -node=c1 web").await.starts_with("Removed web from c1.")
-    );
+    let removed = succeeds(server, "catalog remove -node=c1 web").await;
+    assert!(removed.starts_with("Removed web from c1."));
     client.start();
-    wait_until(async || client.get("/v1/agent/services").await.is_ok_and(|it| it == json!({})))
-        .await;
+    wait_until(async || {
+        client.get("/v1/agent/services").await.is_ok_and(|services| services == json!({}))
+    })
+    .await;
     register_at(&client, &json!({"Name": "other"})).await;
     assert_eq!(server.addresses("web").await, [server.ip.to_string()]);
 
@@ -32,8 +35,10 @@ async fn removed_instance_stays_away_until_it_is_reregistered() {
     // Now the agent is running, and a change of health makes it sync.
     succeeds(&client, "catalog remove -node=c1 web").await;
     drop(client.put("/v1/agent/check/warn/service:web", &Value::Null).await);
-    wait_until(async || client.get("/v1/agent/services").await.is_ok_and(|it| it["web"].is_null()))
-        .await;
+    wait_until(async || {
+        client.get("/v1/agent/services").await.is_ok_and(|services| services["web"].is_null())
+    })
+    .await;
     assert_eq!(server.addresses("web").await, [server.ip.to_string()]);
     register_at(&client, &web).await;
 }
@@ -48,20 +53,20 @@ async fn removal_needs_write_access_to_the_service_or_its_node() {
         })
         .await;
         wait_for_output(server, &format!("catalog services -token={ROOT}"), "web").await;
+
         fails(server, "catalog remove web", "Permission denied").await;
-        succeeds(
-            server,
-            &format!("catalog remove -token={} web", grant(server, permission).await.secret),
-        )
-        .await;
+        let secret = grant(server, permission).await.secret;
+        succeeds(server, &format!("catalog remove -token={secret} web")).await;
     }
 }
 
 #[tokio::test]
 async fn maintenance_in_the_catalog_survives_a_full_sync() {
     let cluster = TestCluster::start(1).await;
-    let (server, mut client) = (&cluster.servers[0], cluster.client("c1", 9));
+    let server = &cluster.servers[0];
+    let mut client = cluster.client("c1", 9);
     register_at(&client, &json!({"Name": "web"})).await;
+
     client.kill();
     let check =
         |id, name| json!({"CheckID": id, "Name": name, "ServiceID": "web", "Status": "critical"});
@@ -71,6 +76,7 @@ async fn maintenance_in_the_catalog_survives_a_full_sync() {
         json!({"Node": "c1", "Address": client.ip, "SkipNodeUpdate": true, "Checks": checks});
     server.put("/v1/catalog/register", &body).await.unwrap();
     client.start();
+
     let remaining = async || server.get("/v1/health/checks/web").await.unwrap();
     wait_until(async || !remaining().await.to_string().contains("stray")).await;
     assert_eq!(remaining().await[0]["CheckID"], "_service_maintenance:web");

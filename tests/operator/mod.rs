@@ -41,7 +41,13 @@ async fn fails(agent: &Server, line: &str, reason: &str) {
 /// Repeats a command until its output contains `text`, and returns that run.
 async fn wait_for_output(agent: &Server, line: &str, text: &str) -> Finished {
     let mut last = None;
-    wait_until(async || last.insert(cli(agent, line).await).out.contains(text)).await;
+    wait_until(async || {
+        let finished = cli(agent, line).await;
+        let has_text = finished.out.contains(text);
+        last = Some(finished);
+        has_text
+    })
+    .await;
     last.unwrap()
 }
 
@@ -63,6 +69,11 @@ fn node_id(agent: &Server) -> String {
 /// Registers a service at an agent, and waits until the agent resolves it.
 async fn register_at(agent: &Server, service: &Value) {
     wait_until(async || agent.put("/v1/agent/service/register", service).await.is_ok()).await;
-    let (name, ip) = (service["Name"].as_str().unwrap(), agent.ip.to_string());
-    wait_until(async || agent.try_addresses(name).await.is_some_and(|it| it.contains(&ip))).await;
+
+    let name = service["Name"].as_str().unwrap();
+    let ip = agent.ip.to_string();
+    wait_until(async || {
+        agent.try_addresses(name).await.is_some_and(|addresses| addresses.contains(&ip))
+    })
+    .await;
 }

@@ -20,18 +20,18 @@ async fn save_one_key(agent: &Server, path: &str) {
     let saved = succeeds(agent, &format!("snapshot save {path}")).await;
     assert!(saved.starts_with("Saved and verified snapshot to index "), "{saved}");
     assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
-    assert!(
-        succeeds(agent, &format!("snapshot inspect {path}")).await.contains("\nVersion      1\n")
-    );
-    assert!(
-        succeeds(agent, &format!("snapshot verify {path}")).await.contains("Keys              1\n")
-    );
+
+    let inspected = succeeds(agent, &format!("snapshot inspect {path}")).await;
+    assert!(inspected.contains("\nVersion      1\n"));
+    let verified = succeeds(agent, &format!("snapshot verify {path}")).await;
+    assert!(verified.contains("Keys              1\n"));
 }
 
 #[tokio::test]
 async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
     let cluster = TestCluster::start(3).await;
-    let (client, server) = (cluster.client("c1", 9), &cluster.servers[0]);
+    let client = cluster.client("c1", 9);
+    let server = &cluster.servers[0];
     register_at(&client, &json!({"Name": "before"})).await;
     server.register("web", WEB).await.unwrap();
     succeeds(server, "kv put a old").await;
@@ -50,12 +50,14 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
         ["kv/a", "kv/missing", "health/service/web", "catalog/nodes", "session/list", "query"];
     let agents = || cluster.servers.iter().chain([&client]);
     let mut blocked = Vec::new();
-    for (agent, read) in agents().flat_map(|agent| reads.map(|read| (agent, read))) {
-        let index = call(agent, &format!("GET /v1/{read}"), "").await.index();
-        blocked.push(async move {
-            let woken = call(agent, &format!("GET /v1/{read}?index={index}&wait=5m"), "").await;
-            assert!(woken.index() > index, "{} {read}", agent.name);
-        });
+    for agent in agents() {
+        for read in reads {
+            let index = call(agent, &format!("GET /v1/{read}"), "").await.index();
+            blocked.push(async move {
+                let woken = call(agent, &format!("GET /v1/{read}?index={index}&wait=5m"), "").await;
+                assert!(woken.index() > index, "{} {read}", agent.name);
+            });
+        }
     }
     let restore = async {
         for agent in agents() {
@@ -64,10 +66,8 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
             })
             .await;
         }
-        assert_eq!(
-            succeeds(&client, &format!("snapshot restore {path}")).await,
-            "Restored snapshot\n"
-        );
+        let restored = succeeds(&client, &format!("snapshot restore {path}")).await;
+        assert_eq!(restored, "Restored snapshot\n");
     };
     tokio::join!(join_all(blocked), restore);
 
@@ -93,8 +93,8 @@ async fn restore_into_servers_with_the_same_names_keeps_their_nodes_and_raises_i
     for number in 0..50 {
         old.servers[0].put("/v1/kv/a", &json!(number)).await.unwrap();
     }
-    let (path, index) =
-        (file(&old.servers[0], "a.snap"), call(&old.servers[0], "GET /v1/kv/a", "").await.index());
+    let path = file(&old.servers[0], "a.snap");
+    let index = call(&old.servers[0], "GET /v1/kv/a", "").await.index();
     succeeds(&old.servers[0], &format!("snapshot save {path}")).await;
     old.servers[0].kill();
 
@@ -102,11 +102,13 @@ async fn restore_into_servers_with_the_same_names_keeps_their_nodes_and_raises_i
     new.add_named("s1", 2, &["-bootstrap"]);
     new.wait_for_addresses("consul", &[new.servers[0].ip]).await;
     succeeds(&new.servers[0], &format!("snapshot restore {path}")).await;
+
     let server = &mut new.servers[0];
     assert_eq!(server.addresses("consul").await, [server.ip.to_string()]);
     register_at(server, &json!({"Name": "own"})).await;
     let restored = call(server, "GET /v1/kv/a", "").await.index();
     assert!(restored > index);
+
     server.kill();
     server.start();
     wait_until(async || server.put("/v1/kv/a", &json!("next")).await.is_ok()).await;
@@ -120,6 +122,7 @@ async fn unusable_archive_is_refused_and_changes_nothing() {
     let path = file(server, "a.snap");
     succeeds(server, &format!("snapshot save {path}")).await;
     succeeds(server, "kv put a kept").await;
+
     let good = fs::read(&path).unwrap();
     let mut altered = good.clone();
     altered[good.len() / 2] ^= 0x10;
@@ -135,16 +138,15 @@ async fn unusable_archive_is_refused_and_changes_nothing() {
         }
     }
     assert_eq!(succeeds(server, "kv get a").await, "kept\n");
+
     fails(server, "snapshot save", "Missing FILE argument").await;
     fails(server, &format!("snapshot save {}", file(server, "data")), "is not a regular file")
         .await;
     fails(server, "snapshot save /missing/a.snap", "Error writing unverified snapshot file").await;
     fails(server, "snapshot restore /missing/a.snap", "Error opening snapshot file").await;
     fails(server, &format!("snapshot save -datacenter=dc9 {path}"), "No path to datacenter").await;
-    assert_eq!(
-        call(server, "PUT /v1/snapshot?stale", "").await.text(),
-        "stale not allowed for restore"
-    );
+    let stale_restore = call(server, "PUT /v1/snapshot?stale", "").await;
+    assert_eq!(stale_restore.text(), "stale not allowed for restore");
 }
 
 #[tokio::test]
@@ -162,14 +164,17 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
     }
     succeeds(&cluster.servers[0], "kv put a saved").await;
     succeeds(&cluster.servers[0], &format!("snapshot save {path}")).await;
+
     for kills_leader in [false, true] {
         let leader = cluster.wait_for_leader().await;
-        let (victim, witness) =
-            (if kills_leader { leader } else { (leader + 1) % 3 }, (leader + 2) % 3);
-        let [victim, witness] = cluster.servers.get_disjoint_mut([victim, witness]).unwrap();
+        let victim_position = if kills_leader { leader } else { (leader + 1) % 3 };
+        let witness_position = (leader + 2) % 3;
+        let [victim, witness] =
+            cluster.servers.get_disjoint_mut([victim_position, witness_position]).unwrap();
         succeeds(witness, "kv put a changed").await;
         let index = call(witness, "GET /v1/kv/a", "").await.index();
         let line = format!("snapshot restore {path}");
+
         let kill = async {
             wait_until(async || {
                 victim.metric("herald_restore_staged").await == Some(1)
@@ -184,16 +189,19 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
         };
         let watch = wait_until(async || {
             let woken = witness.get(&format!("/v1/kv/a?index={index}&wait=5m")).await;
-            assert!(
-                !matches!(woken, Err(herald_http_client::RequestError::Timeout(..)))
-                    || cli(witness, "kv get a").await.out != "saved\n"
-            );
-            woken.is_ok_and(|it| it[0]["Value"] == "c2F2ZWQ=")
+            // The query may time out only if the restore has not happened yet.
+            if matches!(woken, Err(herald_http_client::RequestError::Timeout(..))) {
+                assert_ne!(cli(witness, "kv get a").await.out, "saved\n");
+            }
+            // "c2F2ZWQ=" is "saved" in base64.
+            woken.is_ok_and(|entries| entries[0]["Value"] == "c2F2ZWQ=")
         });
         tokio::join!(kill, restore, watch);
+
         victim.start();
         load.wait_for_progress(&[0, 1, 2]).await;
     }
+
     load.finish_after_restore(&cluster).await;
     for server in &cluster.servers {
         assert_eq!(succeeds(server, "kv get -stale a").await, "saved\n");
@@ -210,21 +218,19 @@ async fn snapshots_need_a_management_token_and_the_restore_names_the_one_that_wi
         cli(server, &format!("snapshot save -token={ROOT} {path}")).await.code == 0
     })
     .await;
+
     for command in ["save", "restore"] {
         fails(server, &format!("snapshot {command} {path}"), "lacks permission 'acl:write'").await;
     }
-    let created = succeeds(
-        server,
-        &format!("acl token create -token={ROOT} -policy-name=global-management -format=json"),
-    )
-    .await;
-    let created: Value = serde_json::from_str(&created).unwrap();
-    let secret = created["SecretID"].as_str().unwrap();
+
+    let line =
+        format!("acl token create -token={ROOT} -policy-name=global-management -format=json");
+    let token: Value = serde_json::from_str(&succeeds(server, &line).await).unwrap();
+    let secret = token["SecretID"].as_str().unwrap();
     let restored = cli(server, &format!("snapshot restore -token={secret} {path}")).await;
-    assert!(
-        restored.err.contains("Use the secret of one of these") && !restored.err.contains(ROOT),
-        "{restored:?}"
-    );
+    assert!(restored.err.contains("Use the secret of one of these"), "{restored:?}");
+    assert!(!restored.err.contains(ROOT), "{restored:?}");
+
     fails(server, &format!("kv put -token={secret} a b"), "ACL not found").await;
     succeeds(server, &format!("kv put -token={ROOT} a b")).await;
 }
@@ -235,12 +241,15 @@ async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
     let cluster = TestCluster::start_with(1, &[flag]).await;
     let server = &cluster.servers[0];
     let directory = file(server, "backups");
+
     wait_until(async || server.log().matches("saved snapshot").count() >= 4).await;
-    let mut names = Vec::new();
     wait_until(async || {
-        names = fs::read_dir(&directory).unwrap().map(|it| it.unwrap().path()).collect();
-        names.len() == 2
-            && cli(server, &format!("snapshot verify {}", names[1].display())).await.code == 0
+        let entries = fs::read_dir(&directory).unwrap();
+        let paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+        if paths.len() != 2 {
+            return false;
+        }
+        cli(server, &format!("snapshot verify {}", paths[1].display())).await.code == 0
     })
     .await;
     assert!(server.metric("herald_backup_last_success_timestamp_seconds").await > Some(0));
@@ -252,11 +261,11 @@ async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
         fs::write(&directory, "").is_ok()
     })
     .await;
-    assert_eq!(wait_for_output(server, "status", "; overdue; cannot save").await.code, 2);
-    assert_eq!(
-        wait_for_output(server, "doctor", "make sure that snapshots.dir is writable").await.code,
-        3
-    );
+    let status = wait_for_output(server, "status", "; overdue; cannot save").await;
+    assert_eq!(status.code, 2);
+    let doctor =
+        wait_for_output(server, "doctor", "make sure that snapshots.dir is writable").await;
+    assert_eq!(doctor.code, 3);
     assert!(server.metric("herald_backup_failures_total").await > Some(0));
 }
 
@@ -285,8 +294,8 @@ async fn index_of_a_read_works_for_check_and_set_after_a_restore() {
 async fn snapshot_of_release_0_2_0_restores_with_equal_answers() {
     let vectors = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/vectors/snapshots");
     let cluster = TestCluster::start(3).await;
-    let answers = fs::read(format!("{vectors}/0.2.0.json")).unwrap();
-    let mut answers: serde_json::Map<String, Value> = serde_json::from_slice(&answers).unwrap();
+    let recorded = fs::read(format!("{vectors}/0.2.0.json")).unwrap();
+    let mut answers: serde_json::Map<String, Value> = serde_json::from_slice(&recorded).unwrap();
 
     succeeds(&cluster.servers[0], &format!("snapshot restore {vectors}/0.2.0.snap")).await;
 
