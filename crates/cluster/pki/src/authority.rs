@@ -22,6 +22,10 @@ use crate::error::{PkiError, read_text};
 /// A new certificate is valid from this long ago, so that a machine whose clock is behind accepts
 /// it.
 const CLOCK_SKEW: Duration = Duration::from_secs(300);
+/// The size of a private key on the curve P-256, in bytes.
+const P256_PRIVATE_KEY_BYTES: usize = 32;
+/// The bytes in one line of PEM, which has 64 characters of base64.
+const PEM_LINE_BYTES: usize = 48;
 
 /// For each type of key, a signature scheme and rcgen's name for it. rcgen lacks P-521, but the name
 /// in a certificate stands only for the hash function, so such a key signs as one of P-384 does.
@@ -35,6 +39,7 @@ static SCHEMES: [(SignatureScheme, &SignatureAlgorithm); 4] = [
 /// A certificate and its key, which sign other certificates.
 pub struct Authority {
     issuer: Issuer<'static, CaKey>,
+    /// When the certificate expires, in seconds since the Unix epoch.
     expiry: i64,
 }
 
@@ -43,7 +48,7 @@ pub struct Authority {
 struct CaKey {
     signer: Box<dyn Signer>,
     algorithm: &'static SignatureAlgorithm,
-    public: Vec<u8>,
+    public_key: Vec<u8>,
 }
 
 impl Authority {
@@ -65,7 +70,8 @@ impl Authority {
             return Err(invalid("has expired"));
         }
 
-        let key = load_key(&read_pem::<PrivateKeyDer<'_>>("key", key_file)?)
+        let key_der: PrivateKeyDer<'_> = read_pem("key", key_file)?;
+        let key = load_key(&key_der)
             .ok_or_else(|| PkiError::content(key_file, format!("is not {SUPPORTED_KEYS}")))?;
         if key.public_key().as_deref() != Some(certificate.public_key().raw) {
             let certificate_file = certificate_file.display();
@@ -79,14 +85,9 @@ impl Authority {
     pub(crate) fn new(der: &CertificateDer<'_>, key: &dyn SigningKey) -> Result<Self, PkiError> {
         let (_, certificate) = x509_parser::parse_x509_certificate(der)
             .map_err(|_| rcgen::Error::CouldNotParseCertificate)?;
-        let ca_key = SCHEMES.iter().find_map(|&(scheme, algorithm)| {
-            Some(CaKey {
-                signer: key.choose_scheme(&[scheme])?,
-                algorithm,
-                public: certificate.public_key().subject_public_key.data.to_vec(),
-            })
-        });
-        let ca_key = ca_key.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
+        let public_key = &certificate.public_key().subject_public_key.data;
+        let ca_key =
+            CaKey::new(key, public_key).ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
         Ok(Self {
             issuer: Issuer::from_ca_cert_der(der, ca_key)?,
             expiry: certificate.validity().not_after.timestamp(),
@@ -111,9 +112,21 @@ impl Authority {
     }
 }
 
+impl CaKey {
+    /// Signs with the first of [`SCHEMES`] that `key` supports. Returns `None` if there is none.
+    fn new(key: &dyn SigningKey, public_key: &[u8]) -> Option<Self> {
+        for &(scheme, algorithm) in &SCHEMES {
+            if let Some(signer) = key.choose_scheme(&[scheme]) {
+                return Some(Self { signer, algorithm, public_key: public_key.to_vec() });
+            }
+        }
+        None
+    }
+}
+
 impl PublicKeyData for CaKey {
     fn der_bytes(&self) -> &[u8] {
-        &self.public
+        &self.public_key
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
@@ -123,8 +136,7 @@ impl PublicKeyData for CaKey {
 
 impl rcgen::SigningKey for CaKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        let signature = self.signer.sign(message);
-        signature.map_err(|_| rcgen::Error::RemoteKeyError)
+        self.signer.sign(message).map_err(|_| rcgen::Error::RemoteKeyError)
     }
 }
 
@@ -147,11 +159,10 @@ pub fn common_params(common_name: &str, lifetime: Option<Duration>) -> Certifica
 /// Returns the content of a CA's certificate. The default name has a random number.
 pub fn ca_params(common_name: Option<String>, lifetime: Option<Duration>) -> CertificateParams {
     // Clients find a CA by its name, so two CAs that are trusted during a rotation must differ.
-    let unique_name = || format!("herald agent CA {}", rand::random::<u64>());
-    let mut params = common_params(&common_name.unwrap_or_else(unique_name), lifetime);
+    let name = common_name.unwrap_or_else(|| format!("herald agent CA {}", rand::random::<u64>()));
+    let mut params = common_params(&name, lifetime);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let usages = [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.key_usages.extend(usages);
+    params.key_usages.extend([KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign]);
     params
 }
 
@@ -178,16 +189,23 @@ pub(crate) fn agent_params(
 /// # Errors
 /// The key is of another type.
 pub fn key_pem(key: &KeyPair) -> Result<String, PkiError> {
-    // In DER: version 1 and the header of the 32-byte private key; the curve; the header of the
-    // public key.
-    const VERSION: &[u8] = b"\x02\x01\x01\x04\x20";
+    // The fixed parts of the structure, in DER.
+    const SEQUENCE_HEADER: &[u8] = b"\x30\x77";
+    const VERSION_AND_PRIVATE_KEY_HEADER: &[u8] = b"\x02\x01\x01\x04\x20";
     const CURVE: &[u8] = b"\xa0\x0a\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
-    const PUBLIC: &[u8] = b"\xa1\x44\x03\x42\x00";
-    // PKCS #8 wraps the same structure, but leaves out the curve.
-    let mut windows = key.serialized_der().windows(VERSION.len() + 32);
-    let private = windows.find(|it| it.starts_with(VERSION));
-    let private = private.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
-    let der = [b"\x30\x77", private, CURVE, PUBLIC, key.public_key_raw()].concat();
+    const PUBLIC_KEY_HEADER: &[u8] = b"\xa1\x44\x03\x42\x00";
+
+    // PKCS #8 wraps the same structure, but leaves out the curve. So the version and the private
+    // key can be copied from there.
+    let version_and_private_key = key
+        .serialized_der()
+        .windows(VERSION_AND_PRIVATE_KEY_HEADER.len() + P256_PRIVATE_KEY_BYTES)
+        .find(|window| window.starts_with(VERSION_AND_PRIVATE_KEY_HEADER))
+        .ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
+
+    let public_key = key.public_key_raw();
+    let der =
+        [SEQUENCE_HEADER, version_and_private_key, CURVE, PUBLIC_KEY_HEADER, public_key].concat();
     Ok(pem("EC PRIVATE KEY", &der))
 }
 
@@ -196,9 +214,9 @@ pub(crate) fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
 }
 
 fn pem(label: &str, der: &[u8]) -> String {
-    let lines: Vec<_> = der.chunks(48).map(|it| BASE64.encode(it)).collect();
-    let lines = lines.join("\n");
-    format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n")
+    let lines: Vec<_> = der.chunks(PEM_LINE_BYTES).map(|chunk| BASE64.encode(chunk)).collect();
+    let body = lines.join("\n");
+    format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n")
 }
 
 /// Reads the first item of type `T` from a PEM file. `kind` names that type in errors.
@@ -249,18 +267,19 @@ mod tests {
     #[test]
     fn authority_must_be_a_current_ca_with_its_own_key() {
         let key = generate_key().unwrap();
-        let own = key_pem(&key).unwrap();
-        let other = key_pem(&generate_key().unwrap()).unwrap();
+        let own_key = key_pem(&key).unwrap();
+        let other_key = key_pem(&generate_key().unwrap()).unwrap();
         let signed = |params: CertificateParams| params.self_signed(&key).unwrap().pem();
         let ca = signed(ca_params(None, None));
+
         for (certificate, private_key, expected) in [
-            (String::new(), &own, "ca.pem contains no certificate in PEM format"),
-            (pem("CERTIFICATE", b"x"), &own, "ca.pem contains an invalid certificate"),
-            (signed(common_params("a", None)), &own, "ca.pem is not the certificate of a CA"),
-            (signed(ca_params(None, Some(Duration::ZERO))), &own, "ca.pem has expired"),
+            (String::new(), &own_key, "ca.pem contains no certificate in PEM format"),
+            (pem("CERTIFICATE", b"x"), &own_key, "ca.pem contains an invalid certificate"),
+            (signed(common_params("a", None)), &own_key, "ca.pem is not the certificate of a CA"),
+            (signed(ca_params(None, Some(Duration::ZERO))), &own_key, "ca.pem has expired"),
             (ca.clone(), &ca, "key.pem contains no key in PEM format"),
             (ca.clone(), &pem("PRIVATE KEY", b"x"), "key.pem is not "),
-            (ca.clone(), &other, "key.pem does not belong to the certificate"),
+            (ca.clone(), &other_key, "key.pem does not belong to the certificate"),
         ] {
             assert_error(read_pair(&certificate, private_key), expected);
         }
@@ -271,8 +290,10 @@ mod tests {
         let before = clock::since_epoch().as_secs().cast_signed();
         let params = common_params("a", Some(Duration::from_secs(1_000)));
         let after = clock::since_epoch().as_secs().cast_signed();
-        assert!((before..=after).contains(&(params.not_before.unix_timestamp() + 300)));
-        assert!((before..=after).contains(&(params.not_after.unix_timestamp() - 1_000)));
+
+        let now = before..=after;
+        assert!(now.contains(&(params.not_before.unix_timestamp() + 300)));
+        assert!(now.contains(&(params.not_after.unix_timestamp() - 1_000)));
     }
 
     #[test]
@@ -307,6 +328,7 @@ mod tests {
         let der = PrivateKeyDer::from_pem_slice(text.as_bytes()).unwrap();
         assert!(matches!(der, PrivateKeyDer::Sec1(_)));
         assert!(load_key(&der).is_some());
+
         let larger = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
         assert!(key_pem(&larger).is_err());
     }
@@ -315,7 +337,10 @@ mod tests {
     fn pem_has_lines_of_64_characters() {
         let der = CertificateDer::from(vec![7; 49]);
         let text = certificate_pem(&der);
-        assert_eq!(text.lines().map(str::len).collect::<Vec<_>>(), [27, 64, 4, 25]);
+
+        // The first and the last line are the BEGIN and END markers.
+        let line_lengths: Vec<_> = text.lines().map(str::len).collect();
+        assert_eq!(line_lengths, [27, 64, 4, 25]);
         assert_eq!(certificates(&text), [der]);
     }
 }

@@ -37,7 +37,7 @@ const MAX_RESPONSE_BYTES: u64 = 65_536;
 /// alert rules warn.
 pub const AUTO_ENCRYPT_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
-/// Why an agent should get a certificate.
+/// The credential with which an agent requests a certificate.
 #[derive(Clone, derive_more::Debug, Serialize, Deserialize)]
 pub enum Credential {
     /// The agent has a join secret.
@@ -102,12 +102,15 @@ pub async fn enrol(
         public_key: BASE64.encode(&key.subject_public_key_info()),
         credential,
     };
+
     let exchange = async {
-        let mut connection = dial(address, protocol::ENROLMENT, Some(&tls.for_enrolment())).await?;
+        let enrolment_tls = tls.for_enrolment();
+        let mut connection = dial(address, protocol::ENROLMENT, Some(&enrolment_tls)).await?;
         send(&mut connection, &request).await?;
         receive(&mut connection, MAX_RESPONSE_BYTES).await
     };
     let response = timeout(TIMEOUT, exchange).await.map_err(io::Error::from)??;
+
     let save = move || match response {
         Response::Certificate(chain) => Ok(store.save_identity(&chain, &key)?),
         Response::Authority { key, generation } => Ok(store.save_authority(&key, generation)?),
@@ -127,7 +130,7 @@ pub trait Permit: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), String>>;
 }
 
-/// What a server needs for `auto_encrypt`.
+/// The signing identity and the authorization that a server needs for `auto_encrypt`.
 pub struct Delegation {
     /// The server's own TLS. It signs with the certificate in use, because peers may not accept the
     /// one that is in the files.
@@ -136,7 +139,7 @@ pub struct Delegation {
     pub permit: Box<dyn Permit>,
 }
 
-/// What a server issues.
+/// The settings with which a server issues certificates.
 pub struct Issuer {
     /// The name in the certificates of client agents, such as `client.dc1.consul`.
     pub client_name: String,
@@ -149,8 +152,9 @@ pub struct Issuer {
 /// Serves enrolment connections.
 struct Handler {
     issuer: Arc<Issuer>,
-    /// Held while a request reads files and signs, so that strangers occupy one thread at most.
-    turn: Mutex<()>,
+    /// Held while a request reads files and signs, so that unauthenticated peers occupy one thread
+    /// at most.
+    signing_lock: Mutex<()>,
     rejection_log: OncePerAddress,
 }
 
@@ -159,49 +163,77 @@ impl Issuer {
     pub fn into_handler(self) -> Arc<dyn ConnectionHandler> {
         Arc::new(Handler {
             issuer: Arc::new(self),
-            turn: Mutex::default(),
+            signing_lock: Mutex::default(),
             rejection_log: OncePerAddress::default(),
         })
     }
 
     /// Answers a request whose token, if it has one, is authorized. Does blocking I/O.
     fn issue(&self, request: &Request) -> Result<Response, PkiError> {
-        let sign = |authority: Authority, lifetime| {
-            let key = BASE64.decode(request.public_key.as_bytes()).unwrap_or_default();
-            let params = agent_params(&request.node, &self.client_name, lifetime)?;
-            Ok::<_, PkiError>(
-                authority.sign(&params, &SubjectPublicKeyInfo::from_der(&key)?)?.pem(),
-            )
+        match &request.credential {
+            Credential::Proof(proof) => self.issue_for_proof(request, proof),
+            Credential::Token(_) => self.issue_for_token(request),
+        }
+    }
+
+    /// Answers an agent that has a join secret.
+    fn issue_for_proof(&self, request: &Request, proof: &Proof) -> Result<Response, PkiError> {
+        let Some(store) = &self.store else {
+            return Ok(failed("the server has no join secret"));
         };
-        Ok(match (&request.credential, &self.store, &self.delegation) {
-            (Credential::Proof(proof), Some(store), _) => {
-                let generation = store.generation()?;
-                if !store.root_key()?.is_genuine(proof) {
-                    Response::Refused("the join secret is not valid".to_owned())
-                } else if proof.generation < generation {
-                    let reason = "the join secret has been rotated: `herald join-secret` on a \
-                                  server names the current one";
-                    Response::Refused(reason.to_owned())
-                } else if proof.role == Role::Server {
-                    // The proof is the newer one if this server has not heard of a rotation yet.
-                    let (key, generation) = (read_text(&store.ca_key_file())?, proof.generation);
-                    Response::Authority { key, generation }
-                } else {
-                    Response::Certificate(sign(store.authority()?, None)?)
-                }
+
+        let current_generation = store.generation()?;
+        if !store.root_key()?.is_genuine(proof) {
+            return Ok(Response::Refused("the join secret is not valid".to_owned()));
+        }
+        if proof.generation < current_generation {
+            let reason = "the join secret has been rotated: `herald join-secret` on a server names \
+                          the current one";
+            return Ok(Response::Refused(reason.to_owned()));
+        }
+
+        match proof.role {
+            Role::Server => {
+                let key = read_text(&store.ca_key_file())?;
+                // The proof's generation is the newer one if this server has not learned of a
+                // rotation yet.
+                Ok(Response::Authority { key, generation: proof.generation })
             }
-            (Credential::Token(_), _, Some(delegation)) => {
-                let Some(own) = delegation.tls.identity() else {
-                    return Ok(failed("the server has no certificate yet"));
-                };
-                let authority = Authority::new(&own.cert[0], &*own.key)?;
-                let mut chain = sign(authority, Some(AUTO_ENCRYPT_LIFETIME))?;
-                chain.extend(own.cert.iter().map(certificate_pem));
-                Response::Certificate(chain)
+            Role::Client => {
+                let certificate = self.sign(request, &store.authority()?, None)?;
+                Ok(Response::Certificate(certificate))
             }
-            (Credential::Proof(_), ..) => failed("the server has no join secret"),
-            (Credential::Token(_), ..) => failed("the server does not set auto_encrypt.allow_tls"),
-        })
+        }
+    }
+
+    /// Answers an agent that uses `auto_encrypt`. The server signs with its own certificate, which
+    /// therefore follows in the chain.
+    fn issue_for_token(&self, request: &Request) -> Result<Response, PkiError> {
+        let Some(delegation) = &self.delegation else {
+            return Ok(failed("the server does not set auto_encrypt.allow_tls"));
+        };
+        let Some(identity) = delegation.tls.identity() else {
+            return Ok(failed("the server has no certificate yet"));
+        };
+
+        let authority = Authority::new(&identity.cert[0], &*identity.key)?;
+        let mut chain = self.sign(request, &authority, Some(AUTO_ENCRYPT_LIFETIME))?;
+        chain.extend(identity.cert.iter().map(certificate_pem));
+        Ok(Response::Certificate(chain))
+    }
+
+    /// Returns a client agent's certificate for the key in `request`, in PEM.
+    fn sign(
+        &self,
+        request: &Request,
+        authority: &Authority,
+        lifetime: Option<Duration>,
+    ) -> Result<String, PkiError> {
+        // Invalid base64 yields an empty key, which fails to parse below.
+        let key_der = BASE64.decode(request.public_key.as_bytes()).unwrap_or_default();
+        let params = agent_params(&request.node, &self.client_name, lifetime)?;
+        let public_key = SubjectPublicKeyInfo::from_der(&key_der)?;
+        Ok(authority.sign(&params, &public_key)?.pem())
     }
 }
 
@@ -210,12 +242,15 @@ impl Handler {
         let Ok(node) = request.node.parse::<NodeName>() else {
             return failed("the node name is not valid");
         };
-        if let (Credential::Token(token), Some(it)) = (&request.credential, &self.issuer.delegation)
-            && let Err(reason) = it.permit.check(token.as_deref(), &node).await
+        if let Credential::Token(token) = &request.credential
+            && let Some(delegation) = &self.issuer.delegation
+            && let Err(reason) = delegation.permit.check(token.as_deref(), &node).await
         {
             return Response::Failed(reason);
         }
-        let (_turn, issuer) = (self.turn.lock().await, Arc::clone(&self.issuer));
+
+        let _signing = self.signing_lock.lock().await;
+        let issuer = Arc::clone(&self.issuer);
         match spawn_blocking(move || issuer.issue(&request)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => Response::Failed(error.to_string()),
@@ -229,8 +264,10 @@ impl Handler {
         peer: SocketAddr,
     ) -> io::Result<()> {
         let request: Request = receive(&mut connection, MAX_REQUEST_BYTES).await?;
-        let (node, ip) = (request.node.clone(), peer.ip());
+        let node = request.node.clone();
+        let ip = peer.ip();
         let has_secret = matches!(request.credential, Credential::Proof(_));
+
         let response = self.respond(request).await;
         match &response {
             // Every agent with `auto_encrypt` comes back regularly, which would flood the log.
@@ -254,8 +291,11 @@ impl Handler {
 impl ConnectionHandler for Handler {
     fn serve(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let result = timeout(TIMEOUT, self.exchange(connection, peer)).await;
-            if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            let result = match timeout(TIMEOUT, self.exchange(connection, peer)).await {
+                Ok(result) => result,
+                Err(elapsed) => Err(elapsed.into()),
+            };
+            if let Err(error) = result {
                 tracing::debug!("enrolment of {peer} failed: {error}");
             }
         })
@@ -335,7 +375,7 @@ mod tests {
             Issuer {
                 store: Some(self.agent.store.clone()),
                 delegation: Some(Delegation { tls: self.tls.clone(), permit: Box::new(OwnName) }),
-                ..idle_issuer()
+                ..disabled_issuer()
             }
         }
 
@@ -352,6 +392,7 @@ mod tests {
                 handler.serve(Box::new(secure), peer).await;
                 std::future::pending::<()>().await;
             };
+
             let config = TlsConfig {
                 ca_file: Some(self.agent.store.ca_file()),
                 verify_server_hostname: true,
@@ -359,6 +400,7 @@ mod tests {
             };
             let tls = Tls::load(&config, SERVER_NAME).unwrap();
             let agent = Agent::empty();
+
             tokio::select! {
                 () = serve => unreachable!(),
                 result = enrol(address, &tls, node, credential, agent.store.clone()) => result?,
@@ -368,7 +410,7 @@ mod tests {
     }
 
     /// Returns an issuer that accepts neither join secrets nor tokens.
-    fn idle_issuer() -> Issuer {
+    fn disabled_issuer() -> Issuer {
         Issuer { client_name: "client.dc1.consul".to_owned(), store: None, delegation: None }
     }
 
@@ -426,6 +468,7 @@ mod tests {
         assert_signed_by(&chain[0], &chain[1]);
         let validity = parse(&chain[0]).validity().clone();
         let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
+        // The validity starts five minutes early, to allow for clock skew.
         assert_eq!(seconds, 30 * 86_400 + 300);
     }
 
@@ -456,10 +499,10 @@ mod tests {
         let tls = Tls::load(&TlsConfig::default(), SERVER_NAME).unwrap();
         let delegation = Some(Delegation { tls, permit: Box::new(OwnName) });
         for (issuer, credential, expected) in [
-            (idle_issuer(), Credential::Proof(proof), "the server has no join secret"),
-            (idle_issuer(), token("n1"), "the server does not set auto_encrypt.allow_tls"),
+            (disabled_issuer(), Credential::Proof(proof), "the server has no join secret"),
+            (disabled_issuer(), token("n1"), "the server does not set auto_encrypt.allow_tls"),
             (
-                Issuer { delegation, ..idle_issuer() },
+                Issuer { delegation, ..disabled_issuer() },
                 token("n1"),
                 "the server has no certificate yet",
             ),
@@ -482,7 +525,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silent_peer_is_dropped_after_five_seconds() {
         let (_client, connection) = duplex(64);
-        let handler = idle_issuer().into_handler();
+        let handler = disabled_issuer().into_handler();
         let start = clock::now();
         handler.serve(Box::new(connection), SocketAddr::from(([127, 0, 0, 1], 1))).await;
         assert_eq!((clock::now() - start).as_secs(), 5);
@@ -490,6 +533,7 @@ mod tests {
 
     #[tokio::test]
     async fn message_is_limited_in_size_and_never_quoted() {
+        // With its quotes, the JSON string has 8 bytes.
         for (max_bytes, expected) in [(8, "secret"), (7, "invalid enrolment message")] {
             let (mut sender, mut receiver) = duplex(64);
             send(&mut sender, &"secret").await.unwrap();

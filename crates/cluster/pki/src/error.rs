@@ -37,15 +37,11 @@ pub enum PkiError {
 
 impl PkiError {
     pub(crate) fn content(path: &Path, reason: impl Into<String>) -> Self {
-        let (path, reason) = (path.to_owned(), reason.into());
-        Self::Content { path, reason }
+        Self::Content { path: path.to_owned(), reason: reason.into() }
     }
 }
 
 /// Reads a text file.
 pub(crate) fn read_text(path: &Path) -> Result<String, PkiError> {
-    std::fs::read_to_string(path).map_err(|source| {
-        let path = path.to_owned();
-        PkiError::Read { path, source }
-    })
+    std::fs::read_to_string(path).map_err(|source| PkiError::Read { path: path.to_owned(), source })
 }

@@ -1,4 +1,4 @@
-//! What the tests of several modules share.
+//! Fixtures and assertions that the tests of several modules share.
 
 use std::fmt::Display;
 use std::fs;
@@ -25,7 +25,8 @@ pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
 }
 
 pub(crate) fn parse(der: &[u8]) -> X509Certificate<'_> {
-    x509_parser::parse_x509_certificate(der).unwrap().1
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).unwrap();
+    certificate
 }
 
 /// Asserts that the key of the certificate `issuer` has signed `certificate`.
@@ -34,8 +35,8 @@ pub(crate) fn assert_signed_by(certificate: &[u8], issuer: &[u8]) {
     parse(certificate).verify_signature(Some(parse(issuer).public_key())).unwrap();
 }
 
-/// An agent's temporary data directory. That of the test kit would make these tests build the
-/// crates above.
+/// An agent's temporary data directory. The test kit has one too, but using it would make these
+/// tests build the crates that depend on this one.
 pub(crate) struct Agent {
     directory: PathBuf,
     pub(crate) store: Store,

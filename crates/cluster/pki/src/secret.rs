@@ -18,8 +18,10 @@ use herald_runtime::keyring::Key;
 const PREFIX: &str = "herald1";
 /// Takes the place of the role in the HMAC of an announcement.
 const ANNOUNCEMENT: &str = "rotation";
+/// The size of each derived key, in bytes.
+const DERIVED_KEY_BYTES: usize = 32;
 
-/// What a join secret lets an agent become.
+/// The role in which a join secret admits an agent.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display, strum::EnumString,
 )]
@@ -74,25 +76,23 @@ impl FromStr for JoinSecret {
     type Err = SecretError;
 
     fn from_str(text: &str) -> Result<Self, SecretError> {
-        let parse = || {
-            let fields: Vec<_> = text.split('.').collect();
-            let [PREFIX, role, generation, mac, key, authority] = fields[..] else {
-                return None;
-            };
-            let authority = CertificateDer::from(decode(authority)?);
-            // The certificate comes last, so this also detects a secret that was cut short.
-            RootCertStore::empty().add(authority.clone()).ok()?;
-            Some(Self {
-                proof: Proof {
-                    role: role.parse().ok()?,
-                    generation: generation.parse().ok()?,
-                    mac: mac.to_owned(),
-                },
-                gossip_key: Key::new(&decode(key)?).ok()?,
-                authority,
-            })
+        let fields: Vec<_> = text.split('.').collect();
+        let [PREFIX, role, generation, mac, key, authority] = fields[..] else {
+            return Err(SecretError);
         };
-        parse().ok_or(SecretError)
+
+        let authority = CertificateDer::from(decode(authority).ok_or(SecretError)?);
+        // The certificate comes last, so this also detects a secret that was cut short.
+        RootCertStore::empty().add(authority.clone()).map_err(|_| SecretError)?;
+
+        let proof = Proof {
+            role: role.parse().map_err(|_| SecretError)?,
+            generation: generation.parse().map_err(|_| SecretError)?,
+            mac: mac.to_owned(),
+        };
+        let key_bytes = decode(key).ok_or(SecretError)?;
+        let gossip_key = Key::new(&key_bytes).map_err(|_| SecretError)?;
+        Ok(Self { proof, gossip_key, authority })
     }
 }
 
@@ -106,16 +106,9 @@ pub struct RootKey {
 impl RootKey {
     pub(crate) fn derive(ca_key: &[u8]) -> Self {
         let root = hkdf::Salt::new(hkdf::HKDF_SHA256, PREFIX.as_bytes()).extract(ca_key);
-        let expand = |purpose: &[u8]| {
-            let mut bytes = [0; 32];
-            let filled =
-                root.expand(&[purpose], hkdf::HKDF_SHA256).and_then(|it| it.fill(&mut bytes));
-            filled.expect("32 bytes are the length of SHA-256");
-            bytes
-        };
         Self {
-            mac_key: hmac::Key::new(hmac::HMAC_SHA256, &expand(b"join")),
-            gossip_key: Key::new(&expand(b"gossip")).expect("32 bytes are a valid key"),
+            mac_key: hmac::Key::new(hmac::HMAC_SHA256, &expand_key(&root, b"join")),
+            gossip_key: Key::new(&expand_key(&root, b"gossip")).expect("32 bytes are a valid key"),
         }
     }
 
@@ -153,10 +146,22 @@ impl RootKey {
     }
 
     fn verify(&self, purpose: &str, generation: u32, mac: &str) -> bool {
+        let Some(tag) = decode(mac) else {
+            return false;
+        };
         let message = format!("{purpose}.{generation}");
         // `hmac::verify` compares in constant time.
-        decode(mac).is_some_and(|mac| hmac::verify(&self.mac_key, message.as_bytes(), &mac).is_ok())
+        hmac::verify(&self.mac_key, message.as_bytes(), &tag).is_ok()
     }
+}
+
+/// Derives the key for `purpose` from `root`.
+fn expand_key(root: &hkdf::Prk, purpose: &[u8]) -> [u8; DERIVED_KEY_BYTES] {
+    let mut key = [0; DERIVED_KEY_BYTES];
+    root.expand(&[purpose], hkdf::HKDF_SHA256)
+        .and_then(|material| material.fill(&mut key))
+        .expect("32 bytes are the length of SHA-256");
+    key
 }
 
 fn decode(text: &str) -> Option<Vec<u8>> {
@@ -184,8 +189,10 @@ mod tests {
         let root = RootKey::derive(b"one");
         let announcement = root.announce(3);
         assert_eq!(root.read_announcement(&announcement), Some(3));
+
         let mac = announcement.strip_prefix("3.").unwrap().to_owned();
         assert_eq!(root.read_announcement(&format!("4.{mac}")), None);
+
         let proof = root.proof(Role::Client, 3);
         assert_eq!(root.read_announcement(&format!("3.{}", proof.mac)), None);
         assert!(!root.is_genuine(&Proof { mac, ..proof }));
@@ -200,6 +207,7 @@ mod tests {
             gossip_key: root.gossip_key(),
             authority: crate::ca_params(None, None).self_signed(&key).unwrap().into(),
         };
+
         let text = secret.reveal();
         assert_eq!(text.parse(), Ok(secret.clone()));
         for length in 0..text.len() {

@@ -24,6 +24,9 @@ use crate::authority::{Authority, agent_params, ca_params, certificate_pem, key_
 use crate::error::{PkiError, read_text};
 use crate::secret::{JoinSecret, Role, RootKey};
 
+/// The user ID of root.
+const ROOT_UID: u32 = 0;
+
 /// A directory of issued files. It is created when the first file is written.
 #[derive(Clone, Debug)]
 pub struct Store {
@@ -104,9 +107,12 @@ impl Store {
         certificate_file: &Path,
         key_file: &Path,
     ) -> Result<(), PkiError> {
+        // Validate both files before anything is written.
         Authority::read(certificate_file, key_file)?;
+
         self.save_authority(&read_text(key_file)?, 0)?;
-        self.write(&self.ca_file(), &certificate_pem(&read_pem("certificate", certificate_file)?))
+        let certificate: CertificateDer<'_> = read_pem("certificate", certificate_file)?;
+        self.write(&self.ca_file(), &certificate_pem(&certificate))
     }
 
     /// Saves the CA's key, and the generation without which the key would admit old secrets.
@@ -140,7 +146,8 @@ impl Store {
         let mut params = agent_params(node, server_name, None)?;
         params.insert_extended_key_usage(ExtendedKeyUsagePurpose::ServerAuth);
         let key = crate::generate_key()?;
-        self.save_identity(&self.authority()?.sign(&params, &key)?.pem(), &key)
+        let certificate = self.authority()?.sign(&params, &key)?;
+        self.save_identity(&certificate.pem(), &key)
     }
 
     /// Saves certificate and key in one file, so that no reader sees only one of them renewed.
@@ -167,7 +174,8 @@ impl Store {
 
     /// Returns the primary gossip key, if the agent has saved a valid keyring.
     pub fn saved_gossip_key(&self) -> Option<Key> {
-        Some(Keyring::load(&self.keyring_file).ok()?.primary().clone())
+        let keyring = Keyring::load(&self.keyring_file).ok()?;
+        Some(keyring.primary().clone())
     }
 
     /// Returns the oldest generation of join secrets that is still valid.
@@ -176,8 +184,8 @@ impl Store {
     /// The file is missing or invalid. No secret may be accepted then.
     pub fn generation(&self) -> Result<u32, PkiError> {
         let path = self.generation_file();
-        let parsed = read_text(&path)?.trim().parse();
-        parsed.map_err(|_| PkiError::content(&path, "does not contain a number"))
+        let text = read_text(&path)?;
+        text.trim().parse().map_err(|_| PkiError::content(&path, "does not contain a number"))
     }
 
     /// Invalidates the join secrets before `generation`, and writes the current ones.
@@ -197,7 +205,8 @@ impl Store {
     /// # Errors
     /// [`PkiError`].
     pub fn write_secrets(&self) -> Result<(), PkiError> {
-        let (root, generation) = (self.root_key()?, self.generation()?);
+        let root = self.root_key()?;
+        let generation = self.generation()?;
         for role in [Role::Client, Role::Server] {
             let secret = JoinSecret {
                 proof: root.proof(role, generation),
@@ -209,28 +218,35 @@ impl Store {
         Ok(())
     }
 
+    /// Replaces the file at `path` atomically. A failure leaves no temporary file.
     fn write(&self, path: &Path, content: &str) -> Result<(), PkiError> {
         // The name is random, because the agent and `herald join-secret` may write concurrently.
         let temporary = path.with_extension(format!("{:08x}", rand::random::<u32>()));
-        let write = || -> io::Result<()> {
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-            let mut options = OpenOptions::new();
-            let mut file = options.write(true).create_new(true).mode(0o600).open(&temporary)?;
-            // If root runs the command, the agent's user must still be able to read the file.
-            let owner = self.directory.metadata()?.uid();
-            if file.metadata()?.uid() == 0 && owner != 0 {
-                fchown(&file, Some(owner), None)?;
-            }
-            file.write_all(content.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temporary, path)?;
-            File::open(&self.directory)?.sync_all()
-        };
-        write().map_err(|source| {
+        if let Err(source) = self.write_and_rename(&temporary, path, content) {
             drop(fs::remove_file(&temporary));
-            let path = path.to_owned();
-            PkiError::Write { path, source }
-        })
+            return Err(PkiError::Write { path: path.to_owned(), source });
+        }
+        Ok(())
+    }
+
+    /// Writes `content` to the new file `temporary`, which only its owner can read, and renames
+    /// that to `path`.
+    fn write_and_rename(&self, temporary: &Path, path: &Path, content: &str) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary)?;
+
+        // If root runs the command, the agent's user must still be able to read the file.
+        let owner = self.directory.metadata()?.uid();
+        if file.metadata()?.uid() == ROOT_UID && owner != ROOT_UID {
+            fchown(&file, Some(owner), None)?;
+        }
+
+        file.write_all(content.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(temporary, path)?;
+        // The rename is durable only once the directory is synced.
+        File::open(&self.directory)?.sync_all()
     }
 }
 
@@ -243,11 +259,18 @@ mod tests {
         server.read(&format!("{role}.secret")).trim_end().parse().unwrap()
     }
 
+    fn client_secret_of_a_new_cluster() -> JoinSecret {
+        let server = Agent::first_server();
+        server.store.write_secrets().unwrap();
+        secret(&server, Role::Client)
+    }
+
     #[test]
     fn only_the_owner_can_read_the_files() {
         let server = Agent::first_server();
         let store = &server.store;
         store.write_secrets().unwrap();
+
         assert_eq!(store.directory.metadata().unwrap().mode() & 0o777, 0o700);
         let mut names = Vec::new();
         for entry in store.directory.read_dir().unwrap().map(Result::unwrap) {
@@ -274,8 +297,10 @@ mod tests {
         let agent = Agent::empty();
         let store = &agent.store;
         assert_eq!(joined(store), [false, false]);
+
         store.create_authority().unwrap();
         assert_eq!(joined(store), [true, false]);
+
         store.issue_own_certificate("n1", "server.dc1.consul").unwrap();
         fs::remove_file(store.ca_key_file()).unwrap();
         assert_eq!(joined(store), [false, true]);
@@ -285,6 +310,7 @@ mod tests {
     fn own_certificate_is_signed_by_the_ca_for_both_ends_of_a_connection() {
         let server = Agent::first_server();
         server.store.issue_own_certificate("n1", "server.dc1.consul").unwrap();
+
         let chain = certificates(&server.read("agent.pem"));
         assert_signed_by(&chain[0], &server.store.ca_certificate().unwrap());
         let certificate = parse(&chain[0]);
@@ -294,7 +320,8 @@ mod tests {
 
     #[test]
     fn ca_is_adopted_only_with_its_own_key() {
-        let [origin, other] = [Agent::first_server(), Agent::first_server()];
+        let origin = Agent::first_server();
+        let other = Agent::first_server();
         let agent = Agent::empty();
         let ca_file = origin.store.ca_file();
         let result = agent.store.adopt_authority(&ca_file, &other.store.ca_key_file());
@@ -309,13 +336,14 @@ mod tests {
 
     #[test]
     fn agent_trusts_the_secrets_of_one_cluster_only() {
-        let [own, foreign] = [Agent::first_server(), Agent::first_server()].map(|server| {
-            server.store.write_secrets().unwrap();
-            secret(&server, Role::Client)
-        });
+        let own = client_secret_of_a_new_cluster();
+        let foreign = client_secret_of_a_new_cluster();
         let agent = Agent::empty();
+
         agent.store.trust(&own).unwrap();
+        // The same secret is accepted again.
         agent.store.trust(&own).unwrap();
+
         assert_error(agent.store.trust(&foreign), "belongs to another cluster");
         assert_eq!(agent.store.ca_certificate().unwrap(), own.authority);
     }

@@ -16,6 +16,7 @@ use rcgen::ExtendedKeyUsagePurpose;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::SigningKey;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::time::ASN1Time;
 
@@ -29,8 +30,11 @@ use crate::error::PkiError;
 
 /// Lifetime of a new root: ten years, as in Consul.
 const ROOT_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
+/// A `Timestamp` counts milliseconds, and a certificate seconds.
+const MILLIS_PER_SECOND: u64 = 1_000;
 
-/// What Consul's agents are told about a certificate. Binary values are written as `0a:1b:…`.
+/// The details of a certificate that Consul's agents receive. Binary values are written as
+/// `0a:1b:…`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// The SHA-1 hash of the certificate, by which Consul identifies a root.
@@ -53,7 +57,7 @@ pub struct NewRoot {
     pub key: String,
 }
 
-/// Where an agent is.
+/// The domains and the datacenter to which an agent belongs.
 #[derive(Clone, Copy, Debug)]
 pub struct Realm<'a> {
     /// The host in SPIFFE IDs.
@@ -79,6 +83,7 @@ pub struct Issued {
 pub struct Signer {
     authority: Authority,
     key_id: String,
+    /// The certificates that follow the issued one in each chain, in PEM.
     intermediates: String,
 }
 
@@ -87,12 +92,14 @@ impl Summary {
     pub fn of(pem: &str) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
+
         let mut key_id = String::new();
         for extension in certificate.extensions() {
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
                 key_id = colon_hex(id.0);
             }
         }
+
         Some(Self {
             fingerprint: colon_hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &der).as_ref()),
             serial_number: colon_hex(certificate.raw_serial()),
@@ -120,35 +127,29 @@ impl Signer {
     /// none that can sign, or if it would expire before a certificate that it signs now. Other
     /// intermediates that would do so are left out of the chains.
     pub fn load(root: &str, intermediates: &[String], key: &str) -> Option<Self> {
-        let key = load_key(&PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?)?;
-        let public_key = key.public_key()?;
-        let needed_until = (clock::since_epoch() + AUTO_ENCRYPT_LIFETIME).as_secs();
-        // After a rotation, Consul keeps a cross-signed certificate that is valid for a few days.
-        let is_lasting = |pem: &&str| {
-            Summary::of(pem).is_some_and(|summary| summary.not_after.0 / 1_000 >= needed_until)
-        };
-        let load_candidate = |pem: &str| {
-            let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
-            let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
-            if certificate.public_key().raw != &*public_key {
-                return None;
-            }
-            let authority = Authority::new(&der, &*key).ok()?;
-            let key_id = Summary::of(pem)?.key_id;
+        let key_der = PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?;
+        let signing_key = load_key(&key_der)?;
+        let needed_until_secs = (clock::since_epoch() + AUTO_ENCRYPT_LIFETIME).as_secs();
+        let intermediate_pems = intermediates.iter().map(String::as_str);
+
+        for candidate in std::iter::once(root).chain(intermediate_pems.clone()) {
+            let Some(authority) = load_authority(candidate, &*signing_key) else {
+                continue;
+            };
+            let Some(Summary { key_id, .. }) = Summary::of(candidate) else {
+                continue;
+            };
             // Without a key identifier, agents would take each certificate to be outdated.
-            if key_id.is_empty() || authority.expiry() < needed_until.cast_signed() {
-                return None;
+            if key_id.is_empty() || authority.expiry() < needed_until_secs.cast_signed() {
+                continue;
             }
-            Some(Self {
-                authority,
-                key_id,
-                intermediates: join_pem(
-                    intermediates.iter().map(String::as_str).filter(is_lasting),
-                ),
-            })
-        };
-        let candidates = intermediates.iter().map(String::as_str);
-        std::iter::once(root).chain(candidates).find_map(load_candidate)
+
+            // After a rotation, Consul keeps a cross-signed certificate that is valid for a few
+            // days.
+            let lasting = intermediate_pems.filter(|pem| is_valid_until(pem, needed_until_secs));
+            return Some(Self { authority, key_id, intermediates: join_pem(lasting) });
+        }
+        None
     }
 
     /// Returns the authority key identifier of the certificates that this signs. Consul's agents
@@ -164,6 +165,7 @@ impl Signer {
     pub fn sign(&self, mut request: SigningRequest, realm: Realm<'_>) -> Result<Issued, PkiError> {
         let omitted_names = request.remove_reserved_names(realm.dns_domain);
         let spiffe_id = spiffe_id(realm.trust_domain, realm.datacenter, &request.node);
+
         // The space keeps the common name from passing as a host name.
         let common_name = format!("node {}", request.node);
         let mut params = common_params(&common_name, Some(AUTO_ENCRYPT_LIFETIME));
@@ -172,15 +174,16 @@ impl Signer {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
+
         let certificate = self.authority.sign(&params, &request.key)?;
-        Ok(Issued { chain: certificate.pem() + &self.intermediates, spiffe_id, omitted_names })
+        let chain = certificate.pem() + &self.intermediates;
+        Ok(Issued { chain, spiffe_id, omitted_names })
     }
 }
 
 /// Returns the configured CAs of `tls`, each in PEM.
 pub fn configured_roots(tls: &Tls) -> Vec<String> {
-    let certificates = tls.authority_certificates();
-    certificates.iter().map(certificate_pem).collect()
+    tls.authority_certificates().iter().map(certificate_pem).collect()
 }
 
 /// Concatenates PEM texts, each of which may lack its final newline.
@@ -193,6 +196,21 @@ pub fn join_pem<'a>(texts: impl IntoIterator<Item = &'a str>) -> String {
     joined
 }
 
+/// Returns an authority that signs as the certificate in `pem`, if `key` belongs to it.
+fn load_authority(pem: &str, key: &dyn SigningKey) -> Option<Authority> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
+    if key.public_key().as_deref() != Some(certificate.public_key().raw) {
+        return None;
+    }
+    Authority::new(&der, key).ok()
+}
+
+/// Returns whether the certificate in `pem` can be parsed, and does not expire before `unix_secs`.
+fn is_valid_until(pem: &str, unix_secs: u64) -> bool {
+    Summary::of(pem).is_some_and(|summary| summary.not_after.0 / MILLIS_PER_SECOND >= unix_secs)
+}
+
 fn colon_hex(bytes: &[u8]) -> String {
     let pairs: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     pairs.join(":")
@@ -200,7 +218,7 @@ fn colon_hex(bytes: &[u8]) -> String {
 
 fn timestamp(time: ASN1Time) -> Timestamp {
     let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
-    Timestamp(seconds.saturating_mul(1_000))
+    Timestamp(seconds.saturating_mul(MILLIS_PER_SECOND))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::error::PkiError;
 /// Maximum size of a request in PEM, in bytes.
 const MAX_REQUEST_BYTES: usize = 16_384;
 
-/// What is taken from a request. Its subject and its other extensions are ignored.
+/// The key and the names in a request. Its subject and its other extensions are ignored.
 pub struct SigningRequest {
     /// The node in the request's SPIFFE ID.
     pub node: NodeName,
@@ -52,14 +52,14 @@ impl SigningRequest {
         if pem.len() > MAX_REQUEST_BYTES {
             return Err(RequestError::TooLarge(pem.len()));
         }
+
         let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
             .map_err(|_| RequestError::Malformed)?;
         let (_, request) =
             X509CertificationRequest::from_der(&der).map_err(|_| RequestError::Malformed)?;
         request.verify_signature().map_err(|_| RequestError::Key)?;
-        let key =
-            SubjectPublicKeyInfo::from_der(request.certification_request_info.subject_pki.raw)
-                .map_err(|_| RequestError::Key)?;
+        let key_der = request.certification_request_info.subject_pki.raw;
+        let key = SubjectPublicKeyInfo::from_der(key_der).map_err(|_| RequestError::Key)?;
 
         let mut uris = Vec::new();
         let mut dns_names = Vec::new();
@@ -77,18 +77,19 @@ impl SigningRequest {
                 }
             }
         }
+
         let [uri] = uris[..] else {
             return Err(RequestError::Identity);
         };
-        Ok(Self { node: parse_node(uri).ok_or(RequestError::Identity)?, key, dns_names, addresses })
+        let node = parse_node(uri).ok_or(RequestError::Identity)?;
+        Ok(Self { node, key, dns_names, addresses })
     }
 
     /// Removes the DNS names that could pass as a server's, and returns them. Consul's agents accept
     /// a server whose certificate is from this CA, so only its name keeps a client from posing as
     /// one. `domain` is the cluster's DNS domain, such as `consul.`.
     pub(super) fn remove_reserved_names(&mut self, domain: &str) -> Vec<String> {
-        let removed = self.dns_names.extract_if(.., |name| is_reserved(name, domain));
-        removed.collect()
+        self.dns_names.extract_if(.., |name| is_reserved(name, domain)).collect()
     }
 }
 
@@ -123,8 +124,9 @@ pub(super) fn alternative_names(
 }
 
 fn parse_node(uri: &str) -> Option<NodeName> {
-    let name = percent_decode_str(node_of_spiffe_id(uri)?);
-    name.decode_utf8().ok()?.parse().ok()
+    let escaped = node_of_spiffe_id(uri)?;
+    let name = percent_decode_str(escaped).decode_utf8().ok()?;
+    name.parse().ok()
 }
 
 fn parse_address(bytes: &[u8]) -> Result<IpAddr, RequestError> {
@@ -182,11 +184,15 @@ mod tests {
             let pem = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
             SigningRequest::parse(&pem).err()
         };
-        let valid = CertificateSigningRequestDer::from_pem_slice(request_for(&[]).as_bytes());
-        let mut der = valid.unwrap().to_vec();
+        let valid = request_for(&[]);
+        let mut der =
+            CertificateSigningRequestDer::from_pem_slice(valid.as_bytes()).unwrap().to_vec();
         assert_eq!(error_of(&der), None);
+
+        // The last byte belongs to the signature.
         *der.last_mut().unwrap() ^= 1;
         assert_eq!(error_of(&der), Some(RequestError::Key));
+
         assert_eq!(error_of(b"text"), Some(RequestError::Malformed));
         assert_eq!(SigningRequest::parse("text").err(), Some(RequestError::Malformed));
     }

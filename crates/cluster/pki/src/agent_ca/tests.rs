@@ -1,6 +1,7 @@
 use std::net::IpAddr;
 
 use rcgen::{CertificateParams, SanType};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 use herald_types::NodeName;
@@ -10,6 +11,18 @@ use crate::fixtures::{Agent, assert_signed_by, certificates};
 
 const REALM: Realm<'static> =
     Realm { trust_domain: "trust.consul", datacenter: "dc1", dns_domain: "consul." };
+
+/// Returns the authority key identifier of `certificate`, written as `0a:1b:…`.
+fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<String> {
+    for extension in certificate.extensions() {
+        if let ParsedExtension::AuthorityKeyIdentifier(id) = extension.parsed_extension()
+            && let Some(key_id) = &id.key_identifier
+        {
+            return Some(colon_hex(key_id.0));
+        }
+    }
+    None
+}
 
 #[test]
 fn certificate_has_the_requested_names_but_none_of_a_server() {
@@ -43,14 +56,7 @@ fn certificate_has_the_requested_names_but_none_of_a_server() {
     ];
     assert_eq!(presented.value.general_names, expected);
     assert!(!certificate.is_ca());
-    let mut extensions = certificate.extensions().iter();
-    let authority_key_id = extensions.find_map(|extension| match extension.parsed_extension() {
-        ParsedExtension::AuthorityKeyIdentifier(id) => {
-            Some(colon_hex(id.key_identifier.as_ref()?.0))
-        }
-        _ => None,
-    });
-    assert_eq!(authority_key_id.as_deref(), Some(signer.key_id()));
+    assert_eq!(authority_key_id(&certificate).as_deref(), Some(signer.key_id()));
 }
 
 #[test]
@@ -65,6 +71,7 @@ fn request_must_name_exactly_one_agent() {
             params.subject_alt_names.push(name);
         }
         let request = params.serialize_request(&generate_key().unwrap()).unwrap();
+
         let error = SigningRequest::parse(&request.pem().unwrap()).err();
         assert_eq!(error, Some(RequestError::Identity), "{uris:?}");
     }
