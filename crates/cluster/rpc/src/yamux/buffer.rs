@@ -57,14 +57,12 @@ impl ByteQueue {
     /// number of bytes removed.
     pub(super) fn take(&mut self, limit: usize, mut sink: impl FnMut(&[u8])) -> usize {
         let removed_len = limit.min(self.queue.len());
-        let mut remaining = removed_len;
         // The ring buffer may wrap around, so its contents are two slices.
         let (first, second) = self.queue.as_slices();
-        for part in [first, second] {
-            let part = part.get(..remaining.min(part.len())).unwrap_or_default();
-            sink(part);
-            remaining -= part.len();
-        }
+        let first_len = removed_len.min(first.len());
+        sink(&first[..first_len]);
+        sink(&second[..removed_len - first_len]);
+
         self.queue.drain(..removed_len);
         self.counter.0.fetch_sub(removed_len, Ordering::Relaxed);
         // `drain` keeps the allocation, which an idle stream must not hold.
@@ -100,8 +98,10 @@ mod tests {
 
     #[test]
     fn queue_is_fifo_and_holds_no_memory_when_empty() {
-        let (mut bytes, mut out) = (ByteQueue::new(ByteCounter::default()), Vec::new());
+        let mut bytes = ByteQueue::new(ByteCounter::default());
+        let mut out = Vec::new();
         let mut expected = Vec::new();
+
         for round in 0..50_u8 {
             let part = vec![round; usize::from(round) % 7 + 1];
             bytes.push(&part);
@@ -109,6 +109,7 @@ mod tests {
             bytes.take(3, |part| out.extend_from_slice(part));
         }
         bytes.take(usize::MAX, |part| out.extend_from_slice(part));
+
         assert_eq!(out, expected);
         assert_eq!((bytes.len(), bytes.capacity()), (0, 0));
     }

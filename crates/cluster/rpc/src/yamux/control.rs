@@ -18,12 +18,12 @@ pub(super) enum Control {
 impl Control {
     /// Appends the frame to `out`.
     pub(super) fn write(self, out: &mut Vec<u8>) {
-        let (kind, flags, stream, length) = match self {
-            Self::Ping(token) => (Kind::Ping, Flags::SYN, 0, token),
-            Self::Pong(token) => (Kind::Ping, Flags::ACK, 0, token),
-            Self::Reject(stream) => (Kind::WindowUpdate, Flags::RST, stream, 0),
-            Self::GoAway => (Kind::GoAway, Flags::NONE, 0, 0),
+        let header = match self {
+            Self::Ping(token) => Header::new(Kind::Ping, Flags::SYN, 0, token),
+            Self::Pong(token) => Header::new(Kind::Ping, Flags::ACK, 0, token),
+            Self::Reject(stream) => Header::new(Kind::WindowUpdate, Flags::RST, stream, 0),
+            Self::GoAway => Header::new(Kind::GoAway, Flags::NONE, 0, 0),
         };
-        Header::new(kind, flags, stream, length).write(out);
+        header.write(out);
     }
 }

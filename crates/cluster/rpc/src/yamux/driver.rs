@@ -94,10 +94,12 @@ impl<C: IoStream> Driver<C> {
 
     fn poll(&mut self, cx: &mut Context<'_>, accept: &mut impl FnMut(Stream)) -> Poll<StopReason> {
         for _ in 0..MAX_ROUNDS {
-            match self.poll_round(cx, accept) {
-                Ok(true) => {}
-                Ok(false) => return self.poll_timers(cx),
+            let progressed = match self.poll_round(cx, accept) {
+                Ok(progressed) => progressed,
                 Err(stop_reason) => return Poll::Ready(stop_reason),
+            };
+            if !progressed {
+                return self.poll_timers(cx);
             }
         }
         // Yield to other tasks, but ask to be polled again.
@@ -149,7 +151,9 @@ impl<C: IoStream> Driver<C> {
                 return Err(StopReason::Done);
             }
         }
+
         let mut progressed = self.poll_write_buffered(cx)?;
+
         // TLS buffers its records, so they may not be sent without a flush.
         if self.out.is_empty() && self.unflushed {
             match Pin::new(&mut self.connection).poll_flush(cx) {
@@ -205,6 +209,7 @@ impl<C: IoStream> Driver<C> {
             // Writing must progress first, and will wake this task.
             return Ok(false);
         }
+
         let mut scratch = [const { MaybeUninit::uninit() }; READ_BUFFER_BYTES];
         let mut bytes = ReadBuf::uninit(&mut scratch);
         match Pin::new(&mut self.connection).poll_read(cx, &mut bytes) {
@@ -214,6 +219,7 @@ impl<C: IoStream> Driver<C> {
         if bytes.filled().is_empty() {
             return Err(CloseReason::Closed);
         }
+
         self.timers.on_data();
         let parsed = self.shared.with(|state| {
             // The next round writes whatever these frames trigger, so no wake-up is needed.
@@ -223,6 +229,7 @@ impl<C: IoStream> Driver<C> {
             self.read_paused = state.should_pause_reading();
             parsed
         });
+
         // Call `accept` outside the lock, since it may use or drop the stream.
         for id in std::mem::take(&mut self.opened) {
             accept(Stream::new(Arc::clone(&self.shared), id));

@@ -101,7 +101,8 @@ mod tests {
         fn header_round_trips(bytes in any::<[u8; HEADER_BYTES]>(), kind in 0_u8..4) {
             let mut bytes = bytes;
             // Make the version and the type valid.
-            (bytes[0], bytes[1]) = (0, kind);
+            bytes[0] = VERSION;
+            bytes[1] = kind;
             let mut written = Vec::new();
             Header::read(bytes).unwrap().write(&mut written);
             prop_assert_eq!(written, bytes);

@@ -23,7 +23,8 @@ struct OpenerState(Arc<Shared>);
 impl Opener {
     /// Starts the opening side of a mux. Streams that the peer opens are reset.
     pub fn start(connection: impl IoStream + 'static, settings: Settings, tasks: &Tasks) -> Self {
-        let shared = Arc::new(Shared::new(settings.apply_to(MuxState::new(Side::Opening))));
+        let state = settings.apply_to(MuxState::new(Side::Opening));
+        let shared = Arc::new(Shared::new(state));
         let mut driver = Driver::new(connection, settings, Arc::clone(&shared));
         tasks.spawn(async move {
             // This side accepts no streams, so the callback for them is just `drop`.

@@ -58,33 +58,40 @@ impl FrameParser {
     ) -> Result<&'a [u8], Violation> {
         let unfilled = self.header.get_mut(filled..).unwrap_or_default();
         let copy_len = unfilled.len().min(bytes.len());
-        let (bytes, rest) = bytes.split_at(copy_len);
-        unfilled[..copy_len].copy_from_slice(bytes);
+        let (header_part, rest) = bytes.split_at(copy_len);
+        unfilled[..copy_len].copy_from_slice(header_part);
         // A header may be split across reads.
         if filled + copy_len < HEADER_BYTES {
             self.position = Position::Header(filled + copy_len);
             return Ok(rest);
         }
+
         let body = state.handle(Header::read(self.header)?, opened)?;
-        self.position = body.map_or(Position::Header(0), Position::Body);
+        self.position = match body {
+            Some(body) => Position::Body(body),
+            None => Position::Header(0),
+        };
         Ok(rest)
     }
 
     /// Passes the part of `bytes` that belongs to the payload to its stream. Returns the bytes that
     /// were not used.
     fn feed_body<'a>(&mut self, body: Body, bytes: &'a [u8], state: &mut MuxState) -> &'a [u8] {
-        let remaining = usize::try_from(body.remaining).unwrap_or(usize::MAX);
-        let (bytes, rest) = bytes.split_at(remaining.min(bytes.len()));
+        let expected_len = usize::try_from(body.remaining).unwrap_or(usize::MAX);
+        let (payload, rest) = bytes.split_at(expected_len.min(bytes.len()));
         // A payload that has no stream is discarded. Its bytes are still counted, to find the start
         // of the next frame.
         if let Some(stream) = body.stream {
-            state.deliver(stream, bytes);
+            state.deliver(stream, payload);
         }
-        let consumed_len = u32::try_from(bytes.len()).unwrap_or(body.remaining);
+
+        let consumed_len = u32::try_from(payload.len()).unwrap_or(body.remaining);
         let remaining = body.remaining.saturating_sub(consumed_len);
         self.position = if remaining == 0 {
             // FIN takes effect only after the frame's whole payload.
-            if let (Some(stream), true) = (body.stream, body.fin) {
+            if body.fin
+                && let Some(stream) = body.stream
+            {
                 state.handle_fin(stream);
             }
             Position::Header(0)

@@ -17,11 +17,11 @@ impl Shared {
 
     /// Runs `operation` on the locked state, then unlocks it and wakes the affected tasks.
     pub(super) fn with<T>(&self, operation: impl FnOnce(&mut MuxState) -> T) -> T {
-        let (result, wakes) = {
-            let mut state = self.0.lock();
-            let result = operation(&mut state);
-            (result, state.take_wakes())
-        };
+        let mut state = self.0.lock();
+        let result = operation(&mut state);
+        let wakes = state.take_wakes();
+        drop(state);
+
         wakes.wake_all();
         result
     }

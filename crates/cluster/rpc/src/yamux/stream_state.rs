@@ -137,10 +137,10 @@ impl StreamState {
             Reset::Pending => true,
             Reset::Done => false,
             Reset::No => {
-                self.opening == OpenPhase::AckPending
-                    || self.needs_window_update()
-                    || (!self.unsent.is_empty() && self.send_window > 0)
-                    || (self.unsent.is_empty() && self.sending == SendPhase::Finishing)
+                let needs_ack = self.opening == OpenPhase::AckPending;
+                let can_send_data = !self.unsent.is_empty() && self.send_window > 0;
+                let needs_fin = self.unsent.is_empty() && self.sending == SendPhase::Finishing;
+                needs_ack || self.needs_window_update() || can_send_data || needs_fin
             }
         }
     }
@@ -186,6 +186,7 @@ impl StreamState {
             self.abort(Reset::Pending, wakes);
             return Ok(false);
         }
+
         let window_left = self.recv_window.checked_sub(length);
         self.recv_window = window_left.ok_or(Violation("data exceeds the receive window"))?;
         if !self.has_handle && self.recv_window == 0 {
@@ -271,8 +272,8 @@ impl StreamState {
             let limit = buf.remaining();
             let read_len = self.received.take(limit, |part| buf.put_slice(part));
             // At most one window has been received since the last update, so this fits.
-            let read_len = u32::try_from(read_len).unwrap_or(WINDOW);
-            self.consumed = self.consumed.saturating_add(read_len);
+            let newly_consumed = u32::try_from(read_len).unwrap_or(WINDOW);
+            self.consumed = self.consumed.saturating_add(newly_consumed);
             return Poll::Ready(Ok(()));
         }
         if self.peer_finished {
@@ -310,12 +311,13 @@ impl StreamState {
             // This limit is not zero, so that each stream can continue once its own bytes are sent.
             MAX_UNSENT_BYTES_CONGESTED
         };
+
         let free_space = max_unsent.saturating_sub(self.unsent.len());
         if free_space == 0 && !bytes.is_empty() {
             register_waker(&mut self.writer, cx);
             return Poll::Pending;
         }
-        let accepted_bytes = bytes.get(..free_space.min(bytes.len())).unwrap_or_default();
+        let accepted_bytes = &bytes[..free_space.min(bytes.len())];
         self.unsent.push(accepted_bytes);
         Poll::Ready(Ok(accepted_bytes.len()))
     }
@@ -325,8 +327,7 @@ impl StreamState {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         if mux_closed {
-            let kind = io::ErrorKind::BrokenPipe;
-            return Err(io::Error::new(kind, "session shutdown"));
+            return Err(io::Error::new(io::ErrorKind::BrokenPipe, "session shutdown"));
         }
         if self.sending != SendPhase::Open {
             return Err(io::ErrorKind::BrokenPipe.into());
@@ -374,8 +375,7 @@ impl StreamState {
                 self.sending = SendPhase::Finishing;
             }
             SendPhase::Finishing if self.reset != Reset::No || mux_closed => {
-                let kind = io::ErrorKind::ConnectionReset;
-                return Poll::Ready(Err(kind.into()));
+                return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
             SendPhase::Finishing => {}
         }
@@ -402,6 +402,7 @@ impl StreamState {
             Reset::Done => return ReleaseAction::Remove,
             Reset::No => {}
         }
+
         self.wake_all(wakes);
         // The peer never learned of the stream, or both sides have sent FIN: no frame is needed.
         if self.opening == OpenPhase::SynPending || (has_sent_fin && self.peer_finished) {
@@ -444,6 +445,7 @@ impl StreamState {
             Reset::Done => return !self.has_handle,
             Reset::No => {}
         }
+
         // Write these frames before any data, so that the ACK is the first frame of the stream.
         self.write_window_updates(stream, out);
         self.write_data(stream, out, wakes);
@@ -471,9 +473,12 @@ impl StreamState {
     fn write_data(&mut self, stream: u32, out: &mut Vec<u8>, wakes: &mut WakeList) {
         let window = usize::try_from(self.send_window).unwrap_or(usize::MAX);
         let payload_len = self.unsent.len().min(window).min(MAX_FRAME_BYTES);
-        let Ok(length @ 1..) = u32::try_from(payload_len) else {
+        if payload_len == 0 {
             return;
-        };
+        }
+        // The payload fits in the window, which is a `u32`.
+        let length = u32::try_from(payload_len).unwrap_or(self.send_window);
+
         // SYN goes with the first data, so that a server never sees an empty stream.
         let flags = if self.opening == OpenPhase::SynPending {
             self.opening = OpenPhase::SynSent;

@@ -64,7 +64,9 @@ impl Timers {
     /// Records that data arrived from the peer. If a ping is outstanding, the data counts as its
     /// response. Otherwise the next ping is postponed.
     pub(super) fn on_data(&mut self) {
-        if self.pong_deadline.take().is_none() {
+        if self.pong_deadline.is_some() {
+            self.pong_deadline = None;
+        } else {
             self.next_ping = deadline_after(clock::now(), self.settings.ping_interval);
         }
     }
@@ -81,6 +83,7 @@ impl Timers {
             self.sleep.as_mut().reset(next_deadline);
         }
         ready!(self.sleep.as_mut().poll(cx));
+
         let now = clock::now();
         if self.write_deadline.is_some_and(|deadline| deadline <= now) {
             return Poll::Ready(TimerEvent::Timeout);
@@ -101,6 +104,7 @@ impl Timers {
             }
             return Poll::Ready(TimerEvent::Ping);
         }
+
         // The deadline that expired belonged to a ping that has been answered. Poll again to re-arm
         // the timer.
         cx.waker().wake_by_ref();
@@ -108,8 +112,14 @@ impl Timers {
     }
 
     fn next_deadline(&self) -> Instant {
-        let timeouts = self.pong_deadline.into_iter().chain(self.write_deadline);
-        timeouts.fold(self.next_ping, Instant::min)
+        let mut earliest = self.next_ping;
+        if let Some(deadline) = self.pong_deadline {
+            earliest = earliest.min(deadline);
+        }
+        if let Some(deadline) = self.write_deadline {
+            earliest = earliest.min(deadline);
+        }
+        earliest
     }
 }
 

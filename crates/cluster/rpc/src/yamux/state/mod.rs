@@ -145,6 +145,7 @@ impl MuxState {
         if self.closed || entry.queued || !entry.has_output() {
             return;
         }
+
         entry.queued = true;
         if self.ready.len() >= 2 * self.streams.len() + MIN_SHRINK_CAPACITY {
             // The queue is mostly removed streams, so rebuild it.
@@ -214,9 +215,11 @@ impl MuxState {
         {
             entry.on_ack(&mut self.wakes);
         }
-        let body = match header.kind {
-            Kind::Data => self.handle_data(header)?,
-            _ => self.handle_update(header),
+        let body = if header.kind == Kind::Data {
+            self.handle_data(header)?
+        } else {
+            self.handle_update(header);
+            None
         };
         // With a payload, the parser applies FIN after its last byte.
         if header.flags.has(Flags::RST) {
@@ -240,6 +243,7 @@ impl MuxState {
         if header.flags.has(Flags::RST) {
             return Ok(());
         }
+
         let max_streams = match self.side {
             Side::Accepting { max_streams } => max_streams,
             Side::Opening => 0,
@@ -249,6 +253,7 @@ impl MuxState {
             self.control.push_back(Control::Reject(stream));
             return Ok(());
         }
+
         let entry = StreamState::new(OpenPhase::AckPending, &self.totals);
         self.streams.insert(stream, entry);
         self.handles += 1;
@@ -272,6 +277,7 @@ impl MuxState {
         }
         // The header may have reset the stream, which leaves an RST to send.
         self.enqueue(header.stream);
+
         if header.length == 0 {
             return Ok(None);
         }
@@ -282,24 +288,26 @@ impl MuxState {
         }))
     }
 
-    /// Handles a window update. Always returns `None`, since such a frame has no payload.
-    fn handle_update(&mut self, header: Header) -> Option<Body> {
-        if let Some(entry) = self.streams.get_mut(&header.stream) {
-            let was_lingering = entry.is_lingering();
-            entry.on_window_update(header.length, &mut self.wakes);
-            if was_lingering && !entry.is_lingering() {
-                self.forget_lingering(header.stream);
-            }
-            self.enqueue(header.stream);
+    /// Handles a window update, which has no payload.
+    fn handle_update(&mut self, header: Header) {
+        let Some(entry) = self.streams.get_mut(&header.stream) else {
+            return;
+        };
+        let was_lingering = entry.is_lingering();
+        entry.on_window_update(header.length, &mut self.wakes);
+        if was_lingering && !entry.is_lingering() {
+            self.forget_lingering(header.stream);
         }
-        None
+        self.enqueue(header.stream);
     }
 
     /// Delivers payload bytes to their stream.
     pub(super) fn deliver(&mut self, stream: u32, bytes: &[u8]) {
-        if let Some(entry) = self.streams.get_mut(&stream)
-            && !entry.deliver(bytes, self.max_unread, &mut self.wakes)
-        {
+        let Some(entry) = self.streams.get_mut(&stream) else {
+            return;
+        };
+        let is_within_limit = entry.deliver(bytes, self.max_unread, &mut self.wakes);
+        if !is_within_limit {
             self.overflows.inc();
             // The bytes exceeded the limit and the stream was reset, so it has an RST to send.
             self.enqueue(stream);
@@ -308,18 +316,22 @@ impl MuxState {
 
     /// Handles the peer's FIN.
     pub(super) fn handle_fin(&mut self, stream: u32) {
-        if let Some(entry) = self.streams.get_mut(&stream)
-            && entry.on_fin(&mut self.wakes)
-        {
+        let Some(entry) = self.streams.get_mut(&stream) else {
+            return;
+        };
+        let is_removable = entry.on_fin(&mut self.wakes);
+        if is_removable {
             self.forget_lingering(stream);
             self.remove(stream);
         }
     }
 
     fn handle_reset(&mut self, stream: u32) {
-        if let Some(entry) = self.streams.get_mut(&stream)
-            && entry.on_reset(&mut self.wakes)
-        {
+        let Some(entry) = self.streams.get_mut(&stream) else {
+            return;
+        };
+        let is_removable = entry.on_reset(&mut self.wakes);
+        if is_removable {
             self.forget_lingering(stream);
             self.remove(stream);
         }
@@ -339,8 +351,7 @@ impl MuxState {
     /// The mux has closed, the peer accepts no more streams, or stream IDs are exhausted.
     pub(super) fn open(&mut self) -> io::Result<u32> {
         let Some(stream) = self.next_id else {
-            let kind = io::ErrorKind::NotConnected;
-            return Err(io::Error::new(kind, "session shutdown"));
+            return Err(io::Error::new(io::ErrorKind::NotConnected, "session shutdown"));
         };
         // The opening side uses odd IDs. IDs are never reused, so once they run out no more streams
         // can be opened.
@@ -379,9 +390,11 @@ impl MuxState {
 
     /// Returns a token that is cancelled when the stream is reset or dropped, or the mux closes.
     pub(super) fn broken(&mut self, stream: u32) -> CancellationToken {
-        let entry = self.streams.get_mut(&stream);
-        // The caller holds the stream, so its entry exists.
-        entry.map_or_else(CancellationToken::new, |entry| entry.broken(self.closed))
+        match self.streams.get_mut(&stream) {
+            Some(entry) => entry.broken(self.closed),
+            // Not reached: the caller holds the stream, so its entry exists.
+            None => CancellationToken::new(),
+        }
     }
 
     /// Releases a stream whose handle was dropped.
@@ -404,9 +417,11 @@ impl MuxState {
 
     fn linger(&mut self, stream: u32) {
         self.lingering.push_back(stream);
+        if self.lingering.len() <= MAX_LINGERING_STREAMS {
+            return;
+        }
         // A peer that never sends FIN must not grow the table without bound.
-        if self.lingering.len() > MAX_LINGERING_STREAMS
-            && let Some(oldest) = self.lingering.pop_front()
+        if let Some(oldest) = self.lingering.pop_front()
             && let Some(entry) = self.streams.get_mut(&oldest)
         {
             entry.stop_lingering(&mut self.wakes);

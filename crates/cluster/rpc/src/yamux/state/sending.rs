@@ -53,6 +53,7 @@ impl MuxState {
         {
             self.write_stream_frames(stream, out);
         }
+
         // Release the memory of a past burst.
         if self.ready.is_empty() && self.ready.capacity() > MIN_SHRINK_CAPACITY {
             self.ready = VecDeque::new();
@@ -60,6 +61,7 @@ impl MuxState {
         if self.control.capacity() > MIN_SHRINK_CAPACITY {
             self.control = VecDeque::new();
         }
+
         if !out.is_empty() {
             return Output::Frames;
         }
@@ -76,8 +78,8 @@ impl MuxState {
             return;
         };
         entry.queued = false;
-        // `write_frames` returns whether the stream can be removed.
-        if entry.write_frames(stream, out, &mut self.wakes) {
+        let is_removable = entry.write_frames(stream, out, &mut self.wakes);
+        if is_removable {
             self.remove(stream);
         } else if entry.has_output() {
             // Move the stream to the back of the queue, so that streams are served round-robin.

@@ -20,10 +20,12 @@ async fn response_is_sent_after_the_peers_fin() {
     let mut request = Vec::new();
     stream.read_to_end(&mut request).await.unwrap();
     assert_eq!(request, b"request");
+
     stream.write_all(b"answer").await.unwrap();
     stream.shutdown().await.unwrap();
     let expected = [Frame::data(0, 1, b"answer"), Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
+
     drop(stream);
     // Both sides have sent FIN, so nothing more is sent or retained.
     assert_eq!(mux.peer.frames().await, []);
@@ -38,7 +40,9 @@ async fn dropping_an_open_stream_resets_it() {
     stream.read_u8().await.unwrap();
     drop(stream);
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 1, 0)]);
-    assert_eq!((mux.streams(), mux.memory() < 1_000), (0, true));
+    assert_eq!(mux.streams(), 0);
+    assert!(mux.memory() < 1_000);
+
     // Frames that were already in flight are ignored.
     mux.peer.send(&data(0, 1, b"more")).await;
     mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
@@ -52,6 +56,7 @@ async fn half_closed_stream_lingers_until_the_peers_fin() {
     stream.write_all(b"error").await.unwrap();
     stream.shutdown().await.unwrap();
     drop(stream);
+
     // A reset would discard the response if the peer has not read it yet.
     let expected = [Frame::data(0, 1, b"error"), Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
@@ -68,11 +73,14 @@ async fn lingering_stream_discards_data_and_is_reset_once_its_window_is_used_up(
     mux.peer.send(&data(0, 1, b"unread")).await;
     stream.shutdown().await.unwrap();
     drop(stream);
+
     // A reset now might stop the peer from reading what we sent earlier.
     mux.peer.send(&data(0, 1, b"more")).await;
     let expected = [Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
-    assert_eq!((mux.streams(), mux.memory() < 1_000), (1, true));
+    assert_eq!(mux.streams(), 1);
+    assert!(mux.memory() < 1_000);
+
     // Ten bytes of the window have been used: "unread" and "more".
     let rest = usize::try_from(WINDOW).unwrap() - 10;
     mux.peer.send(&data(0, 1, &vec![1; rest])).await;
@@ -110,14 +118,14 @@ async fn data_after_fin_resets_the_stream() {
 #[tokio::test(start_paused = true)]
 async fn lingering_streams_are_bounded() {
     let mut mux = AcceptingMux::start(settings());
-    for id in 0..1_000 {
-        let mut stream = mux.open(2 * id + 1).await;
+    for number in 0..1_000 {
+        let mut stream = mux.open(2 * number + 1).await;
         stream.shutdown().await.unwrap();
         drop(stream);
         let received = mux.peer.frames().await;
-        assert_eq!(received[0], Frame::bare(UPDATE, FIN, 2 * id + 1, 0));
+        assert_eq!(received[0], Frame::bare(UPDATE, FIN, 2 * number + 1, 0));
         // Beyond 256 lingering streams, each new one causes a second frame, which resets a stream.
-        assert_eq!(received.len(), if id < 256 { 1 } else { 2 });
+        assert_eq!(received.len(), if number < 256 { 1 } else { 2 });
     }
     assert_eq!(mux.streams(), 256);
 }
@@ -126,12 +134,15 @@ async fn lingering_streams_are_bounded() {
 async fn peer_reset_wakes_all_waiters() {
     let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
-    let (first, second) = (stream.broken(), stream.broken());
+    let first = stream.broken();
+    let second = stream.broken();
     mux.peer.send(&data(0, 1, b"request")).await;
     mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
+
     // FIN alone does not break the stream.
     let early = tokio::time::timeout(Duration::from_secs(1), stream.broken());
     early.await.unwrap_err();
+
     mux.peer.send(&header(UPDATE, RST, 1, 0)).await;
     tokio::join!(first, second);
     stream.broken().await;
@@ -149,13 +160,15 @@ async fn closing_the_connection_breaks_all_streams() {
     let mut first = mux.open(1).await;
     let second = mux.open(3).await;
     mux.peer.send(&data(0, 1, b"request")).await;
+
     drop(mux.peer);
     assert!(matches!(mux.end.await.unwrap(), CloseReason::Closed));
     first.broken().await;
     second.broken().await;
     let mut request = Vec::new();
     let error = first.read_to_end(&mut request).await.unwrap_err();
-    assert_eq!((request.as_slice(), error.to_string()), (&b"request"[..], "EOF".to_owned()));
+    assert_eq!(request, b"request");
+    assert_eq!(error.to_string(), "EOF");
     first.write_all(b"answer").await.unwrap_err();
     first.shutdown().await.unwrap_err();
 }
@@ -181,6 +194,7 @@ async fn window_reopens_on_read_not_on_receive() {
     let half = usize::try_from(WINDOW / 2).unwrap();
     mux.peer.send(&data(0, 1, &vec![1; 2 * half])).await;
     assert_eq!(mux.peer.frames().await, []);
+
     // A window update is sent once half of the window has been read.
     let mut bytes = vec![0; half - 1];
     stream.read_exact(&mut bytes).await.unwrap();
@@ -200,15 +214,17 @@ async fn write_beyond_the_window_waits_for_an_update() {
         stream.write_all(&vec![1; 400_000]).await.unwrap();
         stream.shutdown().await.unwrap();
     });
-    let sent = |frames: &[Frame]| frames.iter().map(|f| f.payload.len()).sum::<usize>();
+
     let received = mux.peer.frames().await;
-    assert_eq!(sent(&received), usize::try_from(WINDOW).unwrap());
+    assert_eq!(payload_bytes(&received), usize::try_from(WINDOW).unwrap());
+
     // The blocked stream does not block others.
     other.write_all(b"other").await.unwrap();
     assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"other")]);
+
     mux.peer.send(&header(UPDATE, 0, 1, 200_000)).await;
     let received = mux.peer.frames().await;
-    assert_eq!(sent(&received), 400_000 - usize::try_from(WINDOW).unwrap());
+    assert_eq!(payload_bytes(&received), 400_000 - usize::try_from(WINDOW).unwrap());
     assert_eq!(received.last(), Some(&Frame::bare(UPDATE, FIN, 1, 0)));
 }
 
@@ -220,11 +236,13 @@ async fn syn_is_sent_with_the_first_data() {
     assert_eq!(mux.peer.frames().await, []);
     stream.write_all(b"request").await.unwrap();
     assert_eq!(mux.peer.frames().await, [Frame::data(SYN, 1, b"request")]);
+
     mux.peer.send(&header(UPDATE, ACK, 1, 0)).await;
     mux.peer.send(&data(0, 1, b"answer")).await;
     let mut answer = [0; 6];
     stream.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"answer");
+
     stream.write_all(b"another").await.unwrap();
     assert_eq!(mux.peer.frames().await, [Frame::data(0, 1, b"another")]);
 }
@@ -239,6 +257,7 @@ async fn unused_stream_closes_without_frames() {
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
     drop(stream);
     assert_eq!(mux.peer.frames().await, []);
+
     let mut third = mux.opener.open().unwrap();
     third.write_all(b"request").await.unwrap();
     assert_eq!(mux.peer.frames().await, [Frame::data(SYN, 5, b"request")]);
@@ -249,6 +268,7 @@ async fn go_away_keeps_open_streams_and_rejects_new_ones() {
     let mut mux = OpeningMux::start();
     let mut stream = mux.opener.open().unwrap();
     stream.write_all(b"request").await.unwrap();
+
     mux.peer.send(&header(GO_AWAY, 0, 0, 0)).await;
     mux.peer.send(&data(ACK, 1, b"answer")).await;
     let mut answer = [0; 6];
@@ -266,6 +286,7 @@ async fn mux_closes_when_its_last_opener_and_stream_are_dropped() {
     drop(opener);
     stream.write_all(b"request").await.unwrap();
     assert_eq!(peer.frames().await, [Frame::data(SYN, 1, b"request")]);
+
     stream.write_all(b"last").await.unwrap();
     stream.shutdown().await.unwrap();
     drop(stream);
@@ -283,6 +304,7 @@ async fn exhausted_stream_ids_are_an_error() {
     }
     // The opening side uses odd IDs, so the tenth is 19.
     assert_eq!(last, 19);
+
     state.skip_to(u32::MAX);
     assert_eq!(state.open().unwrap(), u32::MAX);
     state.open().unwrap_err();
@@ -295,14 +317,16 @@ async fn shutdown_completes_once_fin_is_sent() {
     let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
     let before = started.elapsed();
+
     // Shut down in a separate task, so that only the mux can wake it.
-    let (done, shut) = oneshot::channel();
+    let (done, wait_until_done) = oneshot::channel();
     let tasks = Tasks::new();
     tasks.spawn(async move {
         stream.shutdown().await.unwrap();
         done.send(()).unwrap();
     });
-    shut.await.unwrap();
+
+    wait_until_done.await.unwrap();
     assert_eq!(started.elapsed(), before);
 }
 
@@ -311,6 +335,7 @@ async fn streams_are_interleaved() {
     let mut mux = AcceptingMux::start(settings());
     let mut first = mux.open(1).await;
     let mut second = mux.open(3).await;
+
     // Both writes are buffered before the driver runs.
     first.write_all(&vec![1; 50_000]).await.unwrap();
     second.write_all(&vec![1; 50_000]).await.unwrap();
@@ -329,6 +354,7 @@ async fn idle_connections_have_no_buffers() {
     let mut driver = Driver::new(ours, settings(), shared);
     peer.send(&data(SYN, 1, b"request")).await;
     let mut streams = Vec::new();
+
     // The first run accepts the stream, and the second run sends the data written after the first.
     for _ in 0..2 {
         let run = driver.run(|stream| streams.push(stream));
@@ -336,8 +362,9 @@ async fn idle_connections_have_no_buffers() {
         assert!(timeout.await.is_err(), "the mux should stay open");
         streams[0].write_all(&vec![1; 50_000]).await.unwrap();
     }
-    let sent: usize = peer.frames().await.iter().map(|f| f.payload.len()).sum();
-    assert_eq!((sent, driver.memory()), (50_000, 0));
+
+    assert_eq!(payload_bytes(&peer.frames().await), 50_000);
+    assert_eq!(driver.memory(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -345,21 +372,22 @@ async fn idle_streams_have_no_buffers() {
     let settings = Settings { max_streams: 10_000, ..settings() };
     let mut mux = AcceptingMux::start(settings);
     let mut streams = Vec::new();
-    for id in 0..10_000 {
-        mux.peer.send(&data(SYN, 2 * id + 1, b"request")).await;
+    for number in 0..10_000 {
+        mux.peer.send(&data(SYN, 2 * number + 1, b"request")).await;
         let mut stream = mux.accept().await;
         let mut request = [0; 7];
         stream.read_exact(&mut request).await.unwrap();
         stream.write_all(b"answer").await.unwrap();
         stream.flush().await.unwrap();
         streams.push(stream);
-        if id % 1_000 == 0 {
-            let _ = mux.peer.read_until_idle().await;
+        if number % 1_000 == 0 {
+            mux.peer.read_until_idle().await;
         }
     }
-    let _ = mux.peer.read_until_idle().await;
+    mux.peer.read_until_idle().await;
+
     assert_eq!(mux.streams(), 10_000);
     assert!(mux.memory() < 1_000, "{}", mux.memory());
-    let entry = std::mem::size_of::<crate::yamux::stream_state::StreamState>();
-    assert!(entry <= 192, "{entry}");
+    let state_bytes = std::mem::size_of::<crate::yamux::stream_state::StreamState>();
+    assert!(state_bytes <= 192, "{state_bytes}");
 }

@@ -31,6 +31,8 @@ const SYN: u16 = 1;
 const ACK: u16 = 2;
 const FIN: u16 = 4;
 const RST: u16 = 8;
+/// The size of a frame header: version, type, flags, stream ID and length.
+const HEADER_BYTES: usize = 12;
 
 fn settings() -> Settings {
     Settings {
@@ -88,18 +90,30 @@ impl Frame {
 fn parse_frames(mut bytes: &[u8]) -> Vec<Frame> {
     let mut frames = Vec::new();
     while !bytes.is_empty() {
-        let word = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap());
-        let mut frame =
-            Frame::bare(bytes[1], u16::from_be_bytes([bytes[2], bytes[3]]), word(4), word(8));
-        let end = match frame.kind {
-            DATA => 12 + usize::try_from(frame.length).unwrap(),
-            _ => 12,
-        };
-        frame.payload = bytes[12..end].to_vec();
-        bytes = &bytes[end..];
-        frames.push(frame);
+        let (header, rest) = bytes.split_at(HEADER_BYTES);
+        let kind = header[1];
+        let flags = u16::from_be_bytes([header[2], header[3]]);
+        let stream = u32::from_be_bytes(header[4..8].try_into().unwrap());
+        let length = u32::from_be_bytes(header[8..12].try_into().unwrap());
+
+        let payload_len = if kind == DATA { usize::try_from(length).unwrap() } else { 0 };
+        let payload = rest[..payload_len].to_vec();
+        frames.push(Frame { kind, flags, stream, length, payload });
+        bytes = &rest[payload_len..];
     }
     frames
+}
+
+/// Returns the total size of the payloads of `frames`, in bytes.
+fn payload_bytes(frames: &[Frame]) -> usize {
+    frames.iter().map(|frame| frame.payload.len()).sum()
+}
+
+/// The bytes that a peer has read, and whether the connection was closed after them.
+#[derive(Default)]
+struct Received {
+    bytes: Vec<u8>,
+    closed: bool,
 }
 
 /// The remote end of a connection, on which a test sends and reads raw frames.
@@ -110,16 +124,17 @@ impl Peer {
         self.0.write_all(bytes).await.unwrap();
     }
 
-    /// Reads until the connection is idle. Returns the bytes and whether it was closed.
-    async fn read_until_idle(&mut self) -> (Vec<u8>, bool) {
-        let (mut bytes, mut part) = (Vec::new(), [0; 4_096]);
+    /// Reads until the connection is idle or closed.
+    async fn read_until_idle(&mut self) -> Received {
+        let mut bytes = Vec::new();
+        let mut part = [0; 4_096];
         loop {
             // With paused time, this expires as soon as all other tasks are idle.
             let quiet = Duration::from_millis(1);
             match tokio::time::timeout(quiet, self.0.read(&mut part)).await {
-                Err(_) => return (bytes, false),
+                Err(_) => return Received { bytes, closed: false },
                 Ok(read) => match read.unwrap() {
-                    0 => return (bytes, true),
+                    0 => return Received { bytes, closed: true },
                     length => bytes.extend(&part[..length]),
                 },
             }
@@ -128,14 +143,14 @@ impl Peer {
 
     /// Reads frames until the connection is idle, and asserts that it is still open.
     async fn frames(&mut self) -> Vec<Frame> {
-        let (bytes, closed) = self.read_until_idle().await;
+        let Received { bytes, closed } = self.read_until_idle().await;
         assert!(!closed, "the session has ended");
         parse_frames(&bytes)
     }
 
     /// Reads the remaining frames, and asserts that the connection was closed.
     async fn last_frames(&mut self) -> Vec<Frame> {
-        let (bytes, closed) = self.read_until_idle().await;
+        let Received { bytes, closed } = self.read_until_idle().await;
         assert!(closed, "the session is still open");
         parse_frames(&bytes)
     }
@@ -166,6 +181,7 @@ impl AcceptingMux {
         let state = settings.apply_to(MuxState::new(Side::Accepting { max_streams }));
         let shared = Arc::new(Shared::new(state));
         let mut driver = Driver::new(ours, settings, Arc::clone(&shared));
+
         let tasks = Tasks::new();
         tasks.spawn(async move {
             let accept = |stream| {

@@ -19,6 +19,15 @@ enum Action {
     WriteFrames,
 }
 
+/// Bytes that a mux receives, and the action that follows them.
+#[derive(Debug)]
+struct Event {
+    bytes: Vec<u8>,
+    action: Action,
+    /// Selects the stream to which the action applies.
+    choice: usize,
+}
+
 /// Generates almost valid frames for a few streams.
 fn frame() -> impl Strategy<Value = Vec<u8>> {
     let length = prop_oneof![0..20_u32, Just(WINDOW), Just(WINDOW + 1), Just(u32::MAX)];
@@ -53,14 +62,28 @@ fn any_action() -> impl Strategy<Value = Action> {
     ]
 }
 
+fn any_event() -> impl Strategy<Value = Event> {
+    (input(), any_action(), any::<usize>()).prop_map(|(bytes, action, choice)| Event {
+        bytes,
+        action,
+        choice,
+    })
+}
+
 /// Applies one action to the mux. `choice` selects the stream from the IDs in `handles`.
 fn step(state: &mut MuxState, handles: &mut Vec<u32>, action: Action, choice: usize) {
     let waker = std::task::Waker::noop();
     let cx = std::task::Context::from_waker(waker);
-    let at = choice.checked_rem(handles.len());
-    let id = at.map_or(0, |at| handles[at]);
+    let position = choice.checked_rem(handles.len());
+    // Without any handle, the action goes to the ID 0, which no stream has.
+    let id = position.map_or(0, |position| handles[position]);
+
     match action {
-        Action::Open => handles.extend(state.open()),
+        Action::Open => {
+            if let Ok(opened) = state.open() {
+                handles.push(opened);
+            }
+        }
         Action::Read(length) => {
             let mut space = vec![0; usize::from(length)];
             let mut buf = tokio::io::ReadBuf::new(&mut space);
@@ -76,8 +99,8 @@ fn step(state: &mut MuxState, handles: &mut Vec<u32>, action: Action, choice: us
             let _ = state.with_stream(id, |entry, mux_closed| entry.poll_shutdown(&cx, mux_closed));
         }
         Action::Release => {
-            if let Some(at) = at {
-                state.release(handles.swap_remove(at));
+            if let Some(position) = position {
+                state.release(handles.swap_remove(position));
             }
         }
         Action::WriteFrames => {
@@ -90,24 +113,26 @@ fn step(state: &mut MuxState, handles: &mut Vec<u32>, action: Action, choice: us
     drop(state.take_wakes());
 }
 
-/// Feeds each event's bytes to a mux and applies its action to the stream that its number selects.
+/// Feeds each event's bytes to a mux and applies its action.
 /// Asserts that memory stays bounded, and that all of it is released in the end.
-fn run_events(side: Side, events: Vec<(Vec<u8>, Action, usize)>) {
+fn run_events(side: Side, events: Vec<Event>) {
     let mut state = MuxState::new(side);
     let mut parser = FrameParser::new();
     let mut handles = Vec::new();
     let mut closed = false;
-    for (bytes, action, choice) in events {
+    for Event { bytes, action, choice } in events {
         if !closed && parser.feed(&bytes, &mut state, &mut handles).is_err() {
             state.close();
             closed = true;
         }
         step(&mut state, &mut handles, action, choice);
+
         // Each stream has two queues, and a queue at most doubles when it grows.
         let window = usize::try_from(WINDOW).unwrap();
         let bound = 2 * (window + 65_536) * handles.len() + 32_768;
         assert!(state.memory() <= bound, "{} {bound}", state.memory());
     }
+
     // Once all handles are dropped and all frames are sent, nothing may remain.
     for id in handles {
         state.release(id);
@@ -125,14 +150,14 @@ proptest! {
 
     #[test]
     fn no_input_makes_an_accepting_mux_panic_or_grow(
-        events in prop::collection::vec((input(), any_action(), any::<usize>()), 0..60),
+        events in prop::collection::vec(any_event(), 0..60),
     ) {
         run_events(Side::Accepting { max_streams: 4 }, events);
     }
 
     #[test]
     fn no_input_makes_an_opening_mux_panic_or_grow(
-        events in prop::collection::vec((input(), any_action(), any::<usize>()), 0..60),
+        events in prop::collection::vec(any_event(), 0..60),
     ) {
         run_events(Side::Opening, events);
     }
@@ -145,10 +170,14 @@ proptest! {
         let bytes = bytes.concat();
         let run = |length: usize| {
             let mut state = MuxState::new(Side::Accepting { max_streams: 4 });
-            let (mut parser, mut opened) = (FrameParser::new(), Vec::new());
+            let mut parser = FrameParser::new();
+            let mut opened = Vec::new();
             let mut result = Ok(());
             for piece in bytes.chunks(length) {
-                result = result.and_then(|()| parser.feed(piece, &mut state, &mut opened));
+                result = parser.feed(piece, &mut state, &mut opened);
+                if result.is_err() {
+                    break;
+                }
             }
             let mut out = Vec::new();
             state.write_frames(&mut out, std::task::Waker::noop());
@@ -166,7 +195,7 @@ async fn random_input_never_panics_the_driver() {
         let tree = prop::collection::vec(input(), 0..20).new_tree(&mut runner).unwrap();
         let mut mux = AcceptingMux::start(settings());
         let _ = mux.peer.0.write_all(&tree.current().concat()).await;
-        let _ = mux.peer.read_until_idle().await;
+        mux.peer.read_until_idle().await;
         drop(mux.peer);
         // A driver that panicked would send no close reason.
         mux.end.await.unwrap();

@@ -14,7 +14,7 @@ async fn mux_stays_open_while_pings_are_answered() {
     let mut mux = AcceptingMux::start(settings());
     let _stream = mux.open(1).await;
     for token in 0..100 {
-        let mut bytes = [0; 12];
+        let mut bytes = [0; HEADER_BYTES];
         mux.peer.0.read_exact(&mut bytes).await.unwrap();
         assert_eq!(parse_frames(&bytes), [Frame::bare(PING, SYN, 0, token)]);
         assert_eq!(started.elapsed().as_secs(), 30 * (u64::from(token) + 1));
@@ -50,14 +50,16 @@ async fn each_ping_has_its_own_timeout() {
     let settings = Settings { ping_interval: Duration::from_secs(4), ..settings() };
     let started = clock::now();
     let mut mux = AcceptingMux::start(settings);
-    let mut bytes = [0; 12];
+    let mut bytes = [0; HEADER_BYTES];
     mux.peer.0.read_exact(&mut bytes).await.unwrap();
     mux.peer.send(&header(PING, ACK, 0, 0)).await;
     mux.peer.0.read_exact(&mut bytes).await.unwrap();
+
     // This second ping was sent at 8 s. The timeout of the first ping, which was sent at 4 s and
     // answered, must not apply to it.
     tokio::time::sleep(Duration::from_secs(9)).await;
     mux.peer.send(&header(PING, ACK, 0, 1)).await;
+
     // No ping is sent while another is outstanding, so the third ping is sent at 20 s.
     mux.peer.0.read_exact(&mut bytes).await.unwrap();
     assert_eq!(parse_frames(&bytes), [Frame::bare(PING, SYN, 0, 2)]);
@@ -83,9 +85,10 @@ async fn slow_reader_does_not_time_out() {
     let mut mux = AcceptingMux::start_with_buffer(settings, 1_024);
     let mut stream = mux.open(1).await;
     stream.write_all(&[1; 10_000]).await.unwrap();
-    let (mut received, mut part) = (0, [0; 1_024]);
-    // The peer reads the payload and its 12-byte header.
-    while received < 10_012 {
+    let mut received = 0;
+    let mut part = [0; 1_024];
+    // The peer reads the payload and its header.
+    while received < 10_000 + HEADER_BYTES {
         tokio::time::sleep(Duration::from_secs(9)).await;
         received += mux.peer.0.read(&mut part).await.unwrap();
     }
@@ -98,6 +101,7 @@ async fn blocked_write_does_not_block_reading() {
     let mut writing = mux.open(1).await;
     let mut reading = mux.open(3).await;
     writing.write_all(&[1; 10_000]).await.unwrap();
+
     // The peer does not read, but its data is still received.
     for round in 0..100_u8 {
         mux.peer.send(&data(0, 3, &[round; 500])).await;

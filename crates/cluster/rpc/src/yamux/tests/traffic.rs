@@ -40,20 +40,22 @@ impl Pair {
 
 /// Returns test data that varies with the seed and the position.
 fn test_data(seed: usize, length: usize) -> Vec<u8> {
-    (0..length).map(|at| u8::try_from((at * 31 + at / 251 + seed * 17) % 256).unwrap()).collect()
+    let byte_at = |position: usize| (position * 31 + position / 251 + seed * 17) % 256;
+    (0..length).map(|position| u8::try_from(byte_at(position)).unwrap()).collect()
 }
 
-/// Writes the data in chunks of `piece` bytes, then shuts the stream down.
-async fn write_all(mut half: WriteHalf<Stream>, bytes: Vec<u8>, piece: usize) {
-    for piece in bytes.chunks(piece) {
-        half.write_all(piece).await.unwrap();
+/// Writes the data in chunks of `chunk_bytes`, then shuts the stream down.
+async fn write_all(mut half: WriteHalf<Stream>, bytes: Vec<u8>, chunk_bytes: usize) {
+    for chunk in bytes.chunks(chunk_bytes) {
+        half.write_all(chunk).await.unwrap();
     }
     half.shutdown().await.unwrap();
 }
 
-/// Reads to the end of the stream, at most `piece` bytes at a time.
-async fn read_all(mut half: ReadHalf<Stream>, piece: usize) -> Vec<u8> {
-    let (mut bytes, mut part) = (Vec::new(), vec![0; piece]);
+/// Reads to the end of the stream, at most `chunk_bytes` at a time.
+async fn read_all(mut half: ReadHalf<Stream>, chunk_bytes: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let mut part = vec![0; chunk_bytes];
     loop {
         match half.read(&mut part).await.unwrap() {
             0 => return bytes,
@@ -63,9 +65,9 @@ async fn read_all(mut half: ReadHalf<Stream>, piece: usize) -> Vec<u8> {
 }
 
 /// Opens one stream for each entry of `lengths`, and concurrently sends that many bytes in both
-/// directions, in chunks of `piece` bytes. Asserts that all data arrives intact. Meanwhile,
+/// directions, in chunks of `chunk_bytes`. Asserts that all data arrives intact. Meanwhile,
 /// `unread` further streams are written to but never read.
-async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unread: usize) {
+async fn exchange(connection_bytes: usize, lengths: &[usize], chunk_bytes: usize, unread: usize) {
     let mut pair = Pair::start(connection_bytes);
     let mut unread_streams = Vec::new();
     for _ in 0..unread {
@@ -76,20 +78,26 @@ async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unre
         });
         unread_streams.push(far);
     }
+
     let mut readers = Vec::new();
-    for (seed, length) in lengths.iter().enumerate() {
+    for (index, length) in lengths.iter().enumerate() {
         let (near, far) = pair.open().await;
-        for (stream, seed) in [(near, 2 * seed), (far, 2 * seed + 1)] {
+        let near_seed = 2 * index;
+        let far_seed = 2 * index + 1;
+        for (stream, own_seed, peer_seed) in
+            [(near, near_seed, far_seed), (far, far_seed, near_seed)]
+        {
             let (read, write) = split(stream);
-            pair.tasks.spawn(write_all(write, test_data(seed, *length), piece));
+            pair.tasks.spawn(write_all(write, test_data(own_seed, *length), chunk_bytes));
             let (result, reader) = oneshot::channel();
             pair.tasks.spawn(async move {
-                let _ = result.send(read_all(read, piece).await);
+                let _ = result.send(read_all(read, chunk_bytes).await);
             });
-            // Each end receives the data of the opposite end, whose seed is `seed ^ 1`.
-            readers.push((seed ^ 1, *length, reader));
+            // Each end receives the data of the opposite end.
+            readers.push((peer_seed, *length, reader));
         }
     }
+
     for (seed, length, reader) in readers {
         assert!(reader.await.unwrap() == test_data(seed, length), "{seed} {length}");
     }
@@ -101,17 +109,17 @@ proptest! {
     fn all_bytes_arrive_in_order(
         connection_bytes in 1_usize..40_000,
         lengths in prop::collection::vec(0_usize..40_000, 1..12),
-        piece in 1_usize..30_000,
+        chunk_bytes in 1_usize..30_000,
     ) {
-        // Limit the length when pieces are tiny, or the test would be slow.
-        let slow = connection_bytes.min(piece) < 64;
+        // Limit the length when chunks are tiny, or the test would be slow.
+        let slow = connection_bytes.min(chunk_bytes) < 64;
         let limit = if slow { 400 } else { 40_000 };
         let lengths: Vec<usize> = lengths.into_iter().map(|length| length.min(limit)).collect();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
             .unwrap();
-        runtime.block_on(exchange(connection_bytes, &lengths, piece, 0));
+        runtime.block_on(exchange(connection_bytes, &lengths, chunk_bytes, 0));
     }
 }
 

@@ -6,6 +6,9 @@ use std::path::Path;
 
 use super::*;
 
+/// The protocol byte for yamux, in hex.
+const MUX_PROTOCOL_HEX: &str = "04";
+
 /// Responses, keyed by request.
 type Responses = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -21,13 +24,14 @@ struct Transcript {
 impl Transcript {
     /// Returns the chunks sent in one direction, without the protocol byte.
     fn parts(&self, direction: &str) -> Vec<Vec<u8>> {
-        let parts = self.transcript.iter();
+        let mut parts = Vec::new();
+        for (step_direction, text) in &self.transcript {
+            let is_event = text.starts_with('<');
+            if step_direction == direction && text != MUX_PROTOCOL_HEX && !is_event {
+                parts.push(decode_hex(text));
+            }
+        }
         parts
-            .filter(|(step_direction, text)| {
-                step_direction == direction && text != "04" && !text.starts_with('<')
-            })
-            .map(|(_, text)| decode_hex(text))
-            .collect()
     }
 
     fn bytes(&self, direction: &str) -> Vec<u8> {
@@ -35,8 +39,7 @@ impl Transcript {
     }
 
     fn is_closed_by_server(&self) -> bool {
-        let mut parts = self.transcript.iter();
-        parts.any(|(_, text)| text.starts_with('<'))
+        self.transcript.iter().any(|(_, text)| text.starts_with('<'))
     }
 }
 
@@ -52,14 +55,13 @@ fn decode_hex(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// Returns the recorded connections that start with the protocol byte for yamux, `04`.
+/// Returns the recorded connections that start with the protocol byte for yamux.
 fn mux_transcripts() -> Vec<Transcript> {
     let path =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/vectors/rpc/transport.json");
-    let all: Vec<Transcript> =
+    let mut muxes: Vec<Transcript> =
         serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    let mut muxes = all;
-    muxes.retain(|transcript| transcript.transcript[0].1 == "04");
+    muxes.retain(|transcript| transcript.transcript[0].1 == MUX_PROTOCOL_HEX);
     assert_eq!(muxes.len(), 13);
     muxes
 }
@@ -73,6 +75,12 @@ fn payloads(frames: &[Frame]) -> BTreeMap<u32, Vec<u8>> {
     payloads
 }
 
+/// Returns the payload of the first data frame of `stream`.
+fn first_payload(frames: &[Frame], stream: u32) -> Option<Vec<u8>> {
+    let first = frames.iter().find(|frame| frame.stream == stream && frame.kind == DATA)?;
+    Some(first.payload.clone())
+}
+
 /// Returns Consul's response to each recorded request.
 fn recorded_responses(muxes: &[Transcript]) -> Responses {
     let mut responses = Responses::new();
@@ -81,12 +89,8 @@ fn recorded_responses(muxes: &[Transcript]) -> Responses {
         let opening = requests.iter().filter(|frame| frame.flags & SYN != 0);
         let replies = parse_frames(&mux.bytes("<"));
         for stream in opening.map(|frame| frame.stream) {
-            let first_payload = |all: &[Frame]| {
-                let first = all.iter().find(|frame| frame.stream == stream && frame.kind == DATA);
-                first.map(|frame| frame.payload.clone())
-            };
-            if let (Some(request), Some(reply)) =
-                (first_payload(&requests), first_payload(&replies))
+            if let Some(request) = first_payload(&requests, stream)
+                && let Some(reply) = first_payload(&replies, stream)
             {
                 responses.insert(request, reply);
             }
@@ -118,44 +122,44 @@ async fn serve_stream(mut stream: Stream, responses: Responses) {
     let _ = stream.shutdown().await;
 }
 
-/// Replays a connection in pieces of at most `length` bytes. Returns the frames received and
-/// whether the mux closed.
-async fn replay(
-    transcript: &Transcript,
-    responses: &Responses,
-    length: usize,
-) -> (Vec<Frame>, bool) {
-    let mut mux = AcceptingMux::start(settings());
+/// Replays a connection in pieces of at most `length` bytes, and returns all that the mux has sent.
+async fn replay(transcript: &Transcript, responses: &Responses, length: usize) -> Received {
+    let AcceptingMux { mut peer, mut opened, _tasks, .. } = AcceptingMux::start(settings());
     let tasks = Tasks::new();
-    let mut opened = std::mem::replace(&mut mux.opened, mpsc::channel(1).1);
-    let (responses, spawner) = (responses.clone(), tasks.clone());
+    let stream_tasks = tasks.clone();
+    let responses = responses.clone();
     tasks.spawn(async move {
         while let Some(stream) = opened.recv().await {
-            spawner.spawn(serve_stream(stream, responses.clone()));
+            stream_tasks.spawn(serve_stream(stream, responses.clone()));
         }
     });
-    let (mut received, mut closed) = (Vec::new(), false);
+
+    let mut received = Received::default();
     let parts = transcript.parts(">");
     for piece in parts.iter().flat_map(|part| part.chunks(length)) {
-        if mux.peer.0.write_all(piece).await.is_err() {
+        if peer.0.write_all(piece).await.is_err() {
             break;
         }
         // Wait until idle between pieces, so that responses keep their order.
         if length > 1 {
-            let (more, end) = mux.peer.read_until_idle().await;
-            received.extend(more);
-            closed |= end;
+            received.append(peer.read_until_idle().await);
         }
     }
-    let (more, end) = mux.peer.read_until_idle().await;
-    received.extend(more);
-    (parse_frames(&received), closed || end)
+    received.append(peer.read_until_idle().await);
+    received
+}
+
+impl Received {
+    fn append(&mut self, more: Self) {
+        self.bytes.extend(more.bytes);
+        self.closed |= more.closed;
+    }
 }
 
 /// Returns `frames` without plain acknowledgements.
 fn without_acks(frames: &[Frame]) -> Vec<Frame> {
-    let is_ack = |frame: &&Frame| frame.kind == UPDATE && frame.flags == ACK && frame.length == 0;
-    frames.iter().filter(|f| !is_ack(f)).cloned().collect()
+    let is_ack = |frame: &Frame| frame.kind == UPDATE && frame.flags == ACK && frame.length == 0;
+    frames.iter().filter(|frame| !is_ack(frame)).cloned().collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -164,7 +168,8 @@ async fn responses_match_those_recorded_from_consul() {
     let responses = recorded_responses(&muxes);
     for transcript in muxes.iter().filter(|mux| !mux.is_closed_by_server()) {
         for length in [7, 24, 1 << 20] {
-            let (received, closed) = replay(transcript, &responses, length).await;
+            let Received { bytes, closed } = replay(transcript, &responses, length).await;
+            let received = parse_frames(&bytes);
             let recorded = parse_frames(&transcript.bytes("<"));
             assert_eq!(without_acks(&received), without_acks(&recorded), "{}", transcript.name);
             assert_eq!(payloads(&received), payloads(&recorded));
@@ -185,7 +190,8 @@ async fn protocol_violations_close_the_mux_as_in_consul() {
         }
         seen += 1;
         for length in [1, 24, 1 << 20] {
-            let (received, closed) = replay(transcript, &responses, length).await;
+            let Received { bytes, closed } = replay(transcript, &responses, length).await;
+            let received = parse_frames(&bytes);
             assert!(closed, "{}", transcript.name);
             let last = received.last().unwrap();
             // Code 1 means a protocol error.
@@ -207,7 +213,8 @@ async fn empty_streams_do_not_affect_others() {
         }
         seen += 1;
         for length in [1, 24, 1 << 20] {
-            let (received, closed) = replay(transcript, &responses, length).await;
+            let Received { bytes, closed } = replay(transcript, &responses, length).await;
+            let received = parse_frames(&bytes);
             assert!(!closed, "{}", transcript.name);
             // The last recorded frame is a request on stream 3, which must still be answered.
             let request = parse_frames(&transcript.bytes(">")).pop().unwrap();

@@ -17,9 +17,11 @@ async fn exceeding_the_window_closes_the_mux() {
     let mut stream = mux.open(1).await;
     mux.peer.send(&data(0, 1, &vec![7; window()])).await;
     assert_eq!(mux.peer.frames().await, []);
+
     mux.peer.send(&data(0, 1, &[7])).await;
     assert_eq!(mux.peer.last_frames().await, [Frame::bare(GO_AWAY, 0, 0, 1)]);
     assert!(matches!(mux.end.await.unwrap(), CloseReason::Protocol(_)));
+
     // Data received earlier can still be read.
     let mut bytes = vec![0; window()];
     stream.read_exact(&mut bytes).await.unwrap();
@@ -39,6 +41,7 @@ async fn window_update_that_overflows_resets_only_its_stream() {
     let mut mux = AcceptingMux::start(settings());
     let mut first = mux.open(1).await;
     let mut second = mux.open(3).await;
+
     mux.peer.send(&header(UPDATE, 0, 1, u32::MAX)).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 1, 0)]);
     let error = first.read_u8().await.unwrap_err();
@@ -55,9 +58,7 @@ async fn a_stream_may_be_opened_with_a_larger_window() {
     let mut stream = mux.accept().await;
     stream.write_all(&vec![1; window()]).await.unwrap();
     stream.write_all(&[2; 11]).await.unwrap();
-    let received = mux.peer.frames().await;
-    let sent: usize = received.iter().map(|frame| frame.payload.len()).sum();
-    assert_eq!(sent, window() + 10);
+    assert_eq!(payload_bytes(&mux.peer.frames().await), window() + 10);
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,11 +79,13 @@ async fn new_streams_are_reset_while_the_stream_limit_is_reached() {
     let mut mux = AcceptingMux::start(settings);
     let first = mux.open(1).await;
     let mut second = mux.open(3).await;
+
     mux.peer.send(&data(SYN, 5, b"request")).await;
     mux.peer.send(&data(0, 5, b"more of it")).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 5, 0)]);
     second.write_all(b"lives").await.unwrap();
     assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"lives")]);
+
     drop(first);
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 1, 0)]);
     let _third = mux.open(7).await;
@@ -146,7 +149,7 @@ async fn opened_and_reset_streams_do_not_accumulate() {
         mux.peer.send(&bytes).await;
         assert!(mux.streams() <= 100);
         assert!(mux.memory() < 64 * 1_024);
-        let _ = mux.peer.read_until_idle().await;
+        mux.peer.read_until_idle().await;
     }
     assert_eq!(mux.peer.frames().await, []);
     assert_eq!(mux.streams(), 0);
@@ -180,12 +183,14 @@ async fn unread_bytes_are_bounded_across_streams() {
     mux.peer.send(&data(0, 1, &vec![1; 60_000])).await;
     mux.peer.send(&data(0, 3, &vec![3; 40_000])).await;
     assert_eq!(mux.peer.frames().await, []);
+
     // One more byte exceeds the limit. The stream that receives it is reset and its buffer is
     // freed.
     mux.peer.send(&data(0, 3, &[3])).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 3, 0)]);
     second.read_u8().await.unwrap_err();
     assert_eq!(overflows.get(), 1);
+
     // The other stream continues, and can use the freed capacity.
     mux.peer.send(&data(0, 1, &vec![1; 40_000])).await;
     let mut bytes = vec![0; 100_000];
@@ -201,23 +206,25 @@ async fn unsent_bytes_are_bounded_across_streams() {
     for number in (1..200).step_by(2) {
         let mut stream = mux.open(number).await;
         // Use up the stream's window. The peer reads the data but sends no window update.
-        stream.write_all(&vec![1; 262_144]).await.unwrap();
+        stream.write_all(&vec![1; window()]).await.unwrap();
         stream.flush().await.unwrap();
         mux.peer.frames().await;
         streams.push(stream);
     }
-    let window = vec![2; 262_144];
+
+    let excess = vec![2; window()];
     for stream in &mut streams {
-        let more = tokio::time::timeout(Duration::from_millis(1), stream.write_all(&window));
-        more.await.unwrap_err();
+        let write = tokio::time::timeout(Duration::from_millis(1), stream.write_all(&excess));
+        write.await.unwrap_err();
     }
     let memory = mux.memory();
     // Once 2 MiB are unsent, each of the 100 streams may buffer only 4 KiB. A queue may allocate
     // twice its length.
     assert!(memory < 2 * ((2 << 20) + 100 * 4_096), "{memory}");
+
     // Each stream continues once its window reopens.
     for (stream, number) in streams.iter_mut().zip((1..200).step_by(2)) {
-        mux.peer.send(&header(UPDATE, 0, number, 262_144)).await;
+        mux.peer.send(&header(UPDATE, 0, number, WINDOW)).await;
         stream.flush().await.unwrap();
         mux.peer.frames().await;
         stream.write_all(&[3; 4_096]).await.unwrap();
