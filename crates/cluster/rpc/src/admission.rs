@@ -1,5 +1,5 @@
-//! Decides which connections to the server port are served, so that neither strangers nor agents can
-//! keep the servers from reaching each other.
+//! Decides which connections to the server port are served, so that neither unauthenticated peers
+//! nor agents can keep the servers from reaching each other.
 //!
 //! **Invariant**: connections that have not finished their handshake take only a small part of the
 //! total. A new one displaces the oldest of the address that has the most.
@@ -16,8 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use herald_runtime::conn_limit::{ConnectionLimiter, ConnectionPermit, LimitReached};
 
-/// The range of the number of unfinished handshakes, which is a quarter of all connections. It stays
-/// below the default limit per address, so that they cannot lock out a server at their own address.
+/// Bounds of the limit on unfinished handshakes, which is otherwise a quarter of all connections.
+/// The maximum is below the default limit per address, so that unfinished handshakes cannot lock
+/// out a server that shares their address.
 const MIN_HANDSHAKES: usize = 8;
 const MAX_HANDSHAKES: usize = 768;
 /// The connections that only Raft may use, in total and per address.
@@ -36,10 +37,19 @@ pub(super) struct Limits {
 /// The unfinished handshakes.
 #[derive(Debug, Default)]
 struct Handshakes {
-    /// For each address, oldest first, their numbers and the tokens that end them.
-    by_address: HashMap<IpAddr, VecDeque<(u64, CancellationToken)>>,
+    /// The handshakes of each address, oldest first.
+    by_address: HashMap<IpAddr, VecDeque<Handshake>>,
     count: usize,
     next_number: u64,
+}
+
+/// An unfinished handshake.
+#[derive(Debug)]
+struct Handshake {
+    /// Identifies the handshake. A newer one has a higher number.
+    number: u64,
+    /// Cancelling this closes the connection.
+    displaced: CancellationToken,
 }
 
 /// One connection's share of the limits. Dropping it releases that.
@@ -47,6 +57,7 @@ struct Handshakes {
 pub(super) struct Admission {
     limits: Arc<Limits>,
     peer: IpAddr,
+    /// The number of this connection's handshake.
     number: u64,
     /// Cancelled if a newer connection displaces this one during its handshake.
     pub(super) displaced: CancellationToken,
@@ -75,6 +86,7 @@ impl Limits {
             Err(LimitReached::All) => None,
             Err(LimitReached::Client) => return None,
         };
+
         let displaced = CancellationToken::new();
         let mut handshakes = self.handshakes.lock();
         if handshakes.count >= self.max_handshakes {
@@ -90,6 +102,8 @@ impl Admission {
     pub(super) fn finish_handshake(&mut self, is_raft: bool) -> bool {
         let limits = &self.limits;
         limits.handshakes.lock().remove(self.peer, self.number);
+
+        // A permit may have become free during the handshake.
         if self.permit.is_none() {
             self.permit = limits.connections.try_acquire(self.peer).ok();
         }
@@ -112,31 +126,34 @@ impl Handshakes {
         let number = self.next_number;
         self.next_number += 1;
         self.count += 1;
-        self.by_address.entry(peer).or_default().push_back((number, displaced));
+        self.by_address.entry(peer).or_default().push_back(Handshake { number, displaced });
         number
     }
 
     /// Removes a handshake, if it is there, and returns its token.
     fn remove(&mut self, peer: IpAddr, number: u64) -> Option<CancellationToken> {
         let queue = self.by_address.get_mut(&peer)?;
-        let position = queue.binary_search_by_key(&number, |(number, _)| *number).ok()?;
-        let (_, displaced) = queue.remove(position)?;
+        let position = queue.binary_search_by_key(&number, |handshake| handshake.number).ok()?;
+        let handshake = queue.remove(position)?;
         if queue.is_empty() {
             self.by_address.remove(&peer);
         }
         self.count -= 1;
-        Some(displaced)
+        Some(handshake.displaced)
     }
 
     /// Ends the oldest handshake of the address that has the most.
     fn displace_one(&mut self) {
-        let oldest_of_each = self.by_address.iter().filter_map(|(peer, queue)| {
-            let (number, _) = queue.front()?;
-            Some((queue.len(), Reverse(*number), *peer))
-        });
-        if let Some((_, Reverse(number), peer)) = oldest_of_each.max()
-            && let Some(displaced) = self.remove(peer, number)
-        {
+        // Among addresses with equally many, the one with the oldest handshake loses it.
+        let victim = self
+            .by_address
+            .iter()
+            .filter_map(|(peer, queue)| Some((*peer, queue.len(), queue.front()?.number)))
+            .max_by_key(|&(_, count, oldest)| (count, Reverse(oldest)));
+        let Some((peer, _, oldest)) = victim else {
+            return;
+        };
+        if let Some(displaced) = self.remove(peer, oldest) {
             displaced.cancel();
         }
     }
@@ -161,6 +178,7 @@ mod tests {
         let idle: Vec<_> = (0..100).map(|_| limits.admit(OTHER).unwrap()).collect();
 
         assert!(!slow.displaced.is_cancelled());
+        // The limit is 40 / 4 = 10 handshakes, which leaves 9 for the idle connections.
         let (oldest, newest) = idle.split_at(91);
         assert!(oldest.iter().all(|admission| admission.displaced.is_cancelled()));
         assert!(newest.iter().all(|admission| !admission.displaced.is_cancelled()));

@@ -35,6 +35,13 @@ const MAX_AUTO_ENCRYPT_BYTES: usize = 32_768;
 /// Maximum time to read and answer that request.
 const AUTO_ENCRYPT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Whether a peer presented a certificate signed by a configured CA.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Identity {
+    Verified,
+    Unverified,
+}
+
 /// An accepted connection.
 pub(super) trait Transport: IoStream + 'static {
     /// Returns the underlying socket, if there is one.
@@ -64,7 +71,7 @@ async fn hand_over(
     };
     let served = runtime.spawn(async move {
         // A socket belongs to the runtime that registered it, which would have to wake this one for
-        // each message. If it cannot be registered again, it merely stays that slow.
+        // each message. If it cannot be registered again, it still works, only more slowly.
         if let Some(socket) = connection.socket()
             && let Ok(duplicate) = socket.as_fd().try_clone_to_owned()
             && let Ok(registered) = TcpStream::from_std(duplicate.into())
@@ -134,7 +141,7 @@ impl Server {
         let deadline = clock::now() + self.handshake_timeout;
         match read_protocol_byte(&mut connection, deadline).await? {
             protocol::TLS => self.serve_tls(connection, peer, deadline, admission).await,
-            // Its caller has proven nothing, so this counts as a handshake until it ends.
+            // The caller is not authenticated, so this counts as a handshake until it ends.
             protocol::ENROLMENT => self.serve_enrolment(connection, peer, deadline).await,
             protocol::AUTO_ENCRYPT => {
                 // Boxed, so that it does not enlarge the future of every other connection.
@@ -148,7 +155,7 @@ impl Server {
             }
             protocol_byte => {
                 self.finish_handshake(admission, protocol_byte, peer)?;
-                self.dispatch(protocol_byte, connection, peer, false).await
+                self.dispatch(protocol_byte, connection, peer, Identity::Unverified).await
             }
         }
     }
@@ -182,6 +189,7 @@ impl Server {
             self.warn_rejected(peer, reason);
             return Err(RejectReason::Tls);
         };
+
         let (protocol_byte, tls_stream) = self.handshake(tls, connection, peer, deadline).await?;
         // Client agents have certificates from the same CAs, but must not take part in Raft.
         if protocol_byte == protocol::RAFT
@@ -190,9 +198,11 @@ impl Server {
             self.warn_rejected(peer, &format!("it may not take part in Raft: {error}"));
             return Err(RejectReason::Role);
         }
+
         self.finish_handshake(admission, protocol_byte, peer)?;
-        let verified = tls.is_verified(&tls_stream);
-        self.dispatch(protocol_byte, tls_stream, peer, verified).await
+        let identity =
+            if tls.is_verified(&tls_stream) { Identity::Verified } else { Identity::Unverified };
+        self.dispatch(protocol_byte, tls_stream, peer, identity).await
     }
 
     /// Serves a request for a certificate. The caller has none yet, so this connection reaches no
@@ -203,15 +213,21 @@ impl Server {
         peer: SocketAddr,
         deadline: Instant,
     ) -> Result<(), RejectReason> {
-        let (Some(tls), Some(handler)) = (&self.tls, &self.enrolment) else {
+        let Some(tls) = &self.tls else {
             return Err(self.reject_enrolment(peer));
         };
+        let Some(handler) = &self.enrolment else {
+            return Err(self.reject_enrolment(peer));
+        };
+
         let tls = tls.for_enrolment();
         // The future is boxed, so that it does not enlarge that of every other connection.
         let handshake = Box::pin(self.handshake(&tls, connection, peer, deadline));
-        let (protocol::ENROLMENT, tls_stream) = handshake.await? else {
+        let (protocol_byte, tls_stream) = handshake.await?;
+        if protocol_byte != protocol::ENROLMENT {
             return Err(RejectReason::ProtocolByte);
-        };
+        }
+
         self.metrics.accepted.with(["enrolment"]).inc();
         handler.serve(Box::new(tls_stream), peer).await;
         Ok(())
@@ -225,17 +241,25 @@ impl Server {
         peer: SocketAddr,
         deadline: Instant,
     ) -> Result<(), RejectReason> {
-        let (Some(tls), Some(_)) = (&self.tls, &self.enrolment) else {
+        let Some(tls) = &self.tls else {
             return Err(self.reject_enrolment(peer));
         };
+        if self.enrolment.is_none() {
+            return Err(self.reject_enrolment(peer));
+        }
+
         let tls = tls.for_enrolment();
         let stream = self.accept_tls(&tls, connection, peer, deadline).await?;
         self.metrics.accepted.with(["enrolment"]).inc();
+
         let calls = CallServer { max_request_bytes: MAX_AUTO_ENCRYPT_BYTES, ..self.calls.clone() };
-        let context = self.peer_context(peer, false);
+        let context = self.peer_context(peer, Identity::Unverified);
         let serving = calls.serve_only(AUTO_ENCRYPT_SIGN, stream, &context);
-        let result = timeout(AUTO_ENCRYPT_TIMEOUT, serving).await;
-        if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        let result = match timeout(AUTO_ENCRYPT_TIMEOUT, serving).await {
+            Ok(result) => result,
+            Err(elapsed) => Err(elapsed.into()),
+        };
+        if let Err(error) = result {
             tracing::debug!("enrolment of {peer} failed: {error}");
         }
         Ok(())
@@ -257,7 +281,8 @@ impl Server {
         deadline: Instant,
     ) -> Result<(u8, ServerStream<C>), RejectReason> {
         let mut stream = self.accept_tls(tls, connection, peer, deadline).await?;
-        Ok((read_protocol_byte(&mut stream, deadline).await?, stream))
+        let protocol_byte = read_protocol_byte(&mut stream, deadline).await?;
+        Ok((protocol_byte, stream))
     }
 
     async fn accept_tls<C: IoStream>(
@@ -267,20 +292,22 @@ impl Server {
         peer: SocketAddr,
         deadline: Instant,
     ) -> Result<ServerStream<C>, RejectReason> {
-        let accepted = timeout_at(deadline, tls.accept(connection)).await;
-        accepted.map_err(|_| RejectReason::Silent)?.map_err(|error| {
-            self.warn_rejected(peer, &format!("the TLS handshake failed: {error}"));
-            RejectReason::Tls
-        })
+        match timeout_at(deadline, tls.accept(connection)).await {
+            Ok(Ok(stream)) => Ok(stream),
+            Ok(Err(error)) => {
+                self.warn_rejected(peer, &format!("the TLS handshake failed: {error}"));
+                Err(RejectReason::Tls)
+            }
+            Err(_elapsed) => Err(RejectReason::Silent),
+        }
     }
 
-    /// Returns the identity and quotas of a caller. `verified` says whether the caller
-    /// presented a certificate signed by a configured CA.
-    pub(super) fn peer_context(&self, peer: SocketAddr, verified: bool) -> PeerContext {
+    /// Returns the identity and quotas of a caller.
+    pub(super) fn peer_context(&self, peer: SocketAddr, identity: Identity) -> PeerContext {
         let peer = peer.ip();
         PeerContext {
             peer,
-            verified,
+            verified: identity == Identity::Verified,
             request_memory: MemoryBudget(self.request_memory.for_address(peer)),
             query_memory: self.query_memory.for_address(peer),
             response_memory: self.response_memory.for_address(peer),
@@ -288,37 +315,37 @@ impl Server {
         }
     }
 
-    /// Serves the connection with the handler that `protocol_byte` selects. `verified` says whether
-    /// the peer presented a certificate signed by a configured CA.
+    /// Serves the connection with the handler that `protocol_byte` selects.
     async fn dispatch(
         self: &Arc<Self>,
         protocol_byte: u8,
         connection: impl Transport,
         peer: SocketAddr,
-        verified: bool,
+        identity: Identity,
     ) -> Result<(), RejectReason> {
         if matches!(protocol_byte, protocol::MUX | protocol::SUBSCRIBE) {
             self.calls.service.agent_connected(peer.ip()).await;
         }
+
         match protocol_byte {
             protocol::RPC => {
                 self.metrics.accepted.with(["calls"]).inc();
-                let context = self.peer_context(peer, verified);
+                let context = self.peer_context(peer, identity);
                 let mut transport = CallTransport::Connection;
                 self.calls.serve(connection, &context, &mut transport).await;
             }
             protocol::MUX => {
                 self.metrics.accepted.with(["session"]).inc();
-                self.serve_mux(connection, peer, verified).await;
+                self.serve_mux(connection, peer, identity).await;
                 // A closed mux suggests that the agent is down, before gossip detects it.
                 self.notify_disconnect(peer);
             }
             protocol::SNAPSHOT => {
                 self.metrics.accepted.with(["snapshot"]).inc();
                 let service = &*self.calls.service;
-                let context = self.peer_context(peer, verified);
-                let result = snapshot::serve(connection, service, context, self.handshake_timeout);
-                if let Err(error) = result.await {
+                let context = self.peer_context(peer, identity);
+                let serving = snapshot::serve(connection, service, context, self.handshake_timeout);
+                if let Err(error) = serving.await {
                     tracing::debug!("snapshot connection from {peer} failed: {error}");
                 }
             }
@@ -345,13 +372,16 @@ impl Server {
         self: &Arc<Self>,
         connection: C,
         peer: SocketAddr,
-        verified: bool,
+        identity: Identity,
     ) {
         // The quotas are per address, so a peer gains nothing by opening more muxes.
-        let context = Arc::new(self.peer_context(peer, verified));
+        let context = Arc::new(self.peer_context(peer, identity));
         let reserve = self.reserved_streams.for_address(peer.ip());
         let accept = |stream| self.serve_stream(stream, &context, &reserve);
-        let (_open, draining) = (self.drain.muxes.token(), self.drain.started.cancelled());
+
+        // A drain waits until the tokens of all muxes are dropped.
+        let _open = self.drain.muxes.token();
+        let draining = self.drain.started.cancelled();
         let close_reason = yamux::serve_until(connection, self.mux.clone(), draining, accept).await;
         tracing::debug!("session with {peer} ended: {close_reason}");
         self.metrics.muxes.with([close_reason.into()]).inc();
@@ -369,9 +399,11 @@ impl Server {
             self.metrics.streams_rejected.inc();
             return;
         };
+
         let gauge = GaugeGuard::new(&self.metrics.streams);
         let mut transport = CallTransport::Stream(permit);
-        let (server, context) = (Arc::clone(self), Arc::clone(context));
+        let server = Arc::clone(self);
+        let context = Arc::clone(context);
         // The future is boxed because spawning stores it twice. Unboxed, the two copies would be
         // most of an idle stream's memory.
         self.tasks.spawn(Box::pin(async move {
@@ -406,6 +438,9 @@ async fn read_protocol_byte(
     connection: &mut impl IoStream,
     deadline: Instant,
 ) -> Result<u8, RejectReason> {
-    let protocol_byte = timeout_at(deadline, connection.read_u8()).await;
-    protocol_byte.map_err(|_| RejectReason::Silent)?.map_err(|_| RejectReason::Gone)
+    match timeout_at(deadline, connection.read_u8()).await {
+        Ok(Ok(protocol_byte)) => Ok(protocol_byte),
+        Ok(Err(_)) => Err(RejectReason::Gone),
+        Err(_elapsed) => Err(RejectReason::Silent),
+    }
 }

@@ -11,6 +11,7 @@ use tokio_util::task::TaskTracker;
 /// Ends a listener's calls gracefully. Clones refer to the same listener.
 #[derive(Clone, Debug, Default)]
 pub struct Drain {
+    /// Cancelled when the drain starts.
     pub(crate) started: CancellationToken,
     /// Counts the open muxes.
     pub(crate) muxes: TaskTracker,
@@ -18,7 +19,8 @@ pub struct Drain {
 
 impl Drain {
     /// Closes the port and asks the connected agents to send their further calls elsewhere. Returns
-    /// when they have all disconnected, or after `limit`, which blocking queries use up.
+    /// when they have all disconnected, or after `limit`. An open blocking query keeps its agent
+    /// connected until then.
     pub async fn run(&self, limit: Duration) {
         self.started.cancel();
         self.muxes.close();

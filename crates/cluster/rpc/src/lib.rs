@@ -9,8 +9,8 @@
 //! 1. `Listener` accepts the connection, within the limits of `admission`.
 //! 2. `connection` reads the first byte, after a TLS handshake if the peer requests one. This
 //!    protocol byte selects plain RPC, a yamux session (called a mux in this crate), a snapshot
-//!    request, Raft, enrolment or subscriptions. The last three go to a `ConnectionHandler`. Any other connection is
-//!    closed and counted.
+//!    request, Raft, enrolment or subscriptions. The last three go to a `ConnectionHandler`. Any
+//!    other connection is closed and counted.
 //! 3. For a mux, `yamux::serve` yields streams, each served by its own task.
 //! 4. `CallServer` reads a header and a body with `ValueReader`, calls the `Service`, and writes
 //!    the response. The memory for both is charged to per-peer quotas (`PeerContext`).
@@ -143,7 +143,10 @@ impl Reply {
     /// Returns the parts of the value, in order.
     pub fn parts(&self) -> [&[u8]; 3] {
         match &self.shared {
-            Some((at, shared)) => [&self.own[..*at], &shared.bytes, &self.own[*at..]],
+            Some((offset, shared)) => {
+                let (before, after) = self.own.split_at(*offset);
+                [before, &shared.bytes, after]
+            }
             None => [&self.own, &[], &[]],
         }
     }

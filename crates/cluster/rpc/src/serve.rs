@@ -16,7 +16,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
 
 use super::codec::{
-    FrameError, MAX_HEADER_BYTES, MemoryBudget, RequestHeader, ResponseHeader, ValueReader,
+    FrameError, HEADER_OVERHEAD_BYTES, MAX_HEADER_BYTES, MemoryBudget, RequestHeader,
+    ResponseHeader, ValueReader,
 };
 use super::metrics::RpcMetrics;
 use super::{Call, CallResult, IoStream, RATE_LIMIT_EXCEEDED, Reply, Service, ServiceError};
@@ -30,6 +31,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for the peer to close a connection that we have shut down.
 const LINGER: Duration = Duration::from_secs(1);
+/// Bytes discarded at a time during that wait.
+const LINGER_BUFFER_BYTES: usize = 512;
 /// Responses up to this size do not count against the quota for response memory. They are small
 /// enough that every stream may hold one.
 const UNMETERED_RESPONSE_BYTES: usize = 4_096;
@@ -79,7 +82,7 @@ pub(super) enum CallTransport {
     Stream(StreamPermit),
 }
 
-/// A stream's place under the limit on open streams.
+/// A permit to keep one stream open.
 #[derive(Debug)]
 pub(super) struct StreamPermit {
     _reservation: Reservation,
@@ -90,11 +93,15 @@ pub(super) struct StreamPermit {
 impl StreamPermit {
     /// Takes a permit from `streams`, or else from `reserve`.
     pub(super) fn acquire(streams: &Quota, reserve: &Quota) -> Option<Self> {
-        Self::take(streams, false).or_else(|| Self::take(reserve, true))
+        if let Some(permit) = Self::acquire_ordinary(streams) {
+            return Some(permit);
+        }
+        Some(Self { _reservation: reserve.try_reserve(1)?, is_reserved: true })
     }
 
-    fn take(quota: &Quota, is_reserved: bool) -> Option<Self> {
-        Some(Self { _reservation: quota.try_reserve(1)?, is_reserved })
+    /// Takes a permit from `streams`, without falling back to the reserve.
+    fn acquire_ordinary(streams: &Quota) -> Option<Self> {
+        Some(Self { _reservation: streams.try_reserve(1)?, is_reserved: false })
     }
 }
 
@@ -104,6 +111,13 @@ pub(super) fn response_quota() -> QuotaPool {
         MAX_RESPONSE_MEMORY / RESPONSE_QUOTA_UNIT,
         MAX_RESPONSE_MEMORY_PER_PEER / RESPONSE_QUOTA_UNIT,
     )
+}
+
+/// A request whose header is valid.
+struct Request {
+    header: RequestHeader,
+    /// The body, or why it was rejected. That error is sent as the response to this request.
+    body: Result<Vec<u8>, FrameError>,
 }
 
 /// Why the server closed a stream before the peer did.
@@ -145,9 +159,11 @@ impl CallServer {
     ) {
         let mut reader = ValueReader::new(stream, context.request_memory.clone());
         let result = self.serve_calls(&mut reader, context, transport).await;
+
         // If the shutdown fails, the peer is gone.
         let shutdown = reader.stream().shutdown();
         drop(tokio::time::timeout(RESPONSE_TIMEOUT, shutdown).await);
+
         if let Err(error) = result {
             tracing::debug!("stopped serving calls from {}: {error}", context.peer);
             // Closing a TCP connection with unread data resets it. A yamux stream does not have
@@ -166,7 +182,7 @@ impl CallServer {
         context: &PeerContext,
     ) -> Result<(), ServeError> {
         let mut reader = ValueReader::new(stream, context.request_memory.clone());
-        let (header, body) = self.receive(&mut reader).await?;
+        let Request { header, body } = self.receive(&mut reader).await?;
         let outcome = match body {
             Ok(body) if header.method == method => {
                 let call =
@@ -190,13 +206,15 @@ impl CallServer {
     ) -> Result<(), ServeError> {
         // An idle stream has no timeout; the request timeout starts at the first byte.
         while reader.wait_for_data().await? {
-            let request = self.receive(reader);
-            let (header, body) = tokio::time::timeout(REQUEST_TIMEOUT, request).await??;
+            let receiving = self.receive(reader);
+            let Request { header, body } =
+                tokio::time::timeout(REQUEST_TIMEOUT, receiving).await??;
             let outcome = match body {
                 Ok(body) => self.handle(reader, &header, &body, context, transport).await?,
                 // The header was valid, so the error can still be sent to the caller.
                 Err(error) => Err(ServiceError::BadRequest(error.to_string())),
             };
+
             // After an invalid body, the start of the next request cannot be found.
             let must_close = matches!(outcome, Err(ServiceError::BadRequest(_)));
             let sending = self.send(reader.stream(), header, outcome, &context.response_memory);
@@ -209,12 +227,11 @@ impl CallServer {
         Ok(())
     }
 
-    /// Reads one request. If only the body is invalid, returns the header together with the body's
-    /// error, so that the error can be sent as the response to that request.
+    /// Reads one request. An invalid body is no error here, but part of the [`Request`].
     async fn receive(
         &self,
         reader: &mut ValueReader<impl IoStream>,
-    ) -> Result<(RequestHeader, Result<Vec<u8>, FrameError>), FrameError> {
+    ) -> Result<Request, FrameError> {
         let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
         let bytes = reader.next_value(MAX_HEADER_BYTES).await?.ok_or_else(eof)?;
         let header = RequestHeader::read(&bytes)?;
@@ -224,7 +241,7 @@ impl CallServer {
             Err(FrameError::Io(error)) => return Err(error.into()),
             Err(error) => Err(error),
         };
-        Ok((header, body))
+        Ok(Request { header, body })
     }
 
     /// Runs a call that has been read, unless it exceeds a limit on blocking queries.
@@ -238,17 +255,20 @@ impl CallServer {
     ) -> Result<CallResult, ServeError> {
         let call =
             Call { method: &header.method, body, peer: context.peer, verified: context.verified };
+
+        // A caller's blocking query must not occupy a reserved stream.
         if let CallTransport::Stream(permit) = transport
             && permit.is_reserved
             && !header.is_own_query
             && self.service.is_blocking(call)
         {
             // Streams are reused, so an ordinary permit may have become free since this one opened.
-            let Some(ordinary) = StreamPermit::take(&context.streams, false) else {
+            let Some(ordinary) = StreamPermit::acquire_ordinary(&context.streams) else {
                 return Ok(Err(self.refuse(&QueryRefused::Streams)));
             };
             *permit = ordinary;
         }
+
         let _memory = match self.charge_request(call, reader.take_reservation(), context) {
             Ok(memory) => memory,
             Err(refused) => return Ok(Err(self.refuse(&refused))),
@@ -259,8 +279,9 @@ impl CallServer {
         }
     }
 
-    /// Returns the memory that a call holds while it runs. A blocking query exchanges what was
-    /// reserved for reading its request for as much of the quota for queries.
+    /// Returns the memory that a call holds while it runs. A blocking query releases the memory
+    /// that was reserved for reading its request, and takes the same amount from the quota for
+    /// queries.
     fn charge_request(
         &self,
         call: Call<'_>,
@@ -274,8 +295,9 @@ impl CallServer {
         if !self.service.is_blocking(call) {
             return Ok(Some(reserved));
         }
-        let exchanged = context.query_memory.try_reserve(reserved.units());
-        exchanged.map(Some).ok_or(QueryRefused::Memory)
+        let query_memory =
+            context.query_memory.try_reserve(reserved.units()).ok_or(QueryRefused::Memory)?;
+        Ok(Some(query_memory))
     }
 
     /// Counts a refused query as a failed call, and returns its error.
@@ -307,33 +329,47 @@ impl CallServer {
         outcome: CallResult,
         quota: &Quota,
     ) -> io::Result<()> {
-        // Cap the charge, or a response larger than the quota could never be sent.
-        let units = |bytes: usize| match bytes {
-            ..=UNMETERED_RESPONSE_BYTES => 0,
-            _ => bytes.min(MAX_RESPONSE_MEMORY_PER_PEER).div_ceil(RESPONSE_QUOTA_UNIT),
+        let reservation = match &outcome {
+            Ok(reply) => {
+                // Fail rather than wait: the response is already in memory, and waiting would keep
+                // it there.
+                let Some(reservation) = reserve_response_memory(reply, quota) else {
+                    self.metrics.responses_rejected.inc();
+                    let message = "rpc: too many large responses are waiting to be sent, try again";
+                    let error = ServiceError::Method(message.to_owned());
+                    return write_response(stream, header, Err(error)).await;
+                };
+                Some(reservation)
+            }
+            Err(_) => None,
         };
-        // Fail rather than wait: the response is already in memory, and waiting would keep it
-        // there.
-        let reserve = |reply: &Reply| {
-            let shared = match &reply.shared {
-                Some((_, it)) => Some(it.try_reserve(quota, units(it.bytes.len()))?),
-                None => None,
-            };
-            Some((quota.try_reserve(units(reply.own.len()))?, shared))
-        };
-        let reservation = outcome.as_ref().ok().map(reserve);
-        if matches!(reservation, Some(None)) {
-            self.metrics.responses_rejected.inc();
-            let message = "rpc: too many large responses are waiting to be sent, try again";
-            let error = ServiceError::Method(message.to_owned());
-            return write_response(stream, header, Err(error)).await;
-        }
+
         write_response(stream, header, outcome).await?;
         // The reservation can end before the flush, because the stream has its own limit on the
         // bytes that it buffers.
         drop(reservation);
         stream.flush().await
     }
+}
+
+/// Charges `reply` to `quota` until the returned guard is dropped. Returns `None` if the quota is
+/// exhausted.
+fn reserve_response_memory(reply: &Reply, quota: &Quota) -> Option<impl Send + use<>> {
+    let shared_reservation = match &reply.shared {
+        Some((_, shared)) => Some(shared.try_reserve(quota, response_units(shared.bytes.len()))?),
+        None => None,
+    };
+    let own_reservation = quota.try_reserve(response_units(reply.own.len()))?;
+    Some((own_reservation, shared_reservation))
+}
+
+/// Returns the units of the response quota that this many bytes cost.
+fn response_units(bytes: usize) -> usize {
+    if bytes <= UNMETERED_RESPONSE_BYTES {
+        return 0;
+    }
+    // Cap the charge, or a response larger than the quota could never be sent.
+    bytes.min(MAX_RESPONSE_MEMORY_PER_PEER).div_ceil(RESPONSE_QUOTA_UNIT)
 }
 
 /// Awaits `call`, unless the connection fails first.
@@ -353,7 +389,7 @@ async fn await_unless_disconnected(
 /// Reads and discards what the peer still sends, for at most `LINGER`. Closing a connection with
 /// unread data would reset it, and the peer could lose the last response.
 pub(super) async fn linger(stream: &mut impl IoStream) {
-    let mut bytes = [0; 512];
+    let mut bytes = [0; LINGER_BUFFER_BYTES];
     let drain = async { while stream.read(&mut bytes).await.is_ok_and(|count| count > 0) {} };
     // A timeout is harmless: the data is discarded anyway.
     let _ = tokio::time::timeout(LINGER, drain).await;
@@ -384,14 +420,19 @@ async fn write_response(
             (message, EMPTY_BODY.to_vec().into())
         }
     };
-    let length = body.parts().iter().map(|part| part.len()).sum::<usize>();
+
+    let body_len = body.parts().iter().map(|part| part.len()).sum::<usize>();
     // A copy of shared bytes is charged to no quota, so it must be small.
-    let coalesce = length
-        <= if body.shared.is_some() { UNMETERED_RESPONSE_BYTES } else { MAX_COALESCED_BYTES };
-    let strings_len = error.len() + header.method.len();
-    let mut buffer = Vec::with_capacity(64 + strings_len + if coalesce { length } else { 0 });
+    let max_coalesced_len =
+        if body.shared.is_some() { UNMETERED_RESPONSE_BYTES } else { MAX_COALESCED_BYTES };
+    let coalesce = body_len <= max_coalesced_len;
+
+    let header_capacity = HEADER_OVERHEAD_BYTES + error.len() + header.method.len();
+    let capacity = if coalesce { header_capacity + body_len } else { header_capacity };
+    let mut buffer = Vec::with_capacity(capacity);
     let header = ResponseHeader { error, method: header.method, sequence: header.sequence };
     header.write(&mut buffer);
+
     if coalesce {
         for part in body.parts() {
             buffer.extend_from_slice(part);
@@ -400,7 +441,9 @@ async fn write_response(
         drop(body);
         return stream.write_all(&buffer).await;
     }
-    for part in std::iter::once(&*buffer).chain(body.parts()) {
+
+    stream.write_all(&buffer).await?;
+    for part in body.parts() {
         stream.write_all(part).await?;
     }
     Ok(())

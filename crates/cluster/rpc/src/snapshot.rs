@@ -18,6 +18,13 @@ use super::{Call, IoStream, Service};
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// How long a transfer may go without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum wait for the response after a complete upload. A large state takes a while to verify and
+/// apply.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum wait for the response after a failed upload, which the server may have rejected.
+const REJECTION_TIMEOUT: Duration = Duration::from_millis(100);
+/// Bytes copied at a time.
+const COPY_BUFFER_BYTES: usize = 64 << 10;
 
 /// A snapshot connection to a server, on which nothing has been requested yet.
 pub struct SnapshotClient(pub(super) Box<dyn IoStream>);
@@ -26,18 +33,21 @@ pub struct SnapshotClient(pub(super) Box<dyn IoStream>);
 pub(super) async fn serve(
     connection: impl IoStream,
     service: &dyn Service,
-    peer: PeerContext,
+    context: PeerContext,
     limit: Duration,
 ) -> Result<(), FrameError> {
-    let mut reader = ValueReader::new(connection, peer.request_memory);
+    let mut reader = ValueReader::new(connection, context.request_memory);
     let request = timeout(limit, reader.next_value(MAX_HEADER_BYTES));
     let Some(body) = request.await.map_err(io::Error::from)?? else {
         return Ok(());
     };
-    let call = Call { method: "Snapshot", body: &body, peer: peer.peer, verified: peer.verified };
+
+    let call =
+        Call { method: "Snapshot", body: &body, peer: context.peer, verified: context.verified };
     let (buffered, mut stream) = reader.into_parts();
     let mut upload = Cursor::new(buffered).chain(&mut stream);
     let (header, archive) = service.snapshot(call, &mut upload).await;
+
     copy(&mut Cursor::new(header).chain(archive), &mut stream).await?;
     // A rejected restore leaves its archive unread, and closing would then reset the connection.
     linger(&mut stream).await;
@@ -57,20 +67,23 @@ impl SnapshotClient {
         let (input, mut output) = tokio::io::split(self.0);
         let mut reader = ValueReader::new(input, MemoryBudget::new(4 * MAX_HEADER_BYTES));
         let mut message = request.chain(upload);
+
         // The server may reject the request at any time, and then stops reading.
         let response = tokio::select! {
             biased;
             response = reader.next_value(MAX_HEADER_BYTES) => response,
             sent = copy(&mut message, &mut output) => {
-                // A large state takes a while to verify and apply, but not for ever.
-                let limit = if sent.is_ok() { 20 * STALL_TIMEOUT } else { Duration::from_millis(100) };
+                let limit = if sent.is_ok() { RESPONSE_TIMEOUT } else { REJECTION_TIMEOUT };
                 let response = timeout(limit, reader.next_value(MAX_HEADER_BYTES)).await;
-                if !matches!(response, Ok(Ok(Some(_)))) {
+                // An error of the upload is reported only if the server has not responded.
+                let has_responded = matches!(response, Ok(Ok(Some(_))));
+                if !has_responded {
                     sent?;
                 }
                 response?
             }
         };
+
         let header = response.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?;
         let (buffered, input) = reader.into_parts();
         Ok((header, Box::new(Cursor::new(buffered).chain(input))))
@@ -85,8 +98,12 @@ pub async fn copy(
     input: &mut (impl AsyncRead + Unpin + ?Sized),
     output: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let mut buffer = vec![0; 64 << 10];
-    while let count @ 1.. = timeout(STALL_TIMEOUT, input.read(&mut buffer)).await?? {
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
+    loop {
+        let count = timeout(STALL_TIMEOUT, input.read(&mut buffer)).await??;
+        if count == 0 {
+            break;
+        }
         timeout(STALL_TIMEOUT, output.write_all(&buffer[..count])).await??;
         // TLS buffers what is written, and the peer may be waiting for it.
         timeout(STALL_TIMEOUT, output.flush()).await??;

@@ -25,6 +25,9 @@ const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a header, which holds a method name and a sequence number.
 pub(super) const MAX_HEADER_BYTES: usize = 1_024;
 
+/// Bytes to allocate for an encoded header, in addition to the length of its strings.
+pub(super) const HEADER_OVERHEAD_BYTES: usize = 64;
+
 /// Header of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RequestHeader {
@@ -113,7 +116,9 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
                 let rest = self.buffer.split_off(value_len.min(self.buffer.len()));
                 return Ok(Some(std::mem::replace(&mut self.buffer, rest)));
             }
-            if !self.fill().await? {
+
+            let has_read = self.fill().await?;
+            if !has_read {
                 // EOF is clean only between values.
                 if self.buffer.is_empty() {
                     return Ok(None);
@@ -173,8 +178,9 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         // The first read is not charged to the budget, so that small requests do not wait for large
         // ones.
         if self.buffer.len() >= (reserved_chunks + 1) * CHUNK_BYTES {
-            let chunk = tokio::time::timeout(MEMORY_TIMEOUT, self.budget.0.reserve_one());
-            let chunk = chunk.await.map_err(|_| FrameError::Memory)?;
+            let chunk = tokio::time::timeout(MEMORY_TIMEOUT, self.budget.0.reserve_one())
+                .await
+                .map_err(|_| FrameError::Memory)?;
             match &mut self.reservation {
                 Some(reservation) => reservation.merge(chunk),
                 None => self.reservation = Some(chunk),
@@ -219,7 +225,8 @@ impl RequestHeader {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         // `old_dialect` writes the old msgpack spec, which Consul uses.
         let mut writer = Writer::old_dialect(out);
-        writer.map(2 + usize::from(self.is_own_query));
+        let field_count = if self.is_own_query { 3 } else { 2 };
+        writer.map(field_count);
         if self.is_own_query {
             writer.key("OwnQuery").boolean(true);
         }

@@ -20,7 +20,9 @@ enum Tree {
 
 impl Tree {
     fn read(reader: &mut Reader<'_>) -> Result<Self, ReadError> {
-        Ok(match reader.remaining().first().copied() {
+        // The first byte of a msgpack value says its type.
+        let marker = reader.remaining().first().copied();
+        Ok(match marker {
             Some(0xc0) => {
                 reader.skip()?;
                 Self::Nil
@@ -31,12 +33,21 @@ impl Tree {
             Some(0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6) => Self::Bytes(reader.bytes()?.into()),
             Some(0x90..=0x9f | 0xdc | 0xdd) => {
                 let count = reader.array()?;
-                Self::Array((0..count).map(|_| Self::read(reader)).collect::<Result<_, _>>()?)
+                let mut values = Vec::new();
+                for _ in 0..count {
+                    values.push(Self::read(reader)?);
+                }
+                Self::Array(values)
             }
             Some(0x80..=0x8f | 0xde | 0xdf) => {
                 let count = reader.map()?;
-                let pair = |_| Ok((Self::read(reader)?, Self::read(reader)?));
-                Self::Map((0..count).map(pair).collect::<Result<_, _>>()?)
+                let mut pairs = Vec::new();
+                for _ in 0..count {
+                    let key = Self::read(reader)?;
+                    let value = Self::read(reader)?;
+                    pairs.push((key, value));
+                }
+                Self::Map(pairs)
             }
             _ => Self::Signed(reader.signed()?),
         })
@@ -81,12 +92,13 @@ fn recorded_calls() -> Vec<RecordedCall> {
     for file in std::fs::read_dir(directory).unwrap() {
         let path = file.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
-        if path.extension().is_none_or(|it| it != "json") || name == "transport.json" {
+        if path.extension().is_none_or(|extension| extension != "json") || name == "transport.json"
+        {
             continue;
         }
         let entries: Vec<Json> =
             serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-        for entry in entries.iter().filter(|it| it["method"] != "SNAPSHOT(first byte 05)") {
+        for entry in entries.iter().filter(|entry| entry["method"] != "SNAPSHOT(first byte 05)") {
             calls.push(RecordedCall {
                 request: decode_hex(&entry["request_hex"]),
                 response: decode_hex(&entry["response_hex"]),
@@ -97,9 +109,7 @@ fn recorded_calls() -> Vec<RecordedCall> {
 }
 
 fn decode_hex(hex: &Json) -> Vec<u8> {
-    let hex = hex.as_str().unwrap().as_bytes();
-    let digits = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
-    hex.chunks(2).map(digits).collect()
+    data_encoding::HEXLOWER_PERMISSIVE.decode(hex.as_str().unwrap().as_bytes()).unwrap()
 }
 
 /// Decodes two msgpack values (a header and a body) and encodes them again.
@@ -127,6 +137,7 @@ async fn recorded_headers_round_trip() {
         let mut written = Vec::new();
         ResponseHeader::read(&bytes).unwrap().write(&mut written);
         assert_eq!(written, bytes);
+
         let mut request = value_reader(&call.request);
         let bytes = request.next_value(MAX_HEADER_BYTES).await.unwrap().unwrap();
         let header = RequestHeader::read(&bytes).unwrap();
@@ -141,6 +152,7 @@ async fn recorded_headers_round_trip() {
             assert!(bytes.starts_with(b"\x82\xadServiceMethod"));
             assert_eq!(RequestHeader::read(&written).unwrap(), header);
         }
+
         assert!(request.next_value(1 << 20).await.unwrap().is_some());
         assert!(request.next_value(1 << 20).await.unwrap().is_none());
     }
@@ -154,8 +166,9 @@ const AGENT_REQUESTS: usize = 87;
 fn recorded_values_round_trip() {
     let calls = recorded_calls();
     let round_trips = |bytes: &[u8]| reencode(bytes) == bytes;
-    let responses = calls.iter().filter(|it| round_trips(&it.response)).count();
+    let responses = calls.iter().filter(|call| round_trips(&call.response)).count();
     assert_eq!(responses, calls.len());
+
     // The agents' requests round-trip too. The exceptions come from the test client (recognisable
     // by the order of its header keys), which also sent types of the new msgpack spec.
     let mut equal_requests = 0;
@@ -165,11 +178,12 @@ fn recorded_values_round_trip() {
         } else {
             assert!(call.request.starts_with(b"\x82\xadServiceMethod"));
             // 0xd9 (str 8) and 0xc4 (bin 8) exist only in the new spec.
-            assert!(call.request.iter().any(|it| matches!(it, 0xd9 | 0xc4)));
+            assert!(call.request.iter().any(|byte| matches!(byte, 0xd9 | 0xc4)));
             assert!(round_trips(&reencode(&call.request)));
         }
     }
-    assert_eq!((calls.len(), equal_requests), (448, 445));
+    assert_eq!(calls.len(), 448);
+    assert_eq!(equal_requests, 445);
 }
 
 #[tokio::test]
@@ -185,6 +199,7 @@ async fn reading_a_value_byte_by_byte_is_cancel_safe() {
             () = tokio::task::yield_now() => {}
         }
     }
+
     writer.write_all(&[0x03]).await.unwrap();
     let value = incoming.next_value(64).await.unwrap().unwrap();
     assert_eq!(value, b"\x82\xa1a\x01\xa1b\x92\x02\x03");
@@ -212,8 +227,8 @@ async fn eof_inside_a_value_is_an_error() {
 
 #[tokio::test]
 async fn values_decode_the_same_for_any_chunk_size() {
-    let call = recorded_calls().into_iter().max_by_key(|it| it.response.len());
-    let bytes = call.unwrap().response;
+    let largest = recorded_calls().into_iter().max_by_key(|call| call.response.len());
+    let bytes = largest.unwrap().response;
     for chunk_size in [1, 2, 3, 7, 100, 4_095, 4_097] {
         let (mut writer, reader) = tokio::io::duplex(chunk_size);
         let mut incoming = ValueReader::new(reader, MemoryBudget::new(1 << 20));
@@ -229,9 +244,11 @@ async fn values_decode_the_same_for_any_chunk_size() {
             }
             received
         };
+
         let ((), received) = tokio::join!(write, read);
         // Three responses, each with a header and a body.
-        assert_eq!((received.len(), received.concat()), (6, sent.clone()));
+        assert_eq!(received.len(), 6);
+        assert_eq!(received.concat(), sent);
     }
 }
 
@@ -247,6 +264,7 @@ async fn idle_stream_holds_no_memory() {
     assert_eq!(incoming.next_value(1 << 20).await.unwrap().unwrap(), long);
     // The budget is counted in chunks of 4 KiB, and has 256 of them in all.
     assert!(budget.0.try_reserve(250).is_none());
+
     // Waiting for the next value releases the buffer and its reservation.
     assert!(poll_once(incoming.wait_for_data()).await.is_none());
     assert_eq!(incoming.buffer.capacity(), 0);
@@ -267,6 +285,7 @@ async fn large_value_waits_for_memory_but_small_value_does_not() {
     let started = herald_runtime::clock::now();
     assert!(matches!(second.next_value(1 << 20).await, Err(FrameError::Memory)));
     assert_eq!(started.elapsed(), MEMORY_TIMEOUT);
+
     // A first read needs no budget, so small values still get through.
     let mut small = ValueReader::new(&long[..5], budget.clone());
     assert!(small.wait_for_data().await.unwrap());
@@ -281,6 +300,7 @@ async fn eof_is_detected_with_bounded_read_ahead() {
     assert_eq!(incoming.next_value(10).await.unwrap().unwrap(), b"\x01");
     assert_eq!(incoming.next_value(10).await.unwrap().unwrap(), b"\x02");
     assert!(!incoming.wait_for_data().await.unwrap());
+
     let many = vec![7; 100_000];
     let mut incoming = ValueReader::new(&many[..], MemoryBudget::new(1 << 20));
     assert!(poll_once(incoming.wait_for_eof()).await.is_none());

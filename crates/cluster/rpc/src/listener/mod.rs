@@ -35,10 +35,10 @@ const BACKLOG: i32 = 1_024;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Upper bound on the configured handshake timeout.
 const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Maximum bytes of requests, across all connections. Blocking queries have as much again, once they
-/// have been read.
+/// Maximum bytes of requests, across all connections. Blocking queries that have been read count
+/// against a separate quota of the same size.
 const MAX_REQUEST_MEMORY: usize = 64 << 20;
-/// Maximum bytes of either kind per peer address.
+/// Maximum share of one peer address in each of these two quotas, in bytes.
 const MAX_REQUEST_MEMORY_PER_PEER: usize = 16 << 20;
 /// Maximum open streams, across all yamux sessions (muxes).
 const MAX_STREAMS: usize = 65_536;
@@ -48,7 +48,7 @@ const MAX_STREAMS_PER_PEER: usize = 32_768;
 /// Further streams for when a few agents have used up [`MAX_STREAMS`], so that the others can sync.
 /// The blocking queries of an agent's callers may not use them.
 const RESERVED_STREAMS: usize = 32_768;
-/// Maximum number of those per peer address.
+/// Maximum reserved streams per peer address.
 const RESERVED_STREAMS_PER_PEER: usize = 128;
 /// Maximum unread bytes across the streams of one mux.
 const MAX_UNREAD_BYTES: usize = 2 << 20;
@@ -113,7 +113,7 @@ pub struct Handlers {
     pub service: Arc<dyn Service>,
     /// Handles Raft between herald servers. If `None`, such connections are closed.
     pub raft: Option<Arc<dyn ConnectionHandler>>,
-    /// Handles requests for a certificate, whose callers have proven nothing. If `None`, such
+    /// Handles requests for a certificate, whose callers are not authenticated. If `None`, such
     /// connections are closed.
     pub enrolment: Option<Arc<dyn ConnectionHandler>>,
     /// Handles the subscriptions of Consul's streaming backend. If `None`, such connections are closed.
@@ -136,10 +136,13 @@ impl Listener {
     /// # Errors
     /// [`StartError`].
     pub fn bind(config: Config) -> Result<Self, StartError> {
-        let address = config.bind;
-        let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?.port(), socket)));
-        let (port, socket) = bound.map_err(|source| StartError::Listen { address, source })?;
-        let address = SocketAddr::new(address.ip(), port);
+        let requested = config.bind;
+        let listen_error = |source: io::Error| StartError::Listen { address: requested, source };
+        let socket = listen(requested).map_err(listen_error)?;
+        // The kernel picks the port if the requested one is 0.
+        let port = socket.local_addr().map_err(listen_error)?.port();
+        let address = SocketAddr::new(requested.ip(), port);
+
         Ok(Self {
             max_conns_per_client: Arc::new(AtomicUsize::new(config.max_conns_per_client)),
             config,
@@ -175,9 +178,13 @@ impl Listener {
         let limits = Limits::new(self.config.max_connections, self.max_conns_per_client);
         let server = build_server(self.config, handlers, self.disconnects, rpc_metrics, tasks);
         let drain = server.drain.clone();
+
+        // A drain drops the loop, which closes the socket.
+        let drain_started = drain.started.clone();
         let accepting = accept_loop(self.socket, server, limits);
-        let accepting = drain.started.clone().run_until_cancelled_owned(accepting);
-        tasks.spawn(async move { accepting.await.unwrap_or_default() });
+        tasks.spawn(async move {
+            drain_started.run_until_cancelled(accepting).await;
+        });
         drain
     }
 }
@@ -247,7 +254,8 @@ async fn accept_loop(socket: TcpListener, server: Arc<Server>, limits: Arc<Limit
             Err(error) => {
                 server.metrics.accept_failures.inc();
                 // Log once per outage, since accept is retried many times a second.
-                if !std::mem::replace(&mut failure_logged, true) {
+                if !failure_logged {
+                    failure_logged = true;
                     tracing::warn!("rpc cannot accept connections: {error}");
                 }
                 tokio::time::sleep(ACCEPT_BACKOFF).await;

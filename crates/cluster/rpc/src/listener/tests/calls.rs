@@ -1,46 +1,48 @@
 //! Tests of sequential and concurrent calls.
 //!
 //! Bodies are msgpack: `\x80` is an empty map, and `\x05` is the number 5.
-//! `frame(kind, flags, stream, payload)` encodes a yamux frame, where kind 0 is data and kind 1 is
-//! a window update. `next_frame` returns the same four fields as a tuple. A call to `Test.Park`
-//! never completes.
+//! `frame(kind, flags, stream, payload)` encodes a yamux frame. A call to `Test.Park` never
+//! completes.
 
 use super::*;
+use crate::connection::Identity;
 use crate::serve::{CallTransport, StreamPermit};
 
 /// Opens a yamux session (a mux) and sends `requests` on its first stream.
 async fn open_mux(listener: &TestListener, requests: &[u8]) -> TcpStream {
     let mut stream = listener.connect(&[protocol::MUX]).await;
-    stream.write_all(&frame(0, SYN, 1, requests)).await.unwrap();
+    stream.write_all(&frame(DATA, SYN, 1, requests)).await.unwrap();
     stream
-}
-
-fn data_frame(stream: u32, bytes: Vec<u8>) -> Frame {
-    (0, 0, stream, bytes)
 }
 
 #[tokio::test]
 async fn pipelined_requests_are_answered_in_order() {
     let listener = TestListener::start(config());
+    // Columns: the method, the expected error, and the body of both request and response.
     let calls = [
         ("Test.Echo", "", &b"\x01"[..]),
         ("Test.Fail", "no such node", b"\x80"),
         ("Test.Echo", "", b"\x93\x01\x02\x03"),
     ];
-    let (mut requests, mut responses) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut responses = Vec::new();
     for (sequence, (method, error, body)) in (7..).zip(calls) {
         requests.extend(request(sequence, method, body));
         responses.extend(response(sequence, method, error, body));
     }
+
     let mut plain = listener.connect(&[protocol::RPC]).await;
     plain.write_all(&requests).await.unwrap();
     assert_eq!(read_bytes(&mut plain, responses.len()).await, responses);
+
     // Send the same requests again, one byte at a time.
     for byte in &requests {
         plain.write_all(&[*byte]).await.unwrap();
     }
     assert_eq!(read_bytes(&mut plain, responses.len()).await, responses);
-    assert_eq!((listener.metrics.calls.get(), listener.metrics.failures.get()), (6, 2));
+    assert_eq!(listener.metrics.calls.get(), 6);
+    assert_eq!(listener.metrics.failures.get(), 2);
+
     plain.shutdown().await.unwrap();
     assert_eq!(read_until_closed(&mut plain).await, b"");
 }
@@ -51,9 +53,10 @@ async fn half_closed_caller_still_gets_its_response() {
     let call = request(1, "Test.Echo", b"\x05");
     let expected = response(1, "Test.Echo", "", b"\x05");
     let mut stream = listener.connect(&[protocol::MUX]).await;
-    stream.write_all(&frame(0, SYN | FIN, 1, &call)).await.unwrap();
-    assert_eq!(next_frame(&mut stream).await, data_frame(1, expected.clone()));
-    assert_eq!(next_frame(&mut stream).await, (1, FIN, 1, vec![]));
+    stream.write_all(&frame(DATA, SYN | FIN, 1, &call)).await.unwrap();
+    assert_eq!(next_frame(&mut stream).await, Frame::data(1, expected.clone()));
+    assert_eq!(next_frame(&mut stream).await, Frame::fin(1));
+
     let mut plain = listener.connect(&[protocol::RPC]).await;
     plain.write_all(&call).await.unwrap();
     plain.shutdown().await.unwrap();
@@ -70,12 +73,14 @@ async fn unknown_method_closes_only_its_stream() {
     calls.extend(request(2, "Test.Echo", b"\x80"));
     let expected = response(1, "No.No", error, b"\x80");
     let mut stream = open_mux(&listener, &calls).await;
-    assert_eq!(next_frame(&mut stream).await, data_frame(1, expected.clone()));
-    assert_eq!(next_frame(&mut stream).await, (1, FIN, 1, vec![]));
-    let other = frame(0, SYN, 3, &request(1, "Test.Echo", b"\x05"));
+    assert_eq!(next_frame(&mut stream).await, Frame::data(1, expected.clone()));
+    assert_eq!(next_frame(&mut stream).await, Frame::fin(1));
+
+    let other = frame(DATA, SYN, 3, &request(1, "Test.Echo", b"\x05"));
     stream.write_all(&other).await.unwrap();
     let echoed = response(1, "Test.Echo", "", b"\x05");
-    assert_eq!(next_frame(&mut stream).await, data_frame(3, echoed));
+    assert_eq!(next_frame(&mut stream).await, Frame::data(3, echoed));
+
     let mut plain = listener.connect(&[protocol::RPC]).await;
     plain.write_all(&calls).await.unwrap();
     assert_eq!(read_until_closed(&mut plain).await, expected);
@@ -94,12 +99,14 @@ async fn malformed_or_oversized_request_is_reported_and_closes_its_stream() {
         let error = format!("codec.decoder: {reason}");
         let expected = response(3, "Test.Echo", &error, b"\x80");
         let mut stream = open_mux(&listener, &call).await;
-        assert_eq!(next_frame(&mut stream).await, data_frame(1, expected.clone()));
-        assert_eq!(next_frame(&mut stream).await, (1, FIN, 1, vec![]));
+        assert_eq!(next_frame(&mut stream).await, Frame::data(1, expected.clone()));
+        assert_eq!(next_frame(&mut stream).await, Frame::fin(1));
+
         let mut plain = listener.connect(&[protocol::RPC]).await;
         plain.write_all(&call).await.unwrap();
         assert_eq!(read_until_closed(&mut plain).await, expected);
     }
+
     // Without a valid header, there is no call to respond to.
     let mut plain = listener.connect(&[protocol::RPC]).await;
     plain.write_all(b"\xdb\xff\xff\xff\xff").await.unwrap();
@@ -111,21 +118,25 @@ async fn calls_are_cancelled_with_their_stream_mux_or_connection() {
     let mut listener = TestListener::start(config());
     let park = request(1, "Test.Park", b"\x80");
     let mut stream = open_mux(&listener, &park).await;
-    stream.write_all(&frame(0, SYN, 3, &park)).await.unwrap();
+    stream.write_all(&frame(DATA, SYN, 3, &park)).await.unwrap();
     listener.wait_for_parked(2).await;
+
     // Resetting a stream cancels its call.
-    stream.write_all(&frame(1, RST, 1, b"")).await.unwrap();
+    stream.write_all(&frame(UPDATE, RST, 1, b"")).await.unwrap();
     listener.wait_for_parked(1).await;
     assert_eq!(listener.metrics.abandoned.get(), 1);
+
     // FIN does not cancel a call, because the peer may still read the response.
-    stream.write_all(&frame(1, FIN, 3, b"")).await.unwrap();
-    let echo = frame(0, SYN, 5, &request(1, "Test.Echo", b"\x05"));
+    stream.write_all(&frame(UPDATE, FIN, 3, b"")).await.unwrap();
+    let echo = frame(DATA, SYN, 5, &request(1, "Test.Echo", b"\x05"));
     stream.write_all(&echo).await.unwrap();
     next_frame(&mut stream).await;
     assert_eq!(*listener.parked.borrow(), 1);
+
     // Closing the mux cancels its calls.
     drop(stream);
     listener.wait_for_parked(0).await;
+
     // Resetting a connection cancels its call.
     let mut plain = listener.connect(&[protocol::RPC]).await;
     plain.write_all(&park).await.unwrap();
@@ -142,14 +153,16 @@ async fn service_panic_resets_only_its_stream() {
     let mut listener = TestListener::start(config());
     let mut stream = open_mux(&listener, &request(1, "Test.Park", b"\x80")).await;
     listener.wait_for_parked(1).await;
-    let panics = frame(0, SYN, 3, &request(1, "Test.Panic", b"\x80"));
+
+    let panics = frame(DATA, SYN, 3, &request(1, "Test.Panic", b"\x80"));
     stream.write_all(&panics).await.unwrap();
-    assert_eq!(next_frame(&mut stream).await, (1, RST, 3, vec![]));
-    let echo = frame(0, SYN, 5, &request(1, "Test.Echo", b"\x05"));
+    assert_eq!(next_frame(&mut stream).await, Frame::reset(3));
+    let echo = frame(DATA, SYN, 5, &request(1, "Test.Echo", b"\x05"));
     stream.write_all(&echo).await.unwrap();
     let echoed = response(1, "Test.Echo", "", b"\x05");
-    assert_eq!(next_frame(&mut stream).await, data_frame(5, echoed));
+    assert_eq!(next_frame(&mut stream).await, Frame::data(5, echoed));
     assert_eq!(*listener.parked.borrow(), 1);
+
     let mut plain = listener.connect(&[protocol::RPC]).await;
     let panics = request(1, "Test.Panic", b"\x80");
     plain.write_all(&panics).await.unwrap();
@@ -164,6 +177,7 @@ async fn snapshot_connection_is_answered_once_and_closed() {
     // The request is `{"Op": 0}`, and the test service responds with `[1, request]`.
     stream.write_all(b"\x81\xa2Op\x00").await.unwrap();
     assert_eq!(read_until_closed(&mut stream).await, b"\x92\x01\x81\xa2Op\x00");
+
     // Data after the request does not cause the response to be lost.
     let mut stream = listener.connect(&[protocol::SNAPSHOT]).await;
     let archive = [&b"\x81\xa2Op\x01"[..], &vec![0; 1 << 18]].concat();
@@ -186,7 +200,8 @@ async fn large_responses_arrive_intact() {
 async fn waiting_call_uses_little_memory() {
     let listener = TestListener::start(config());
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
-    let (context, (_near, far)) = (listener.server.peer_context(peer, false), duplex(100));
+    let context = listener.server.peer_context(peer, Identity::Unverified);
+    let (_near, far) = duplex(100);
     let permit = StreamPermit::acquire(&context.streams, &context.streams).unwrap();
     let mut transport = CallTransport::Stream(permit);
     let serving = listener.server.calls.serve(far, &context, &mut transport);
@@ -200,13 +215,15 @@ async fn waiting_call_uses_little_memory() {
 async fn drain_keeps_calls_in_flight_and_refuses_new_ones_before_they_are_sent() {
     let mut listener = TestListener::start(config());
     let pool = crate::Pool::new(crate::PoolConfig::default(), &Metrics::new(), &listener.tasks);
-    let (address, deadline) = (listener.address, crate::test_server::far_deadline());
+    let address = listener.address;
+    let deadline = crate::test_server::far_deadline();
     let call = |method| pool.call(address, method, &[0x80], deadline);
     let mut parked = Box::pin(call("Test.Park"));
     tokio::select! {
         result = &mut parked => panic!("{result:?}"),
         () = listener.wait_for_parked(1) => {}
     }
+
     let mut drained = std::pin::pin!(listener.drain.run(Duration::MAX));
     let refused = async {
         loop {
@@ -221,6 +238,7 @@ async fn drain_keeps_calls_in_flight_and_refuses_new_ones_before_they_are_sent()
         result = &mut parked => panic!("{result:?}"),
         error = refused => assert!(matches!(error, crate::CallError::Connect { .. }), "{error}"),
     }
+
     drop(parked);
     drained.await;
 }

@@ -1,8 +1,7 @@
 //! Tests of rejected connections and resource limits.
 //!
-//! `frame(kind, flags, stream, payload)` encodes a yamux frame, where kind 0 is data and kind 1 is
-//! a window update. `Test.Large` responds with as many MiB as its one-byte body says, and a call to
-//! `Test.Park` never completes.
+//! `frame(kind, flags, stream, payload)` encodes a yamux frame. `Test.Large` responds with as many
+//! MiB as its one-byte body says, and a call to `Test.Park` never completes.
 
 use std::sync::atomic::Ordering;
 
@@ -33,9 +32,8 @@ async fn unsupported_protocols_are_closed_and_counted() {
         assert_eq!(read_until_closed(&mut stream).await, b"");
         assert_eq!(rejected_count(&listener, reason), before + 1, "{protocol_byte}");
     }
-    let mut tls_only = config();
-    tls_only.tls_only = true;
-    let listener = TestListener::start(tls_only);
+
+    let listener = TestListener::start(Config { tls_only: true, ..config() });
     for protocol_byte in [protocol::RPC, protocol::MUX, protocol::SNAPSHOT] {
         let mut stream = listener.connect(&[protocol_byte]).await;
         assert_eq!(read_until_closed(&mut stream).await, b"");
@@ -45,9 +43,7 @@ async fn unsupported_protocols_are_closed_and_counted() {
 
 #[tokio::test]
 async fn per_client_connection_limit_is_enforced_and_reloadable() {
-    let mut limited = config();
-    limited.max_conns_per_client = 2;
-    let listener = TestListener::start(limited);
+    let listener = TestListener::start(Config { max_conns_per_client: 2, ..config() });
     let mut open = Vec::new();
     for _ in 0..2 {
         let mut stream = listener.connect(&[protocol::RPC]).await;
@@ -56,9 +52,11 @@ async fn per_client_connection_limit_is_enforced_and_reloadable() {
         read_bytes(&mut stream, 1).await;
         open.push(stream);
     }
+
     let mut excess = TcpStream::connect(listener.address).await.unwrap();
     assert_eq!(read_until_closed(&mut excess).await, b"");
     assert_eq!(rejected_count(&listener, RejectReason::ClientConnections), 1);
+
     listener.max_conns_per_client.store(3, Ordering::Relaxed);
     listener.assert_responsive().await;
 }
@@ -86,6 +84,7 @@ async fn connection_without_protocol_byte_times_out() {
     assert_eq!(read_until_closed(&mut silent).await, b"");
     assert_eq!(started.elapsed().as_secs(), 5);
     assert_eq!(rejected_count(&listener, RejectReason::Silent), 1);
+
     // A peer that disconnects before sending the protocol byte is counted as `Gone`.
     drop(listener.duplex(b"").await);
     // After the protocol byte, a connection may stay idle indefinitely.
@@ -107,7 +106,8 @@ async fn partial_request_times_out() {
         stream.write_all(&call[..cut]).await.unwrap();
         let mut bytes = Vec::new();
         stream.read_to_end(&mut bytes).await.unwrap();
-        assert_eq!((started.elapsed().as_secs(), bytes), (60, vec![]));
+        assert_eq!(started.elapsed().as_secs(), 60);
+        assert_eq!(bytes, b"");
     }
 }
 
@@ -151,11 +151,13 @@ async fn responses_over_the_per_peer_quota_become_errors() {
         read_bytes(&mut stream, 1).await;
         waiting.push(stream);
     }
+
     plain.write_all(&request(2, "Test.Large", b"\x10")).await.unwrap();
     let error = "rpc: too many large responses are waiting to be sent, try again";
     let expected = response(2, "Test.Large", error, b"\x80");
     assert_eq!(read_bytes(&mut plain, expected.len()).await, expected);
     assert_eq!(listener.metrics.responses_rejected.get(), 1);
+
     // The connection stays open and serves other calls.
     plain.write_all(&request(3, "Test.Echo", b"\x05")).await.unwrap();
     let expected = response(3, "Test.Echo", "", b"\x05");
@@ -165,11 +167,14 @@ async fn responses_over_the_per_peer_quota_become_errors() {
 #[tokio::test]
 async fn one_peer_cannot_take_all_request_memory() {
     let quotas = MemoryBudget::per_peer(1 << 20, 1 << 19);
-    let [first, second] = [[127, 0, 0, 1], [127, 0, 0, 2]].map(|it| quotas.for_address(it.into()));
+    let first = quotas.for_address([127, 0, 0, 1].into());
+    let second = quotas.for_address([127, 0, 0, 2].into());
+
     // Reservations are counted in chunks of 4 KiB, so 128 is the whole quota of one peer.
     let reservation = first.try_reserve(128).unwrap();
     assert!(first.try_reserve(1).is_none());
     assert!(second.try_reserve(128).is_some());
+
     drop(reservation);
     assert!(first.try_reserve(128).is_some());
 }
@@ -177,7 +182,7 @@ async fn one_peer_cannot_take_all_request_memory() {
 #[tokio::test]
 async fn large_blocking_query_leaves_the_request_memory_to_other_calls() {
     let mut listener = TestListener::start(config());
-    // Each quota has room for one request with this body, a msgpack string of 36 KiB.
+    // Each quota fits one request with this body, a msgpack string of 36 KiB.
     let body = [&b"\xda\x90\x00"[..], &vec![b'x'; 0x9000]].concat();
     let server = Arc::get_mut(&mut listener.server).unwrap();
     server.request_memory = MemoryBudget::per_peer(48 << 10, 48 << 10);
@@ -212,31 +217,32 @@ async fn stream_over_the_per_peer_limit_is_reset() {
     header.write(&mut park);
     park.push(0x80);
     let mut first = listener.duplex(&[protocol::MUX]).await;
-    first.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
+    first.write_all(&frame(DATA, SYN, 1, &park)).await.unwrap();
     listener.wait_for_parked(1).await;
+
     let mut second = listener.duplex(&[protocol::MUX]).await;
-    second.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
-    assert_eq!(next_frame(&mut second).await, (1, RST, 1, vec![]));
+    second.write_all(&frame(DATA, SYN, 1, &park)).await.unwrap();
+    assert_eq!(next_frame(&mut second).await, Frame::reset(1));
     assert_eq!(listener.metrics.streams_rejected.get(), 1);
     assert_eq!(listener.metrics.streams.get(), 1);
+
     // Closing the first stream frees its permit.
-    first.write_all(&frame(1, RST, 1, b"")).await.unwrap();
+    first.write_all(&frame(UPDATE, RST, 1, b"")).await.unwrap();
     listener.wait_for_parked(0).await;
     let echo = request(2, "Test.Echo", b"\x05");
     let mut stream_id = 1;
     let reply = loop {
         // The permit may not have been released yet, so retry on new streams until one is accepted.
         stream_id += 2;
-        let call = frame(0, SYN, stream_id, &echo);
+        let call = frame(DATA, SYN, stream_id, &echo);
         second.write_all(&call).await.unwrap();
         let reply = next_frame(&mut second).await;
-        // Frame kind 0 means that the reply is data, rather than a reset.
-        if reply.0 == 0 {
+        if reply.kind == DATA {
             break reply;
         }
     };
     let expected = response(2, "Test.Echo", "", b"\x05");
-    assert_eq!(reply, (0, 0, stream_id, expected));
+    assert_eq!(reply, Frame::data(stream_id, expected));
 }
 
 #[tokio::test]
@@ -250,17 +256,18 @@ async fn blocking_query_of_a_caller_waits_on_no_reserved_stream() {
     let park = request(1, "Test.Park", b"\x80");
     let mut mux = listener.duplex(&[protocol::MUX]).await;
 
-    mux.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
+    mux.write_all(&frame(DATA, SYN, 1, &park)).await.unwrap();
     let error = "RPC rate limit exceeded: too many blocking queries are open at this server";
     let refusal = response(1, "Test.Park", error, b"\x80");
-    assert_eq!(next_frame(&mut mux).await, (0, 0, 1, refusal));
+    assert_eq!(next_frame(&mut mux).await, Frame::data(1, refusal));
 
-    // Once there is room, the same stream may wait, and leaves the reserve to another call.
+    // Once an ordinary permit is free, the same stream may wait, and leaves the reserve to another
+    // call.
     drop(all_streams);
-    mux.write_all(&frame(0, 0, 1, &park)).await.unwrap();
+    mux.write_all(&frame(DATA, 0, 1, &park)).await.unwrap();
     listener.wait_for_parked(1).await;
     let echo = request(2, "Test.Echo", b"\x05");
-    mux.write_all(&frame(0, SYN, 3, &echo)).await.unwrap();
+    mux.write_all(&frame(DATA, SYN, 3, &echo)).await.unwrap();
     let expected = response(2, "Test.Echo", "", b"\x05");
-    assert_eq!(next_frame(&mut mux).await, (0, 0, 3, expected));
+    assert_eq!(next_frame(&mut mux).await, Frame::data(3, expected));
 }

@@ -123,9 +123,11 @@ impl TestListener {
             service: Arc::new(TestService { parked: sender }),
             raft: None,
         };
-        let (tasks, metrics) = (Tasks::new(), RpcMetrics::new(&Metrics::new()));
+        let tasks = Tasks::new();
+        let metrics = RpcMetrics::new(&Metrics::new());
         let listener = Listener::bind(config.clone()).unwrap();
-        let (address, max_conns_per_client) = (listener.address(), listener.max_conns_per_client());
+        let address = listener.address();
+        let max_conns_per_client = listener.max_conns_per_client();
         let disconnects = listener.disconnects.clone();
         let drain = listener.start(handlers.clone(), metrics.clone(), &tasks);
         Self {
@@ -148,12 +150,11 @@ impl TestListener {
 
     /// Opens an in-memory connection and sends `first`, usually the protocol byte.
     async fn duplex(&self, first: &[u8]) -> DuplexStream {
-        let (client_end, server_end) = duplex(1 << 20);
+        let (mut client_end, server_end) = duplex(1 << 20);
         let server = Arc::clone(&self.server);
         let peer = SocketAddr::from(([127, 0, 0, 9], 9));
         let admission = Limits::new(1, Arc::new(1.into())).admit(peer.ip()).unwrap();
         self.tasks.spawn(async move { server.serve(server_end, peer, admission).await });
-        let mut client_end = client_end;
         client_end.write_all(first).await.unwrap();
         client_end
     }
@@ -206,7 +207,7 @@ async fn read_until_closed(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a yamux frame. `kind` is 0 for data and 1 for a window update.
+/// Encodes a yamux frame.
 fn frame(kind: u8, flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0, kind];
     bytes.extend(flags.to_be_bytes());
@@ -216,23 +217,68 @@ fn frame(kind: u8, flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
+// The types of yamux frames: data, a window update, and the end of a session.
+const DATA: u8 = 0;
+const UPDATE: u8 = 1;
+const GO_AWAY: u8 = 3;
+
+// The flags of yamux frames.
 const SYN: u16 = 1;
 const FIN: u16 = 4;
 const RST: u16 = 8;
 
-/// A yamux frame: its type (0 for data, 1 for a window update), flags, stream ID and payload.
-type Frame = (u8, u16, u32, Vec<u8>);
+/// The size of a yamux header: version, type, flags, stream ID and length.
+const FRAME_HEADER_BYTES: usize = 12;
+
+/// A received yamux frame.
+#[derive(Debug, PartialEq, Eq)]
+struct Frame {
+    kind: u8,
+    flags: u16,
+    stream: u32,
+    payload: Vec<u8>,
+}
+
+impl Frame {
+    /// Returns a data frame without flags.
+    fn data(stream: u32, payload: Vec<u8>) -> Self {
+        Self { kind: DATA, flags: 0, stream, payload }
+    }
+
+    /// Returns the frame that closes the sender's half of `stream`.
+    fn fin(stream: u32) -> Self {
+        Self { kind: UPDATE, flags: FIN, stream, payload: Vec::new() }
+    }
+
+    /// Returns the frame that resets `stream`.
+    fn reset(stream: u32) -> Self {
+        Self { kind: UPDATE, flags: RST, stream, payload: Vec::new() }
+    }
+}
 
 /// Reads the next yamux frame. Window updates are skipped unless they carry FIN or RST.
-async fn next_frame(stream: &mut (impl AsyncRead + Unpin)) -> Frame {
+async fn next_frame(connection: &mut (impl AsyncRead + Unpin)) -> Frame {
     loop {
-        let header = read_bytes(stream, 12).await;
-        let word = |at: usize| u32::from_be_bytes(header[at..at + 4].try_into().unwrap());
+        let header = read_bytes(connection, FRAME_HEADER_BYTES).await;
+        let kind = header[1];
         let flags = u16::from_be_bytes([header[2], header[3]]);
-        let length = if header[1] == 0 { word(8) } else { 0 };
-        let payload = read_bytes(stream, usize::try_from(length).unwrap()).await;
-        if header[1] != 1 || flags & (FIN | RST) != 0 {
-            return (header[1], flags, word(4), payload);
+        let stream = u32::from_be_bytes(header[4..8].try_into().unwrap());
+        let length = u32::from_be_bytes(header[8..12].try_into().unwrap());
+
+        let payload_len = if kind == DATA { usize::try_from(length).unwrap() } else { 0 };
+        let payload = read_bytes(connection, payload_len).await;
+        if kind != UPDATE || flags & (FIN | RST) != 0 {
+            return Frame { kind, flags, stream, payload };
+        }
+    }
+}
+
+/// Like `next_frame`, but skips the frames of streams other than `stream`.
+async fn next_frame_on(connection: &mut (impl AsyncRead + Unpin), stream: u32) -> Frame {
+    loop {
+        let frame = next_frame(connection).await;
+        if frame.stream == stream {
+            return frame;
         }
     }
 }

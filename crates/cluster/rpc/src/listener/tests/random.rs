@@ -15,16 +15,13 @@ fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
     ];
     // The type, flags, stream ID and payload of a yamux frame.
     let frames = (0_u8..4, 0_u16..16, 0_u32..6, prop::collection::vec(any::<u8>(), 0..40));
+    let echo_request =
+        || prop::collection::vec(any::<u8>(), 0..8).prop_map(|body| request(1, "Test.Echo", &body));
     let part = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..60),
         frames.prop_map(|(kind, flags, stream, payload)| frame(kind, flags, stream, &payload)),
-        prop::collection::vec(any::<u8>(), 0..8).prop_map(|body| frame(
-            0,
-            SYN,
-            1,
-            &request(1, "Test.Echo", &body)
-        )),
-        prop::collection::vec(any::<u8>(), 0..8).prop_map(|body| request(1, "Test.Echo", &body)),
+        echo_request().prop_map(|call| frame(DATA, SYN, 1, &call)),
+        echo_request(),
     ];
     (protocol_byte, prop::collection::vec(part, 0..6))
 }
@@ -42,22 +39,16 @@ fn arbitrary_input_affects_no_other_connection_or_stream() {
                 let _ = stream.write_all(part).await;
             }
             listener.assert_responsive().await;
+
             // Send the same input on one stream of a yamux session (a mux). A second stream must
             // still be served.
             let mut mux = listener.connect(&[protocol::MUX]).await;
             let bytes = parts.concat();
-            mux.write_all(&frame(0, SYN, 1, &bytes)).await.unwrap();
+            mux.write_all(&frame(DATA, SYN, 1, &bytes)).await.unwrap();
             let echo = request(9, "Test.Echo", b"\x05");
-            mux.write_all(&frame(0, SYN, 3, &echo)).await.unwrap();
-            loop {
-                let frame = next_frame(&mut mux).await;
-                // A frame is `(type, flags, stream ID, payload)`, and type 0 is data.
-                if frame.2 == 3 {
-                    let expected = response(9, "Test.Echo", "", b"\x05");
-                    assert_eq!(frame, (0, 0, 3, expected));
-                    break;
-                }
-            }
+            mux.write_all(&frame(DATA, SYN, 3, &echo)).await.unwrap();
+            let expected = response(9, "Test.Echo", "", b"\x05");
+            assert_eq!(next_frame_on(&mut mux, 3).await, Frame::data(3, expected));
         });
     });
 }
