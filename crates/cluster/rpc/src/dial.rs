@@ -46,21 +46,23 @@ pub async fn dial_from(
     protocol_byte: u8,
     tls: Option<&Tls>,
 ) -> io::Result<Box<dyn IoStream>> {
-    let connected = connect(source, server).await;
-    let mut connection = connected.map_err(|error| connect_error(server, &error))?;
-    set_socket_options(&SockRef::from(&connection));
+    let mut socket =
+        connect(source, server).await.map_err(|error| connect_error(server, &error))?;
+    set_socket_options(&SockRef::from(&socket));
+
     let mut connection: Box<dyn IoStream> = match tls {
-        None => Box::new(connection),
+        None => Box::new(socket),
         Some(tls) => {
             // The first byte goes in plaintext, so that the server knows which handshake is next.
             let first_byte = match protocol_byte {
                 protocol::ENROLMENT => protocol::ENROLMENT,
                 _ => protocol::TLS,
             };
-            connection.write_u8(first_byte).await?;
-            Box::new(tls.connect(connection).await?)
+            socket.write_u8(first_byte).await?;
+            Box::new(tls.connect(socket).await?)
         }
     };
+
     connection.write_u8(protocol_byte).await?;
     // TLS may buffer the byte, and the server closes a connection that stays silent.
     connection.flush().await?;
@@ -69,8 +71,9 @@ pub async fn dial_from(
 
 /// Connects to `server`, binding to `source` if both have the same address family.
 async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpStream> {
-    let Some(source) = source.filter(|source| source.is_ipv4() == server.is_ipv4()) else {
-        return TcpStream::connect(server).await;
+    let source = match source {
+        Some(source) if source.is_ipv4() == server.is_ipv4() => source,
+        _ => return TcpStream::connect(server).await,
     };
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
@@ -87,7 +90,7 @@ pub(super) fn timeout_error(server: SocketAddr) -> io::Error {
 
 /// Rewords a connect error as Consul does, without the OS error number.
 fn connect_error(server: SocketAddr, error: &io::Error) -> io::Error {
-    let message = match error.kind() {
+    let reason = match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         io::ErrorKind::ConnectionReset => "connection reset by peer".to_owned(),
         io::ErrorKind::HostUnreachable => "no route to host".to_owned(),
@@ -95,6 +98,6 @@ fn connect_error(server: SocketAddr, error: &io::Error) -> io::Error {
         io::ErrorKind::TimedOut => "connection timed out".to_owned(),
         _ => error.to_string(),
     };
-    let message = format!("dial tcp {server}: connect: {message}");
+    let message = format!("dial tcp {server}: connect: {reason}");
     io::Error::new(error.kind(), message)
 }

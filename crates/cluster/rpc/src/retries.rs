@@ -28,8 +28,11 @@ impl RetryBudget {
             *self = Self::default();
         }
         self.count += 1;
-        self.count <= server_count
-            && now < *self.first_failure.get_or_insert(now) + MAX_RETRY_WINDOW
+        if self.count > server_count {
+            return false;
+        }
+        let first_failure = *self.first_failure.get_or_insert(now);
+        now < first_failure + MAX_RETRY_WINDOW
     }
 }
 
@@ -39,7 +42,8 @@ mod tests {
 
     /// Returns the retry decisions for consecutive calls that last the given numbers of seconds.
     fn decisions<const N: usize>(servers: usize, calls: [u64; N]) -> [bool; N] {
-        let (mut retries, mut now) = (RetryBudget::default(), herald_runtime::clock::now());
+        let mut retries = RetryBudget::default();
+        let mut now = herald_runtime::clock::now();
         calls.map(|seconds| {
             let sent_at = now;
             now += Duration::from_secs(seconds);

@@ -46,7 +46,7 @@ pub(super) struct ServerStats {
 impl ServerStats {
     /// Returns how often `method` was called.
     pub(super) fn count(&self, method: &str) -> usize {
-        self.calls.iter().filter(|it| *it == method).count()
+        self.calls.iter().filter(|called| *called == method).count()
     }
 }
 
@@ -74,20 +74,12 @@ impl TestServer {
             tasks: Tasks::new(),
             shutdown: CancellationToken::new(),
         };
-        let (stats, tasks, shutdown) =
-            (server.stats.clone(), server.tasks.clone(), server.shutdown.clone());
-        server.tasks.spawn(async move {
-            while let Some(Ok((connection, _))) =
-                shutdown.run_until_cancelled(listener.accept()).await
-            {
-                stats.send_modify(|stats| stats.connections += 1);
-                let (stats, spawner, shutdown) = (stats.clone(), tasks.clone(), shutdown.clone());
-                tasks.spawn(async move {
-                    serve(connection, &stats, &spawner, &shutdown).await;
-                    stats.send_modify(|stats| stats.closed += 1);
-                });
-            }
-        });
+        server.tasks.spawn(accept_connections(
+            listener,
+            server.stats.clone(),
+            server.tasks.clone(),
+            server.shutdown.clone(),
+        ));
         server
     }
 
@@ -115,6 +107,25 @@ impl TestServer {
     }
 }
 
+/// Serves each connection in its own task, until `shutdown` is cancelled.
+async fn accept_connections(
+    listener: TcpListener,
+    stats: watch::Sender<ServerStats>,
+    tasks: Tasks,
+    shutdown: CancellationToken,
+) {
+    while let Some(Ok((connection, _))) = shutdown.run_until_cancelled(listener.accept()).await {
+        stats.send_modify(|stats| stats.connections += 1);
+        let stats = stats.clone();
+        let stream_tasks = tasks.clone();
+        let shutdown = shutdown.clone();
+        tasks.spawn(async move {
+            serve(connection, &stats, &stream_tasks, &shutdown).await;
+            stats.send_modify(|stats| stats.closed += 1);
+        });
+    }
+}
+
 /// Serves one connection.
 async fn serve(
     mut connection: TcpStream,
@@ -126,7 +137,8 @@ async fn serve(
     let disconnect = shutdown.child_token();
     let accept = |stream: Stream| {
         stats.send_modify(|stats| stats.streams += 1);
-        let (stats, disconnect) = (stats.clone(), disconnect.clone());
+        let stats = stats.clone();
+        let disconnect = disconnect.clone();
         tasks.spawn(async move {
             let is_finished = serve_calls(stream, &stats, &disconnect).await;
             stats.send_modify(|stats| {
@@ -158,6 +170,7 @@ async fn serve_calls(
         let Ok(Some(body)) = incoming.next_value(1 << 24).await else {
             return false;
         };
+
         stats.send_modify(|stats| stats.calls.push(header.method.clone()));
         let reply = match header.method.as_str() {
             // This method never responds.
@@ -178,6 +191,7 @@ async fn serve_calls(
             }
             method => response_for(method, header.sequence, &body),
         };
+
         if incoming.stream().write_all(&reply).await.is_err() {
             return false;
         }
@@ -201,7 +215,7 @@ fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
         "Test.Other" => response(sequence + 1, method, "", body),
         "Test.Half" => success()[..10].to_vec(),
         "Test.Huge" => {
-            // A 65 MiB string.
+            // A msgpack string of 65 MiB: the marker 0xdb, four bytes of length, and the content.
             let mut text = vec![0; 5 + (65 << 20)];
             text[..5].copy_from_slice(&[0xdb, 0x04, 0x10, 0, 0]);
             response(sequence, method, "", &text)

@@ -19,8 +19,8 @@ mod probe;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -47,6 +47,11 @@ use super::dial::{self, dial_from};
 use super::snapshot::SnapshotClient;
 use super::yamux::{Opener, Settings};
 use super::{IoStream, protocol};
+
+/// The method with which a server is pinged.
+const PING_METHOD: &str = "Status.Ping";
+/// The request of a ping: an empty msgpack map.
+const PING_REQUEST: &[u8] = &[0x80];
 
 metrics! {
     /// Metrics for outbound calls, shared by all of an agent's pools.
@@ -93,7 +98,14 @@ struct ServerState {
 struct MuxSlot {
     mux: Option<Arc<Mux>>,
     /// The error of the last dial, if it failed.
-    dial_error: Option<(io::ErrorKind, String)>,
+    dial_error: Option<DialError>,
+}
+
+/// The parts of an `io::Error`, which cannot be cloned for each caller that shares a failed dial.
+#[derive(Debug)]
+struct DialError {
+    kind: io::ErrorKind,
+    message: String,
 }
 
 /// Everything a call needs before it sends: a stream, and a permit under the limit on concurrent
@@ -146,9 +158,10 @@ impl Pool {
         // module `probe` are not counted.
         inner.metrics.calls.inc();
         let outcome = inner.call(server, &self.limits, method, body, deadline).await;
-        outcome.inspect_err(|error| {
+        if let Err(error) = &outcome {
             inner.metrics.failures.with([error.into()]).inc();
-        })
+        }
+        outcome
     }
 
     /// Opens a snapshot connection to `server`.
@@ -166,9 +179,8 @@ impl Pool {
         server: SocketAddr,
         deadline: Instant,
     ) -> Result<(), CallError> {
-        // 0x80 is an empty msgpack map.
-        let pong = self.call(server, "Status.Ping", &[0x80], deadline).await;
-        pong.map(drop)
+        self.call(server, PING_METHOD, PING_REQUEST, deadline).await?;
+        Ok(())
     }
 
     /// Evicts a failed server. Calls that are waiting for it fail immediately, rather than when the
@@ -197,29 +209,33 @@ impl Inner {
             checkout = self.checkout(&server, limits, deadline) => checkout?,
             () = server.evicted.cancelled() => return Err(server.connect_error(evicted_error())),
         };
+
         let mux = Arc::clone(&checkout.mux);
         // The guard stops the idle timer from dropping the mux during a long blocking query.
         let _in_flight = InFlightGuard::new(&mux);
         let max_bytes = self.config.max_response_bytes;
-        let response = mux.exchange(&mut checkout.stream, limits.class, method, body, max_bytes);
+        let exchange = mux.exchange(&mut checkout.stream, limits.class, method, body, max_bytes);
         let timeout = deadline.saturating_duration_since(started);
-        let timed_out = |_| Err(CallError::Deadline(timeout));
         // The `select!` is biased, so that a response that has already arrived wins over an
         // eviction.
         let result = tokio::select! {
             biased;
-            result = timeout_at(deadline, response) => result.unwrap_or_else(timed_out),
+            result = timeout_at(deadline, exchange) => match result {
+                Ok(result) => result,
+                Err(_elapsed) => Err(CallError::Deadline(timeout)),
+            },
             () = server.evicted.cancelled() => return Err(CallError::Broken(evicted_error())),
         };
+
         if let Err(CallError::Remote(_)) = &result {
             // Close the stream cleanly, as Consul agents do. If the shutdown times out, the stream
             // is reset when it is dropped.
             drop(timeout_at(deadline, checkout.stream.reader.stream().shutdown()).await);
         }
         // After an error the stream may hold half a response, so it is dropped, not reused.
-        let result = result?;
+        let response_body = result?;
         mux.recycle(checkout.stream.reader, self.config.max_idle_streams);
-        Ok(result)
+        Ok(response_body)
     }
 
     /// Acquires a permit and a stream to `server`, before `deadline`.
@@ -229,11 +245,12 @@ impl Inner {
         limits: &CallLimits,
         deadline: Instant,
     ) -> Result<Checkout, CallError> {
-        let Ok(permit) = timeout_at(deadline, limits.acquire(server.address)).await else {
+        let Ok(acquired) = timeout_at(deadline, limits.acquire(server.address)).await else {
             let error = io::Error::new(io::ErrorKind::TimedOut, "no stream became free in time");
             return Err(server.connect_error(error));
         };
-        let permit = permit?;
+        let permit = acquired?;
+
         let opened = match timeout_at(deadline, self.open_stream(server, limits.class)).await {
             // `timeout_at` ignores the deadline if its future is immediately ready.
             Ok(Ok(opened)) if clock::now() < deadline => Ok(opened),
@@ -264,6 +281,7 @@ impl Inner {
         if let Some(server) = servers.get(&address) {
             return Arc::clone(server);
         }
+
         // Forget servers that have neither calls nor a connection.
         servers.retain(|_, server| Arc::strong_count(server) > 1 || server.is_connected());
         let server = Arc::new(ServerState {
@@ -282,22 +300,31 @@ impl Inner {
         // Read the count before locking, to detect a dial that finishes while this caller waits.
         let dials_before = server.dials.load(Ordering::Acquire);
         let mut slot = server.slot.lock().await;
-        if let Some(mux) = slot.mux.as_ref().filter(|it| it.is_open()) {
+        if let Some(mux) = &slot.mux
+            && mux.is_open()
+        {
             return Ok(Arc::clone(mux));
         }
         // Callers that waited during the dial share its failure.
-        if let Some((kind, message)) = &slot.dial_error
+        if let Some(DialError { kind, message }) = &slot.dial_error
             && server.dials.load(Ordering::Acquire) != dials_before
         {
             return Err(io::Error::new(*kind, message.clone()));
         }
+
         *slot = MuxSlot::default();
         let dialled = self.dial(server.address).await;
         server.dials.fetch_add(1, Ordering::AcqRel);
-        let opener = dialled.inspect_err(|error| {
-            self.metrics.dials_failed.inc();
-            slot.dial_error = Some((error.kind(), error.to_string()));
-        })?;
+        let opener = match dialled {
+            Ok(opener) => opener,
+            Err(error) => {
+                self.metrics.dials_failed.inc();
+                slot.dial_error =
+                    Some(DialError { kind: error.kind(), message: error.to_string() });
+                return Err(error);
+            }
+        };
+
         let mux = Arc::new(Mux::new(opener, GaugeGuard::new(&self.metrics.muxes)));
         slot.mux = Some(Arc::clone(&mux));
         drop(slot);
@@ -307,10 +334,11 @@ impl Inner {
 
     /// Connects within the dial timeout, and selects `protocol`.
     async fn connect(&self, server: SocketAddr, protocol: u8) -> io::Result<Box<dyn IoStream>> {
-        let (tls, source) = (self.config.tls.as_ref(), self.config.source);
-        let dialled = dial_from(source, server, protocol, tls);
-        let dialled = tokio::time::timeout(self.config.dial_timeout, dialled).await;
-        dialled.unwrap_or_else(|_| Err(dial::timeout_error(server)))
+        let dialling = dial_from(self.config.source, server, protocol, self.config.tls.as_ref());
+        match tokio::time::timeout(self.config.dial_timeout, dialling).await {
+            Ok(result) => result,
+            Err(_elapsed) => Err(dial::timeout_error(server)),
+        }
     }
 
     /// Dials a new mux.
@@ -324,26 +352,8 @@ impl Inner {
     /// Spawns a task that drops the mux once it is idle. The mux closes with its last stream.
     fn close_when_idle(&self, server: &Arc<ServerState>, mux: &Arc<Mux>) {
         // The task holds weak references, so that it does not keep an evicted server's mux open.
-        let (server, mux) = (Arc::downgrade(server), Arc::downgrade(mux));
         let timeout = self.config.idle_timeout;
-        self.tasks.spawn(async move {
-            loop {
-                let Some(idle_deadline) = mux.upgrade().map(|it| it.idle_deadline(timeout)) else {
-                    return;
-                };
-                tokio::time::sleep_until(idle_deadline).await;
-                let (Some(server), Some(mux)) = (server.upgrade(), mux.upgrade()) else {
-                    return;
-                };
-                let mut slot = server.slot.lock().await;
-                // Check again: the mux may have been used during the sleep.
-                if mux.idle_deadline(timeout) <= clock::now() {
-                    // The slot may hold a newer mux by now, which has its own timer.
-                    slot.mux.take_if(|it| Arc::ptr_eq(it, &mux));
-                    return;
-                }
-            }
-        });
+        self.tasks.spawn(drop_when_idle(Arc::downgrade(server), Arc::downgrade(mux), timeout));
     }
 }
 
@@ -353,9 +363,37 @@ impl ServerState {
     }
 
     fn is_connected(&self) -> bool {
-        let slot = self.slot.try_lock();
-        // A held lock means that the slot is in use, probably by a dial.
-        slot.map_or(true, |slot| slot.mux.is_some())
+        match self.slot.try_lock() {
+            Ok(slot) => slot.mux.is_some(),
+            // A held lock means that the slot is in use, probably by a dial.
+            Err(_) => true,
+        }
+    }
+}
+
+/// Removes a mux from its server's slot once it has had no call for `timeout`. Returns early if
+/// the server or the mux has been dropped.
+async fn drop_when_idle(weak_server: Weak<ServerState>, weak_mux: Weak<Mux>, timeout: Duration) {
+    loop {
+        // No strong reference is held during the sleep.
+        let Some(idle_deadline) = weak_mux.upgrade().map(|mux| mux.idle_deadline(timeout)) else {
+            return;
+        };
+        sleep_until(idle_deadline).await;
+
+        let Some(server) = weak_server.upgrade() else {
+            return;
+        };
+        let Some(mux) = weak_mux.upgrade() else {
+            return;
+        };
+        let mut slot = server.slot.lock().await;
+        // Check again: the mux may have been used during the sleep.
+        if mux.idle_deadline(timeout) <= clock::now() {
+            // The slot may hold a newer mux by now, which has its own timer.
+            slot.mux.take_if(|current| Arc::ptr_eq(current, &mux));
+            return;
+        }
     }
 }
 
@@ -369,33 +407,42 @@ fn evicted_error() -> io::Error {
 mod tests;
 
 /// The interval between pings, which is also their timeout.
-const INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Pool {
     /// Waits until the server at `address` misses a ping. No ping is sent during the first second.
     pub(crate) async fn wait_until_unresponsive(&self, address: SocketAddr) {
-        if self.inner.config.mux.ping_interval <= INTERVAL {
+        if self.inner.config.mux.ping_interval <= PROBE_INTERVAL {
             // The yamux keepalive is fast enough with this setting. It is also more accurate, since
             // it is not misled by a ping that is queued on a slow link.
             return std::future::pending().await;
         }
+
         let started = clock::now();
         // Wait first, so that calls that complete quickly cause no ping.
-        sleep(INTERVAL).await;
+        sleep(PROBE_INTERVAL).await;
+
         let server = self.inner.server_state(address);
         let mut probe = server.probe.lock().await;
         // A ping that was sent for another waiting call also ends this wait, if it failed after
         // this call started.
         while probe.last_missed.is_none_or(|missed| missed < started) {
-            sleep_until(probe.last_sent.map_or(started, |sent| sent + INTERVAL)).await;
-            let deadline = *probe.last_sent.insert(clock::now()) + INTERVAL;
+            let next_ping = match probe.last_sent {
+                Some(sent) => sent + PROBE_INTERVAL,
+                None => started,
+            };
+            sleep_until(next_ping).await;
+
+            let now = clock::now();
+            probe.last_sent = Some(now);
+            let deadline = now + PROBE_INTERVAL;
             // Use a separate limit, since the waiting calls may hold all the permits of the pool.
             let inner = &self.inner;
             let limits = CallLimits::new(CallClass::OwnShort, &inner.config);
-            // 0x80 is an empty msgpack map.
-            let ping = inner.call(address, &limits, "Status.Ping", &[0x80], deadline);
+            let ping = inner.call(address, &limits, PING_METHOD, PING_REQUEST, deadline);
             // An error response also shows that the server is alive.
-            if !matches!(ping.await, Ok(_) | Err(CallError::Remote(_))) {
+            let is_alive = matches!(ping.await, Ok(_) | Err(CallError::Remote(_)));
+            if !is_alive {
                 probe.last_missed = Some(clock::now());
             }
         }

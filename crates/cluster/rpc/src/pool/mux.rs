@@ -17,14 +17,15 @@ use herald_runtime::metrics::GaugeGuard;
 
 use super::{CallClass, CallError};
 use crate::codec::{
-    FrameError, MAX_HEADER_BYTES, MemoryBudget, RequestHeader, ResponseHeader, ValueReader,
+    FrameError, HEADER_OVERHEAD_BYTES, MAX_HEADER_BYTES, MemoryBudget, RequestHeader,
+    ResponseHeader, ValueReader,
 };
 use crate::yamux::{Opener, Stream};
 
 /// Maximum size of the error message in a response header, in bytes.
 const MAX_ERROR_BYTES: usize = 64 << 10;
-/// Maximum number of callers' streams that the server has yet to accept. The agent's own calls may
-/// have as many again. Consul's servers reset new streams once 256 are waiting.
+/// Maximum number of callers' streams that the server has yet to accept. The agent's own calls have
+/// a separate limit of the same size. Consul's servers reset new streams once 256 are waiting.
 pub(super) const MAX_OPENING_STREAMS: usize = 128;
 
 /// A mux to one server. It closes once it and all its streams are dropped.
@@ -36,7 +37,7 @@ pub(super) struct Mux {
     state: Mutex<State>,
     /// Limits the streams that are being opened for callers.
     opening: Arc<Semaphore>,
-    /// Limits those for the agent's own calls.
+    /// Limits the streams that are being opened for the agent's own calls.
     own_opening: Arc<Semaphore>,
     _gauge: GaugeGuard,
 }
@@ -88,12 +89,11 @@ impl Mux {
         if let Some(reader) = self.take_idle_stream() {
             return Ok(CallStream { reader, opening_permit: None });
         }
+
         let opening = if class.is_own() { &self.own_opening } else { &self.opening };
-        let permit = Arc::clone(opening).acquire_owned().await;
-        Ok(CallStream {
-            opening_permit: Some(permit.map_err(io::Error::other)?),
-            reader: ValueReader::new(self.opener.open()?, budget.clone()),
-        })
+        let permit = Arc::clone(opening).acquire_owned().await.map_err(io::Error::other)?;
+        let reader = ValueReader::new(self.opener.open()?, budget.clone());
+        Ok(CallStream { reader, opening_permit: Some(permit) })
     }
 
     fn take_idle_stream(&self) -> Option<ValueReader<Stream>> {
@@ -140,6 +140,7 @@ impl Mux {
         let response = round_trip(stream, &request, body, max_bytes).await;
         let (header, response_body) =
             response.map_err(|error| CallError::Broken(to_consul_error(error)))?;
+
         // Calls on a stream are sequential, so a mismatch means the stream is out of sync.
         if header.sequence != request.sequence {
             let message = "the response has the wrong sequence number";
@@ -190,20 +191,23 @@ async fn round_trip(
     body: &[u8],
     max_bytes: usize,
 ) -> Result<(ResponseHeader, Vec<u8>), FrameError> {
-    let mut request = Vec::with_capacity(64 + header.method.len() + body.len());
+    let mut request = Vec::with_capacity(HEADER_OVERHEAD_BYTES + header.method.len() + body.len());
     header.write(&mut request);
     request.extend_from_slice(body);
     let reader = &mut stream.reader;
     reader.stream().write_all(&request).await?;
     // Free the copy before what may be a long blocking query.
     drop(request);
+
+    // A new stream counts against `MAX_OPENING_STREAMS` until the server has accepted it.
     if let Some(_permit) = stream.opening_permit.take() {
         reader.stream().accepted().await;
     }
+
     let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
     let max_header_bytes = MAX_HEADER_BYTES + MAX_ERROR_BYTES;
-    let header = reader.next_value(max_header_bytes).await?.ok_or_else(eof)?;
-    let header = ResponseHeader::read(&header)?;
+    let header_bytes = reader.next_value(max_header_bytes).await?.ok_or_else(eof)?;
+    let header = ResponseHeader::read(&header_bytes)?;
     // An error response has a body too, so it is always read.
     let response_body = reader.next_value(max_bytes).await?.ok_or_else(eof)?;
     Ok((header, response_body))

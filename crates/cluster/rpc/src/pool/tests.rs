@@ -30,7 +30,8 @@ struct TestPool {
 
 impl TestPool {
     fn new(config: PoolConfig) -> Self {
-        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let metrics = Metrics::new();
+        let tasks = Tasks::new();
         Self { pool: Pool::new(config, &metrics, &tasks), metrics, tasks }
     }
 
@@ -67,8 +68,8 @@ impl TestPool {
 
 /// Asserts that the paused clock is at `point`, allowing for timer rounding.
 fn assert_clock_at(point: Instant) {
-    let over = clock::now().checked_duration_since(point);
-    assert!(over.is_some_and(|it| it < Duration::from_millis(50)), "{over:?}");
+    let overshoot = clock::now().checked_duration_since(point);
+    assert!(overshoot.is_some_and(|late| late < Duration::from_millis(50)), "{overshoot:?}");
 }
 
 fn small_config() -> PoolConfig {
@@ -81,14 +82,20 @@ fn small_config() -> PoolConfig {
     }
 }
 
-/// Returns a listener that never responds, its address, and a pool that uses TLS. Dialling the
-/// listener therefore hangs in the TLS handshake.
-async fn silent_server() -> (TcpListener, SocketAddr, TestPool) {
+/// A listener that never responds, and a pool that uses TLS. Dialling the listener therefore hangs
+/// in the TLS handshake.
+struct SilentServer {
+    listener: TcpListener,
+    address: SocketAddr,
+    client: TestPool,
+}
+
+async fn silent_server() -> SilentServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let tls = Tls::load(&TlsConfig::default(), "server.dc1.consul").unwrap();
     let config = PoolConfig { tls: Some(tls), ..PoolConfig::default() };
-    (listener, address, TestPool::new(config))
+    SilentServer { listener, address, client: TestPool::new(config) }
 }
 
 #[tokio::test]
@@ -176,11 +183,13 @@ async fn unused_address() -> SocketAddr {
 
 #[tokio::test]
 async fn sequential_calls_reuse_one_stream() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     for number in 0..20_u8 {
         let body = [number];
-        let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline());
-        assert_eq!(outcome.await.unwrap(), body);
+        let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline()).await;
+        assert_eq!(outcome.unwrap(), body);
     }
     let stats = server.stats();
     assert_eq!((stats.connections, stats.streams), (1, 1));
@@ -190,12 +199,14 @@ async fn sequential_calls_reuse_one_stream() {
 
 #[tokio::test]
 async fn large_response_arrives_intact() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     // A msgpack string of 2 MiB.
     let mut body = vec![0xdb, 0, 0x20, 0, 0];
     body.resize(body.len() + (2 << 20), b'x');
-    let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline());
-    assert!(outcome.await.unwrap() == body);
+    let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline()).await;
+    assert!(outcome.unwrap() == body);
     // The response's memory is released even though the stream is retained.
     assert_eq!(server.stats().streams, 1);
     assert!(client.pool.inner.budget.has_available(MAX_RESPONSE_MEMORY));
@@ -204,39 +215,49 @@ async fn large_response_arrives_intact() {
 #[tokio::test]
 async fn oversized_response_breaks_the_stream() {
     let config = PoolConfig { max_response_bytes: 1_000, ..small_config() };
-    let (server, client) = (TestServer::start().await, TestPool::new(config));
+    let server = TestServer::start().await;
+    let client = TestPool::new(config);
+
     // A msgpack string of 4 KiB.
     let mut body = vec![0xda, 0x10, 0];
     body.resize(body.len() + 0x1000, b'x');
-    let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline());
-    let error = outcome.await.unwrap_err();
+    let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline()).await;
+    let error = outcome.unwrap_err();
     assert!(matches!(error, CallError::Broken(_)), "{error}");
     server.wait_for(|stats| stats.reset == 1).await;
 }
 
 #[tokio::test]
 async fn default_limit_allows_responses_over_64_mib() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     let result = client.call(server.address, "Test.Huge").await.unwrap();
     assert!(result.len() > 64 << 20);
 }
 
 #[tokio::test]
 async fn remote_error_closes_the_stream_cleanly() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     let error = client.call(server.address, "Test.Fail").await.unwrap_err();
     assert_eq!(error.to_string(), "rpc error making call: no such node");
     assert!(matches!(error, CallError::Remote(text) if text == "no such node"));
     server.wait_for(|stats| stats.finished == 1).await;
     client.call(server.address, "Test.Echo").await.unwrap();
     let stats = server.stats();
-    assert_eq!((stats.connections, stats.streams, stats.reset), (1, 2, 0));
+    assert_eq!(stats.connections, 1);
+    assert_eq!(stats.streams, 2);
+    assert_eq!(stats.reset, 0);
     client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"remote\"} 1");
 }
 
 #[tokio::test]
 async fn dropped_call_resets_its_stream() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     let dropped = tokio::select! {
         _ = client.call(server.address, "Test.Park") => false,
         _ = server.wait_for(|stats| stats.calls.len() == 1) => true,
@@ -249,14 +270,17 @@ async fn dropped_call_resets_its_stream() {
 
 #[tokio::test]
 async fn timed_out_call_resets_its_stream() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     client.call(server.address, "Test.Echo").await.unwrap();
+
     pause();
     let limit = Duration::from_secs(5);
     let deadline = clock::now() + limit;
-    let outcome = client.pool.call(server.address, "Test.Park", EMPTY_REQUEST, deadline);
-    let error = outcome.await.unwrap_err();
-    assert!(matches!(error, CallError::Deadline(it) if it == limit), "{error}");
+    let outcome = client.pool.call(server.address, "Test.Park", EMPTY_REQUEST, deadline).await;
+    let error = outcome.unwrap_err();
+    assert!(matches!(error, CallError::Deadline(timeout) if timeout == limit), "{error}");
     assert_clock_at(deadline);
     resume();
     server.wait_for(|stats| stats.reset == 1).await;
@@ -265,12 +289,14 @@ async fn timed_out_call_resets_its_stream() {
 
 #[tokio::test]
 async fn refused_connection_has_the_same_error_message_as_in_consul() {
-    let (server, client) = (unused_address().await, TestPool::new(small_config()));
+    let server = unused_address().await;
+    let client = TestPool::new(small_config());
+
     let error = client.call(server, "Test.Echo").await.unwrap_err();
     let start = "rpc error getting client: failed to get conn";
     let end = format!("dial tcp {server}: connect: connection refused");
     assert_eq!(error.to_string(), format!("{start}: {end}"));
-    assert!(matches!(error, CallError::Connect { server: it, .. } if it == server));
+    assert!(matches!(error, CallError::Connect { server: dialled, .. } if dialled == server));
     client.assert_metric("herald_rpc_client_dials_failed_total 1");
     client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"connect\"} 1");
     client.assert_metric("herald_rpc_client_sessions 0");
@@ -278,7 +304,7 @@ async fn refused_connection_has_the_same_error_message_as_in_consul() {
 
 #[tokio::test(start_paused = true)]
 async fn callers_share_a_dial_and_its_failure() {
-    let (_listener, address, client) = silent_server().await;
+    let SilentServer { listener: _listener, address, client } = silent_server().await;
     let begin = clock::now();
     for outcome in client.call_concurrently(20, address).await {
         let error = outcome.unwrap_err();
@@ -290,6 +316,7 @@ async fn callers_share_a_dial_and_its_failure() {
     assert_clock_at(begin + Duration::from_secs(10));
     client.assert_metric("herald_rpc_client_dials_failed_total 1");
     client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"connect\"} 20");
+
     // A later caller dials again.
     client.call(address, "Test.Echo").await.unwrap_err();
     client.assert_metric("herald_rpc_client_dials_failed_total 2");
@@ -297,20 +324,22 @@ async fn callers_share_a_dial_and_its_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn timeout_while_dialling_is_a_connect_error() {
-    let (_listener, address, client) = silent_server().await;
+    let SilentServer { listener: _listener, address, client } = silent_server().await;
     let deadline = clock::now() + Duration::from_secs(3);
-    let outcome = client.pool.call(address, "Test.Echo", EMPTY_REQUEST, deadline);
-    let error = outcome.await.unwrap_err();
+    let outcome = client.pool.call(address, "Test.Echo", EMPTY_REQUEST, deadline).await;
+    let error = outcome.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
     assert_clock_at(deadline);
 }
 
 #[tokio::test]
 async fn nothing_is_sent_after_the_deadline() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     client.call(server.address, "Test.Echo").await.unwrap();
-    let outcome = client.pool.call(server.address, "Test.Park", EMPTY_REQUEST, clock::now());
-    let error = outcome.await.unwrap_err();
+    let outcome = client.pool.call(server.address, "Test.Park", EMPTY_REQUEST, clock::now()).await;
+    let error = outcome.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
     client.call(server.address, "Test.Echo").await.unwrap();
     assert_eq!(server.stats().calls, ["Test.Echo", "Test.Echo"]);
@@ -319,7 +348,9 @@ async fn nothing_is_sent_after_the_deadline() {
 #[tokio::test]
 async fn callers_share_one_new_connection() {
     let config = PoolConfig::default();
-    let (server, client) = (TestServer::start().await, TestPool::new(config));
+    let server = TestServer::start().await;
+    let client = TestPool::new(config);
+
     for outcome in client.call_concurrently(100, server.address).await {
         assert_eq!(outcome.unwrap(), EMPTY_REQUEST);
     }
@@ -330,7 +361,9 @@ async fn callers_share_one_new_connection() {
 
 #[tokio::test]
 async fn calls_over_the_limit_wait_for_a_permit() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     // Two parked calls take both permits.
     client.park(server.address);
     let mut parked = Box::pin(client.call(server.address, "Test.Park"));
@@ -340,17 +373,19 @@ async fn calls_over_the_limit_wait_for_a_permit() {
     }
     pause();
     let deadline = clock::now() + Duration::from_secs(3);
-    let outcome = client.pool.call(server.address, "Test.Echo", EMPTY_REQUEST, deadline);
-    let error = outcome.await.unwrap_err();
+    let outcome = client.pool.call(server.address, "Test.Echo", EMPTY_REQUEST, deadline).await;
+    let error = outcome.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
     assert_clock_at(deadline);
     resume();
+
     // A call that is already waiting proceeds once a permit is freed.
     let mut waiting = Box::pin(client.call(server.address, "Test.Echo"));
     assert!(waiting.as_mut().now_or_never().is_none());
     drop(parked);
     assert_eq!(waiting.await.unwrap(), EMPTY_REQUEST);
     assert_eq!(server.stats().count("Test.Echo"), 1);
+
     client.park(server.address);
     server.wait_for(|stats| stats.count("Test.Park") == 3).await;
     let next = client.call(server.address, "Test.Echo");
@@ -362,12 +397,16 @@ async fn calls_over_the_limit_wait_for_a_permit() {
 
 #[tokio::test]
 async fn idle_mux_is_closed() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     client.call(server.address, "Test.Echo").await.unwrap();
+
     pause();
     tokio::time::sleep(Duration::from_secs(19)).await;
     resume();
     client.call(server.address, "Test.Echo").await.unwrap();
+
     pause();
     // The idle timeout of 20 s counts from the last call.
     tokio::time::sleep(Duration::from_secs(19)).await;
@@ -375,6 +414,7 @@ async fn idle_mux_is_closed() {
     assert_eq!(server.stats().closed, 0);
     tokio::time::sleep(Duration::from_secs(2)).await;
     resume();
+
     let stats = server.wait_for(|stats| stats.closed == 1).await;
     assert_eq!(stats.connections, 1);
     client.assert_metric("herald_rpc_client_sessions 0");
@@ -384,9 +424,11 @@ async fn idle_mux_is_closed() {
 
 #[tokio::test]
 async fn mux_with_a_call_in_flight_stays_open() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
     client.park(server.address);
     server.wait_for(|stats| stats.calls.len() == 1).await;
+
     pause();
     tokio::time::sleep(Duration::from_secs(25)).await;
     resume();
@@ -397,8 +439,11 @@ async fn mux_with_a_call_in_flight_stays_open() {
 
 #[tokio::test]
 async fn lost_server_breaks_its_calls_and_is_redialled() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     client.call(server.address, "Test.Echo").await.unwrap();
+
     // `Test.Cut` makes the server close the whole connection.
     let error = client.call(server.address, "Test.Cut").await.unwrap_err();
     assert_eq!(error.to_string(), "rpc error making call: EOF");
@@ -406,6 +451,7 @@ async fn lost_server_breaks_its_calls_and_is_redialled() {
     client.assert_metric("herald_rpc_client_calls_failed_total{kind=\"broken\"} 1");
     client.call(server.address, "Test.Echo").await.unwrap();
     assert_eq!(server.stats().connections, 2);
+
     let address = server.kill().await;
     let restarted = TestServer::start_at(address).await;
     // The pool may not have noticed yet that the mux has closed.
@@ -417,7 +463,8 @@ async fn lost_server_breaks_its_calls_and_is_redialled() {
 
 #[tokio::test]
 async fn evicting_a_server_fails_its_calls_immediately() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
     let other = TestServer::start().await;
     let evict = async {
         server.wait_for(|stats| stats.count("Test.Park") == 1).await;
@@ -426,9 +473,11 @@ async fn evicting_a_server_fails_its_calls_immediately() {
     };
     let waiting = client.call(server.address, "Test.Park");
     client.park(other.address);
-    let (error, ()) = tokio::join!(waiting, evict);
-    let error = error.unwrap_err();
+
+    let (outcome, ()) = tokio::join!(waiting, evict);
+    let error = outcome.unwrap_err();
     assert!(matches!(error, CallError::Broken(_)), "{error}");
+
     // The evicted server's connection is not reused. The connection to the other server is
     // unaffected.
     server.wait_for(|stats| stats.closed == 1).await;
@@ -439,15 +488,16 @@ async fn evicting_a_server_fails_its_calls_immediately() {
 
 #[tokio::test]
 async fn eviction_while_dialling_is_a_connect_error() {
-    let (listener, address, client) = silent_server().await;
+    let SilentServer { listener, address, client } = silent_server().await;
     let evict = async {
         let (socket, _) = listener.accept().await.unwrap();
         client.pool.evict(address);
         // The socket stays open, so that only the eviction can end the dial.
         socket
     };
-    let (error, _socket) = tokio::join!(client.call(address, "Test.Echo"), evict);
-    let error = error.unwrap_err();
+
+    let (outcome, _socket) = tokio::join!(client.call(address, "Test.Echo"), evict);
+    let error = outcome.unwrap_err();
     let text = "rpc error getting client: failed to get conn: the server has failed";
     assert_eq!(error.to_string(), text);
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
@@ -455,7 +505,9 @@ async fn eviction_while_dialling_is_a_connect_error() {
 
 #[tokio::test]
 async fn stream_reset_breaks_only_its_call() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     let error = client.call(server.address, "Test.Reset").await.unwrap_err();
     let text = "rpc error making call: connection reset";
     assert_eq!(error.to_string(), text);
@@ -465,7 +517,9 @@ async fn stream_reset_breaks_only_its_call() {
 
 #[tokio::test]
 async fn invalid_response_breaks_the_stream() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     // The responses have a wrong sequence number, are truncated, and are not msgpack, respectively.
     for method in ["Test.Other", "Test.Half", "Test.Garbage"] {
         let error = client.call(server.address, method).await.unwrap_err();
@@ -479,34 +533,42 @@ async fn invalid_response_breaks_the_stream() {
 
 #[tokio::test]
 async fn stream_with_an_extra_response_is_not_reused() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     let first = client.call(server.address, "Test.Twice").await;
     assert_eq!(first.unwrap(), EMPTY_REQUEST);
-    let outcome = client.pool.call(server.address, "Test.Echo", &[7], far_deadline());
-    assert_eq!(outcome.await.unwrap(), [7]);
+    let outcome = client.pool.call(server.address, "Test.Echo", &[7], far_deadline()).await;
+    assert_eq!(outcome.unwrap(), [7]);
     assert_eq!(server.stats().streams, 2);
 }
 
 #[tokio::test]
 async fn pools_of_one_agent_share_metrics() {
-    let (server, metrics, tasks) = (TestServer::start().await, Metrics::new(), Tasks::new());
+    let server = TestServer::start().await;
+    let metrics = Metrics::new();
+    let tasks = Tasks::new();
     for _ in 0..2 {
         let pool = Pool::new(PoolConfig::default(), &metrics, &tasks);
-        let outcome = pool.call(server.address, "Test.Echo", EMPTY_REQUEST, far_deadline());
-        outcome.await.unwrap();
+        let outcome = pool.call(server.address, "Test.Echo", EMPTY_REQUEST, far_deadline()).await;
+        outcome.unwrap();
     }
+
     let text = metrics.to_openmetrics();
     assert_eq!(text.matches("herald_rpc_client_calls_total 2").count(), 1, "{text}");
 }
 
 #[tokio::test]
 async fn unused_servers_are_forgotten() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+
     client.call(server.address, "Test.Echo").await.unwrap();
     for _ in 0..10 {
         client.call(unused_address().await, "Test.Echo").await.unwrap_err();
     }
+
     let mut known: Vec<_> = client.pool.inner.servers.lock().keys().copied().collect();
-    known.retain(|it| *it != server.address);
+    known.retain(|address| *address != server.address);
     assert_eq!(known.len(), 1, "only the last unused server should remain: {known:?}");
 }

@@ -64,7 +64,8 @@ impl Rotation {
     /// Updates the servers from gossip. New ones are inserted at random positions and missing ones
     /// are removed.
     pub fn set(&self, servers: &[SocketAddr]) {
-        let Order { current, preferred, .. } = &mut *self.lock();
+        let mut order = self.lock();
+        let Order { current, preferred, .. } = &mut *order;
         current.retain(|server| servers.contains(server));
         preferred.retain(|server| servers.contains(server));
         for server in servers {
@@ -78,11 +79,10 @@ impl Rotation {
 
     /// Moves `servers` behind all the others.
     pub fn move_to_back(&self, servers: &[SocketAddr]) {
-        let order = &mut *self.lock();
-        for list in [&mut order.current, &mut order.preferred] {
-            // The sort is stable, so both groups keep their relative order.
-            list.sort_by_key(|server| servers.contains(server));
-        }
+        let mut order = self.lock();
+        // `false` sorts first. The sort is stable, so both groups keep their relative order.
+        order.current.sort_by_key(|server| servers.contains(server));
+        order.preferred.sort_by_key(|server| servers.contains(server));
     }
 
     /// Returns the server to call next.
@@ -91,8 +91,7 @@ impl Rotation {
     }
 
     fn first_except(&self, skipped: &[SocketAddr]) -> Option<SocketAddr> {
-        let current = &self.lock().current;
-        current.iter().copied().find(|it| !skipped.contains(it))
+        self.lock().current.iter().copied().find(|server| !skipped.contains(server))
     }
 
     /// Returns all servers, sorted by address.
@@ -118,7 +117,9 @@ impl Rotation {
         // Concurrent calls report the same failure; only the first report may rotate.
         if order.current.first() == Some(&server) {
             order.current.rotate_left(1);
-            order.first_changed |= order.current.len() > 1;
+            if order.current.len() > 1 {
+                order.first_changed = true;
+            }
         }
     }
 
@@ -133,7 +134,9 @@ impl Rotation {
         let order = &mut *self.lock();
         let first_changed = order.current.first() != order.preferred.first();
         order.current.clone_from(&order.preferred);
-        order.first_changed |= first_changed;
+        if first_changed {
+            order.first_changed = true;
+        }
         first_changed
     }
 
@@ -157,8 +160,8 @@ pub enum CallerError {
 /// Which errors move a server to the back of the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RotatePolicy {
-    /// Every error except a server's rejection of the call, since another server would reject it
-    /// too, unless it is outdated.
+    /// Every error except a server's rejection of the call. Another server would reject the call
+    /// too, unless the first one is outdated.
     ExceptRejections,
     /// Only connection errors. This is for calls that the server merely forwards to another server.
     ConnectionErrors,
@@ -170,8 +173,8 @@ impl RotatePolicy {
             CallError::Connect { .. } | CallError::Broken(_) => true,
             // A change of server moves all blocking queries, which would cause even more calls.
             CallError::TooManyQueries { .. } => false,
-            _ if self == Self::ConnectionErrors => false,
-            CallError::Deadline(_) => true,
+            CallError::Deadline(_) => self == Self::ExceptRejections,
+            CallError::Remote(_) if self == Self::ConnectionErrors => false,
             CallError::Remote(message) => {
                 let message = message.trim_start_matches(HOP_PREFIX);
                 message.starts_with(NO_LEADER) || message.starts_with(UNREACHABLE_PREFIX)
@@ -217,13 +220,9 @@ impl Caller {
                 tokio::time::sleep(RESTORE_INTERVAL + jitter).await;
                 // If the first server did not change, there is nothing to check, so an idle agent
                 // sends nothing.
-                if !caller.rotation.restore() {
-                    continue;
-                }
-                for _ in 0..caller.rotation.len() {
-                    if caller.ping().await {
-                        break;
-                    }
+                let first_changed = caller.rotation.restore();
+                if first_changed {
+                    caller.rotate_to_responsive_server().await;
                 }
             }
         });
@@ -259,19 +258,21 @@ impl Caller {
         let retry_cutoff = deadline.checked_sub(MIN_ATTEMPT_TIME).unwrap_or(started);
         // A blocking query may run for minutes before the leader is lost, so its wait for a leader
         // starts only at the first `No cluster leader` error.
-        let mut waiting_since = (!self.is_blocking).then_some(started);
+        let mut waiting_since = if self.is_blocking { None } else { Some(started) };
         // Remember which servers have failed. Other calls also advance the rotation, so merely
         // counting attempts could skip the only live server.
         let mut unreachable = Vec::new();
         let mut server = self.rotation.first().ok_or(CallerError::NoServers)?;
+
         loop {
-            let (body, sent_at) = (body(), clock::now());
+            let request = body();
+            let sent_at = clock::now();
             // The future is boxed, so that it does not enlarge the future of a non-blocking call.
             let unresponsive = async { Box::pin(self.pool.wait_until_unresponsive(server)).await };
             let error = tokio::select! {
                 biased;
-                result = self.pool.call(server, method, &body, deadline) => match result {
-                    Ok(result) => return Ok(result),
+                result = self.pool.call(server, method, &request, deadline) => match result {
+                    Ok(response) => return Ok(response),
                     Err(error) => error,
                 },
                 () = unresponsive, if self.is_blocking => {
@@ -284,6 +285,7 @@ impl Caller {
             if self.policy.rotates_on(&error) {
                 self.rotation.mark_failed(server);
             }
+
             let now = clock::now();
             match &error {
                 // This policy is for calls that the server forwards. That server has already waited
@@ -295,13 +297,17 @@ impl Caller {
                     // A server without a leader would have failed the call sooner. So if a blocking
                     // query ran for this long, there was a leader during it, and the wait for a
                     // leader starts over.
-                    waiting_since.take_if(|_| self.is_blocking && now > sent_at + 2 * LEADER_WAIT);
-                    let wait_deadline =
-                        retry_cutoff.min(*waiting_since.get_or_insert(now) + LEADER_WAIT);
+                    if self.is_blocking && now > sent_at + 2 * LEADER_WAIT {
+                        waiting_since = None;
+                    }
+                    let wait_start = *waiting_since.get_or_insert(now);
+                    let wait_deadline = retry_cutoff.min(wait_start + LEADER_WAIT);
+
                     // Try the unreachable servers again. Otherwise a dead leader, which refuses the
                     // connection in every round, could end the wait early.
                     unreachable.clear();
-                    let Some(delay) = retry_delay(now, wait_deadline, rand::rng().random()) else {
+                    let fraction: f64 = rand::rng().random();
+                    let Some(delay) = retry_delay(now, wait_deadline, fraction) else {
                         return Err(error.into());
                     };
                     tokio::time::sleep(delay).await;
@@ -326,6 +332,7 @@ impl Caller {
         if !maybe_partitioned.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         let deadline = clock::now() + PARTITION_PING_TIMEOUT;
         let mut pings = Vec::new();
         for server in self.rotation.all() {
@@ -350,17 +357,17 @@ impl Caller {
         self.pool.evict(server);
     }
 
-    /// Pings the first server and returns whether it responded. If it did not, rotates to the next.
-    async fn ping(&self) -> bool {
-        let Some(server) = self.rotation.first() else {
-            // There is no server to rotate to. Returning `true` ends the rebalancer's loop.
-            return true;
-        };
-        let pong = self.pool.ping(server, clock::now() + PING_TIMEOUT).await;
-        if pong.is_err() {
+    /// Pings the first server, and rotates until one responds or each has been tried.
+    async fn rotate_to_responsive_server(&self) {
+        for _ in 0..self.rotation.len() {
+            let Some(server) = self.rotation.first() else {
+                return;
+            };
+            if self.pool.ping(server, clock::now() + PING_TIMEOUT).await.is_ok() {
+                return;
+            }
             self.rotation.mark_failed(server);
         }
-        pong.is_ok()
     }
 }
 

@@ -34,7 +34,8 @@ struct TestCaller {
 
 impl TestCaller {
     fn new(servers: &[SocketAddr]) -> Self {
-        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let metrics = Metrics::new();
+        let tasks = Tasks::new();
         let pool = Pool::new(PoolConfig::default(), &metrics, &tasks);
         let rotation = Arc::new(rotation(servers));
         // Replace the random order with the order of `servers`.
@@ -62,23 +63,27 @@ async fn unused_address() -> SocketAddr {
 fn update_preserves_the_order_of_remaining_servers() {
     let rotation = rotation(&addresses([1, 2, 3, 4]));
     let before = order(&rotation);
-    let gone = before[1];
-    let mut list = before.clone();
-    list.retain(|it| *it != gone);
-    list.extend(addresses([5]));
-    rotation.set(&list);
+    let removed = before[1];
+    let added = addresses([5])[0];
+    let mut update = before.clone();
+    update.retain(|server| *server != removed);
+    update.push(added);
+
+    rotation.set(&update);
+
     let mut after = order(&rotation);
     assert_eq!(after.len(), 4);
-    let new = addresses([5])[0];
-    assert!(after.contains(&new));
-    after.retain(|it| *it != new);
+    assert!(after.contains(&added));
+    after.retain(|server| *server != added);
     assert_eq!(after, [before[0], before[2], before[3]]);
 }
 
 #[test]
 fn new_servers_get_random_positions() {
-    let firsts = (0..200).map(|_| rotation(&addresses([1, 2, 3])).first().unwrap());
-    let firsts: BTreeSet<_> = firsts.collect();
+    let mut firsts = BTreeSet::new();
+    for _ in 0..200 {
+        firsts.insert(rotation(&addresses([1, 2, 3])).first().unwrap());
+    }
     assert_eq!(firsts.into_iter().collect::<Vec<_>>(), addresses([1, 2, 3]));
 }
 
@@ -86,13 +91,16 @@ fn new_servers_get_random_positions() {
 fn failed_server_moves_to_the_end_only_if_it_is_first() {
     let rotation = rotation(&addresses([1, 2, 3]));
     let [first, second, third] = order(&rotation).try_into().unwrap();
+
     rotation.mark_failed(second);
     assert_eq!(order(&rotation), [first, second, third]);
     rotation.mark_failed(first);
     assert_eq!(order(&rotation), [second, third, first]);
+
     // Concurrent failures of one server rotate only once.
     rotation.mark_failed(first);
     assert_eq!(order(&rotation), [second, third, first]);
+
     rotation.set(&[]);
     rotation.mark_failed(first);
     assert_eq!((rotation.len(), rotation.first()), (0, None));
@@ -120,6 +128,7 @@ fn restore_returns_to_the_preferred_order() {
     let rotation = rotation(&addresses([1, 2, 3, 4, 5, 6, 7, 8]));
     let before = order(&rotation);
     assert!(!rotation.restore());
+
     rotation.mark_failed(before[0]);
     rotation.mark_failed(before[1]);
     rotation.set(&before[..7]);
@@ -133,6 +142,7 @@ fn retry_delay_never_passes_the_deadline_for_finding_a_leader() {
     let wait_deadline = start + LEADER_WAIT;
     assert_eq!(retry_delay(start, wait_deadline, 0.0), Some(Duration::ZERO));
     assert_eq!(retry_delay(start, wait_deadline, 1.0), Some(Duration::from_micros(437_500)));
+
     let late = start + Duration::from_millis(6_900);
     assert_eq!(retry_delay(late, wait_deadline, 0.1), Some(Duration::from_micros(43_750)));
     assert_eq!(retry_delay(late, wait_deadline, 0.9), None);
@@ -148,10 +158,12 @@ async fn call_without_servers_fails() {
 
 #[tokio::test]
 async fn rejection_does_not_change_the_server() {
-    let (first, second) = (TestServer::start().await, TestServer::start().await);
+    let first = TestServer::start().await;
+    let second = TestServer::start().await;
     let client = TestCaller::new(&[first.address, second.address]);
     client.call("Test.Echo").await.unwrap();
     client.call("Test.Echo").await.unwrap();
+
     let error = client.call("Test.Fail").await.unwrap_err();
     assert_eq!(error.to_string(), "rpc error making call: no such node");
     assert_eq!(client.order(), [first.address, second.address]);
@@ -184,6 +196,7 @@ async fn only_a_blocking_query_still_waits_for_a_leader_after_seven_seconds() {
         let caller = Caller { is_blocking, ..base.caller.clone() };
         let mut call =
             Box::pin(caller.call("Test.Elects", EMPTY_REQUEST, clock::now() + 10 * LEADER_WAIT));
+
         // Start the call, then let the 7 s wait for a leader elapse before it gets its first
         // response.
         assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
@@ -196,7 +209,8 @@ async fn only_a_blocking_query_still_waits_for_a_leader_after_seven_seconds() {
 
 #[tokio::test]
 async fn live_server_is_reached_despite_concurrent_rotation() {
-    let (server, dead) = (TestServer::start().await, unused_address().await);
+    let server = TestServer::start().await;
+    let dead = unused_address().await;
     let client = TestCaller::new(&[dead, server.address]);
     let body = || {
         // Put the dead server first again before each attempt.
@@ -220,17 +234,21 @@ async fn relayed_call_does_not_wait_for_a_leader_again() {
 
 #[tokio::test]
 async fn no_leader_error_is_returned_before_the_deadline() {
-    let (first, second) = (TestServer::start().await, TestServer::start().await);
+    let first = TestServer::start().await;
+    let second = TestServer::start().await;
     let client = TestCaller::new(&[first.address, second.address]);
     let deadline = clock::now() + Duration::from_secs(2);
-    let outcome = client.caller.call("Test.NoLeader", EMPTY_REQUEST, deadline);
-    let error = outcome.await.unwrap_err();
+    let outcome = client.caller.call("Test.NoLeader", EMPTY_REQUEST, deadline).await;
+    let error = outcome.unwrap_err();
     assert_eq!(error.to_string(), "rpc error making call: No cluster leader");
     assert!(clock::now() < deadline);
+
     // The two servers are tried alternately, several times each: the mean delay between attempts is
     // only 219 ms.
-    let (first, second) = (first.stats().calls.len(), second.stats().calls.len());
-    assert!(first >= 2 && first.abs_diff(second) <= 1, "{first} {second}");
+    let first_calls = first.stats().calls.len();
+    let second_calls = second.stats().calls.len();
+    assert!(first_calls >= 2, "{first_calls}");
+    assert!(first_calls.abs_diff(second_calls) <= 1, "{first_calls} {second_calls}");
 }
 
 #[tokio::test]
@@ -246,8 +264,10 @@ async fn unreachable_servers_are_tried_once_each() {
     let servers = [unused_address().await, unused_address().await, unused_address().await];
     let client = TestCaller::new(&servers);
     let error = client.call("Test.Echo").await.unwrap_err();
-    let names_last_server = matches!(&error, CallerError::Call(CallError::Connect { server, .. }) if *server == servers[2]);
-    assert!(names_last_server, "{error}");
+    let CallerError::Call(CallError::Connect { server: last_tried, .. }) = &error else {
+        panic!("{error}");
+    };
+    assert_eq!(*last_tried, servers[2]);
     let text = client.metrics.to_openmetrics();
     assert!(text.contains("herald_rpc_client_dials_failed_total 3"), "{text}");
     assert_eq!(client.order(), servers);
@@ -255,16 +275,18 @@ async fn unreachable_servers_are_tried_once_each() {
 
 #[tokio::test]
 async fn possibly_executed_call_is_not_retried() {
-    let (first, second) = (TestServer::start().await, TestServer::start().await);
+    let first = TestServer::start().await;
+    let second = TestServer::start().await;
     let client = TestCaller::new(&[first.address, second.address]);
     // `Test.Cut` makes the server close the connection after it has received the call.
     let error = client.call("Test.Cut").await.unwrap_err();
     assert!(matches!(error, CallerError::Call(CallError::Broken(_))), "{error}");
     assert_eq!((first.stats().calls.len(), second.stats().calls.len()), (1, 0));
+
     // A timeout is not retried either. The second server never responds to `Test.Park`.
     let deadline = clock::now() + Duration::from_millis(300);
-    let outcome = client.caller.call("Test.Park", EMPTY_REQUEST, deadline);
-    let error = outcome.await.unwrap_err();
+    let outcome = client.caller.call("Test.Park", EMPTY_REQUEST, deadline).await;
+    let error = outcome.unwrap_err();
     assert!(matches!(error, CallerError::Call(CallError::Deadline(_))), "{error}");
     assert_eq!((first.stats().calls.len(), second.stats().calls.len()), (1, 1));
     assert_eq!(client.order(), [first.address, second.address]);
@@ -279,17 +301,15 @@ async fn preferred_server_is_retried_after_two_to_three_minutes() {
     client.caller.spawn_rebalancer(&client.tasks);
     // Let the task start its sleep.
     tokio::task::yield_now().await;
+
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(119)).await;
     tokio::time::resume();
-    client
-        .caller
-        .pool
-        .call(server.address, "Test.Echo", EMPTY_REQUEST, far_deadline())
-        .await
-        .unwrap();
+    let pool = &client.caller.pool;
+    pool.call(server.address, "Test.Echo", EMPTY_REQUEST, far_deadline()).await.unwrap();
     // Just under two minutes have passed, and no ping has been sent yet.
     assert_eq!(server.stats().calls, ["Test.Echo"]);
+
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(62)).await;
     tokio::time::resume();
@@ -307,9 +327,12 @@ fn change_of_first_server_is_reported_once() {
     rotation.mark_failed(servers[0]);
     // With a single server, a failure cannot change which one is first.
     assert!(!rotation.take_first_changed());
+
     rotation.set(&servers);
     rotation.mark_failed(rotation.first().unwrap());
-    assert_eq!([rotation.take_first_changed(), rotation.take_first_changed()], [true, false]);
+    assert!(rotation.take_first_changed());
+    assert!(!rotation.take_first_changed());
+
     rotation.restore();
     assert!(rotation.take_first_changed());
 }
