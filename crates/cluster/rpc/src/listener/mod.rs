@@ -35,6 +35,8 @@ const BACKLOG: i32 = 1_024;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Upper bound on the configured handshake timeout.
 const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Maximum connections in total: enough for one per agent in a large datacenter.
+const MAX_CONNECTIONS: usize = 16_384;
 /// Maximum bytes of requests, across all connections. Blocking queries that have been read count
 /// against a separate quota of the same size.
 const MAX_REQUEST_MEMORY: usize = 64 << 20;
@@ -89,9 +91,6 @@ keys! {
     }
     pub fn new(bind: SocketAddr);
 }
-
-/// Maximum connections in total: enough for one per agent in a large datacenter.
-const MAX_CONNECTIONS: usize = 16_384;
 
 /// Why the listener failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]

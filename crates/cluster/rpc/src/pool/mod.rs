@@ -52,6 +52,8 @@ use super::{IoStream, protocol};
 const PING_METHOD: &str = "Status.Ping";
 /// The request of a ping: an empty msgpack map.
 const PING_REQUEST: &[u8] = &[0x80];
+/// The interval between pings, which is also their timeout.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 metrics! {
     /// Metrics for outbound calls, shared by all of an agent's pools.
@@ -181,6 +183,44 @@ impl Pool {
     ) -> Result<(), CallError> {
         self.call(server, PING_METHOD, PING_REQUEST, deadline).await?;
         Ok(())
+    }
+
+    /// Waits until the server at `address` misses a ping. No ping is sent during the first second.
+    pub(crate) async fn wait_until_unresponsive(&self, address: SocketAddr) {
+        if self.inner.config.mux.ping_interval <= PROBE_INTERVAL {
+            // The yamux keepalive is fast enough with this setting. It is also more accurate, since
+            // it is not misled by a ping that is queued on a slow link.
+            return std::future::pending().await;
+        }
+
+        let started = clock::now();
+        // Wait first, so that calls that complete quickly cause no ping.
+        sleep(PROBE_INTERVAL).await;
+
+        let server = self.inner.server_state(address);
+        let mut probe = server.probe.lock().await;
+        // A ping that was sent for another waiting call also ends this wait, if it failed after
+        // this call started.
+        while probe.last_missed.is_none_or(|missed| missed < started) {
+            let next_ping = match probe.last_sent {
+                Some(sent) => sent + PROBE_INTERVAL,
+                None => started,
+            };
+            sleep_until(next_ping).await;
+
+            let now = clock::now();
+            probe.last_sent = Some(now);
+            let deadline = now + PROBE_INTERVAL;
+            // Use a separate limit, since the waiting calls may hold all the permits of the pool.
+            let inner = &self.inner;
+            let limits = CallLimits::new(CallClass::OwnShort, &inner.config);
+            let ping = inner.call(address, &limits, PING_METHOD, PING_REQUEST, deadline);
+            // An error response also shows that the server is alive.
+            let is_alive = matches!(ping.await, Ok(_) | Err(CallError::Remote(_)));
+            if !is_alive {
+                probe.last_missed = Some(clock::now());
+            }
+        }
     }
 
     /// Evicts a failed server. Calls that are waiting for it fail immediately, rather than when the
@@ -405,46 +445,3 @@ fn evicted_error() -> io::Error {
 
 #[cfg(test)]
 mod tests;
-
-/// The interval between pings, which is also their timeout.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-
-impl Pool {
-    /// Waits until the server at `address` misses a ping. No ping is sent during the first second.
-    pub(crate) async fn wait_until_unresponsive(&self, address: SocketAddr) {
-        if self.inner.config.mux.ping_interval <= PROBE_INTERVAL {
-            // The yamux keepalive is fast enough with this setting. It is also more accurate, since
-            // it is not misled by a ping that is queued on a slow link.
-            return std::future::pending().await;
-        }
-
-        let started = clock::now();
-        // Wait first, so that calls that complete quickly cause no ping.
-        sleep(PROBE_INTERVAL).await;
-
-        let server = self.inner.server_state(address);
-        let mut probe = server.probe.lock().await;
-        // A ping that was sent for another waiting call also ends this wait, if it failed after
-        // this call started.
-        while probe.last_missed.is_none_or(|missed| missed < started) {
-            let next_ping = match probe.last_sent {
-                Some(sent) => sent + PROBE_INTERVAL,
-                None => started,
-            };
-            sleep_until(next_ping).await;
-
-            let now = clock::now();
-            probe.last_sent = Some(now);
-            let deadline = now + PROBE_INTERVAL;
-            // Use a separate limit, since the waiting calls may hold all the permits of the pool.
-            let inner = &self.inner;
-            let limits = CallLimits::new(CallClass::OwnShort, &inner.config);
-            let ping = inner.call(address, &limits, PING_METHOD, PING_REQUEST, deadline);
-            // An error response also shows that the server is alive.
-            let is_alive = matches!(ping.await, Ok(_) | Err(CallError::Remote(_)));
-            if !is_alive {
-                probe.last_missed = Some(clock::now());
-            }
-        }
-    }
-}

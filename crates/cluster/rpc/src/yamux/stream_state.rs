@@ -17,6 +17,9 @@ use super::buffer::{ByteCounter, ByteQueue};
 use super::frame::{Flags, Header, Kind, Violation};
 use super::wake_list::WakeList;
 
+/// The receive window: how many bytes a side may send on a stream before the other reads any.
+pub const WINDOW: u32 = 262_144;
+
 /// Maximum unsent bytes per stream. Further writes wait.
 const MAX_UNSENT_BYTES: usize = 65_536;
 /// Maximum unsent bytes per stream once the whole mux has [`CONGESTION_THRESHOLD_BYTES`] unsent.
@@ -510,6 +513,3 @@ fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
         None => *slot = Some(cx.waker().clone()),
     }
 }
-
-/// The receive window: how many bytes a side may send on a stream before the other reads any.
-pub const WINDOW: u32 = 262_144;
