@@ -1,78 +1,111 @@
-"""Helpers for the programs in this folder, which test a built herald from outside. They need root.
-
-  HERALD             the binary under test; default: target/debug/herald
-  HERALD_TIME_SCALE  multiplies the time limits that are set for an optimised binary; default: 1
-  --install          installs the program's dependencies and exits; for programs that accept PART arguments
-"""
+"""Runs programs, in the foreground and in the background."""
 
 import os
+import re
 import subprocess
-import sys
-import time
+from contextlib import contextmanager
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-HERALD = Path(os.environ.get("HERALD", ROOT / "target/debug/herald")).resolve()
-TIME_SCALE = float(os.environ.get("HERALD_TIME_SCALE", 1))
+_started = []
+
+
+def attempt(*command, timeout=300, **options):
+    """Runs a program, and returns its `CompletedProcess` whatever its exit status."""
+    arguments = [str(argument) for argument in command]
+    options = {"capture_output": True, "text": True, "errors": "replace", **options}
+    return subprocess.run(arguments, timeout=timeout, check=False, **options)
 
 
 def run(*command, **options):
-    """Runs a program and returns its output. Fails with that output unless the program exits with 0."""
-    options = {"timeout": 300, **options}
-    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, errors="replace", **options)
-    assert done.returncode == 0, f"{command} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+    """Runs a program and returns its standard output. Fails with all its output unless it exits with 0."""
+    done = attempt(*command, **options)
+    if done.returncode != 0:
+        raise AssertionError(f"{command} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
     return done.stdout.strip()
 
 
-def install(*packages):
-    """Installs missing Debian packages."""
-    subprocess.run([ROOT / ".ci/install", *packages], check=True)
+def spawn(command, **options):
+    """Like `subprocess.Popen`, but the process is killed when the test ends."""
+    process = subprocess.Popen([str(argument) for argument in command], **options)
+    _started.append(process)
+    return process
 
 
-def chosen_parts(known, usage):
-    """Returns the parts that the command line names. Exits with `usage` if a part is not in `known`."""
-    parts = [argument for argument in sys.argv[1:] if argument != "--install"]
-    return sys.exit(usage) if set(parts) - set(known) else parts
+def start(name, *command, **options):
+    """Starts a program that runs until the test ends. Its output is appended to the file `name`.log."""
+    with open(f"{name}.log", "a") as log:
+        return spawn(command, **{"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options})
 
 
-def fetch_consul():
-    """Returns the path of Consul 1.8.7. The first call downloads it."""
-    return run(ROOT / ".ci/fetch-consul", ROOT / "target/peers")
+def read_log(name):
+    return Path(f"{name}.log").read_text()
 
 
-def eventually(what, probe, seconds=60):
-    """Calls `probe` until it returns a true value, and returns that. Fails after `seconds`."""
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            if last := probe():
-                return last
-        except (AssertionError, OSError) as error:
-            last = error
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what}; last seen: {last}"
-        time.sleep(0.1)
+def kill(process):
+    process.kill()
+    process.wait()
 
 
-def becomes(expected, probe, seconds=60):
-    """Calls `probe` until it returns `expected`. Fails after `seconds`."""
-
-    def compare():
-        assert (found := probe()) == expected, found
-        return True
-
-    eventually(repr(expected), compare, seconds)
+def stop(process, seconds=30):
+    """Sends SIGTERM, and returns the exit status. Fails if the process takes more than `seconds`."""
+    process.terminate()
+    return process.wait(seconds)
 
 
-def isolate(before=lambda: None):
-    """Runs this program again in network, mount and process namespaces of its own, with loopback up.
+@contextmanager
+def running(name, *command):
+    """Runs a program during the `with` block, with a new log."""
+    Path(f"{name}.log").unlink(missing_ok=True)
+    process = start(name, *command)
+    try:
+        yield process
+    finally:
+        stop(process)
 
-    The kernel kills all processes that the program has started when it exits. `before` runs once, while the
-    host's network is still reachable.
-    """
-    if os.getpid() != 1:
-        before()
-        if "--install" in sys.argv:
-            sys.exit()
-        namespaces = ["--net", "--mount-proc", "--pid", "--fork", "--kill-child"]
-        os.execvp("unshare", ["unshare", *namespaces, sys.executable, "-u", *sys.argv])
-    run("ip", "link", "set", "lo", "up")
+
+@contextmanager
+def killed_afterwards():
+    """Kills the programs that were started in the `with` block, the latest first."""
+    earlier = len(_started)
+    try:
+        yield
+    finally:
+        while len(_started) > earlier:
+            kill(_started.pop())
+
+
+def stat_fields(pid):
+    """Returns the fields of /proc/PID/stat from the state on (proc(5)), or none if the process is gone."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return []
+
+
+def all_pids():
+    return [int(entry.name) for entry in Path("/proc").glob("[0-9]*")]
+
+
+def cpu_seconds(pid, with_children=False):
+    """Returns the CPU time of a process. `with_children` adds that of the children which it has waited for."""
+    fields = stat_fields(pid)
+    ticks = fields[11:15] if with_children else fields[11:13]
+    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+
+
+def memory_mb(pid, field):
+    """Returns a field of /proc/PID/status, such as VmRSS."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(re.search(rf"{field}:\s*(\d+)", status)[1]) / 1000
+
+
+def ip(script, *wrapper):
+    """Runs each line of `script` as arguments of ip(8)."""
+    run(*wrapper, "ip", "-batch", "-", input=script.strip())
+
+
+def replace_file(target, text):
+    """Makes a file of the host, such as /etc/resolv.conf, contain `text` within the sandbox."""
+    replacement = Path("/run", Path(target).name)
+    replacement.write_text(text)
+    run("mount", "--bind", replacement, target)
