@@ -1,21 +1,5 @@
-#!/usr/bin/env python3
-"""Tests the answers from the kernel (docs/kernel.md). herald must have the Cargo feature `kernel`.
+"""Tests the answers from the kernel (docs/kernel.md). herald must have the Cargo feature `kernel`."""
 
-usage: tests/e2e/kernel [PART…]
-
-  equal       random queries and changes, beside an agent without the kernel's answers
-  clients     dig, Unbound and glibc
-  agent       a client agent
-  routing     a service's own TTL, a tail, and a zone-aware name
-  ends        a reload, a frozen agent and a killed one
-  privileges  with no capabilities, and with only the documented ones
-  verifier    Debian's kernel, in QEMU, accepts the program
-
-HERALD_SEED repeats a run of `equal`.
-"""
-
-import contextlib
-import ctypes
 import itertools
 import json
 import os
@@ -24,107 +8,90 @@ import re
 import shutil
 import signal
 import socket
-import subprocess
-import sys
 import tempfile
 import time
-import urllib.request
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+from urllib.request import urlopen
 
-from machines import scratch
-from support import HERALD, ROOT, becomes, chosen_parts, eventually, install, isolate, run
-
-sys.path.append(str(ROOT / "target/peers/dnspython"))
 import dns.edns
 import dns.message
-import dns.query
+import pytest
 
-# The agents' ends of three veth pairs, and which ends leave checksums to the device. A receiver that does not
-# verifies them.
+from support import HERALD, PEERS, WORK, Agent, attempt, becomes, eventually, needs, run, start
+from support.processes import replace_file
+from support.sandbox import LIBC
+
+pytestmark = needs("ethtool")
+
+# Three veth pairs, and whether the agents' end and the client's end leave checksums to the device. A receiver that
+# does not, verifies them.
 LINKS = {"v1": ("on", "on"), "v2": ("off", "on"), "v3": ("off", "off")}
-DEBIAN_KERNEL = ROOT / "target/peers/vmlinuz"
-ON, OFF = 53, 8600
+IN_CLIENT = "ip", "netns", "exec", "client"
+DEBIAN_KERNEL = PEERS / "vmlinuz"
+# The DNS ports of an agent with the kernel's answers, and of one without.
+KERNEL_PORT = 53
+PLAIN_PORT = 8600
+WEB = "web.service.consul"
 NAMES = ["web.service", "a.web.service", "_web._tcp.service", "db.service.dc1", "n1.node", "n2.node.dc1", "no.service"]
 
 
-def connect_client_namespace():
+@pytest.fixture(autouse=True)
+def links():
+    """Connects the namespace `client`. On link N, the agents are 10.9.N.1 and fd09:N::1."""
     run("ip", "netns", "add", "client")
-    for number, (link, offloads) in enumerate(LINKS.items(), 1):
+    for number, (link, (own_offload, client_offload)) in enumerate(LINKS.items(), 1):
         run("ip", "link", "add", link, "type", "veth", "peer", "name", link, "netns", "client")
-        for host, (prefix, offload) in enumerate(zip([[], ["ip", "netns", "exec", "client"]], offloads), 1):
-            run(*prefix, "ip", "address", "add", f"10.9.{number}.{host}/24", "dev", link)
-            run(*prefix, "ip", "address", "add", f"fd09:{number}::{host}/64", "dev", link, "nodad")
-            run(*prefix, "ethtool", "-K", link, "tx", offload, "rx", offload)
-            run(*prefix, "ip", "link", "set", link, "up")
+        for host, wrapper, offload in (1, (), own_offload), (2, IN_CLIENT, client_offload):
+            run(*wrapper, "ip", "address", "add", f"10.9.{number}.{host}/24", "dev", link)
+            run(*wrapper, "ip", "address", "add", f"fd09:{number}::{host}/64", "dev", link, "nodad")
+            run(*wrapper, "ethtool", "-K", link, "tx", offload, "rx", offload)
+            run(*wrapper, "ip", "link", "set", link, "up")
 
 
-@contextlib.contextmanager
+@contextmanager
 def client_namespace():
-    enter = lambda file: ctypes.CDLL(None).setns(file.fileno(), 0)
     with open("/proc/self/ns/net") as own, open("/run/netns/client") as client:
-        assert enter(client) == 0
+        assert LIBC.setns(client.fileno(), 0) == 0
         yield
-        assert enter(own) == 0
+        assert LIBC.setns(own.fileno(), 0) == 0
 
 
-class Agent:
-    """An agent at 127.0.0.`number` that answers DNS on all addresses. The kernel answers for it on port `ON`."""
-
-    def __init__(self, number, port, *flags, wrapper=(), **dns_config):
-        self.ip, self.port, self.config, self.log = f"127.0.0.{number}", port, work / f"{number}.json", work / f"{number}.log"
-        self.configure(**dns_config)
-        flags = *(flags or ["-dev", "-node=s1"]), f"-bind={self.ip}", f"-client={self.ip}", f"-config-file={self.config}"
-        self.process = subprocess.Popen([*wrapper, HERALD, "agent", *flags], stdout=self.log.open("w"), stderr=subprocess.STDOUT)
-        eventually("there is a leader", lambda: json.loads(self.http("GET", "status/leader")))
-
-    def configure(self, **dns_config):
-        # An interface that is listed twice counts once.
-        dns_config["kernel_interfaces"] = ["lo", "lo", *LINKS] if self.port == ON else []
-        self.config.write_text(json.dumps({"addresses": {"dns": "::"}, "ports": {"dns": self.port}, "dns_config": dns_config}))
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, error, *_):
-        self.process.kill(), self.process.wait()
-        if error:
-            print(self.log.read_text()[-3000:])
-
-    def http(self, method, path, body=None):
-        request = urllib.request.Request(f"http://{self.ip}:8500/v1/{path}", body and json.dumps(body).encode(), method=method)
-        return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30).read().decode()
-
-    def register(self, node, address):
-        self.http("PUT", "catalog/register", {"Node": node, "Address": address, "Service": {"Service": "web", "Port": 80}})
-
-    def metric(self, name):
-        lines = self.http("GET", "agent/metrics?format=prometheus").splitlines()
-        return sum(float(line.split()[-1]) for line in lines if line.startswith(f"herald_{name}"))
-
-    @contextlib.contextmanager
-    def frozen(self):
-        """While the agent is stopped, only the kernel can answer."""
-        self.process.send_signal(signal.SIGSTOP)
-        os.waitpid(self.process.pid, os.WUNTRACED)
-        yield
-        self.process.send_signal(signal.SIGCONT)
-
-    def until_kernel_answers(self, lookup):
-        """Repeats `lookup` until it has succeeded while the agent was frozen, and returns that result."""
-
-        def attempt():
-            for _ in range(10):
-                lookup()
-            if self.metric("dns_kernel_questions"):
-                with self.frozen(), contextlib.suppress(AssertionError, OSError):
-                    return lookup()
-
-        return eventually("the kernel answers", attempt)
+def start_agent(port=KERNEL_PORT, name="s1", flags=("-dev",), wrapper=(), **dns_config):
+    """Starts an agent that answers DNS on all addresses. The kernel answers for it if it has `KERNEL_PORT`."""
+    uses_kernel = port == KERNEL_PORT
+    # An interface that is listed twice counts once.
+    dns_config["kernel_interfaces"] = ["lo", "lo", *LINKS] if uses_kernel else []
+    settings = {"addresses": {"dns": "::"}, "ports": {"dns": port}, "dns_config": dns_config}
+    address = "127.0.0.1" if uses_kernel else "127.0.0.2"
+    agent = Agent(name, address, *flags, settings=settings, wrapper=wrapper, label=f"port-{port}").start()
+    eventually("there is a leader", lambda: agent.get("status/leader"))
+    return agent
 
 
-def connect(ip, port, seconds=10):
-    with contextlib.nullcontext() if ip in ("127.0.0.1", "::1") else client_namespace():
-        client = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM)
-    client.connect((ip, port)), client.settimeout(seconds)
+def register(agent, node, address, **fields):
+    service = {"Service": "web", "Port": 80, **fields}
+    agent.put("catalog/register", {"Node": node, "Address": address, "Service": service})
+
+
+def answer_of_kernel(agent, lookup):
+    """Repeats `lookup` until it succeeds while the agent is frozen, when only the kernel can answer."""
+
+    def try_frozen():
+        for _ in range(10):
+            lookup()
+        assert agent.metric("herald_dns_kernel_questions")
+        with agent.frozen():
+            return lookup()
+
+    return eventually("the kernel answers", try_frozen)
+
+
+def connect(address, port, seconds=10):
+    with nullcontext() if address in ("127.0.0.1", "::1") else client_namespace():
+        client = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM)
+    client.connect((address, port))
+    client.settimeout(seconds)
     return client
 
 
@@ -133,159 +100,208 @@ def exchange(client, query):
     return client.recv(65535)
 
 
-def web(seconds=0.3, ip="10.9.1.1"):
-    """Returns the A records of `web` at port `ON` as (address, TTL), in their order."""
-    with connect(ip, ON, seconds) as client:
-        response = exchange(client, dns.message.make_query("web.service.consul", "A").to_wire())
-    return [(str(it[0]), it.ttl) for it in dns.message.from_wire(response, one_rr_per_rrset=True).answer]
+def web(seconds=0.3, address="10.9.1.1"):
+    """Returns the A records of `web` at `KERNEL_PORT` as (address, TTL), in their order."""
+    with connect(address, KERNEL_PORT, seconds) as client:
+        response = exchange(client, dns.message.make_query(WEB, "A").to_wire())
+    return [(str(rrset[0]), rrset.ttl) for rrset in dns.message.from_wire(response, one_rr_per_rrset=True).answer]
 
 
 def content(response):
     """Returns everything in a response but the order of its records, and the serial in an SOA record."""
     message = dns.message.from_wire(response, one_rr_per_rrset=True)
-    records = [sorted(str(it).split(" SOA ")[0] for it in section) for section in message.sections]
-    return response[:12], records, message.edns, message.ednsflags, message.payload, [str(it) for it in message.options]
+    records = [sorted(str(rrset).split(" SOA ")[0] for rrset in section) for section in message.sections]
+    options = [str(option) for option in message.options]
+    return response[:12], records, message.edns, message.ednsflags, message.payload, options
 
 
 def random_query(name, kind, variant):
     """Returns a query with a random ID and spelling. `variant` selects its flags and options."""
-    name = "".join(random.choice([it, it.upper()]) for it in name + ".consul")
-    cookie, subnet = dns.edns.GenericOption(10, random.randbytes(8)), dns.edns.ECSOption("10.1.0.0", 16)
+    spelling = "".join(random.choice([letter, letter.upper()]) for letter in f"{name}.consul")
+    cookie = dns.edns.GenericOption(10, random.randbytes(8))
     options = [
         {},
         {"use_edns": 0, "payload": random.choice([512, 1232, 4096])},
         {"use_edns": 0, "want_dnssec": True, "options": [cookie], "flags": 0x30},
-        {"use_edns": 0, "options": [subnet]},
+        {"use_edns": 0, "options": [dns.edns.ECSOption("10.1.0.0", 16)]},
     ]
-    return dns.message.make_query(name, kind, **options[variant]).to_wire()
+    return dns.message.make_query(spelling, kind, **options[variant]).to_wire()
 
 
 def random_change():
+    """Returns the path and the body of a request."""
     pick = random.choice
-    node, instance = pick(["n1", "n2", "n3"]), pick(["i1", "i2"])
-    register = {"Node": node, "Address": pick(["10.0.0.1", "10.0.0.2", "fd00::3"]), "SkipNodeUpdate": random.random() < 0.6}
-    service = {"ID": instance, "Service": pick(["web", "web", "db"]), "Tags": [pick("ab")], "Port": pick([80, 81])}
-    check = {"CheckID": "c", "Name": "c", "Status": pick(["passing", "passing", "warning", "critical"])}
-    return pick(
-        [("register", {**register, "Service": {**service, "Address": pick(["", "", "10.0.1.1", "fd00::4", "n1.node.consul"])}})] * 4
-        + [("register", {**register, "Check": check}), ("deregister", {"Node": node, "ServiceID": pick([instance, instance, ""])})]
-    )
+    node = pick(["n1", "n2", "n3"])
+    instance = pick(["i1", "i2"])
+    [kind] = random.choices(["service", "check", "removal"], weights=[4, 1, 1])
+    if kind == "removal":
+        return "catalog/deregister", {"Node": node, "ServiceID": pick([instance, instance, ""])}
+    body = {"Node": node, "Address": pick(["10.0.0.1", "10.0.0.2", "fd00::3"]), "SkipNodeUpdate": random.random() < 0.6}
+    if kind == "check":
+        body["Check"] = {"CheckID": "c", "Name": "c", "Status": pick(["passing", "passing", "warning", "critical"])}
+    else:
+        body["Service"] = {
+            "ID": instance,
+            "Service": pick(["web", "web", "db"]),
+            "Tags": [pick("ab")],
+            "Port": pick([80, 81]),
+            "Address": pick(["", "", "10.0.1.1", "fd00::4", "n1.node.consul"]),
+        }
+    return "catalog/register", body
 
 
-def equal():
-    seed = int(os.environ.get("HERALD_SEED", random.getrandbits(32)))
+def test_answers_equal_those_of_an_agent_without_the_kernel():
+    """HERALD_SEED repeats a run."""
+    seed = int(os.environ.get("HERALD_SEED", str(random.getrandbits(32))))
+    print(f"HERALD_SEED={seed}")
     random.seed(seed)
     # Beyond this limit, two answers would hold different instances.
-    with Agent(1, ON, udp_answer_limit=8) as on, Agent(2, OFF, udp_answer_limit=8) as off:
-        addresses = ["127.0.0.1", "::1"] + [it for n in range(1, 4) for it in (f"10.9.{n}.1", f"fd09:{n}::1")]
-        clients = [(connect(it, ON), connect(it, OFF)) for it in addresses]
-        questions, sent = list(itertools.product(NAMES, ["A", "AAAA", "SRV"], range(4))), 0
-        for step in range(60):
-            path, body = random_change()
-            # The agent with the kernel's answers comes last, so that the queries follow its change at once.
-            for agent in off, on:
-                agent.http("PUT", f"catalog/{path}", body)
-            # Four rounds make a question frequent, and the table is renewed every 250 ms.
-            until, rounds = time.monotonic() + 0.3, 0
-            while time.monotonic() < until or rounds < 4:
-                for question in random.sample(questions, len(questions)):
-                    query, pair = random_query(*question), random.choice(clients)
-                    actual, expected = (exchange(it, query) for it in pair)
-                    assert actual == expected or content(actual) == content(expected), (
-                        f"seed {seed}, step {step}, {question} at {pair[0].getpeername()}:\n{content(actual)}\n{content(expected)}"
-                    )
-                rounds, sent = rounds + 1, sent + len(questions)
-        becomes(sent, lambda: on.metric("dns_queries_total"))
-        answered = on.metric("dns_kernel_answers_total")
-        assert answered > sent / 20, f"seed {seed}: the kernel answered only {answered} of {sent} queries"
-        print(f"{sent} queries around 60 changes had equal answers; the kernel sent {answered:.0f}")
-        on.register("n9", "10.0.0.9")
-        for address in addresses:
-            on.until_kernel_answers(lambda: web(ip=address))
+    agent = start_agent(udp_answer_limit=8)
+    plain = start_agent(PLAIN_PORT, udp_answer_limit=8)
+    addresses = ["127.0.0.1", "::1"]
+    for number in 1, 2, 3:
+        addresses += f"10.9.{number}.1", f"fd09:{number}::1"
+    clients = [(connect(address, KERNEL_PORT), connect(address, PLAIN_PORT)) for address in addresses]
+    questions = list(itertools.product(NAMES, ["A", "AAAA", "SRV"], range(4)))
+    sent = 0
+    for step in range(60):
+        path, body = random_change()
+        # The agent with the kernel's answers comes last, so that the queries follow its change at once.
+        plain.put(path, body)
+        agent.put(path, body)
+        # Four rounds make a question frequent, and the table is renewed every 250 ms.
+        until = time.monotonic() + 0.3
+        rounds = 0
+        while time.monotonic() < until or rounds < 4:
+            for question in random.sample(questions, len(questions)):
+                query = random_query(*question)
+                to_kernel, to_plain = random.choice(clients)
+                actual = exchange(to_kernel, query)
+                expected = exchange(to_plain, query)
+                if actual != expected:
+                    assert content(actual) == content(expected), f"step {step}, {question}, {to_kernel.getpeername()}"
+            rounds += 1
+            sent += len(questions)
+    becomes(sent, lambda: agent.metric("herald_dns_queries_total"))
+    answered = agent.metric("herald_dns_kernel_answers_total")
+    assert answered > sent / 20
+    print(f"{sent} queries around 60 changes had equal answers; the kernel sent {answered:.0f}")
+    register(agent, "n9", "10.0.0.9")
+    for address in addresses:
+        answer_of_kernel(agent, lambda: web(address=address))
 
 
-def clients():
-    with Agent(1, ON) as agent:
-        expected = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-        for number, address in enumerate(expected):
-            agent.register(f"n{number}", address)
-        inside = "ip", "netns", "exec", "client"
-        (work / "resolv.conf").write_text("nameserver 10.9.3.1\noptions timeout:1 attempts:1\n")
-        run("mount", "--bind", work / "resolv.conf", "/etc/resolv.conf")
-        (work / "unbound.conf").write_text(
-            f'server:\n interface: 127.0.0.1@5353\n username: ""\n chroot: ""\n pidfile: ""\n use-caps-for-id: yes\n'
-            f' module-config: "iterator"\n do-not-query-localhost: no\nforward-zone:\n name: consul\n forward-addr: 127.0.0.1@{ON}\n'
-        )
-        unbound = subprocess.Popen(["unbound", "-d", "-c", work / "unbound.conf"])
-        dig = "dig", "+short", "+tries=1", "+time=1", "wEb.service.consul"
-        lookups = {
-            "dig over IPv4": [*inside, *dig, "@10.9.2.1"],
-            "dig over IPv6": [*inside, *dig, "@fd09:3::1"],
-            "Unbound": [*dig, "@127.0.0.1", "-p", "5353"],
-            "glibc": [*inside, "getent", "ahosts", "web.service.consul"],
-        }
-        for client, command in lookups.items():
-            lookup = lambda: sorted({line.split()[0] for line in run(*command).splitlines()})
-            if client == "Unbound":
-                # Unbound caches even an answer without a TTL for a moment, so another client makes its question frequent.
-                same = dns.message.make_query("web.service.consul", "A", want_dnssec=True).to_wire()
-                with connect("127.0.0.1", ON, 0.3) as other:
-                    agent.until_kernel_answers(lambda: exchange(other, same))
-                with agent.frozen():
-                    assert lookup() == expected
-            else:
-                assert agent.until_kernel_answers(lookup) == expected
-            print(f"{client} accepts the kernel's answer")
-        unbound.kill()
-        agent.until_kernel_answers(web)
-        with agent.frozen():
-            firsts = {web()[0][0] for _ in range(100)}
-        assert len(firsts) > 1, firsts
+UNBOUND_SETTINGS = f"""
+server:
+    interface: 127.0.0.1@5353
+    username: ""
+    chroot: ""
+    pidfile: ""
+    use-caps-for-id: yes
+    module-config: "iterator"
+    do-not-query-localhost: no
+forward-zone:
+    name: consul
+    forward-addr: 127.0.0.1@{KERNEL_PORT}
+"""
 
 
-def agent():
-    with Agent(2, OFF) as server, Agent(1, ON, "-node=c1", f"-data-dir={work}/c1", "-retry-join=127.0.0.2") as client:
-        over_tcp = lambda: [str(it) for it in dns.query.tcp(dns.message.make_query("web.service.consul", "A"), "127.0.0.1").answer[0]]
-        for number in range(1, 11):
-            server.register("n1", address := f"10.0.0.{number}")
-            while over_tcp() != [address]:
-                pass
-            # The kernel is never behind the agent's own sockets.
-            assert web(10) == [(address, 0)]
-            assert client.until_kernel_answers(web) == [(address, 0)]
-        print("a client agent's kernel follows 10 changes")
+@needs("bind9-dnsutils", "unbound")
+def test_dig_unbound_and_glibc_accept_the_answers():
+    def addresses_from(*command):
+        return sorted({line.split()[0] for line in run(*command).splitlines()})
+
+    agent = start_agent()
+    expected = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+    for number, address in enumerate(expected):
+        register(agent, f"n{number}", address)
+    replace_file("/etc/resolv.conf", "nameserver 10.9.3.1\noptions timeout:1 attempts:1\n")
+    Path("unbound.conf").write_text(UNBOUND_SETTINGS)
+    start("unbound", "unbound", "-d", "-c", WORK / "unbound.conf")
+    dig = "dig", "+short", "+tries=1", "+time=1", "wEb.service.consul"
+    for command in [*dig, "@10.9.2.1"], [*dig, "@fd09:3::1"], ["getent", "ahosts", WEB]:
+        assert answer_of_kernel(agent, lambda: addresses_from(*IN_CLIENT, *command)) == expected
+
+    # Unbound caches even an answer without a TTL for a moment, so another client makes its question frequent.
+    same_question = dns.message.make_query(WEB, "A", want_dnssec=True).to_wire()
+    with connect("127.0.0.1", KERNEL_PORT, 0.3) as other:
+        answer_of_kernel(agent, lambda: exchange(other, same_question))
+    with agent.frozen():
+        assert addresses_from(*dig, "@127.0.0.1", "-p", "5353") == expected
 
 
-def ends():
-    with Agent(1, ON) as agent:
-        agent.register("n1", "10.0.0.1")
-        agent.until_kernel_answers(web)
-        agent.configure(service_ttl={"*": "7s"})
-        agent.http("PUT", "agent/reload")
+def test_order_of_the_records_varies():
+    agent = start_agent()
+    for number in 1, 2, 3:
+        register(agent, f"n{number}", f"10.0.0.{number}")
+    answer_of_kernel(agent, web)
+    with agent.frozen():
+        assert len({web()[0] for _ in range(100)}) > 1
+
+
+def test_kernel_is_never_behind_the_sockets_of_a_client_agent():
+    server = start_agent(PLAIN_PORT)
+    client = start_agent(name="c1", flags=[f"-retry-join={server.address}"])
+    for number in range(1, 11):
+        address = f"10.0.0.{number}"
+        register(server, "n1", address)
+        # Without a pause, so that the query over UDP follows the change at once.
+        deadline = time.monotonic() + 60
+        while client.lookup(WEB, tcp=True).values != [address]:
+            assert time.monotonic() < deadline
+        assert web(10) == [(address, 0)]
+        assert answer_of_kernel(client, web) == [(address, 0)]
+
+
+def test_own_ttls_the_query_log_and_zones_stay_right():
+    agent = start_agent(locality={"min_instances": 1, "networks": {"10.9.1.0/24": "eu/a", "10.9.2.0/24": "eu/b"}})
+    register(agent, "a", "10.0.0.1", Meta={"dns-ttl": "7s"}, Locality={"Region": "eu", "Zone": "a"})
+    assert answer_of_kernel(agent, web) == [("10.0.0.1", 7)]
+    with urlopen(f"{agent.url}/v1/agent/dns/queries", timeout=10) as tail:
+        # Each line takes up to 100 ms, so the name has time to become frequent again.
+        for _ in range(20):
+            assert all(web(10) for _ in range(10))
+            assert all(json.loads(tail.readline())["Name"] == WEB for _ in range(10))
+    answer_of_kernel(agent, web)
+    register(agent, "b", "10.0.0.2", Meta={"dns-locality": "zone"}, Locality={"Region": "eu", "Zone": "b"})
+    for _ in range(2000):
         assert web(10) == [("10.0.0.1", 7)]
-        for end in signal.SIGSTOP, signal.SIGKILL:
-            agent.until_kernel_answers(web)
-            agent.process.send_signal(end)
-            began = last = time.monotonic()
-            with contextlib.suppress(OSError):
-                while (sent := time.monotonic()) < began + 3 and web():
-                    last = sent
-            print(f"after {end.name}, the kernel answered for {last - began:.2f} s")
-            assert last - began < 1
-            agent.process.send_signal(signal.SIGCONT)
+        assert web(10, "10.9.2.1") == [("10.0.0.2", 7)]
 
 
-def privileges():
-    only = lambda capabilities: ["setpriv", f"--bounding-set=-all,+net_bind_service{capabilities}"]
-    with Agent(1, ON, wrapper=only("")) as agent:
-        agent.register("n1", "10.0.0.1")
-        assert web(10) == [("10.0.0.1", 0)]
-        (line,) = (it for it in agent.log.read_text().splitlines() if "kernel_interfaces" in it)
-        assert "CAP_BPF and CAP_NET_ADMIN" in line, line
-        print(line)
-    with Agent(1, ON, wrapper=only(",+bpf,+net_admin")) as agent:
-        agent.register("n1", "10.0.0.1")
-        agent.until_kernel_answers(web)
+def test_answers_end_with_a_reload_a_freeze_and_a_kill():
+    agent = start_agent()
+    register(agent, "n1", "10.0.0.1")
+    answer_of_kernel(agent, web)
+    agent.settings["dns_config"]["service_ttl"] = {"*": "7s"}
+    agent.write_configuration()
+    agent.put("agent/reload")
+    assert web(10) == [("10.0.0.1", 7)]
+    for end in signal.SIGSTOP, signal.SIGKILL:
+        answer_of_kernel(agent, web)
+        agent.process.send_signal(end)
+        began = time.monotonic()
+        last_answered = 0
+        with suppress(OSError):
+            while (elapsed := time.monotonic() - began) < 3 and web():
+                last_answered = elapsed
+        print(f"after {end.name}, the kernel answered for {last_answered:.2f} s")
+        assert last_answered < 1
+        agent.process.send_signal(signal.SIGCONT)
+
+
+def test_agent_without_capabilities_says_so_once_and_answers_itself():
+    agent = start_agent(wrapper=["setpriv", "--bounding-set=-all,+net_bind_service"])
+    register(agent, "n1", "10.0.0.1")
+    assert web(10) == [("10.0.0.1", 0)]
+    [line] = [line for line in agent.read_log().splitlines() if "kernel_interfaces" in line]
+    assert "CAP_BPF and CAP_NET_ADMIN" in line
+
+
+def test_documented_capabilities_are_enough():
+    agent = start_agent(wrapper=["setpriv", "--bounding-set=-all,+net_bind_service,+bpf,+net_admin"])
+    register(agent, "n1", "10.0.0.1")
+    assert answer_of_kernel(agent, web)
 
 
 def fetch_kernel():
@@ -293,65 +309,43 @@ def fetch_kernel():
     if DEBIAN_KERNEL.exists():
         return
     package = re.search(r"Depends: (\S+)", run("apt-cache", "depends", "linux-image-cloud-amd64"))[1]
-    DEBIAN_KERNEL.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
-        run("sh", "-ec", f"apt-get download {package}; dpkg-deb --extract *.deb .; cp boot/vmlinuz-* '{DEBIAN_KERNEL}'", cwd=folder)
+        script = f"apt-get download {package}; dpkg-deb --extract *.deb .; cp boot/vmlinuz-* '{DEBIAN_KERNEL}'"
+        run("sh", "-ec", script, cwd=folder)
 
 
-def verifier():
+# Loads the program with all capabilities, and with the documented ones.
+INIT = """#!/bin/busybox sh
+/bin/busybox --install /bin
+mkdir -p /dev /proc /sys
+mount -t devtmpfs dev /dev; mount -t proc proc /proc; mount -t sysfs sysfs /sys
+ip link set lo up
+for capabilities in +all -all,+bpf,+net_admin; do
+    /bin/setpriv --bounding-set=$capabilities \\
+        /bin/herald agent -dev -hcl 'dns_config { kernel_interfaces = ["lo"] }' >log 2>&1 &
+    until grep -s " kernel: " log || ! kill -0 $!; do sleep 1; done
+    kill -9 $!; wait; rm log
+done
+echo "booted Linux $(uname -r)"
+poweroff -f
+"""
+
+
+@needs("busybox-static", "cpio", "qemu-system-x86", fetch_kernel)
+def test_verifier_of_debians_kernel_accepts_the_program():
     """Older verifiers know less about a program's values. Debian 12 has Linux 6.1, which can load but not attach it."""
-    programs, root = [HERALD, shutil.which("busybox"), shutil.which("setpriv")], work / "root"
-    libraries = re.findall(r"(/\S+) \(0x", subprocess.run(["ldd", *programs], capture_output=True, text=True).stdout)
-    for source, target in [(it, f"bin/{name}") for it, name in zip(programs, ["herald", "busybox", "setpriv"])] + [(it, it[1:]) for it in libraries]:
+    root = WORK / "root"
+    files = {"bin/herald": HERALD, "bin/busybox": shutil.which("busybox"), "bin/setpriv": shutil.which("setpriv")}
+    for library in re.findall(r"(/\S+) \(0x", attempt("ldd", *files.values()).stdout):
+        files[library.lstrip("/")] = library
+    for target, source in files.items():
         (root / target).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(source, root / target)
-    (root / "init").write_text("""#!/bin/busybox sh
-        /bin/busybox --install /bin
-        mkdir -p /dev /proc /sys; mount -t devtmpfs dev /dev; mount -t proc proc /proc; mount -t sysfs sysfs /sys; ip link set lo up
-        for capabilities in +all -all,+bpf,+net_admin; do
-            /bin/setpriv --bounding-set=$capabilities /bin/herald agent -dev -hcl 'dns_config { kernel_interfaces = ["lo"] }' >log 2>&1 &
-            until grep -s " kernel: " log || ! kill -0 $!; do sleep 1; done
-            kill -9 $!; wait; rm log
-        done
-        echo "booted Linux $(uname -r)"; poweroff -f""")
+    (root / "init").write_text(INIT)
     (root / "init").chmod(0o755)
     run("sh", "-c", "find . | cpio --quiet -o -H newc >../initrd", cwd=root)
-    boot = "-kernel", DEBIAN_KERNEL, "-initrd", work / "initrd", "-append", "console=ttyS0 quiet panic=-1"
-    console = run("qemu-system-x86_64", "-m", 1024, "-cpu", "max", "-nic", "none", "-nographic", "-no-reboot", *boot, stdin=subprocess.DEVNULL)
+    machine = "-m", 1024, "-cpu", "max", "-nic", "none", "-nographic", "-no-reboot"
+    boot = "-kernel", DEBIAN_KERNEL, "-initrd", "initrd", "-append", "console=ttyS0 quiet panic=-1"
+    console = run("qemu-system-x86_64", *machine, *boot, input="")
     assert len(re.findall("cannot attach the program|the kernel answers", console)) == 2, console
-    print(re.search(r"booted (Linux \S+)", console)[1], "accepts the program, with all capabilities and with the documented ones")
-
-
-def routing():
-    with Agent(1, ON, locality={"min_instances": 1, "networks": {"10.9.1.0/24": "eu/a", "10.9.2.0/24": "eu/b"}}) as server:
-
-        def register(zone, address, **meta):
-            service = {"Service": "web", "Meta": meta, "Locality": {"Region": "eu", "Zone": zone}}
-            server.http("PUT", "catalog/register", {"Node": zone, "Address": address, "Service": service})
-
-        register("a", "10.0.0.1", **{"dns-ttl": "7s"})
-        assert server.until_kernel_answers(web) == [("10.0.0.1", 7)]
-        request = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
-        with request(f"http://{server.ip}:8500/v1/agent/dns/queries", timeout=10) as tail:
-            # Each line takes up to 100 ms, so the name has time to become frequent again.
-            for _ in range(20):
-                assert all(web(10) for _ in range(10))
-                assert all(json.loads(tail.readline())["Name"] == "web.service.consul" for _ in range(10))
-        server.until_kernel_answers(web)
-        register("b", "10.0.0.2", **{"dns-locality": "zone"})
-        for _ in range(2000):
-            assert (web(10), web(10, "10.9.2.1")) == ([("10.0.0.1", 7)], [("10.0.0.2", 7)])
-        print("a tail sees all 200 queries for a frequent name, and a zone-aware one stays right for 4,000")
-
-
-PARTS = {it.__name__: it for it in (equal, clients, agent, routing, ends, privileges, verifier)}
-
-if __name__ == "__main__":
-    parts = chosen_parts(PARTS, __doc__)
-    packages = "bind9-dnsutils", "busybox-static", "cpio", "ethtool", "iproute2", "qemu-system-x86", "unbound"
-    isolate(lambda: (install(*packages), fetch_kernel()))
-    work = scratch()
-    connect_client_namespace()
-    for part in parts or PARTS:
-        print(f"--- {part}")
-        PARTS[part]()
+    print(re.search(r"booted (Linux \S+)", console)[1], "accepts the program")
