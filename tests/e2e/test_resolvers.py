@@ -1,11 +1,8 @@
-#!/usr/bin/env python3
 """Resolves through real resolvers that are set up as docs/resolvers.md says.
 
-Each resolver runs with Debian's configuration in a private copy of /etc. A second network namespace simulates
-the internet: Knot DNS serves a signed root zone there, on all addresses, and its key replaces the real root trust anchor.
+Each resolver runs with Debian's configuration in a private copy of /etc. A second network namespace simulates the
+internet: Knot DNS serves a signed root zone there, on all addresses, and its key replaces the real root trust anchor.
 The first run builds CoreDNS with Go, which takes about a minute.
-
-  tests/e2e/resolvers [forwarding] [rate-limit]    default: both
 """
 
 import ctypes
@@ -15,28 +12,28 @@ import shutil
 import socket
 import struct
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 
-import pages
-from support import HERALD, ROOT, chosen_parts, eventually, install, isolate, run
+import pytest
 
-PAGE = ROOT / "docs/resolvers.md"
-MARKER = "run by tests/e2e/resolvers"
-PEERS = ROOT / "target/peers"
+from support import PEERS, ROOT, Agent, eventually, kill, needs, pages, run, start
+from support.machines import use_private_etc
+from support.processes import ip
+
+PAGE = "docs/resolvers.md"
 RESOLVED = PEERS / "systemd-resolved"
 COREDNS_VERSION = "1.13.1"
 COREDNS = PEERS / f"coredns-{COREDNS_VERSION}"
 UPSTREAM = "198.41.0.4"
 WEB = "web.service.consul"
-PUBLIC_AGENT, PUBLIC_CLIENT = "203.0.113.53", "198.51.100.7"
+PUBLIC_AGENT = "203.0.113.53"
+PUBLIC_CLIENT = "198.51.100.7"
 ROOT_ZONE = f"""
 . SOA a.root-servers.net. admin.root-servers.net. 1 3600 600 86400 3600
 . NS a.root-servers.net.
@@ -57,7 +54,6 @@ class Resolver:
     stale_seconds: int = 0
 
 
-PARTS = ["forwarding", "rate-limit"]
 EMPTY_TRUNCATED_ANSWERS = {"dnsmasq"}
 FOLLOW_HOST_NAMES = {"systemd-resolved", "unbound", "bind", "pdns-recursor"}
 SUPPORT_TLS = {"systemd-resolved", "unbound", "knot-resolver"}
@@ -126,12 +122,35 @@ def write(path, text):
     Path(path).write_text(text)
 
 
-def make_folders_private():
-    for folder in "/run", "/var/lib/unbound", "/var/cache/bind", "/var/cache/knot-resolver", "/var/lib/knot-resolver":
+@pytest.fixture(params=RESOLVERS, ids=lambda resolver: resolver.name)
+def resolver(request):
+    """Each resolver in turn, on a machine that reaches the simulated internet. It does not run yet."""
+    # The resolvers run as users of their own.
+    os.chmod("/run", 0o777)
+    for folder in "/var/lib/unbound", "/var/cache/bind", "/var/cache/knot-resolver", "/var/lib/knot-resolver":
         run("mount", "-t", "tmpfs", "-o", "mode=777", "tmpfs", folder)
-    run("cp", "-a", "/etc", "/usr/share/dns", "/run")
-    run("mount", "--bind", "/run/etc", "/etc")
+    use_private_etc()
+    run("cp", "-a", "/usr/share/dns", "/run")
     run("mount", "--bind", "/run/dns", "/usr/share/dns")
+    start_internet()
+    configure_machine()
+    return request.param
+
+
+needs_resolvers = needs(
+    "dnsmasq-base",
+    "unbound",
+    "bind9",
+    "knot-resolver",
+    "pdns-recursor",
+    "knot",
+    "bind9-dnsutils",
+    "dns-root-data",
+    "libsystemd-shared",
+    "curl",
+    unpack_resolved,
+    build_coredns,
+)
 
 
 def start_internet():
@@ -142,21 +161,17 @@ def start_internet():
         "server:\n  rundir: /run/root\n  listen: 0.0.0.0@53\ndatabase:\n  storage: /run/root\n"
         "zone:\n  - domain: .\n    file: /run/root/root.zone\n    dnssec-signing: on\n",
     )
-    for command in (
-        "netns add internet",
-        "link add uplink type veth peer name downlink netns internet",
-        "address add 192.0.2.2/24 dev uplink",
-        "link set uplink up",
-        "route add default via 192.0.2.1",
-        "-n internet address add 192.0.2.1/24 dev downlink",
-        "-n internet link set downlink up",
-        "-n internet link set lo up",
-        "-n internet route add local 128.0.0.0/1 dev lo",
-    ):
-        run("ip", *command.split())
-    subprocess.Popen("ip netns exec internet knotd -c /run/root/knot.conf".split(), stdout=subprocess.DEVNULL)
-    keys = lambda: run("dig", "+short", "+nosplit", "+time=1", f"@{UPSTREAM}", ".", "DNSKEY")
-    key = eventually("the root has a key", lambda: re.search(r"^257 3 13 (\S+)", keys(), re.M))[1]
+    ip("""netns add internet
+        link add uplink type veth peer name downlink netns internet
+        address add 192.0.2.2/24 dev uplink
+        link set uplink up
+        route add default via 192.0.2.1""")
+    internet = "ip", "netns", "exec", "internet"
+    ip("address add 192.0.2.1/24 dev downlink\nlink set downlink up\nlink set lo up", *internet)
+    ip("route add local 128.0.0.0/1 dev lo", *internet)
+    start("root", *internet, "knotd", "-c", "/run/root/knot.conf")
+    query = "dig", "+short", "+nosplit", "+time=1", f"@{UPSTREAM}", ".", "DNSKEY"
+    key = eventually("the root has a key", lambda: re.search(r"^257 3 13 (\S+)", run(*query), re.M))[1]
     for path in "/usr/share/dns/root.key", "/var/lib/unbound/root.key":
         write(path, f". 3600 IN DNSKEY 257 3 13 {key}\n")
     write("/etc/bind/bind.keys", f'trust-anchors {{ . initial-key 257 3 13 "{key}"; }};\n')
@@ -174,27 +189,9 @@ def configure_machine():
     shutil.copy(next(RESOLVED.glob("**/systemd/systemd-resolved")), "/run/resolved")
     if "systemd-resolve:" not in Path("/etc/passwd").read_text():
         run("useradd", "--system", "--no-log-init", "systemd-resolve")
-    for folder in "/etc/dnsmasq.d", "/run/named", "/run/bin":
+    for folder in "/etc/dnsmasq.d", "/run/named":
         os.makedirs(folder, exist_ok=True)
     os.chmod("/run/named", 0o777)
-    os.symlink(HERALD, "/run/bin/herald")
-    os.environ["PATH"] = f"/run/bin:{os.environ['PATH']}"
-
-
-@contextmanager
-def running(command):
-    """Runs a program, and shows the end of its log if the `with` block fails."""
-    with tempfile.TemporaryFile("w+") as log:
-        process = subprocess.Popen(command.split(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        try:
-            yield
-        except Exception:
-            log.seek(0)
-            print(f"--- {command}\n", *log.readlines()[-25:], sep="", file=sys.stderr)
-            raise
-        finally:
-            process.kill()
-            process.wait()
 
 
 @contextmanager
@@ -205,9 +202,10 @@ def serving(resolver):
         return
     for file in Path("/var/cache/knot-resolver").glob("*.mdb"):
         file.unlink()
-    with running(resolver.command):
-        eventually("the resolver answers", lambda: ask(resolver, "www.outside.org") == "192.0.3.80", 20)
-        yield
+    process = start(resolver.name, *resolver.command.split())
+    eventually("the resolver answers", lambda: ask(resolver, "www.outside.org") == "192.0.3.80", 20)
+    yield
+    kill(process)
 
 
 def dig(resolver, *question):
@@ -239,7 +237,7 @@ def ask_glibc(name, kind):
 
 
 def register(name, address):
-    run("herald", "services", "register", f"-name={name}", f"-address={address}", "-port=8080")
+    return run("herald", "services", "register", f"-name={name}", f"-address={address}", "-port=8080")
 
 
 def expect_answers(resolver):
@@ -257,10 +255,9 @@ def expect_answers(resolver):
         ("10.1.0.1", "PTR", "web.service.dc1.consul"),
         ("10.1.9.9", "PTR", "NXDOMAIN"),
     ):
-        answer = ask(resolver, name, kind)
-        assert answer == expected, f"{resolver.name}: {name} {kind} is {answer}, not {expected}"
-    follows = ask(resolver, "hosted.service.consul") == "192.0.3.80"
-    assert follows == (resolver.name in FOLLOW_HOST_NAMES), f"{resolver.name} follows a CNAME: {follows}"
+        assert ask(resolver, name, kind) == expected
+    follows_host_name = ask(resolver, "hosted.service.consul") == "192.0.3.80"
+    assert follows_host_name == (resolver.name in FOLLOW_HOST_NAMES)
     if resolver.validates:
         assert re.search(r"flags:[^;]* ad", dig(resolver, "+dnssec", "www.outside.org")), "validation is off"
 
@@ -270,19 +267,19 @@ def time_change(resolver, agent, service, address):
     name = f"{service}.service.consul"
     ask(resolver, name)
     register(service, address)
-    eventually("the agent has the change", lambda: run("dig", "+short", *agent, name) == address)
-    start = time.monotonic()
+    eventually("the agent has the change", lambda: agent.lookup(name).values == [address])
+    began = time.monotonic()
     # Resolvers count in whole seconds, so a TTL of 0 may last until the next second begins.
     eventually(f"{resolver.name} sees {name}", lambda: ask(resolver, name) == address, resolver.stale_seconds + 2)
-    return time.monotonic() - start
+    return time.monotonic() - began
 
 
-@cache
-def dead_agents(port):
+def simulate_dead_agents(port):
     """Simulates agents that have exited, are silent or answer SERVFAIL. Returns their addresses."""
-    silent, failing = socket.socket(type=socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_DGRAM)
+    silent = socket.socket(type=socket.SOCK_DGRAM)
     silent.bind(("127.0.0.3", port))
     silent.detach()
+    failing = socket.socket(type=socket.SOCK_DGRAM)
     failing.bind(("127.0.0.4", port))
 
     def fail_all():
@@ -290,31 +287,30 @@ def dead_agents(port):
             query, client = failing.recvfrom(1500)
             reply = query[:2] + bytes([query[2] | 0x84, 2]) + query[4:]
             # A real agent that is not ready holds the query for a second before it fails. This one waits less.
-            threading.Timer(0.3, failing.sendto, [reply, client]).start()
+            threading.Timer(0.3, failing.sendto, [reply, client]).began()
 
-    threading.Thread(target=fail_all, daemon=True).start()
+    threading.Thread(target=fail_all, daemon=True).began()
     return {"ended": "127.0.0.2", "silent": "127.0.0.3", "failing": "127.0.0.4"}
 
 
-def time_fail_over(resolver, before, servers):
+def time_fail_over(resolver, original, servers):
     """Returns the seconds that the slowest of five lookups takes. None of them may fail."""
     flags = [f"-dns-addr={server}" for server in servers]
     snippet = run("herald", "forward-config", resolver.name, *flags) + "\n"
-    write(resolver.file, snippet + before if resolver.name == "resolv.conf" else before + snippet)
+    write(resolver.file, snippet + original if resolver.name == "resolv.conf" else original + snippet)
     with serving(resolver):
         seconds = []
         for _ in range(5):
-            start = time.monotonic()
-            answer = ask(resolver, WEB)
-            assert answer == "10.1.0.2", f"{resolver.name} with {servers} gives {answer}"
-            seconds.append(time.monotonic() - start)
+            began = time.monotonic()
+            assert ask(resolver, WEB) == "10.1.0.2", servers
+            seconds.append(time.monotonic() - began)
             if seconds[-1] > 1:
                 break
         return max(seconds)
 
 
 def create_certificate():
-    """Creates a certificate for the agent in /run/tls/agent.pem. The first call also creates a CA that the machine trusts."""
+    """Creates the agent's certificate /run/tls/agent.pem. The first call also creates a CA that the machine trusts."""
     folder = Path("/run/tls")
     if not folder.exists():
         folder.mkdir()
@@ -325,143 +321,141 @@ def create_certificate():
         (folder / f"dc1-server-consul-0{suffix}").rename(folder / f"agent{suffix}")
 
 
-def test_tls(resolver, before):
-    """Makes eight lookups at once over TLS: at the start, after the agent has closed the idle connection, and after a renewal."""
-    create_certificate()
-    # Plain DNS is on another address, so a resolver that does not use TLS gets no answer.
-    write(
-        "/run/tls/agent.hcl",
-        'cert_file = "/run/tls/agent.pem", key_file = "/run/tls/agent-key.pem"\n'
-        'ports { dns_tls = 8853 }\naddresses { dns = "127.0.0.5" }\n',
-    )
-    is_idle = lambda: not run("ss", "-Htn", "state", "established", "sport = 8853")
-
-    def expect_lookups(generation):
-        names = [f"{generation}{number}" for number in range(8)]
-        for name in names:
-            register(name, "10.1.0.1")
-        eventually("the agent answers", lambda: run("dig", "+short", "@127.0.0.5", "-p", 8600, f"{names[-1]}.service.consul"))
-        with ThreadPoolExecutor(len(names)) as pool:
-            answers = list(pool.map(lambda name: ask(resolver, f"{name}.service.consul"), names))
-        assert answers == ["10.1.0.1"] * len(names) and not is_idle(), f"{resolver.name} over TLS, {generation}: {answers}"
-
-    with running("herald agent -dev -config-file=/run/tls/agent.hcl"):
-        command = "herald", "forward-config", resolver.name, "-tls", "-tls-ca=/run/tls/consul-agent-ca.pem"
-        write(resolver.file, before + eventually("the agent starts", lambda: run(*command)) + "\n")
-        with serving(resolver):
-            expect_lookups("first")
-            eventually("the idle connection is closed", is_idle, 30)
-            expect_lookups("reconnected")
-            create_certificate()
-            run("herald", "reload")
-            eventually("the idle connection is closed", is_idle, 30)
-            expect_lookups("renewed")
+def read_original(resolver):
+    """Returns what the resolver's file contains before herald's snippet is added."""
+    file = Path(resolver.file)
+    return file.read_text() if file.exists() else ""
 
 
 def documented_setup(resolver):
-    (block,) = [it for it in pages.blocks(PAGE, MARKER) if f"forward-config {resolver.name} " in it.text]
+    [block] = [block for block in pages.blocks(PAGE, __file__) if f"forward-config {resolver.name} " in block.text]
     return block
 
 
-def test(resolver, shell):
+def test_each_block_of_the_page_belongs_to_a_resolver():
+    assert len(pages.all_blocks(PAGE)) == len(RESOLVERS)
+
+
+@needs_resolvers
+def test_resolver_forwards_follows_changes_and_fails_over(resolver):
     port = 8600 if resolver.address else 53
-    before = Path(resolver.file).read_text() if Path(resolver.file).exists() else ""
-    with running(f"herald agent -dev -dns-port={port} -alt-domain=herald.test"):
-        agent = ["@127.0.0.1", "-p", port]
-        eventually("the agent starts", lambda: register("hosted", "www.outside.org") or True)
-        register("web", "10.1.0.1")
-        eventually("the agent answers", lambda: run("dig", "+short", *agent, WEB))
-        shell.run(documented_setup(resolver))
-        with serving(resolver):
-            expect_answers(resolver)
-            moved = time_change(resolver, agent, "web", "10.1.0.2")
-            new = time_change(resolver, agent, "late", "10.1.0.3")
-        waits = [
-            f"{how} {time_fail_over(resolver, before, [f'{address}:{port}', f'127.0.0.1:{port}']):.1f} s"
-            for how, address in dead_agents(port).items()
-        ]
-    if resolver.name in SUPPORT_TLS:
-        test_tls(resolver, before)
-    version = subprocess.getoutput(resolver.version)
-    version = re.search(r"\d+\.\d+(\.\d+)?", version)[0]
-    print(f"{resolver.name} {version}: ok; moved {moved:.1f} s, new {new:.1f} s; first agent {', '.join(waits)}")
+    original = read_original(resolver)
+    agent = Agent("n1", "127.0.0.1", "-dev", "-alt-domain=herald.test", settings={"ports": {"dns": port}}).start()
+    eventually("the agent starts", lambda: register("hosted", "www.outside.org"))
+    register("web", "10.1.0.1")
+    eventually("the agent answers", lambda: agent.lookup(WEB).values)
+    pages.Shell().run(documented_setup(resolver))
+    with serving(resolver):
+        expect_answers(resolver)
+        moved = time_change(resolver, agent, "web", "10.1.0.2")
+        new = time_change(resolver, agent, "late", "10.1.0.3")
+    waits = []
+    for how, address in simulate_dead_agents(port).items():
+        seconds = time_fail_over(resolver, original, [f"{address}:{port}", f"127.0.0.1:{port}"])
+        waits.append(f"{how} {seconds:.1f} s")
+    version = re.search(r"\d+\.\d+(\.\d+)?", subprocess.getoutput(resolver.version))[0]
+    print(f"{resolver.name} {version}: moved {moved:.1f} s, new {new:.1f} s; first agent {', '.join(waits)}")
 
 
-def create_public_host():
-    """Creates a namespace that sees this one as a public address outside its own networks. Builds two stub resolvers."""
-    for command in (
-        "netns add public",
-        "link add outward type veth peer name inward netns public",
-        f"address add {PUBLIC_CLIENT}/32 dev outward",
-        "link set outward up",
-        f"route add {PUBLIC_AGENT} dev outward",
-        f"-n public address add {PUBLIC_AGENT}/32 dev inward",
-        "-n public link set inward up",
-        "-n public link set lo up",
-        f"-n public route add {PUBLIC_CLIENT} dev inward",
-    ):
-        run("ip", *command.split())
-    for compiler, library in ("cc", "glibc"), ("musl-gcc", "musl"):
-        run(compiler, "-o", f"/run/bin/{library}", ROOT / "tests/peers/dns/libc.c", "-lresolv")
+@needs_resolvers
+@pytest.mark.parametrize(
+    "resolver",
+    [resolver for resolver in RESOLVERS if resolver.name in SUPPORT_TLS],
+    ids=lambda resolver: resolver.name,
+    indirect=True,
+)
+def test_resolver_uses_tls_also_after_an_idle_timeout_and_a_renewal(resolver):
+    create_certificate()
+    settings = {
+        "cert_file": "/run/tls/agent.pem",
+        "key_file": "/run/tls/agent-key.pem",
+        "ports": {"dns_tls": 8853},
+        # Plain DNS is on another address, so a resolver that does not use TLS gets no answer.
+        "addresses": {"dns": "127.0.0.5"},
+    }
+    agent = Agent("n1", "127.0.0.1", "-dev", settings=settings).start()
+
+    def is_idle():
+        return not run("ss", "-Htn", "state", "established", "sport = 8853")
+
+    def expect_lookups(generation):
+        """Makes eight lookups at once."""
+        services = [f"{generation}{number}" for number in range(8)]
+        names = [f"{service}.service.consul" for service in services]
+        for service in services:
+            register(service, "10.1.0.1")
+        eventually("the agent answers", lambda: run("dig", "+short", "@127.0.0.5", "-p", 8600, names[-1]))
+        with ThreadPoolExecutor(len(names)) as pool:
+            answers = list(pool.map(lambda name: ask(resolver, name), names))
+        assert answers == ["10.1.0.1"] * len(names), generation
+        assert not is_idle(), generation
+
+    command = "forward-config", resolver.name, "-tls", "-tls-ca=/run/tls/consul-agent-ca.pem"
+    snippet = eventually("the agent starts", lambda: agent.command(*command))
+    write(resolver.file, read_original(resolver) + snippet + "\n")
+    with serving(resolver):
+        expect_lookups("first")
+        eventually("the idle connection is closed", is_idle, 30)
+        expect_lookups("reconnected")
+        create_certificate()
+        agent.command("reload")
+        eventually("the idle connection is closed", is_idle, 30)
+        expect_lookups("renewed")
 
 
-def test_rate_limit(resolver):
-    """Makes 450 lookups through each C library, far above the agent's rate limit. None of them may fail."""
+def start_public_agent(services, addresses):
+    """Starts an agent with a low rate limit, which sees this machine as a public address outside its own networks."""
+    ip(f"""netns add public
+        link add outward type veth peer name inward netns public
+        address add {PUBLIC_CLIENT}/32 dev outward
+        link set outward up
+        route add {PUBLIC_AGENT} dev outward""")
+    public = "ip", "netns", "exec", "public"
+    ip(f"address add {PUBLIC_AGENT}/32 dev inward\nlink set inward up\nlink set lo up", *public)
+    ip(f"route add {PUBLIC_CLIENT} dev inward", *public)
+    settings = {
+        "bind_addr": "127.0.0.1",
+        "ports": {"dns": 53},
+        "dns_config": {"rate_limit": {"responses_per_second": 2}},
+        "services": [
+            {"id": f"{name}-{address}", "name": name, "address": address} for name in services for address in addresses
+        ],
+    }
+    agent = Agent("public", PUBLIC_AGENT, "-dev", settings=settings, wrapper=public).start()
+    for name in services:
+        eventually("the agent answers", lambda: agent.lookup(f"{name}.service.consul", tcp=True).values)
+    return agent
+
+
+@needs_resolvers
+@needs("musl-tools")
+def test_no_lookup_fails_far_above_the_rate_limit(resolver):
     # Some resolvers reuse an answer with TTL 0 until the next second, so a single name would not exceed the limit.
-    names = [f"web{number}" for number in range(10)]
+    services = [f"web{number}" for number in range(10)]
     addresses = {"10.1.0.1", "10.1.0.2"}
-    services = [f'{{ id = "{name}-{it}", name = "{name}", address = "{it}" }}' for name in names for it in addresses]
-    write("/run/public.hcl", f"services = [{', '.join(services)}]\ndns_config {{ rate_limit {{ responses_per_second = 2 }} }}\n")
-    metrics = lambda: run("curl", "-fsS", "--noproxy", "*", f"http://{PUBLIC_AGENT}:8500/v1/agent/metrics?format=prometheus")
-    truncated = lambda: int(re.search(r'^herald_dns_rate_limited_total\{transport="udp"} (\d+)', metrics(), re.M)[1])
-    run("cp", "-aT", "/etc", "/run/etc-before")
-    lookups = "".join(f"address {name}.service.consul.\n" for name in names) * 45
-    counts = {}
-    with running(f"ip netns exec public herald agent -dev -client={PUBLIC_AGENT} -dns-port=53 -config-file=/run/public.hcl"):
-        is_known = lambda name: run("dig", "+short", "+tcp", f"@{PUBLIC_AGENT}", f"{name}.service.consul")
-        eventually("the agent answers", lambda: all(map(is_known, names)))
-        shell = pages.Shell(cwd="/run", env={**os.environ, "CONSUL_HTTP_ADDR": f"{PUBLIC_AGENT}:8500"})
-        shell.run(documented_setup(resolver))
-        with serving(resolver):
-            write("/etc/resolv.conf", f"nameserver {resolver.address or PUBLIC_AGENT}\n")
-            for library in "glibc", "musl":
-                if library == "musl" and resolver.name in EMPTY_TRUNCATED_ANSWERS:
-                    # musl 1.2.3 never retries over TCP, so no server can help it here. docs/dns.md says so.
-                    is_emptied = lambda: re.search(r"flags:[^;]* tc.* ANSWER: 0", dig(resolver, "+ignore", f"{names[0]}.service.consul"))
-                    eventually(f"{resolver.name} removes the address from a truncated answer", is_emptied, 10)
-                    continue
-                before = truncated()
-                answers = [set(line.split("\t")) for line in run(library, input=lookups).splitlines()]
-                failed = [answer for answer in answers if not answer <= addresses]
-                assert len(answers) == 450 and not failed, f"{resolver.name}, {library}: {len(failed)} failed: {failed[:3]}"
-                counts[library] = truncated() - before
-    # Undo the setup, because the other part of this program runs the same commands for another agent.
-    Path(resolver.file).unlink()
-    run("cp", "-aT", "/run/etc-before", "/etc")
-    assert sum(counts.values()) > 0, f"{resolver.name} never exceeded the limit"
-    print(f"{resolver.name}: no lookup failed; truncated answers: {counts}")
+    lookups = "".join(f"address {name}.service.consul.\n" for name in services) * 45
+    agent = start_public_agent(services, addresses)
 
+    def count_truncated():
+        return agent.metric('herald_dns_rate_limited_total{transport="udp"}')
 
-def main():
-    parts = chosen_parts(PARTS, __doc__) or PARTS
-    if os.getpid() != 1:
-        install("dnsmasq-base", "unbound", "bind9", "knot-resolver", "pdns-recursor")
-        install("knot", "bind9-dnsutils", "dns-root-data", "iproute2", "libsystemd-shared", "curl", "musl-tools")
-        PEERS.mkdir(parents=True, exist_ok=True)
-        unpack_resolved()
-        build_coredns()
-    isolate()
-    make_folders_private()
-    start_internet()
-    configure_machine()
-    assert len(pages.all_blocks(PAGE)) == len(RESOLVERS), "the page has a block that no resolver runs"
-    shell = pages.Shell(cwd="/run")
-    create_public_host()
-    for resolver in RESOLVERS:
-        if "rate-limit" in parts:
-            test_rate_limit(resolver)
-        if "forwarding" in parts:
-            test(resolver, shell)
+    def is_emptied():
+        return re.search(r"flags:[^;]* tc.* ANSWER: 0", dig(resolver, "+ignore", f"{services[0]}.service.consul"))
 
-
-main()
+    pages.Shell(env=agent.environment()).run(documented_setup(resolver))
+    truncated = {}
+    with serving(resolver):
+        write("/etc/resolv.conf", f"nameserver {resolver.address or PUBLIC_AGENT}\n")
+        for library, compiler in ("glibc", "cc"), ("musl", "musl-gcc"):
+            if library == "musl" and resolver.name in EMPTY_TRUNCATED_ANSWERS:
+                # musl 1.2.3 never retries over TCP, so no server can help it here. docs/dns.md says so.
+                eventually(f"{resolver.name} removes the address from a truncated answer", is_emptied, 10)
+                continue
+            run(compiler, "-o", library, ROOT / "tests/peers/dns/libc.c", "-lresolv")
+            before = count_truncated()
+            answers = [set(line.split("\t")) for line in run(f"./{library}", input=lookups).splitlines()]
+            assert len(answers) == 450
+            assert not [answer for answer in answers if not answer <= addresses][:3], library
+            truncated[library] = count_truncated() - before
+    assert sum(truncated.values()) > 0, "the limit was never exceeded"
+    print(f"{resolver.name}: no lookup failed; truncated answers: {truncated}")
