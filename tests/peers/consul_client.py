@@ -21,14 +21,23 @@ IS_PY_CONSUL = hasattr(c.agent, "leave")
 # The features that herald does not have, and the name prefixes of their calls.
 ABSENT = {
     "access control": ("acl.", "agent.token."),
-    "service mesh": ("agent.connect.", "catalog.connect", "catalog.gateway_services", "config.",
-                     "connect.", "discovery_chain.", "health.connect", "health.ingress"),
+    "service mesh": (
+        "agent.connect.",
+        "catalog.connect",
+        "catalog.gateway_services",
+        "config.",
+        "connect.",
+        "discovery_chain.",
+        "health.connect",
+        "health.ingress",
+    ),
 }
 uncalled = set()
 
 
 def track(part, prefix=""):
     """Adds each public method under `part` to `uncalled`, and wraps it so that calling it removes it again."""
+
     def tracked(name, call):
         uncalled.add(name)
         return lambda *arguments, **named: uncalled.discard(name) or call(*arguments, **named)
@@ -60,7 +69,8 @@ def woken_by(change, read):
     start = time.monotonic()
     woken, found = read(index=index, wait="50s")
     changing.join()
-    assert time.monotonic() - start < 40 and woken != index, (woken, index)
+    assert time.monotonic() - start < 40
+    assert woken != index
     return found
 
 
@@ -69,7 +79,7 @@ def raises(error, call, *arguments, **named):
         call(*arguments, **named)
     except error:
         return
-    raise AssertionError("%r did not raise %r" % (call, error))
+    raise AssertionError(f"{call!r} did not raise {error!r}")
 
 
 def instances(name, **named):
@@ -90,7 +100,8 @@ def agent():
 def status():
     leader = c.status.leader()
     host, port = leader.rsplit(":", 1)
-    assert host and int(port) > 0, leader
+    assert host, leader
+    assert int(port) > 0, leader
     assert c.status.peers() == [leader]
     [server] = c.operator.raft_config()["Servers"]
     assert (server["Node"], server["Address"], server["Leader"]) == (NODE, leader, True), server
@@ -98,11 +109,16 @@ def status():
 
 def service():
     assert c.agent.service.register(
-        "web", service_id="web-1", address="10.0.0.1", port=80, tags=["v1", "blue"],
+        "web",
+        service_id="web-1",
+        address="10.0.0.1",
+        port=80,
+        tags=["v1", "blue"],
         check=consul.Check.ttl("60s"),
     )
     registered = c.agent.services()["web-1"]
-    assert registered["Service"] == "web" and registered["Port"] == 80, registered
+    assert registered["Service"] == "web", registered
+    assert registered["Port"] == 80, registered
     assert registered["Tags"] == ["v1", "blue"]
     assert c.agent.checks()["service:web-1"]["Status"] == "critical"
     assert instances("web") == ["web-1"]
@@ -128,9 +144,7 @@ def ttl():
 
 def checks():
     assert c.agent.check.register("disk", check=consul.Check.ttl("60s"))
-    assert c.agent.check.register(
-        "extra", check=consul.Check.ttl("60s"), check_id="web-extra", service_id="web-1"
-    )
+    assert c.agent.check.register("extra", check=consul.Check.ttl("60s"), check_id="web-extra", service_id="web-1")
     assert c.agent.check.ttl_pass("web-extra")
     _, of_service = c.health.checks("web")
     assert {check["CheckID"] for check in of_service} == {"service:web-1", "web-extra"}
@@ -146,7 +160,8 @@ def checks():
 
 def blocking():
     index, before = c.health.service("web", passing=True)
-    assert int(index) > 0 and len(before) == 1
+    assert int(index) > 0
+    assert len(before) == 1
     # Nothing changes: the same index comes back after the wait.
     start = time.monotonic()
     again, _ = c.health.service("web", passing=True, index=index, wait="1s")
@@ -159,7 +174,8 @@ def blocking():
     woken, after = c.health.service("web", passing=True, index=index, wait="50s")
     failing.join()
     assert time.monotonic() - start < 40
-    assert int(woken) > int(index) and after == [], (woken, index, after)
+    assert int(woken) > int(index), (woken, index)
+    assert after == [], after
     assert c.agent.check.ttl_pass("service:web-1")
 
 
@@ -176,17 +192,21 @@ def maintenance():
 
 
 def catalog():
-    assert c.catalog.register(
-        "away", "10.9.9.9",
-        service={"Service": "db", "ID": "db-1", "Port": 5432, "Tags": ["primary"]},
-        check={"Node": "away", "CheckID": "db", "Name": "db", "Status": "passing",
-               "ServiceID": "db-1"},
-    ) is True
+    assert (
+        c.catalog.register(
+            "away",
+            "10.9.9.9",
+            service={"Service": "db", "ID": "db-1", "Port": 5432, "Tags": ["primary"]},
+            check={"Node": "away", "CheckID": "db", "Name": "db", "Status": "passing", "ServiceID": "db-1"},
+        )
+        is True
+    )
     assert c.catalog.datacenters() == ["dc1"]
     _, nodes = c.catalog.nodes()
     assert [node["Node"] for node in nodes] == sorted(["away", NODE])
     _, services = c.catalog.services()
-    assert services["db"] == ["primary"] and sorted(services["web"]) == ["blue", "v1"]
+    assert services["db"] == ["primary"]
+    assert sorted(services["web"]) == ["blue", "v1"]
     _, rows = c.catalog.service("db", tag="primary")
     assert [(row["Node"], row["ServicePort"]) for row in rows] == [("away", 5432)]
     _, node = c.catalog.node("away")
@@ -197,14 +217,17 @@ def catalog():
     assert instances("db") == []
     assert c.catalog.deregister("away")
     index, node = c.catalog.node("away")
-    assert node is None and int(index) > 0
+    assert node is None
+    assert int(index) > 0
 
 
 def rename_and_deregister():
     assert c.agent.service.register("api", service_id="web-1", port=81)
-    assert instances("web") == [] and instances("api") == ["web-1"]
+    assert instances("web") == []
+    assert instances("api") == ["web-1"]
     assert c.agent.service.deregister("web-1")
-    assert c.agent.services() == {} and c.agent.checks() == {}
+    assert c.agent.services() == {}
+    assert c.agent.checks() == {}
     assert instances("api") == []
 
 
@@ -215,7 +238,8 @@ def value(key):
 
 def keys():
     index, entry = c.kv.get("app/a b")
-    assert entry is None and int(index) > 0
+    assert entry is None
+    assert int(index) > 0
     assert c.kv.put("app/a b", b"\x00\xff", flags=2**64 - 1) is True
     index, entry = c.kv.get("app/a b")
     assert (entry["Value"], entry["Flags"]) == (b"\x00\xff", 2**64 - 1), entry
@@ -225,7 +249,7 @@ def keys():
     assert c.kv.delete("app/a b", cas=index) is False
     assert c.kv.put("app/db/host", None, cas=0) is True
     _, tree = c.kv.get("app/", recurse=True, consistency="consistent")
-    assert [(it["Key"], it["Value"]) for it in tree] == [("app/a b", b"new"), ("app/db/host", None)]
+    assert [(entry["Key"], entry["Value"]) for entry in tree] == [("app/a b", b"new"), ("app/db/host", None)]
     assert c.kv.get("app/", keys=True, separator="/")[1] == ["app/a b", "app/db/"]
 
     def read(**named):
@@ -252,7 +276,8 @@ def sessions():
     assert c.kv.put("lock", "free", release=first) is True
     assert c.kv.put("lock", "1", acquire=first) is True
     freed = woken_by(lambda: c.session.destroy(first), lambda **named: c.kv.get("lock", **named))
-    assert "Session" not in freed and (freed["Value"], freed["LockIndex"]) == (b"1", 2), freed
+    assert "Session" not in freed, freed
+    assert (freed["Value"], freed["LockIndex"]) == (b"1", 2), freed
     assert c.session.info(first)[1] is None
     raises(consul.NotFound, c.session.renew, first)
     raises(consul.ConsulException, c.kv.put, "lock", "1", acquire=first)
@@ -279,8 +304,10 @@ def events():
     assert (listed["ID"], listed["Payload"]) == (fired["ID"], b"v1"), listed
     c.event.fire("deploy", "for others", node="^nobody$")
     # python-consul raises a TypeError when this call has `wait`.
-    both = woken_by(lambda: c.event.fire("deploy", "v2", node=NODE),
-                    lambda index=None, wait=None: c.event.list("deploy", index=index))
+    both = woken_by(
+        lambda: c.event.fire("deploy", "v2", node=NODE),
+        lambda index=None, wait=None: c.event.list("deploy", index=index),
+    )
     assert [event["Payload"] for event in both] == [b"v1", b"v2"]
 
 
@@ -327,7 +354,8 @@ def operation():
 
     [old] = c.operator.keyring_list()[0]["Keys"]
     new = base64.b64encode(bytes(range(32))).decode()
-    assert c.operator.keyring_install(new) and c.operator.keyring_use(new)
+    assert c.operator.keyring_install(new)
+    assert c.operator.keyring_use(new)
     assert c.operator.keyring_remove(old)
     assert all(pool["Keys"] == {new: 1} for pool in c.operator.keyring_list())
     assert c.agent.reload()
@@ -348,7 +376,7 @@ def servers():
 
 
 def membership():
-    address = "%(Addr)s:%(Port)d" % c.agent.self()["Member"]
+    address = "{Addr}:{Port}".format(**c.agent.self()["Member"])
     if not IS_PY_CONSUL:
         # python-consul sends these as GET, which Consul rejects too.
         raises(consul.base.ClientError, c.agent.join, address)
@@ -359,12 +387,29 @@ def membership():
     assert c.agent.leave()
 
 
-GROUPS = [agent, status, service, ttl, checks, blocking, maintenance, catalog,
-          rename_and_deregister, keys, sessions, transactions, events, queries, coordinates,
-          operation, servers, membership]
+GROUPS = [
+    agent,
+    status,
+    service,
+    ttl,
+    checks,
+    blocking,
+    maintenance,
+    catalog,
+    rename_and_deregister,
+    keys,
+    sessions,
+    transactions,
+    events,
+    queries,
+    coordinates,
+    operation,
+    servers,
+    membership,
+]
 track(c)
 for group in GROUPS:
     group()
 left_out = sorted(name for name in uncalled if not name.startswith(sum(ABSENT.values(), ())))
 assert not left_out, left_out
-print("%d groups passed" % len(GROUPS))
+print(f"{len(GROUPS)} groups passed")

@@ -1,4 +1,5 @@
 """dnspython, the library that Python programs use for lookups other than plain addresses."""
+
 import sys
 
 import dns.resolver
