@@ -1,4 +1,4 @@
-//! Limits on UDP answers to public addresses. `tests/e2e/resolvers` repeats the rate limit's test
+//! Limits on UDP answers to public addresses. `tests/e2e/test_resolvers.py` repeats the rate limit's test
 //! behind real resolvers.
 
 use std::fmt::Write as _;

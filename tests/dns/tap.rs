@@ -1,4 +1,4 @@
-//! The query log, its live tail, and the callers of services. `tests/e2e/routing` tests dnstap.
+//! The query log, its live tail, and the callers of services. `tests/e2e/test_routing.py` tests dnstap.
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};

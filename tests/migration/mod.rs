@@ -1,5 +1,5 @@
-//! Migration from Consul, as far as it can be tested without running Consul. `tests/e2e/migration`
-//! swaps real Consul servers.
+//! Migration from Consul, as far as it can be tested without running Consul.
+//! `tests/e2e/test_migration.py` swaps real Consul servers.
 
 mod damage;
 mod published;

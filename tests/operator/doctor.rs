@@ -1,5 +1,6 @@
 //! The findings of `herald doctor`, each with a real cause, and the archive of `herald debug`.
-//! Backups and disk space are tested with their features, and the resolver in `tests/e2e/operator`.
+//! Backups and disk space are tested with their features, and the resolver in
+//! `tests/e2e/test_operator.py`.
 
 use std::io::Read as _;
 

@@ -1,5 +1,5 @@
 //! What operators do to a running cluster, through the commands that they use for it.
-//! `tests/e2e/operator` has the comparisons with Consul, and upgrades from another release.
+//! `tests/e2e/test_operator.py` has the comparisons with Consul, and upgrades from another release.
 
 mod autopilot;
 mod doctor;

@@ -1,4 +1,4 @@
-// A gRPC server and a client under load, for tests/e2e/grpc.
+// A gRPC server and a client under load, for tests/e2e/test_grpc.py.
 //
 //	grpc serve ADDRESS    answers health checks, and closes gracefully at SIGTERM
 //	grpc call TARGET      calls until its input ends; prints each call's server, or "failed" and the error
