@@ -83,16 +83,12 @@ enum Command {
     Routing(dns::routing::Options),
     /// DNS at twice the query rate that it can answer, and while the process is paused
     Saturation(dns::saturation::Options),
-    /// DNS latency while a node with 1,000 services fails and recovers
-    NodeFailure(dns::node_failure::Options),
     /// DNS over UDP while the agent's other ports are flooded
     Floods(dns::floods::Options),
     /// CPU, memory and start delay of many HTTP checks
     Checks(checks::Options),
     /// The agent RPC: idle sessions, blocking queries and calls per second
     Rpc(rpc::Options),
-    /// Bytes transferred between a client agent and its server for reads that select few instances
-    Forwarding(cluster::forwarding::Options),
     /// Registrations per second, at three servers and at one agent
     Registrations(cluster::registrations::Options),
     /// Time from the acknowledgement of a registration until it is in DNS
@@ -106,8 +102,6 @@ enum Command {
     Idle(cluster::idle::Options),
     /// Time until many client agents that start at once have joined
     Storm(cluster::storm::Options),
-    /// CPU per DNS query at a client agent, compared with a server
-    Clients(cluster::clients::Options),
     /// Restart of a server with a large catalog after SIGKILL
     Restart(cluster::restart::Options),
     /// The key/value store: writes, reads, lists, transactions, blocking queries and memory
@@ -170,18 +164,15 @@ async fn measure(bench: &Bench, command: Command) -> Result<()> {
         Command::Instructions(options) => dns::instructions::run(bench, &options).await,
         Command::Routing(options) => dns::routing::run(bench, &options).await,
         Command::Saturation(options) => dns::saturation::run(bench, &options).await,
-        Command::NodeFailure(options) => dns::node_failure::run(bench, &options).await,
         Command::Floods(options) => dns::floods::run(bench, &options).await,
         Command::Checks(options) => checks::run(bench, &options).await,
         Command::Rpc(options) => rpc::run(bench, &options).await,
-        Command::Forwarding(options) => cluster::forwarding::run(bench, &options).await,
         Command::Registrations(options) => cluster::registrations::run(bench, &options).await,
         Command::Visible(options) => cluster::visible::run(bench, &options).await,
         Command::Kills(options) => cluster::kills::run(bench, &options).await,
         Command::Deaths(options) => cluster::deaths::run(bench, &options).await,
         Command::Idle(options) => cluster::idle::run(bench, &options).await,
         Command::Storm(options) => cluster::storm::run(bench, &options).await,
-        Command::Clients(options) => cluster::clients::run(bench, &options).await,
         Command::Restart(options) => cluster::restart::run(bench, &options).await,
         Command::Keys(options) => cluster::keys::run(bench, &options).await,
         Command::Tokens(options) => cluster::tokens::run(bench, &options).await,

@@ -1,10 +1,8 @@
 //! Measurements of whole clusters. Servers store their data on a real disk. They share all cores
 //! with each other and with the load generator, so throughput is limited by CPU.
 
-pub(crate) mod clients;
 pub(crate) mod deaths;
 mod detection;
-pub(crate) mod forwarding;
 pub(crate) mod idle;
 pub(crate) mod keys;
 pub(crate) mod kills;

@@ -9,7 +9,6 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::num::NonZeroUsize;
-use std::time::Duration;
 
 use anyhow::{Result, bail};
 use serde::de::DeserializeOwned;
@@ -19,11 +18,9 @@ use serde_json::{Value, json};
 use herald_dns::{
     self as dns, Action, Config, Handle, Handler, ReceivedQuery, Responder, StaticZones,
 };
-use herald_runtime::clock::monotonic;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
-use herald_store::{Reader, Writer, open_server};
-use herald_types::Status;
+use herald_store::{Reader, open_server};
 
 use crate::bench::Bench;
 use crate::daemon::{Daemon, taskset};
@@ -102,12 +99,6 @@ impl Engine {
         self.request("outcomes")
     }
 
-    /// Sets the check of the first node to critical or back to passing. Returns how long the
-    /// catalog took to make the change visible to DNS.
-    pub(crate) fn set_node_failing(&mut self, is_failing: bool) -> Result<Duration> {
-        self.request(if is_failing { "fail" } else { "recover" })
-    }
-
     fn request<T: DeserializeOwned>(&mut self, command: &str) -> Result<T> {
         let mut line = String::new();
         // Send the line in a single write, because Nagle's algorithm would delay a second one.
@@ -145,7 +136,7 @@ pub(crate) fn serve(options: &Options) -> Result<()> {
         let new_responder = move || Responder::new(sources.clone());
         dns::start(&config, zones, new_responder, &metrics, &tasks)?
     };
-    control(options.ip, &handle, &mut writer)
+    control(options.ip, &handle)
 }
 
 fn sources(catalog: Reader) -> Result<dns::Sources> {
@@ -155,7 +146,7 @@ fn sources(catalog: Reader) -> Result<dns::Sources> {
 }
 
 /// Accepts the control connection, and executes its commands until it closes.
-fn control(ip: Ipv4Addr, handle: &Handle, writer: &mut Writer) -> Result<()> {
+fn control(ip: Ipv4Addr, handle: &Handle) -> Result<()> {
     let (stream, _) = TcpListener::bind((ip, CONTROL_PORT))?.accept()?;
     let mut previous = handle.totals();
     for command in BufReader::new(&stream).lines() {
@@ -170,19 +161,11 @@ fn control(ip: Ipv4Addr, handle: &Handle, writer: &mut Writer) -> Result<()> {
                 previous = totals;
                 json!(outcomes)
             }
-            "fail" => json!(set_node_status(writer, Status::Critical)),
-            "recover" => json!(set_node_status(writer, Status::Passing)),
             unknown => bail!("unknown command {unknown:?}"),
         };
         (&stream).write_all(format!("{reply}\n").as_bytes())?;
     }
     Ok(())
-}
-
-fn set_node_status(writer: &mut Writer, status: Status) -> Duration {
-    let start = monotonic();
-    support::apply(writer, [support::set_node_status(0, status)]);
-    start.elapsed()
 }
 
 /// A handler that returns each query unchanged, except that it sets the response bit.

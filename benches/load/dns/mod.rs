@@ -7,7 +7,6 @@ pub(crate) mod generator;
 pub(crate) mod growth;
 pub(crate) mod instructions;
 pub(crate) mod kernel;
-pub(crate) mod node_failure;
 pub(crate) mod paths;
 pub(crate) mod peers;
 pub(crate) mod routing;

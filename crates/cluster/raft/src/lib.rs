@@ -40,7 +40,7 @@
 //! - A server that lost its log acknowledges nothing until a leader that a majority has confirmed
 //!   without it admits it, and votes for nobody until it has caught up (`VoteGuard`).
 //! - An error that a retry does not cure is logged, and reported as a [`Problem`] while it lasts.
-//! - No other crate uses openraft, except for the log's benchmark.
+//! - No other crate uses openraft.
 //!
 //! This file is long because it has the whole public interface of `Raft`.
 
@@ -89,9 +89,6 @@ pub use log_store::reencode_entry;
 
 pub use config::{CompactionConfig, Config, QueueLimits};
 pub use hints::AddressHints;
-// These are exported only for the log's benchmark.
-#[doc(hidden)]
-pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
 pub use problem::Problem;
 pub use proposer::LOCAL_APPLY_TIMEOUT;

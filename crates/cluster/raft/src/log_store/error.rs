@@ -7,7 +7,7 @@ use super::record::{SEGMENTS, SEGMENTS_FORMAT};
 
 /// Failure to open a log. Nothing changed.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub(crate) enum OpenError {
     /// The directory or the file cannot be accessed.
     #[error("cannot open the log {path}: {source}")]
     Io {

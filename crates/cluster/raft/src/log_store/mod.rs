@@ -51,7 +51,7 @@ use super::lease::Lease;
 use super::types::{Entry, LogId, LogPosition, ServerId, Types, Vote};
 
 pub(super) use self::dir_lock::DirLock;
-pub use self::error::OpenError;
+pub(crate) use self::error::OpenError;
 pub(super) use self::error::remedy;
 pub(super) use self::status::{LogStatus, free_space, is_disk_full};
 
@@ -63,7 +63,7 @@ const MAX_READ_BYTES: usize = 1 << 20;
 /// A server's Raft log. Clones share it, and the file is closed after the last one is dropped.
 #[derive(Clone, derive_more::Debug)]
 #[debug("LogStore {{ last: {:?}, .. }}", self.last_log_id())]
-pub struct LogStore {
+pub(crate) struct LogStore {
     handle: Arc<Handle>,
     lease: Arc<Lease>,
 }
@@ -84,7 +84,7 @@ impl LogStore {
     ///
     /// # Errors
     /// [`OpenError`].
-    pub fn open(directory: Option<&Path>, tasks: &Tasks) -> Result<Self, OpenError> {
+    pub(crate) fn open(directory: Option<&Path>, tasks: &Tasks) -> Result<Self, OpenError> {
         let dir_lock = directory.map(DirLock::acquire).transpose()?;
         Self::open_locked(dir_lock, tasks)
     }
