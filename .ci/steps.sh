@@ -7,19 +7,42 @@
 #
 # Two words can stand for SLOTS. A step that is `alone` runs while no other does. A `background` step takes no slot
 # and has a low priority, so a long build uses the CPU time that the tests leave. Three of those run at a time.
+#
+# `group NAME` puts the steps that are declared after it into a group. That name then stands for all of them.
 
 SLOTS=4 BACKGROUND_STEPS=3
-steps=()
-declare -A slots=() needs=() wanted=() result=() started=() took=()
+steps=() groups=()
+declare -A members=() slots=() needs=() requested=() wanted=() result=() started=() took=()
+
+group() { groups+=("$1"); }
 
 step() {
     steps+=("$1")
+    ((${#groups[@]} == 0)) || members[${groups[-1]}]+=" $1"
     slots[$1]=$2
     needs[$1]=${*:3}
 }
 
+list_steps() {
+    local name
+    ((${#groups[@]} > 0)) || printf '%s\n' "${steps[@]}"
+    for name in "${groups[@]}"; do printf '%-14s%s\n' "$name:" "${members[$name]}"; done
+}
+
+# Selects a step, or the steps of a group.
+request() {
+    local name
+    for name in ${members[$1]-$1}; do
+        requested[$name]=1
+        want "$name"
+    done
+}
+
+# Returns whether a step runs only because another one needs it.
+is_dependency() { [[ ! -v requested[$1] ]]; }
+
 want() {
-    [[ -v slots[$1] ]] || { echo "unknown step $1; the steps are: ${steps[*]}" >&2; exit 2; }
+    [[ -v slots[$1] ]] || { echo "unknown step $1; --list shows all steps" >&2; exit 2; }
     wanted[$1]=1
     local needed
     for needed in ${needs[$1]}; do want "$needed"; done
@@ -52,8 +75,8 @@ minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 run_steps() {
     local name status ended failed=0 logs=target/ci/${0##*/}
     local -A running=()
-    [[ ${1-} != --list ]] || { printf '%s\n' "${steps[@]}"; return; }
-    for name in "${@:-${steps[@]}}"; do want "$name"; done
+    [[ ${1-} != --list ]] || { list_steps; return; }
+    for name in "${@:-${steps[@]}}"; do request "$name"; done
     mkdir -p "$logs"
     # Steps report completion through a pipe, because `wait -n` misses jobs that have already exited.
     exec {ended}<> <(:)
