@@ -31,6 +31,13 @@ pub(crate) struct Connection {
     _driver: JoinSet<()>,
 }
 
+/// A response whose body was read and discarded.
+pub(crate) struct Skimmed {
+    /// The value of the header `X-Consul-Index`.
+    pub(crate) index: u64,
+    pub(crate) body_bytes: usize,
+}
+
 impl Connection {
     pub(crate) async fn open(address: SocketAddr) -> Result<Self> {
         let stream = TcpStream::connect(address).await;
@@ -63,9 +70,8 @@ impl Connection {
         self.send(Method::GET, path, String::new(), TIMEOUT).await
     }
 
-    /// Reads `path`, which may be a blocking query, without keeping the body. Returns the
-    /// `X-Consul-Index` and the length of the body.
-    pub(crate) async fn skim(&mut self, path: &str) -> Result<(u64, usize)> {
+    /// Reads `path`, which may be a blocking query, without keeping the body.
+    pub(crate) async fn skim(&mut self, path: &str) -> Result<Skimmed> {
         let count = async |mut body: Incoming| {
             let mut length = 0;
             while let Some(frame) = body.frame().await {
@@ -76,7 +82,7 @@ impl Connection {
         let response =
             self.exchange(Method::GET, path, String::new(), BLOCKING_TIMEOUT, count).await?;
         let index = response.headers().get("X-Consul-Index").context("no index")?;
-        Ok((index.to_str()?.parse()?, *response.body()))
+        Ok(Skimmed { index: index.to_str()?.parse()?, body_bytes: *response.body() })
     }
 
     async fn send(

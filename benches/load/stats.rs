@@ -1,6 +1,7 @@
 //! Medians of rounds and quantiles of latencies.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Latencies, stored as whole microseconds so that millions of them take little memory.
@@ -52,13 +53,13 @@ pub(crate) struct Samples<T>(pub(crate) Vec<T>);
 impl Samples<f64> {
     /// Returns the 95 % confidence interval of the median, from the order statistics. There must be
     /// a sample.
-    pub(crate) fn confidence_interval(&self) -> (f64, f64) {
+    pub(crate) fn confidence_interval(&self) -> RangeInclusive<f64> {
         let mut values = self.0.clone();
         values.sort_by(f64::total_cmp);
         // The number of samples below the true median is binomial, with a deviation of √n / 2.
         let count = values.len() as f64;
         let rank = ((count - 1.96 * count.sqrt()) / 2.0) as usize;
-        (values[rank], values[values.len() - 1 - rank])
+        values[rank]..=values[values.len() - 1 - rank]
     }
 }
 

@@ -71,18 +71,16 @@ impl Table {
         self.row(title, results.iter().map(|it| it.sum(&metric)))
     }
 
-    /// Adds a cell "`part` of `whole`" for each program. `metric` returns `(part, whole)` for one
-    /// round, and both are summed over all rounds.
+    /// Adds a cell "`part` of `whole`" for each program. Both are summed over all rounds.
     pub(crate) fn fraction<T>(
         &mut self,
         title: impl Display,
         results: &[Samples<T>],
-        metric: impl Fn(&T) -> (usize, usize),
+        part: impl Fn(&T) -> usize,
+        whole: impl Fn(&T) -> usize,
     ) -> &mut Row {
-        let cell = |samples: &Samples<T>| {
-            let part = samples.sum(|it| metric(it).0);
-            format!("{part} of {}", samples.sum(|it| metric(it).1))
-        };
+        let cell =
+            |samples: &Samples<T>| format!("{} of {}", samples.sum(&part), samples.sum(&whole));
         self.row(title, results.iter().map(cell))
     }
 

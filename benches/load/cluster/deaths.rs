@@ -153,13 +153,9 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
             cells,
         )
         .target("<= 0.5 s");
-    let failed = |it: &Restart| (it.failed_lookups, it.lookups);
+    let title = "… failed lookups of a single-instance service during the restart";
     table
-        .fraction(
-            "… failed lookups of a single-instance service during the restart",
-            &restarts,
-            failed,
-        )
+        .fraction(title, &restarts, |restart| restart.failed_lookups, |restart| restart.lookups)
         .target("0");
     table.print();
     Ok(())

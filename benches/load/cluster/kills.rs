@@ -60,12 +60,13 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut table = Table::new(title, clusters.iter().map(|it| it.name));
     let outages = results.iter().map(|it| it.median_and_range(|it| it.outage));
     table.row("write outage: median (range)", outages).target("<= 1 s");
-    let failed = |it: &Sample| (it.failed_lookups, it.lookups);
-    table.fraction("failed lookups on the two surviving servers", &results, failed).target("0");
-    // This count is always 0, because `verify` would already have failed the run for a lost write.
+    let title = "failed lookups on the two surviving servers";
     table
-        .fraction("writes acknowledged and then lost", &results, |it| (0, it.acknowledged.len()))
+        .fraction(title, &results, |sample| sample.failed_lookups, |sample| sample.lookups)
         .target("0");
+    // This count is always 0, because `verify` would already have failed the run for a lost write.
+    let title = "writes acknowledged and then lost";
+    table.fraction(title, &results, |_| 0, |sample| sample.acknowledged.len()).target("0");
     table.print();
     Ok(())
 }

@@ -110,13 +110,18 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
                 it.load.latencies.len() - it.acknowledged
             }),
             Case::Agent => {
-                table.fraction("… not in the catalog at the last response", &results, |it| {
-                    (it.pending, it.acknowledged)
-                })
+                let title = "… not in the catalog at the last response";
+                table.fraction(
+                    title,
+                    &results,
+                    |sample| sample.pending,
+                    |sample| sample.acknowledged,
+                )
             }
         };
         // This count is always 0, because a lost registration would already have failed the round.
-        table.fraction("… acknowledged and lost", &results, |it| (0, it.acknowledged)).target("0");
+        let title = "… acknowledged and lost";
+        table.fraction(title, &results, |_| 0, |sample| sample.acknowledged).target("0");
     }
     table.print();
     Ok(())

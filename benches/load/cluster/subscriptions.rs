@@ -119,7 +119,7 @@ async fn block(server: &Agent, options: &Options) -> Result<u64> {
     for number in 0..count {
         let path = format!("/v1/health/service/service-{}", number % options.services);
         let mut connection = server.connect().await?;
-        let (index, _) = connection.skim(&path).await?;
+        let index = connection.skim(&path).await?.index;
         queries
             .spawn(async move { connection.skim(&format!("{path}?index={index}&wait=10m")).await });
     }

@@ -16,7 +16,7 @@ use super::Cluster;
 use crate::agent::{Agent, Launch, connect, registration, wait_until_idle};
 use crate::bench::{Bench, Program, full_or_smoke};
 use crate::dns::QUESTION;
-use crate::dns::instructions::Callgrind;
+use crate::dns::instructions::{Callgrind, Profiled};
 use crate::http::Connection;
 use crate::rounds::interleave;
 use crate::stats::Samples;
@@ -85,9 +85,14 @@ pub(super) fn with_acls(name: &'static str, program: &Program, ttl: &str) -> Pro
     Program { name, flags: vec![acl], ..program.clone() }
 }
 
-/// Returns the accessor ID or the secret of token `number`.
-pub(super) fn token_id(number: usize, is_accessor: bool) -> String {
-    format!("{number:08x}-0000-4000-800{}-000000000000", u8::from(is_accessor))
+/// Returns the accessor ID of token `number`.
+fn accessor_id(number: usize) -> String {
+    format!("{number:08x}-0000-4000-8001-000000000000")
+}
+
+/// Returns the secret of token `number`.
+pub(super) fn secret_id(number: usize) -> String {
+    format!("{number:08x}-0000-4000-8000-000000000000")
 }
 
 /// Creates the policy `p{number}`, and ten tokens for it from `10 * number` on.
@@ -102,7 +107,7 @@ pub(super) async fn create_tokens(
     );
     connection.put("/v1/acl/policy", json!({"Name": name, "Rules": rules}).to_string()).await?;
     for token in 10 * number..10 * number + 10 {
-        let body = json!({"AccessorID": token_id(token, true), "SecretID": token_id(token, false), "Policies": [{"Name": name}]});
+        let body = json!({"AccessorID": accessor_id(token), "SecretID": secret_id(token), "Policies": [{"Name": name}]});
         connection.put("/v1/acl/token", body.to_string()).await?;
     }
     Ok(())
@@ -171,7 +176,7 @@ async fn requests(
         let next = Cell::new(0);
         let get = async |connection: &mut Connection, _| {
             let number = next.replace(next.get() + 1) % tokens;
-            let path = format!("/v1/{path}?token={}", token_id(number, false));
+            let path = format!("/v1/{path}?token={}", secret_id(number));
             // A token without permissions would get an empty list.
             ensure!(connection.get(&path).await?.body().len() > 10, "{path} is empty");
             Ok(())
@@ -200,8 +205,9 @@ async fn requests(
         let pairs = results[0].0.iter().zip(&results[1].0);
         let extra = pairs.map(|(with, without)| with.server_micros() - without.server_micros());
         let extra = Samples(extra.collect());
-        let (low, high) = extra.confidence_interval();
-        let cell = format!("{:.2} ({low:.2} to {high:.2})", extra.median(|it| *it));
+        let median = extra.median(|micros| *micros);
+        let interval = extra.confidence_interval();
+        let cell = format!("{median:.2} ({:.2} to {:.2})", interval.start(), interval.end());
         let cells = chain([cell], programs[1..].iter().map(|_| String::new()));
         let row = table.row("… more than in the same round without tokens (95 %)", cells);
         row.target("<= 2 µs");
@@ -214,31 +220,33 @@ async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
     let question: Question = QUESTION.parse()?;
     let mut subjects = Vec::new();
     for program in programs {
-        let (callgrind, wrapper) = Callgrind::new(bench)?;
+        let callgrind = Callgrind::new(bench)?;
         // On one core, a single worker answers all queries.
         let mut launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
-        launch.wrapper.extend(wrapper);
-        subjects.push((start(bench, program, launch, 1).await?, callgrind));
+        launch.wrapper.extend(callgrind.command_prefix());
+        let server = start(bench, program, launch, 1).await?;
+        subjects.push(Profiled { server, callgrind });
     }
     let mut table =
         Table::new(format!("instructions for {QUESTION}"), programs.iter().map(|it| it.name));
     let cases = [("the DNS token reads everything", ""), ("it has deny rules", DENY_SOME)];
     for (number, (title, rules)) in cases.into_iter().enumerate() {
-        for (program, (agent, _)) in programs.iter().zip(&subjects) {
+        for (program, subject) in programs.iter().zip(&subjects) {
             if program.flags.is_empty() {
                 continue;
             }
-            let mut connection = agent.connect().await?;
+            let mut connection = subject.server.connect().await?;
             create_tokens(&mut connection, number, &format!("{READ_ALL} {rules}")).await?;
-            let token = json!({"Token": token_id(10 * number, false)});
+            let token = json!({"Token": secret_id(10 * number)});
             connection.put("/v1/agent/token/dns", token.to_string()).await?;
         }
-        let count = async |(agent, callgrind): &mut (Agent, Callgrind), _| {
-            agent.expect_addresses("web", 1).await?;
-            callgrind.count(&agent.daemon, agent.dns(), &question, full_or_smoke(1_000, 10)).await
+        let count = async |subject: &mut Profiled<Agent>, _| {
+            let Profiled { server, callgrind } = subject;
+            server.expect_addresses("web", 1).await?;
+            callgrind.count(&server.daemon, server.dns(), &question, full_or_smoke(1_000, 10)).await
         };
         let results = interleave(1, &mut subjects, count).await?;
-        table.median(title, &results, |it| it.0).target("<= 1.02");
+        table.median(title, &results, |cost| cost.instructions).target("<= 1.02");
     }
     table.print();
     Ok(())
@@ -256,7 +264,7 @@ async fn revocation(bench: &Bench, programs: &[Program]) -> Result<()> {
         let mut longest = Duration::ZERO;
         for token in 0..if program.is_consul { 1 } else { 10 } {
             let agents = || cluster.servers.iter().chain(&cluster.clients);
-            let query = format!("token={}", token_id(token, false));
+            let query = format!("token={}", secret_id(token));
             let is_refused = async |agent: &Agent, path: &str| {
                 let result = agent.get(&format!("{path}{query}")).await;
                 ensure!(
@@ -277,7 +285,7 @@ async fn revocation(bench: &Bench, programs: &[Program]) -> Result<()> {
                         .await?;
                 }
                 let start = monotonic();
-                connection.delete(&format!("/v1/acl/token/{}", token_id(token, true))).await?;
+                connection.delete(&format!("/v1/acl/token/{}", accessor_id(token))).await?;
                 for agent in agents() {
                     let attempt = async || is_refused(agent, "/v1/agent/self?").await;
                     retry(CONVERGENCE, Duration::from_millis(1), attempt).await?;

@@ -54,9 +54,9 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         table.latencies("… on the server that acknowledged", &results, |it| {
             &it.acknowledging_server
         });
-        let stale = |it: &Delays| (it.stale, it.all_servers.len());
+        let title = "… missing from that server's first DNS response";
         table
-            .fraction("… missing from that server's first DNS response", &results, stale)
+            .fraction(title, &results, |delays| delays.stale, |delays| delays.all_servers.len())
             .target("0");
     }
     table.print();

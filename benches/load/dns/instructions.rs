@@ -56,6 +56,19 @@ pub(crate) struct Callgrind {
     dumps: usize,
 }
 
+/// A server that runs under callgrind.
+pub(crate) struct Profiled<S> {
+    pub(crate) server: S,
+    pub(crate) callgrind: Callgrind,
+}
+
+/// The cost of one query.
+pub(crate) struct QueryCost {
+    /// Instructions in the busiest thread of the server.
+    pub(crate) instructions: f64,
+    response_bytes: usize,
+}
+
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut builds = vec![("herald", std::env::current_exe()?.display().to_string())];
     builds.extend(bench.before.iter().map(|it| (it.name, it.path.clone())));
@@ -66,21 +79,24 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     for &(mode, questions) in &catalogs[..full_or_smoke(2, 1)] {
         let mut subjects = Vec::new();
         for (_, path) in &builds {
-            let (callgrind, mut command) = Callgrind::new(bench)?;
+            let callgrind = Callgrind::new(bench)?;
+            let mut command = callgrind.command_prefix();
             command.push(path.clone());
-            subjects.push((Engine::start_with(bench, command, mode).await?, callgrind));
+            let server = Engine::start_with(bench, command, mode).await?;
+            subjects.push(Profiled { server, callgrind });
         }
         for &(text, has_edns) in questions {
             let (question, title) = match text.parse::<Question>()? {
                 question if has_edns => (question.with_edns(4_096), format!("{text} with EDNS")),
                 question => (question, text.to_owned()),
             };
-            let count = async |(engine, callgrind): &mut (Engine, Callgrind), _| {
-                callgrind.count(&engine.daemon, engine.address, &question, options.queries).await
+            let count = async |subject: &mut Profiled<Engine>, _| {
+                let Profiled { server, callgrind } = subject;
+                callgrind.count(&server.daemon, server.address, &question, options.queries).await
             };
             let results = interleave(1, &mut subjects, count).await?;
-            table.median(title, &results, |(instructions, _)| *instructions);
-            table.sum("… bytes of the response", &results, |(_, bytes)| *bytes);
+            table.median(title, &results, |cost| cost.instructions);
+            table.sum("… bytes of the response", &results, |cost| cost.response_bytes);
         }
     }
     table.print();
@@ -88,29 +104,31 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 }
 
 impl Callgrind {
-    /// Returns the counter, and the prefix for the command that starts the process.
-    pub(crate) fn new(bench: &Bench) -> Result<(Self, Vec<String>)> {
+    pub(crate) fn new(bench: &Bench) -> Result<Self> {
         require("valgrind", "valgrind")?;
-        let profile = bench.new_directory()?.join("profile");
-        let command = vec![
+        Ok(Self { profile: bench.new_directory()?.join("profile"), dumps: 0 })
+    }
+
+    /// Returns the command prefix that runs a process under callgrind.
+    pub(crate) fn command_prefix(&self) -> Vec<String> {
+        vec![
             "valgrind".to_owned(),
             "--tool=callgrind".to_owned(),
             "--separate-threads=yes".to_owned(),
-            format!("--callgrind-out-file={}", profile.display()),
-            format!("--vgdb-prefix={}-vgdb", profile.display()),
-        ];
-        Ok((Self { profile, dumps: 0 }, command))
+            format!("--callgrind-out-file={}", self.profile.display()),
+            format!("--vgdb-prefix={}-vgdb", self.profile.display()),
+        ]
     }
 
-    /// Returns the instructions per query in the busiest thread of `daemon`, and the length of the
-    /// response.
+    /// Sends `question` to `server`, whose process is `daemon`. Returns the mean cost of `queries`
+    /// queries.
     pub(crate) async fn count(
         &mut self,
         daemon: &Daemon,
         server: SocketAddr,
         question: &Question,
         queries: usize,
-    ) -> Result<(f64, usize)> {
+    ) -> Result<QueryCost> {
         let prefix = format!("--vgdb-prefix={}-vgdb", self.profile.display());
         let process = format!("--pid={}", daemon.process.id());
         let mut bytes = 0;
@@ -129,6 +147,6 @@ impl Callgrind {
             number_after("\ntotals:", &fs::read_to_string(file).ok()?)
         });
         let total = totals.max().context("the profile has no totals")?;
-        Ok((total as f64 / queries as f64, bytes))
+        Ok(QueryCost { instructions: total as f64 / queries as f64, response_bytes: bytes })
     }
 }

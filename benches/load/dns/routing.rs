@@ -8,7 +8,7 @@ use serde_json::json;
 
 use herald_dns_client::Question;
 
-use super::instructions::Callgrind;
+use super::instructions::{Callgrind, Profiled};
 use super::peers::{KNOT, KNOT_CONFIG, start_name_server, start_with_web};
 use super::{Cost, Load, QUESTION};
 use crate::agent::{Agent, Launch, count_addresses};
@@ -53,19 +53,20 @@ async fn start_counted(
     bench: &Bench,
     program: &Program,
     flags: &[&str],
-) -> Result<(Agent, Callgrind)> {
-    let ((callgrind, wrapper), mut launch) = (Callgrind::new(bench)?, launch(bench, flags));
-    launch.wrapper.extend(wrapper);
-    Ok((start_with_web(bench, program, launch).await?, callgrind))
+) -> Result<Profiled<Agent>> {
+    let callgrind = Callgrind::new(bench)?;
+    let mut launch = launch(bench, flags);
+    launch.wrapper.extend(callgrind.command_prefix());
+    let server = start_with_web(bench, program, launch).await?;
+    Ok(Profiled { server, callgrind })
 }
 
-async fn count(
-    (agent, callgrind): &mut (Agent, Callgrind),
-    question: &str,
-    options: &Options,
-) -> Result<f64> {
-    let question = question.parse::<Question>()?;
-    Ok(callgrind.count(&agent.daemon, agent.dns(), &question, options.queries).await?.0)
+/// Returns the instructions per query for `question`.
+async fn count(subject: &mut Profiled<Agent>, question: &str, options: &Options) -> Result<f64> {
+    let Profiled { server, callgrind } = subject;
+    let question: Question = question.parse()?;
+    let cost = callgrind.count(&server.daemon, server.dns(), &question, options.queries).await?;
+    Ok(cost.instructions)
 }
 
 /// Compares the default settings with the earlier build, and with counting callers.
@@ -103,7 +104,7 @@ async fn zones(bench: &Bench, options: &Options) -> Result<()> {
                     "Service": {"Service": name, "Meta": {"dns-locality": mode}},
                 })
             };
-            subject.0.register_all(size, registration).await?;
+            subject.server.register_all(size, registration).await?;
         }
         let measure = async |(name, _): &mut (String, &str), _| {
             count(&mut subject, &format!("{name}.service.consul A"), options).await

@@ -61,8 +61,8 @@ impl Watcher {
     /// Waits for the next response, and returns whether its `X-Consul-Index` has grown.
     async fn wait(&mut self) -> Result<bool> {
         let path = format!("{}?index={}&wait=10m", self.path, self.index);
-        let (index, _) = self.connection.skim(&path).await?;
-        let previous = std::mem::replace(&mut self.index, index);
+        let previous = self.index;
+        self.index = self.connection.skim(&path).await?.index;
         Ok(self.index > previous)
     }
 }

@@ -85,7 +85,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     leader.register(instance("web", 0, 0).to_string()).await?;
     let mut sample = Sample { megabytes: vec![peak_megabytes(&cluster)?], ..Sample::default() };
     let (connecting, opened, responses) = (Semaphore::new(64), Cell::new(0), Cell::new(0));
-    let (first_index, _) = leader.connect().await?.skim(PATH).await?;
+    let first_index = leader.connect().await?.skim(PATH).await?.index;
     let watch = async |server: &Agent| -> Result<()> {
         let permit = connecting.acquire().await?;
         let mut connection = server.connect().await?;
@@ -94,7 +94,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
         connection.headers.extend((!options.plain).then(|| ("Accept-Encoding", "gzip".to_owned())));
         let mut index = first_index;
         loop {
-            (index, _) = connection.skim(&format!("{PATH}?index={index}&wait=10m")).await?;
+            index = connection.skim(&format!("{PATH}?index={index}&wait=10m")).await?.index;
             responses.update(|count| count + 1);
         }
     };

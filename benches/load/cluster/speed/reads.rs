@@ -10,7 +10,7 @@ use herald_runtime::clock::monotonic;
 use super::{CONNECTIONS, instance};
 use crate::agent::{CATALOG_REGISTER, total_cpu, wait_until_idle};
 use crate::bench::full_or_smoke;
-use crate::cluster::tokens::{READ_ALL, create_tokens, token_id};
+use crate::cluster::tokens::{READ_ALL, create_tokens, secret_id};
 use crate::cluster::{Cluster, keys};
 use crate::http::Connection;
 use crate::rounds::{Rounds, interleave};
@@ -39,7 +39,7 @@ pub(super) async fn run(mut clusters: Vec<Cluster>, has_acls: bool, rounds: Roun
     for cluster in &clusters {
         fill(cluster, has_acls).await?;
     }
-    let headers = Vec::from_iter(has_acls.then(|| ("X-Consul-Token", token_id(0, false))));
+    let headers = Vec::from_iter(has_acls.then(|| ("X-Consul-Token", secret_id(0))));
     let title = if has_acls { "reads with a token: CPU, µs" } else { "reads: CPU, µs" };
     let mut table = Table::new(title, clusters.iter().map(|it| it.name));
     for (title, path, connections, target) in READS {
@@ -47,7 +47,7 @@ pub(super) async fn run(mut clusters: Vec<Cluster>, has_acls: bool, rounds: Roun
         headers.extend(title.contains("gzip").then(|| ("Accept-Encoding", "gzip".to_owned())));
         let read = async |connection: &mut Connection, _| {
             // A token without permissions would get an empty list.
-            ensure!(connection.skim(path).await?.1 > 100, "{path} is empty");
+            ensure!(connection.skim(path).await?.body_bytes > 100, "{path} is empty");
             Ok(())
         };
         let measure = async |cluster: &mut Cluster, _| {
@@ -109,7 +109,7 @@ async fn wake_readers(cluster: &Cluster, headers: &Headers) -> Result<(f64, Dura
     // As real watchers do, each first reads the current state. That also sizes the buffers of its connection.
     let mut index = 0;
     for reader in &mut readers {
-        (index, _) = reader.skim(path).await?;
+        index = reader.skim(path).await?.index;
     }
     let path = format!("{path}?index={index}");
     let responses: FuturesUnordered<_> = readers.iter_mut().map(|it| it.skim(&path)).collect();
@@ -123,7 +123,10 @@ async fn wake_readers(cluster: &Cluster, headers: &Headers) -> Result<(f64, Dura
         tokio::try_join!(responses.try_collect::<Vec<_>>(), change)?;
     let elapsed = start.elapsed();
     let cpu = total_cpu(&cluster.servers)?.saturating_sub(cpu_before);
-    ensure!(responses.iter().all(|it| it.0 > index), "a response without the change");
+    ensure!(
+        responses.iter().all(|response| response.index > index),
+        "a response without the change"
+    );
     Ok((micros_each(cpu, responses.len()), elapsed))
 }
 
@@ -137,7 +140,7 @@ async fn list_after_change(cluster: &Cluster, headers: &Headers, time: Duration)
         // The followers apply the write a little later, which is no cost of the list.
         tokio::time::sleep(Duration::from_millis(5)).await;
         let before = total_cpu(&cluster.servers)?;
-        let (_, bytes) = reader.skim("/v1/kv/stored/?recurse").await?;
+        let bytes = reader.skim("/v1/kv/stored/?recurse").await?.body_bytes;
         cpu += total_cpu(&cluster.servers)?.saturating_sub(before);
         ensure!(bytes > 100 * sized(10_000), "a list of only {bytes} bytes");
         lists += 1;
