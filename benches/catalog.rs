@@ -40,17 +40,19 @@ fn main() {
 
 /// Measures resident memory per instance, with 100 instances per service and per node.
 fn memory() {
-    let requested = std::env::var("HERALD_BENCH_INSTANCES").ok();
-    let requested = requested.and_then(|text| text.parse().ok());
+    let variable = std::env::var("HERALD_BENCH_INSTANCES").ok();
+    let requested: Option<usize> = variable.and_then(|text| text.parse().ok());
     // `full_or_smoke` returns its second argument in a smoke run, which only checks that the
     // benchmarks work.
     let instances = requested.unwrap_or(full_or_smoke(1_000_000, 2_000));
-    let hundredth = instances / 100;
-    let (before, start) = (support::resident_bytes(), clock::monotonic());
-    // The arguments are the number of nodes, of services, and of instances per service.
-    let (writer, reader) = filled_catalog(hundredth, hundredth, 100);
+    let nodes = instances / 100;
+    let services = instances / 100;
+
+    let bytes_before = support::resident_bytes();
+    let start = clock::monotonic();
+    let (writer, reader) = filled_catalog(nodes, services, 100);
     let elapsed = start.elapsed();
-    let bytes = support::resident_bytes().saturating_sub(before);
+    let bytes = support::resident_bytes().saturating_sub(bytes_before);
     println!(
         "catalog/memory: {} bytes per instance at {instances} instances \
          ({} MiB; filled in {elapsed:.2?}, {:.2?} per instance)",
@@ -58,6 +60,7 @@ fn memory() {
         bytes >> 20,
         elapsed / u32::try_from(instances).unwrap_or(u32::MAX),
     );
+
     snapshot(&reader.state(), instances);
     drop((writer, reader));
 }
@@ -68,13 +71,16 @@ fn snapshot(state: &State, instances: usize) {
     let start = clock::monotonic();
     snapshot::write(state, &mut bytes).expect("writing to memory cannot fail");
     let written = start.elapsed();
+
     let start = clock::monotonic();
     let restored = snapshot::read(&mut &bytes[..]).expect("the snapshot was just written");
     let read = start.elapsed();
+
     let (mut writer, reader) = open_server();
     let start = clock::monotonic();
     writer.install(restored).expect("the catalog is empty");
     let installed = start.elapsed();
+
     let start = clock::monotonic();
     assert_eq!(reader.state().digest(), state.digest());
     println!(
@@ -98,10 +104,12 @@ fn check_change(criterion: &mut Criterion) {
     // `support::register` takes the numbers of the node, the service and the instance.
     let small = (0..10).map(|node| support::register(node, 1, nodes + node, Status::Passing));
     support::apply(&mut writer, small);
+
     for instances in [10, nodes] {
         // The number of the service's first instance.
         let first = if instances == nodes { 0 } else { nodes };
-        let (mut rng, mut failing) = (XorShift::new(), vec![false; instances]);
+        let mut rng = XorShift::new();
+        let mut failing = vec![false; instances];
         let mut next_toggle = || {
             let index = rng.below(instances);
             failing[index] = !failing[index];
@@ -157,6 +165,7 @@ fn node_fails(criterion: &mut Criterion) {
         });
         support::apply(&mut writer, instances);
     }
+
     let mut failing = false;
     criterion.bench_function("catalog/apply/node_fails/1000", |bencher| {
         bencher.iter(|| {
@@ -171,11 +180,13 @@ fn node_fails(criterion: &mut Criterion) {
 /// prepared for DNS) from `slot`, and picks the instance at `index`. Returns the port of that
 /// instance, or 0 if there is none.
 fn load(slot: &Slot<ServiceView>, index: usize) -> u16 {
-    let view = slot.load();
-    // `false` turns `only_passing` off, so instances with a warning count too.
-    let instances = view.as_ref().map(|view| view.all.eligible(false).instances());
-    let instance = instances.and_then(|instances| instances.get(index));
-    instance.map_or(0, |instance| instance.port)
+    let loaded = slot.load();
+    let Some(view) = loaded.as_ref() else {
+        return 0;
+    };
+    let only_passing = false;
+    let instances = view.all.eligible(only_passing).instances();
+    instances.get(index).map_or(0, |instance| instance.port)
 }
 
 /// Times repeated lookups of one service, first without writes and then while another thread
@@ -187,15 +198,17 @@ fn lookup_hot(criterion: &mut Criterion) {
     group.bench_function("quiet", |bencher| {
         bencher.iter(|| load(black_box(&slot), black_box(7)));
     });
+
     let stop = Arc::new(AtomicBool::new(false));
     let stopped = Arc::clone(&stop);
     let thread = std::thread::spawn(move || {
-        let (start, mut written) = (clock::monotonic(), 0_u32);
+        let start = clock::monotonic();
+        let mut written = 0_u32;
         while !stopped.load(Ordering::Relaxed) {
-            let due = start.elapsed().as_secs_f64() * f64::from(WRITES_PER_SECOND);
-            while f64::from(written) < due {
+            let writes_due = start.elapsed().as_secs_f64() * f64::from(WRITES_PER_SECOND);
+            while f64::from(written) < writes_due {
                 // Toggle the check of instance 3, which is on node 3.
-                let operation = support::set_status(3, 3, status(written % 2 == 0));
+                let operation = support::set_status(3, 3, status(written.is_multiple_of(2)));
                 support::apply(&mut writer, [operation]);
                 written += 1;
             }
@@ -203,6 +216,7 @@ fn lookup_hot(criterion: &mut Criterion) {
         }
         f64::from(written) / start.elapsed().as_secs_f64()
     });
+
     group.bench_function("writer", |bencher| {
         bencher.iter(|| load(black_box(&slot), black_box(7)));
     });
@@ -224,6 +238,7 @@ fn lookup_uniform(criterion: &mut Criterion) {
             (0..services).map(|number| support::service_name(number).folded()).collect();
         let slot = |name: &[u8]| reader.dns().service(name).expect("was filled");
         let slots: Vec<_> = names.iter().map(|name| slot(name)).collect();
+
         let mut rng = XorShift::new();
         group.bench_function(BenchmarkId::new("cached", instances), |bencher| {
             bencher.iter(|| load(&slots[rng.below(services)], rng.below(100)));

@@ -21,6 +21,10 @@ use crate::time::{CONVERGENCE, is_scaled, retry, scaled};
 const DNS_TIMEOUT: Duration = Duration::from_secs(1);
 /// An agent counts as idle if it uses at most this fraction of a CPU core.
 const IDLE_SHARE: f64 = 0.04;
+/// Maximum number of connections over which [`Agent::register_all`] writes.
+const MAX_REGISTERING_CONNECTIONS: usize = 256;
+/// Number of connections that [`connect`] opens concurrently.
+const CONNECT_BATCH: usize = 64;
 
 /// An agent, running or killed.
 pub(crate) struct Agent {
@@ -64,8 +68,10 @@ impl Agent {
     pub(crate) fn spawn(bench: &Bench, program: &Program, launch: Launch) -> Result<Self> {
         let ip = launch.ip.unwrap_or_else(|| bench.new_address());
         let directory = bench.new_directory()?;
-        let (config_file, data_directory) = (directory.join("agent.json"), directory.join("data"));
+        let config_file = directory.join("agent.json");
+        let data_directory = directory.join("data");
         fs::write(&config_file, config(bench, program).to_string())?;
+
         let mut command = launch.wrapper;
         command.extend([
             program.path.clone(),
@@ -82,7 +88,9 @@ impl Agent {
         }
         command.extend(launch.flags);
         command.extend_from_slice(&program.flags);
-        Ok(Self { name: launch.name, ip, data_directory, daemon: Daemon::spawn(bench, command)? })
+
+        let daemon = Daemon::spawn(bench, command)?;
+        Ok(Self { name: launch.name, ip, data_directory, daemon })
     }
 
     /// Starts a single-server cluster, and waits until the server is the leader.
@@ -140,7 +148,8 @@ impl Agent {
         count: usize,
         body: impl Fn(usize) -> Value,
     ) -> Result<()> {
-        let connections = connect(std::slice::from_ref(self), count.min(256)).await?;
+        let connections =
+            connect(std::slice::from_ref(self), count.min(MAX_REGISTERING_CONNECTIONS)).await?;
         let register = async |connection: &mut Connection, number| {
             let body = body(number).to_string();
             connection.put(CATALOG_REGISTER, body).await
@@ -151,7 +160,8 @@ impl Agent {
 
     /// Succeeds if DNS has exactly `count` addresses for `service`.
     pub(crate) async fn expect_addresses(&self, service: &str, count: usize) -> Result<()> {
-        let (actual, name) = (count_addresses(self.dns(), service).await?, &self.name);
+        let actual = count_addresses(self.dns(), service).await?;
+        let name = &self.name;
         ensure!(actual == count, "{name} has {actual} addresses for {service}, not {count}");
         Ok(())
     }
@@ -190,7 +200,7 @@ pub(crate) async fn connect<'a>(
     let targets: Vec<_> = agents.into_iter().cycle().take(count).collect();
     // Connect in batches. Too many simultaneous attempts could overflow a listen backlog, and a
     // dropped attempt is only retried after a second.
-    for batch in targets.chunks(64) {
+    for batch in targets.chunks(CONNECT_BATCH) {
         connections.extend(try_join_all(batch.iter().map(|agent| agent.connect())).await?);
     }
     Ok(connections)

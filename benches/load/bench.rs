@@ -57,6 +57,25 @@ pub(crate) struct Program {
     pub(crate) flags: Vec<String>,
 }
 
+impl Program {
+    /// Locates the program that a command-line `flag` names, or else the environment `variable`.
+    /// Returns `None` if neither names one.
+    fn find(name: &'static str, flag: Option<String>, variable: &str) -> Result<Option<Self>> {
+        // An empty flag value overrides the environment variable, so that a single run can leave a
+        // program out.
+        let path = flag.or_else(|| env::var(variable).ok()).unwrap_or_default();
+        if path.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            name,
+            path: locate(&path).with_context(|| format!("{name} is not at {path}"))?,
+            is_consul: variable == "CONSUL",
+            flags: Vec::new(),
+        }))
+    }
+}
+
 /// The environment of one run.
 pub(crate) struct Bench {
     /// The build of herald that is measured.
@@ -73,20 +92,6 @@ pub(crate) struct Bench {
 
 impl Bench {
     pub(crate) fn new(options: Options) -> Result<Self> {
-        let program = |name, path: Option<String>, variable| -> Result<Option<Program>> {
-            // An empty flag value overrides the environment variable, so that a single run can
-            // leave a program out.
-            let path = path.or_else(|| env::var(variable).ok());
-            let Some(path) = path.filter(|path| !path.is_empty()) else {
-                return Ok(None);
-            };
-            Ok(Some(Program {
-                name,
-                path: locate(&path).with_context(|| format!("{name} is not at {path}"))?,
-                is_consul: variable == "CONSUL",
-                flags: Vec::new(),
-            }))
-        };
         let default_herald = || Program {
             name: "herald",
             path: env!("CARGO_BIN_EXE_herald").to_owned(),
@@ -94,9 +99,10 @@ impl Bench {
             flags: Vec::new(),
         };
         Ok(Self {
-            herald: program("herald", options.herald, "HERALD")?.unwrap_or_else(default_herald),
-            before: program("before", options.before, "BEFORE")?,
-            consul: program("Consul", options.consul, "CONSUL")?,
+            herald: Program::find("herald", options.herald, "HERALD")?
+                .unwrap_or_else(default_herald),
+            before: Program::find("before", options.before, "BEFORE")?,
+            consul: Program::find("Consul", options.consul, "CONSUL")?,
             smoke: options.smoke,
             server_cpu: options.server_cpu,
             load_cpu: options.load_cpu,
@@ -126,7 +132,8 @@ impl Bench {
 
     /// Returns an unused loopback address, on which a server can listen with its default ports.
     pub(crate) fn new_address(&self) -> Ipv4Addr {
-        let number = self.addresses_used.replace(self.addresses_used.get() + 1);
+        let number = self.addresses_used.get();
+        self.addresses_used.set(number + 1);
         // Derive the second byte from the process ID, so that simultaneous runs use different
         // addresses.
         let run = 40 + std::process::id() % 200;
@@ -143,9 +150,8 @@ impl Bench {
     /// Pins this process, and any children that it starts from now on, to the core reserved for the
     /// load generator.
     pub(crate) fn pin_load(&self) -> Result<()> {
-        let (server, load) = (self.server_cpu, self.load_cpu);
-        println!("\nServers run on core {server}, the load on core {load}.");
-        crate::daemon::pin(std::process::id(), load)
+        println!("\nServers run on core {}, the load on core {}.", self.server_cpu, self.load_cpu);
+        crate::daemon::pin(std::process::id(), self.load_cpu)
     }
 
     pub(crate) fn describe_machine(&self) -> Result<String> {
@@ -179,6 +185,6 @@ pub(crate) fn locate(program: &str) -> Option<String> {
 
 /// Fails early, with an installation hint, unless `program` is installed.
 pub(crate) fn require(program: &str, package: &str) -> Result<()> {
-    let found = locate(program).map(drop);
-    found.with_context(|| format!("{program} is missing: apt-get install {package}"))
+    ensure!(locate(program).is_some(), "{program} is missing: apt-get install {package}");
+    Ok(())
 }

@@ -75,30 +75,38 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let results = interleave(options.rounds, &mut programs, measure).await?;
 
     let title = format!("{} HTTP checks every {:?}", options.checks, options.interval);
-    let mut table = Table::new(title, programs.iter().map(|it| it.name));
-    table.median("runs/s", &results, |it| per_second(it.delays.len(), it.elapsed));
-    table.median("CPU, % of a core", &results, |it| percent_of_core(it.cpu, it.elapsed));
-    table.median("CPU per run, µs", &results, |it| micros_each(it.cpu, it.delays.len()));
-    table.median("RSS without checks, MB", &results, |it| it.empty_bytes as f64 / 1e6);
-    table.median("RSS with checks, MB", &results, |it| it.loaded_bytes as f64 / 1e6);
-    table.latencies("start delay", &results, |it| &it.delays);
-    table.median("time to register all checks, s", &results, |it| it.registration.as_secs_f64());
+    let mut table = Table::new(title, programs.iter().map(|program| program.name));
+    table.median("runs/s", &results, |sample| per_second(sample.delays.len(), sample.elapsed));
+    table
+        .median("CPU, % of a core", &results, |sample| percent_of_core(sample.cpu, sample.elapsed));
+    table.median("CPU per run, µs", &results, |sample| {
+        micros_each(sample.cpu, sample.delays.len())
+    });
+    table.median("RSS without checks, MB", &results, |sample| sample.empty_bytes as f64 / 1e6);
+    table.median("RSS with checks, MB", &results, |sample| sample.loaded_bytes as f64 / 1e6);
+    table.latencies("start delay", &results, |sample| &sample.delays);
+    let title = "time to register all checks, s";
+    table.median(title, &results, |sample| sample.registration.as_secs_f64());
     table.print();
     Ok(())
 }
 
 async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
-    let (tasks, arrivals) = (Tasks::new(), Arrivals::default());
+    let tasks = Tasks::new();
+    let arrivals = Arrivals::default();
     let servers = serve(bench, &tasks, &arrivals).await?;
     let agent = Agent::start_single(bench, program, Launch::new("bench", &["-dev"])).await?;
-    let (empty_bytes, start) = (agent.daemon.resident_bytes()?, monotonic());
+
+    let empty_bytes = agent.daemon.resident_bytes()?;
+    let start = monotonic();
     register(options, &agent, &servers).await?;
     let registration = start.elapsed();
 
     // The agent spreads the first runs of the checks over one interval. Wait until they are over.
     tokio::time::sleep(options.interval.mul_f64(1.2)).await;
     arrivals.lock().clear();
-    let (cpu_before, start) = (agent.daemon.cpu_time()?, monotonic());
+    let cpu_before = agent.daemon.cpu_time()?;
+    let start = monotonic();
     tokio::time::sleep(options.time).await;
     let sample = Sample {
         cpu: agent.daemon.cpu_time()?.saturating_sub(cpu_before),
@@ -109,13 +117,14 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
         loaded_bytes: agent.daemon.resident_bytes()?,
     };
 
-    let checks = agent.get("/v1/agent/checks").await?;
-    let checks = checks.as_object().context("the checks are not an object")?;
-    let passing = checks.values().filter(|it| it["Status"] == "passing");
-    let (name, runs, passing) = (program.name, sample.delays.len(), passing.count());
+    let response = agent.get("/v1/agent/checks").await?;
+    let checks = response.as_object().context("the checks are not an object")?;
+    let passing = checks.values().filter(|check| check["Status"] == "passing").count();
+    let runs = sample.delays.len();
     ensure!(
         runs > 0 && passing == options.checks,
-        "{name}: {runs} runs, and {passing} of {} checks pass",
+        "{}: {runs} runs, and {passing} of {} checks pass",
+        program.name,
         options.checks
     );
     tasks.stop(Duration::from_secs(1)).await;
@@ -147,7 +156,8 @@ async fn serve(bench: &Bench, tasks: &Tasks, arrivals: &Arrivals) -> Result<Vec<
     for _ in 0..ADDRESSES {
         let listener = TcpListener::bind((bench.new_address(), 0)).await?;
         addresses.push(listener.local_addr()?);
-        let (spawner, arrivals) = (tasks.clone(), arrivals.clone());
+        let spawner = tasks.clone();
+        let arrivals = arrivals.clone();
         tasks.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let arrivals = arrivals.clone();
@@ -167,6 +177,7 @@ async fn respond(mut stream: TcpStream, arrivals: &Arrivals) -> Result<()> {
     }
     let path = str::from_utf8(&request)?.split(' ').nth(1);
     let number = path.context("no path")?.trim_start_matches('/').parse()?;
+
     arrivals.lock().push((number, monotonic()));
     stream.write_all(RESPONSE).await?;
     Ok(stream.shutdown().await?)
@@ -174,13 +185,15 @@ async fn respond(mut stream: TcpStream, arrivals: &Arrivals) -> Result<()> {
 
 /// Computes how late each run started, from pairs of check number and arrival time.
 fn delays(arrivals: &[(usize, Instant)], interval: Duration) -> Latencies {
-    let (mut delays, interval) = (Latencies::default(), interval.as_secs_f64());
-    for runs in arrivals.iter().copied().into_group_map().values() {
+    let interval_seconds = interval.as_secs_f64();
+    let runs_by_check = arrivals.iter().copied().into_group_map();
+    let mut delays = Latencies::default();
+    for runs in runs_by_check.values() {
         // Offsets are measured against the schedule implied by the first run. That run may itself
         // have been late, so offsets can be negative.
         let offsets = runs.iter().map(|run| {
             let seconds = run.duration_since(runs[0]).as_secs_f64();
-            seconds - (seconds / interval).round() * interval
+            seconds - (seconds / interval_seconds).round() * interval_seconds
         });
         let earliest = offsets.clone().fold(0.0, f64::min);
         for offset in offsets {

@@ -70,8 +70,11 @@ impl Daemon {
 
 /// Runs a tool to completion, and returns its stdout followed by its stderr.
 pub(crate) fn output(arguments: &[&str]) -> Result<String> {
-    let output = command(arguments[0]).args(&arguments[1..]).output();
-    let output = output.with_context(|| format!("cannot run {}", arguments[0]))?;
+    let program = arguments[0];
+    let output = command(program)
+        .args(&arguments[1..])
+        .output()
+        .with_context(|| format!("cannot run {program}"))?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(output.status.success(), "{}: {}: {text}", arguments.join(" "), output.status);
     Ok(text)
@@ -80,8 +83,8 @@ pub(crate) fn output(arguments: &[&str]) -> Result<String> {
 /// Reads the number that follows `key` in a tool's output.
 pub(crate) fn number_after(key: &str, text: &str) -> Option<u64> {
     let (_, rest) = text.split_once(key)?;
-    let mut numbers = rest.trim_start().split(|it: char| !it.is_ascii_digit());
-    numbers.next()?.parse().ok()
+    let digits = rest.trim_start().split(|character: char| !character.is_ascii_digit()).next()?;
+    digits.parse().ok()
 }
 
 /// Returns the command prefix that pins a process to the core reserved for servers.

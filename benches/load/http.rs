@@ -20,6 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a blocking query: the maximum wait of ten minutes, plus the jitter that the server
 /// adds.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(640);
+/// Limit of a connection's buffer. With hyper's default, a thousand connections would take 400 MB,
+/// and the load generator would be slower than the server.
+const MAX_BUFFER_BYTES: usize = 32 << 10;
 
 /// Sends one request at a time. Any status but 200 is an error.
 pub(crate) struct Connection {
@@ -40,11 +43,13 @@ pub(crate) struct Skimmed {
 
 impl Connection {
     pub(crate) async fn open(address: SocketAddr) -> Result<Self> {
-        let stream = TcpStream::connect(address).await;
-        let stream = stream.with_context(|| format!("cannot connect to {address}"))?;
+        let stream = TcpStream::connect(address)
+            .await
+            .with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
-        // With hyper's default, a thousand connections would take 400 MB, and longer than the server.
-        let handshake = Builder::new().max_buf_size(32 << 10).handshake(TokioIo::new(stream));
+
+        let handshake =
+            Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await?;
         let mut driver = JoinSet::new();
         // An error here also fails the request in flight, which reports it.
@@ -114,6 +119,7 @@ impl Connection {
             .header("Host", self.address.to_string())
             .header("Content-Type", "application/json")
             .body(Full::new(Bytes::from(body)))?;
+
         let exchange = async {
             self.sender.ready().await?;
             let (head, body) = self.sender.send_request(request).await?.into_parts();
@@ -123,9 +129,12 @@ impl Connection {
             }
             Ok(Response::from_parts(head, read_body(body).await?))
         };
+
         // `scaled` multiplies the timeout by the environment variable `HERALD_TIME_SCALE`.
-        let result = tokio::time::timeout(scaled(timeout), exchange).await;
-        let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let result = match tokio::time::timeout(scaled(timeout), exchange).await {
+            Ok(result) => result,
+            Err(elapsed) => Err(elapsed.into()),
+        };
         result.with_context(|| format!("{method} {}{path}", self.address))
     }
 }

@@ -115,41 +115,61 @@ enum Command {
     Serve(dns::engine::Options),
 }
 
+impl Command {
+    /// Returns whether the measurement adds packet filter rules or network interfaces.
+    fn needs_network_namespace(&self) -> bool {
+        match self {
+            Self::Deaths(options) => options.filters_packets(),
+            Self::Summary(_) | Self::Speed(_) => true,
+            _ => false,
+        }
+    }
+}
+
 fn main() -> Result<()> {
     let cli = Cli::parse();
     match cli.command {
         None => Ok(Cli::command().print_help()?),
         Some(Command::List) => {
-            let cli = Cli::command();
-            let names = cli.get_subcommands().map(clap::Command::get_name);
-            for name in names.filter(|name| !["list", "serve"].contains(name)) {
-                println!("{name}");
-            }
+            list_measurements();
             Ok(())
         }
         Some(Command::Serve(options)) => dns::engine::serve(&options),
         Some(command) => {
-            if matches!(&command, Command::Deaths(options) if options.filters_packets())
-                || matches!(command, Command::Summary(_) | Command::Speed(_))
-            {
+            if command.needs_network_namespace() {
                 cluster::deaths::enter_network_namespace(cli.in_namespace)?;
             }
-            // Raise the limit on open files: each of up to 10,000 blocking queries needs its own
-            // connection.
-            let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
-            setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+            raise_open_file_limit()?;
             let bench = Bench::new(cli.options)?;
             println!("{}", bench.describe_machine()?);
-            block_on(async {
-                let mut terminate = signal(SignalKind::terminate())?;
-                // Dropping the measurement kills its servers and removes their files.
-                tokio::select! {
-                    result = Box::pin(measure(&bench, command)) => result,
-                    _ = tokio::signal::ctrl_c() => bail!("interrupted"),
-                    _ = terminate.recv() => bail!("terminated"),
-                }
-            })
+            block_on(measure_until_signal(&bench, command))
         }
+    }
+}
+
+fn list_measurements() {
+    for subcommand in Cli::command().get_subcommands() {
+        let name = subcommand.get_name();
+        if !matches!(name, "list" | "serve") {
+            println!("{name}");
+        }
+    }
+}
+
+/// Raises the limit on open files: each of up to 10,000 blocking queries needs its own connection.
+fn raise_open_file_limit() -> Result<()> {
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+    Ok(())
+}
+
+async fn measure_until_signal(bench: &Bench, command: Command) -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    // Dropping the measurement kills its servers and removes their files.
+    tokio::select! {
+        result = Box::pin(measure(bench, command)) => result,
+        _ = tokio::signal::ctrl_c() => bail!("interrupted"),
+        _ = terminate.recv() => bail!("terminated"),
     }
 }
 

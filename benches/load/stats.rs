@@ -27,7 +27,9 @@ impl Latencies {
             return f64::NAN;
         };
         let rank = (last as f64 * quantile).round() as usize;
-        f64::from(*self.0.clone().select_nth_unstable(rank).1) / 1e3
+        let mut latencies = self.0.clone();
+        let (_, micros, _) = latencies.select_nth_unstable(rank);
+        f64::from(*micros) / 1e3
     }
 
     pub(crate) fn count_above(&self, limit: Duration) -> usize {
@@ -42,7 +44,9 @@ impl fmt::Display for Latencies {
         if self.0.is_empty() {
             return formatter.write_str("none");
         }
-        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|it| self.quantile(it));
+        let p50 = self.quantile(0.5);
+        let p99 = self.quantile(0.99);
+        let max = self.quantile(1.0);
         write!(formatter, "{p50:.3}, {p99:.3}, {max:.1} ms")
     }
 }
@@ -57,6 +61,7 @@ impl Samples<f64> {
         let mut values = self.0.clone();
         values.sort_by(f64::total_cmp);
         // The number of samples below the true median is binomial, with a deviation of √n / 2.
+        // 95 % of a normal distribution lie within 1.96 deviations of its mean.
         let count = values.len() as f64;
         let rank = ((count - 1.96 * count.sqrt()) / 2.0) as usize;
         values[rank]..=values[values.len() - 1 - rank]
@@ -82,8 +87,8 @@ impl<T> Samples<T> {
     /// Shows the median of a duration, and its range.
     pub(crate) fn median_and_range(&self, metric: impl Fn(&T) -> Duration) -> String {
         let durations = || self.0.iter().map(&metric);
-        let [min, max] = [durations().min(), durations().max()];
-        let [min, max] = [min, max].map(|it| it.unwrap_or_default().as_secs_f64());
+        let min = durations().min().unwrap_or_default().as_secs_f64();
+        let max = durations().max().unwrap_or_default().as_secs_f64();
         let median = self.median(|sample| metric(sample).as_secs_f64());
         format!("{median:.2} s ({min:.2} to {max:.2})")
     }

@@ -52,7 +52,7 @@ impl Table {
         results: &[Samples<T>],
         metric: impl Fn(&T) -> f64,
     ) -> &mut Row {
-        let medians: Vec<_> = results.iter().map(|it| it.median(&metric)).collect();
+        let medians: Vec<_> = results.iter().map(|samples| samples.median(&metric)).collect();
         let row = self.row(title, medians.iter().copied().map(format_number));
         if let [first, others @ ..] = medians.as_slice() {
             let ratios = others.iter().map(|other| format!("{:.3}", first / other));
@@ -68,7 +68,7 @@ impl Table {
         results: &[Samples<T>],
         metric: impl Fn(&T) -> usize,
     ) -> &mut Row {
-        self.row(title, results.iter().map(|it| it.sum(&metric)))
+        self.row(title, results.iter().map(|samples| samples.sum(&metric)))
     }
 
     /// Adds a cell "`part` of `whole`" for each program. Both are summed over all rounds.
@@ -91,34 +91,44 @@ impl Table {
         results: &[Samples<T>],
         metric: impl Fn(&T) -> &Latencies,
     ) -> &mut Row {
-        let cells = results.iter().map(|it| it.latencies(&metric));
+        let cells = results.iter().map(|samples| samples.latencies(&metric));
         self.row(format!("{title}: p50, p99, max"), cells)
     }
 
     pub(crate) fn print(&self) {
-        let has_ratios = self.rows.iter().any(|row| !row.ratios.is_empty());
-        let has_targets = self.rows.iter().any(|row| !row.target.is_empty());
-        let empty = String::new();
-        let print_row = |row: &Row| {
-            // The last programs may not have been measured for this row.
-            let missing =
-                std::iter::repeat_n(&empty, self.columns.len().saturating_sub(row.cells.len()));
-            let cells = [&row.title].into_iter().chain(&row.cells).chain(missing);
-            let cells = cells.chain(has_ratios.then_some(&row.ratios));
-            let mut cells = cells.map(String::as_str).chain(has_targets.then_some(row.target));
-            println!("| {} |", cells.join(" | "));
-        };
-        let column_count =
-            1 + self.columns.len() + usize::from(has_ratios) + usize::from(has_targets);
-        println!();
-        print_row(&Row {
+        let header = Row {
             title: self.title.clone(),
             ratios: format!("{} / {}", self.columns[0], self.columns[1..].join(", ")),
             cells: self.columns.clone(),
             target: "target",
-        });
-        println!("|{}", "---|".repeat(column_count));
-        self.rows.iter().for_each(print_row);
+        };
+        let headings = self.printed_cells(&header);
+
+        println!();
+        println!("| {} |", headings.join(" | "));
+        println!("|{}", "---|".repeat(headings.len()));
+        for row in &self.rows {
+            println!("| {} |", self.printed_cells(row).join(" | "));
+        }
+    }
+
+    /// Returns the text of `row` in each column that is printed.
+    fn printed_cells<'a>(&self, row: &'a Row) -> Vec<&'a str> {
+        let mut cells = vec![row.title.as_str()];
+        cells.extend(row.cells.iter().map(String::as_str));
+        // The last programs may not have been measured for this row.
+        let missing = self.columns.len().saturating_sub(row.cells.len());
+        cells.extend(std::iter::repeat_n("", missing));
+
+        let has_ratios = self.rows.iter().any(|row| !row.ratios.is_empty());
+        if has_ratios {
+            cells.push(&row.ratios);
+        }
+        let has_targets = self.rows.iter().any(|row| !row.target.is_empty());
+        if has_targets {
+            cells.push(row.target);
+        }
+        cells
     }
 }
 

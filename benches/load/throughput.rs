@@ -28,13 +28,15 @@ impl Throughput {
         load: impl Future<Output = Result<Latencies>>,
     ) -> Result<Self> {
         let own_cpu = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from);
-        let (server_before, load_before, start) = (total_cpu(servers)?, own_cpu()?, monotonic());
+        let server_cpu_before = total_cpu(servers)?;
+        let load_cpu_before = own_cpu()?;
+        let start = monotonic();
         let latencies = load.await?;
         Ok(Self {
             latencies,
             elapsed: start.elapsed(),
-            server_cpu: total_cpu(servers)?.saturating_sub(server_before),
-            load_cpu: own_cpu()?.saturating_sub(load_before),
+            server_cpu: total_cpu(servers)?.saturating_sub(server_cpu_before),
+            load_cpu: own_cpu()?.saturating_sub(load_cpu_before),
         })
     }
 
@@ -60,15 +62,19 @@ pub(crate) async fn drive<C>(
     proceed: impl Fn(usize) -> bool,
     request: impl AsyncFn(&mut C, usize) -> Result<()>,
 ) -> Result<Latencies> {
-    let (next_number, latencies) = (Cell::new(0), RefCell::new(Latencies::default()));
+    let next_number = Cell::new(0);
+    let latencies = RefCell::new(Latencies::default());
     let run_client = async |mut client: C| {
         while proceed(next_number.get()) {
+            let number = next_number.get();
+            next_number.set(number + 1);
             let sent_at = monotonic();
-            request(&mut client, next_number.replace(next_number.get() + 1)).await?;
+            request(&mut client, number).await?;
             latencies.borrow_mut().push(sent_at.elapsed());
         }
         anyhow::Ok(())
     };
+
     try_join_all(clients.into_iter().map(run_client)).await?;
     Ok(latencies.take())
 }

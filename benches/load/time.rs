@@ -43,7 +43,8 @@ pub(crate) async fn retry<T>(
     interval: Duration,
     mut attempt: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
-    let (start, timeout) = (monotonic(), scaled(timeout));
+    let start = monotonic();
+    let timeout = scaled(timeout);
     loop {
         let result = attempt().await;
         if result.is_ok() || start.elapsed() > timeout {

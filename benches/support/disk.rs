@@ -14,6 +14,9 @@ use nix::sys::statfs::{
 use herald_runtime::clock::monotonic;
 use herald_testkit::Directory;
 
+/// Number of syncs whose median time is reported.
+const TIMED_SYNCS: usize = 51;
+
 /// A temporary directory that hands out unused paths.
 pub(crate) struct Scratch {
     directory: Directory,
@@ -32,7 +35,8 @@ impl Scratch {
     }
 
     pub(crate) fn new_path(&self) -> PathBuf {
-        let number = self.paths_used.replace(self.paths_used.get() + 1);
+        let number = self.paths_used.get();
+        self.paths_used.set(number + 1);
         self.directory.0.join(number.to_string())
     }
 
@@ -46,8 +50,10 @@ impl Scratch {
             OVERLAYFS_SUPER_MAGIC => "overlayfs".to_owned(),
             other => format!("{other:?}"),
         };
-        let (mut file, mut syncs) = (File::create(self.new_path())?, Vec::new());
-        for _ in 0..51 {
+
+        let mut file = File::create(self.new_path())?;
+        let mut syncs = Vec::new();
+        for _ in 0..TIMED_SYNCS {
             let start = monotonic();
             file.write_all(&[7; 4_096])?;
             file.sync_data()?;

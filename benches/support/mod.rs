@@ -70,37 +70,36 @@ pub(crate) fn fill(
     services: usize,
     instances_per_service: usize,
 ) {
+    apply_in_batches(writer, (0..nodes).map(register_node));
+    let instances = (0..services * instances_per_service).map(|number| {
+        let service = number / instances_per_service;
+        register(number % nodes, service, number, Status::Passing)
+    });
+    apply_in_batches(writer, instances);
+}
+
+fn apply_in_batches(writer: &mut Writer, operations: impl Iterator<Item = Operation>) {
     let mut batch = Vec::with_capacity(BATCH);
-    let mut push = |operation, is_last| {
+    for operation in operations {
         batch.push(operation);
-        if batch.len() == BATCH || is_last {
+        if batch.len() == BATCH {
             apply(writer, batch.drain(..));
         }
-    };
-    for number in 0..nodes {
-        push(register_node(number), number + 1 == nodes);
     }
-    for service in 0..services {
-        for instance in 0..instances_per_service {
-            let number = service * instances_per_service + instance;
-            let is_last = number + 1 == services * instances_per_service;
-            let operation = register(number % nodes, service, number, Status::Passing);
-            push(operation, is_last);
-        }
+    if !batch.is_empty() {
+        apply(writer, batch);
     }
 }
 
 /// Applies the operations to the catalog as one batch. Each operation is a command of its own, with
 /// the next Raft index.
 pub(crate) fn apply(writer: &mut Writer, operations: impl IntoIterator<Item = Operation>) {
-    let first = writer.applied().0 + 1;
-    let commands = operations.into_iter().zip(first..);
-    let batch = commands.map(|(operation, index)| {
+    let first_index = writer.applied().0 + 1;
+    let batch = operations.into_iter().zip(first_index..).map(|(operation, index)| {
         let command = Command::new(0, vec![operation]);
         (Index(index), command)
     });
-    let outcomes = writer.apply(batch);
-    outcomes.expect("the indexes are consecutive");
+    writer.apply(batch).expect("the indexes are consecutive");
 }
 
 /// Builds the operation that registers node `number`, with an address of its own and one metadata
@@ -114,7 +113,7 @@ pub(crate) fn register_node(number: usize) -> Operation {
         meta: Meta::from_pairs([("zone".to_owned(), format!("zone-{}", number % 3))]),
         locality: None,
     };
-    registration(node, false, None, Vec::new())
+    register_with_node(node, None)
 }
 
 /// Builds the operation that registers instance `number` of a service, with its check, on an
@@ -134,7 +133,7 @@ pub(crate) fn register(node: usize, service: usize, number: usize, status: Statu
         passthrough: None,
     };
     let check = check(number, status);
-    registration(stored_node(node), true, Some(service), vec![check])
+    register_on_stored_node(node, Some(service), vec![check])
 }
 
 /// Builds the operation that registers one instance of `web` on the node `n1`, without tags,
@@ -157,12 +156,12 @@ pub(crate) fn register_web() -> Operation {
         tagged_addresses: None,
         passthrough: None,
     };
-    registration(node, false, Some(service), Vec::new())
+    register_with_node(node, Some(service))
 }
 
 /// Builds the operation that sets the status of the check of instance `number`.
 pub(crate) fn set_status(node: usize, number: usize, status: Status) -> Operation {
-    registration(stored_node(node), true, None, vec![check(number, status)])
+    register_on_stored_node(node, None, vec![check(number, status)])
 }
 
 /// Builds the operation that sets the status of a check of the node itself.
@@ -172,7 +171,7 @@ pub(crate) fn set_node_status(node: usize, status: Status) -> Operation {
         service_id: None,
         ..check(0, status)
     };
-    registration(stored_node(node), true, None, vec![check])
+    register_on_stored_node(node, None, vec![check])
 }
 
 fn check(number: usize, status: Status) -> Check {
@@ -202,13 +201,20 @@ fn stored_node(number: usize) -> Node {
     }
 }
 
-fn registration(
-    node: Node,
-    skip_node_update: bool,
+/// Builds a registration that also writes `node`.
+fn register_with_node(node: Node, service: Option<Service>) -> Operation {
+    let registration = Registration { node, skip_node_update: false, service, checks: Vec::new() };
+    Operation::Register(Box::new(registration))
+}
+
+/// Builds a registration on the existing node `number`, which stays unchanged.
+fn register_on_stored_node(
+    number: usize,
     service: Option<Service>,
     checks: Vec<Check>,
 ) -> Operation {
-    Operation::Register(Box::new(Registration { node, skip_node_update, service, checks }))
+    let node = stored_node(number);
+    Operation::Register(Box::new(Registration { node, skip_node_update: true, service, checks }))
 }
 
 /// Returns the address whose first byte is `network` and whose other three bytes encode `number`.

@@ -18,6 +18,8 @@ const NODE: &str = "bench-node";
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of a blocking query: just below the ten minutes for which it asks the server to wait.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(590);
+/// How long a blocking query asks the server to wait: ten minutes.
+const MAX_QUERY_NANOS: i64 = 600_000_000_000;
 
 /// One connection to a server, opened by the first call. Clones share it.
 #[derive(Clone)]
@@ -87,27 +89,30 @@ impl Session {
             writer.string("AllowStale");
             writer.boolean(index == 0);
             writer.string("MaxQueryTime");
-            // Ten minutes, in nanoseconds.
-            writer.signed(600_000_000_000);
+            writer.signed(MAX_QUERY_NANOS);
             writer.string("MinQueryIndex");
             writer.unsigned(index);
         });
         let timeout = if index == 0 { TIMEOUT } else { BLOCKING_TIMEOUT };
         let response = self.call("Health.ServiceNodes", &body, timeout).await?;
+
         let mut reader = Reader::new(&response);
-        let (mut index, mut rows) = (0, 0);
+        let mut new_index = 0;
+        let mut rows = 0;
         for _ in 0..reader.map()? {
             match reader.string()? {
-                "Index" => index = reader.unsigned()?,
+                "Index" => new_index = reader.unsigned()?,
                 "Nodes" => {
                     rows = reader.array()?;
-                    (0..rows).try_for_each(|_| reader.skip())?;
+                    for _ in 0..rows {
+                        reader.skip()?;
+                    }
                 }
                 _ => reader.skip()?,
             }
         }
         ensure!(rows == instances, "{service} has {rows} instances, not {instances}");
-        Ok(index)
+        Ok(new_index)
     }
 
     async fn call(&self, method: &str, body: &[u8], timeout: Duration) -> Result<Vec<u8>> {

@@ -61,7 +61,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         let launch = Launch::new("bench", &["-dev"]).pinned(bench);
         servers.push(Agent::start_single(bench, program, launch).await?);
     }
-    let mut table = Table::new("agent RPC", programs.iter().map(|it| it.name));
+
+    let mut table = Table::new("agent RPC", programs.iter().map(|program| program.name));
     // Measure memory first, before the servers have freed any memory that they could reuse.
     idle_sessions(options, &mut servers, &mut table).await?;
     blocking_queries(options, &servers, &mut table).await?;
@@ -70,8 +71,15 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// What one idle session costs the server.
+struct SessionCost {
+    kibibytes: f64,
+    cpu_micros_per_second: f64,
+}
+
 async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Table) -> Result<()> {
-    let (count, tasks) = (options.sessions, Tasks::new());
+    let count = options.sessions;
+    let tasks = Tasks::new();
     let measure = async |server: &mut Agent, _| {
         let empty_bytes = server.daemon.resident_bytes()?;
         let new_session = |_| Session::new(server.rpc(), &tasks);
@@ -81,22 +89,27 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
             // instances.
             session.health("web", 0, 0).await?;
         }
+
         // Give the server time to free the memory that it needed only for the handshakes.
         sleep(full_or_smoke(Duration::from_secs(2), GRACE)).await;
-        let (cpu_before, start) = (server.daemon.cpu_time()?, monotonic());
+        let cpu_before = server.daemon.cpu_time()?;
+        let start = monotonic();
         sleep(options.idle_time).await;
         let cpu = server.daemon.cpu_time()?.saturating_sub(cpu_before);
-        let micros = micros_each(cpu, count) / start.elapsed().as_secs_f64();
+        let cpu_micros_per_second = micros_each(cpu, count) / start.elapsed().as_secs_f64();
         let bytes = server.daemon.resident_bytes()?.saturating_sub(empty_bytes);
+
         // The measurement is valid only if the sessions still work.
         for session in &sessions {
             session.health("web", 0, 0).await?;
         }
-        Ok((bytes as f64 / 1_024.0 / count as f64, micros))
+        Ok(SessionCost { kibibytes: bytes as f64 / 1_024.0 / count as f64, cpu_micros_per_second })
     };
     let results = side_by_side(1, servers, measure).await?;
-    table.median(format!("{count} idle sessions: memory per session, KiB"), &results, |it| it.0);
-    table.median("… CPU per session, µs/s", &results, |it| it.1);
+
+    let title = format!("{count} idle sessions: memory per session, KiB");
+    table.median(title, &results, |cost| cost.kibibytes);
+    table.median("… CPU per session, µs/s", &results, |cost| cost.cpu_micros_per_second);
     tasks.stop(Duration::from_secs(1)).await;
     Ok(())
 }
@@ -105,11 +118,17 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
 struct Watchers<'a> {
     server: &'a Agent,
     writer: Session,
-    /// The service number and the arrival time of each response that `take_responses` has not
-    /// returned yet.
-    responses: Arc<Mutex<Vec<(usize, Instant)>>>,
+    /// The responses that `take_responses` has not returned yet.
+    responses: Arc<Mutex<Vec<Response>>>,
     /// The tasks, each of which repeats one blocking query. A task ends only if its query fails.
     queries: JoinSet<Result<()>>,
+}
+
+/// The response to a blocking query.
+struct Response {
+    /// The number of the service that the query watches.
+    service: usize,
+    arrived_at: Instant,
 }
 
 /// The wake-ups caused by one change.
@@ -121,28 +140,34 @@ struct Wakeups {
 }
 
 async fn blocking_queries(options: &Options, servers: &[Agent], table: &mut Table) -> Result<()> {
-    let (count, tasks) = (options.queries.next_multiple_of(SERVICES), Tasks::new());
+    let count = options.queries.next_multiple_of(SERVICES);
+    let tasks = Tasks::new();
     let new_watchers = |server| Watchers {
         server,
         writer: Session::new(server.rpc(), &tasks),
         responses: Arc::default(),
         queries: JoinSet::new(),
     };
-    let mut watchers: Vec<_> = servers.iter().map(new_watchers).collect();
-    let memory = interleave(1, &mut watchers, async |it, _| it.start(count, &tasks).await).await?;
-    let change = async |it: &mut Watchers<'_>, round| it.change(round, count / SERVICES).await;
-    let results = interleave(options.changes, &mut watchers, change).await?;
+    let mut subjects: Vec<_> = servers.iter().map(new_watchers).collect();
+    let queries_per_service = count / SERVICES;
+
+    let start = async |watchers: &mut Watchers<'_>, _| watchers.start(count, &tasks).await;
+    let memory = interleave(1, &mut subjects, start).await?;
+    let change = async |watchers: &mut Watchers<'_>, round| {
+        watchers.change(round, queries_per_service).await
+    };
+    let results = interleave(options.changes, &mut subjects, change).await?;
 
     let title = format!("{count} blocking queries: memory per query, KiB");
     table.median(title, &memory, |bytes| *bytes as f64 / 1_024.0 / count as f64);
     let title = format!(
-        "time from a change to the responses of its service's {} queries",
-        count / SERVICES
+        "time from a change to the responses of its service's {queries_per_service} queries"
     );
-    table.latencies(title, &results, |it| &it.latencies);
-    table.sum("… queries of other services woken", &results, |it| it.other_services);
-    table.median("… CPU per change, ms", &results, |it| it.cpu.as_secs_f64() * 1e3);
-    drop(watchers);
+    table.latencies(title, &results, |wakeups| &wakeups.latencies);
+    table.sum("… queries of other services woken", &results, |wakeups| wakeups.other_services);
+    table.median("… CPU per change, ms", &results, |wakeups| wakeups.cpu.as_secs_f64() * 1e3);
+
+    drop(subjects);
     tasks.stop(Duration::from_secs(1)).await;
     Ok(())
 }
@@ -155,17 +180,20 @@ impl Watchers<'_> {
             // Register one instance of each service, on port 1,000.
             self.writer.register(&format!("watched-{service}"), 1_000).await?;
         }
+
         let empty_bytes = self.server.daemon.resident_bytes()?;
         for first in (0..count).step_by(QUERIES_PER_SESSION) {
             let session = Session::new(self.server.rpc(), tasks);
             for number in first..count.min(first + QUERIES_PER_SESSION) {
-                let (session, responses) = (session.clone(), Arc::clone(&self.responses));
+                let session = session.clone();
+                let responses = Arc::clone(&self.responses);
                 self.queries.spawn(async move {
-                    let (service, mut index) = (number % SERVICES, 0);
+                    let service = number % SERVICES;
+                    let mut index = 0;
                     loop {
                         index = session.health(&format!("watched-{service}"), index, 1).await?;
                         let mut responses = responses.lock().expect("the lock is never poisoned");
-                        responses.push((service, monotonic()));
+                        responses.push(Response { service, arrived_at: monotonic() });
                     }
                 });
             }
@@ -178,13 +206,16 @@ impl Watchers<'_> {
     /// Changes one service, and checks that exactly `expected` queries for that service are woken.
     async fn change(&mut self, round: usize, expected: usize) -> Result<Wakeups> {
         // A new port in each round makes the registration a real change.
-        let (service, port) = (round % SERVICES, 2_000 + u16::try_from(round)?);
-        let (cpu_before, sent_at) = (self.server.daemon.cpu_time()?, monotonic());
+        let service = round % SERVICES;
+        let port = 2_000 + u16::try_from(round)?;
+        let cpu_before = self.server.daemon.cpu_time()?;
+        let sent_at = monotonic();
         self.writer.register(&format!("watched-{service}"), port).await?;
         let responses = self.take_responses(expected).await?;
+
         let mut latencies = Latencies::default();
-        for (_, arrival) in responses.iter().filter(|(woken, _)| *woken == service) {
-            latencies.push(arrival.duration_since(sent_at));
+        for response in responses.iter().filter(|response| response.service == service) {
+            latencies.push(response.arrived_at.duration_since(sent_at));
         }
         let woken = latencies.len();
         ensure!(woken == expected, "a change woke {woken} queries, not {expected}");
@@ -195,9 +226,8 @@ impl Watchers<'_> {
         })
     }
 
-    /// Waits for `count` responses, and then a little longer for any extra ones. Returns the
-    /// service number and arrival time of each response.
-    async fn take_responses(&mut self, count: usize) -> Result<Vec<(usize, Instant)>> {
+    /// Waits for `count` responses, and then a little longer for any extra ones.
+    async fn take_responses(&mut self, count: usize) -> Result<Vec<Response>> {
         let responses = || self.responses.lock().expect("the lock is never poisoned");
         let arrived = async {
             let has_enough = async || {
@@ -216,18 +246,21 @@ impl Watchers<'_> {
     }
 }
 
+#[derive(Clone, Copy)]
+enum Call {
+    Read,
+    Write,
+}
+
 /// Measures two methods over one session: reading a service with three instances, and registering
 /// new services.
 async fn calls(options: &Options, servers: &mut [Agent], table: &mut Table) -> Result<()> {
     let tasks = Tasks::new();
-    for (method, is_write) in [("Health.ServiceNodes", false), ("Catalog.Register", true)] {
-        let call = async |session: &mut Session, number| {
-            if is_write {
-                session.register(&format!("new-{number}"), 80).await
-            } else {
-                // This is a non-blocking read (index 0) that expects three instances.
-                session.health("web", 0, 3).await.map(drop)
-            }
+    for (method, kind) in [("Health.ServiceNodes", Call::Read), ("Catalog.Register", Call::Write)] {
+        let call = async |session: &mut Session, number| match kind {
+            // This is a non-blocking read (index 0) that expects three instances.
+            Call::Read => session.health("web", 0, 3).await.map(drop),
+            Call::Write => session.register(&format!("new-{number}"), 80).await,
         };
         for streams in [1, 64] {
             let measure = async |server: &mut Agent, _| {
@@ -243,7 +276,7 @@ async fn calls(options: &Options, servers: &mut [Agent], table: &mut Table) -> R
             let results = interleave(options.rounds, servers, measure).await?;
             let title = format!("`{method}`, {streams} at a time: calls/s");
             table.median(title, &results, Throughput::rate);
-            table.latencies("… latency", &results, |it| &it.latencies);
+            table.latencies("… latency", &results, |load| &load.latencies);
             table.median("… CPU per call, µs", &results, Throughput::server_micros);
         }
     }
