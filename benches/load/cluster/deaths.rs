@@ -88,6 +88,13 @@ struct Restart {
     failed_lookups: usize,
 }
 
+/// The number of lookups in some period, and how many of them failed.
+#[derive(Default)]
+struct Lookups {
+    total: usize,
+    failed: usize,
+}
+
 /// Re-executes this program in a new network namespace, so that the packet filter rules of the
 /// faults cannot affect the host. `in_namespace` is true in the re-executed process, which only
 /// brings up the loopback interface.
@@ -97,18 +104,19 @@ pub(crate) fn enter_network_namespace(in_namespace: bool) -> Result<()> {
         return output(&["ip", "link", "set", "lo", "up"]).map(drop);
     }
     let mut unshare = Command::new("unshare");
-    // A user namespace would take from root the rights to raise priorities and to load BPF programs.
-    unshare
-        .args((!nix::unistd::geteuid().is_root()).then_some("--map-root-user"))
-        .arg("--net")
-        .arg(std::env::current_exe()?);
+    // In a user namespace, root would lose the capabilities to raise priorities and to load BPF
+    // programs.
+    if !nix::unistd::geteuid().is_root() {
+        unshare.arg("--map-root-user");
+    }
+    unshare.arg("--net").arg(std::env::current_exe()?);
     unshare.args(std::env::args_os().skip(1)).arg("--in-namespace");
     Err(unshare.exec()).context("cannot run unshare")
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    let (answers, detection) =
-        (measure(bench, options.deaths), detection::run(bench, options.deaths));
+    let answers = measure(bench, options.deaths);
+    let detection = detection::run(bench, options.deaths);
     match options.case {
         Some(Case::Answers) => answers.await,
         Some(Case::Detection) => detection.await,
@@ -118,18 +126,18 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 }
 
 async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
-    let programs = bench.programs()?.into_iter();
-    // Each setup is a column heading, the program of the servers and that of the client agents.
-    let mut setups = programs.map(|it| (it.name, it, it)).collect_vec();
-    let mixed = |consul| ("Consul's agents, herald's servers", &bench.herald, consul);
-    setups.extend(bench.consul()?.map(mixed));
-    let starts = setups
-        .into_iter()
-        .map(|(name, servers, clients)| start(bench, name, servers, clients, deaths));
+    let mut starts = Vec::new();
+    for program in bench.programs()? {
+        starts.push(start(bench, program.name, program, program, deaths));
+    }
+    if let Some(consul) = bench.consul()? {
+        let name = "Consul's agents, herald's servers";
+        starts.push(start(bench, name, &bench.herald, consul, deaths));
+    }
     let mut clusters = try_join_all(starts).await?;
 
     let title = format!("{deaths} agents: median (range)");
-    let mut table = Table::new(title, clusters.iter().map(|it| it.name));
+    let mut table = Table::new(title, clusters.iter().map(|cluster| cluster.name));
     // `side_by_side` runs `deaths` rounds, each in all clusters concurrently. The round number
     // selects the victim.
     let restarts = side_by_side(deaths, &mut clusters, restart).await?;
@@ -138,21 +146,16 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
             inject(cluster, victim, fault, Instance::OneOfTwo).await
         };
         let results = side_by_side(deaths, &mut clusters, inject).await?;
-        let cells = results.iter().map(|it| it.median_and_range(|time| *time));
-        table
-            .row(format!("{title}: time until the instance leaves the answers"), cells)
-            .target(target);
+        let cells = results.iter().map(|samples| samples.median_and_range(|time| *time));
+        let title = format!("{title}: time until the instance leaves the answers");
+        table.row(title, cells).target(target);
     }
-    let cells = restarts.iter().map(|it| it.median_and_range(|it| it.back_after));
-    table
-        .row(
-            format!(
-                "restarted after {:?}: time until the instance is in answers again",
-                restart_delay()
-            ),
-            cells,
-        )
-        .target("<= 0.5 s");
+
+    let delay = restart_delay();
+    let title = format!("restarted after {delay:?}: time until the instance is in answers again");
+    let cells =
+        restarts.iter().map(|samples| samples.median_and_range(|restart| restart.back_after));
+    table.row(title, cells).target("<= 0.5 s");
     let title = "… failed lookups of a single-instance service during the restart";
     table
         .fraction(title, &restarts, |restart| restart.failed_lookups, |restart| restart.lookups)
@@ -180,6 +183,7 @@ pub(super) async fn start(
         cluster.add_client(bench, clients, &[name.clone(), format!("only-{name}")])?;
     }
     cluster.add_client(bench, clients, &names)?;
+
     for name in &names {
         wait_for_instances(&cluster, name, 2).await?;
         wait_for_instances(&cluster, &format!("only-{name}"), 1).await?;
@@ -197,29 +201,32 @@ fn restart_delay() -> Duration {
 async fn restart(cluster: &mut Cluster, victim: usize) -> Result<Restart> {
     let service = format!("only-{}", client_name(victim));
     cluster.clients[victim].daemon.process.kill()?;
-    // `down` and `starting` are each a pair of the number of lookups and of failures.
-    let down = count_lookups(cluster, &service, restart_delay()).await;
+    let while_down = count_lookups(cluster, &service, restart_delay()).await;
+
     cluster.clients[victim].daemon.process.restart()?;
-    let starting = count_lookups(cluster, &service, restart_delay() / 3);
-    let (back_after, starting) = tokio::join!(wait_until_back(cluster, victim), starting);
+    let counting = count_lookups(cluster, &service, restart_delay() / 3);
+    let (back_after, while_starting) = tokio::join!(wait_until_back(cluster, victim), counting);
     Ok(Restart {
         back_after: back_after?,
-        lookups: down.0 + starting.0,
-        failed_lookups: down.1 + starting.1,
+        lookups: while_down.total + while_starting.total,
+        failed_lookups: while_down.failed + while_starting.failed,
     })
 }
 
-/// Looks up a service with one instance for `time`. Returns the number of lookups and of failures.
-async fn count_lookups(cluster: &Cluster, service: &str, time: Duration) -> (usize, usize) {
-    let (start, mut lookups, mut failures) = (monotonic(), 0, 0);
+/// Repeatedly looks up a service with one instance at every observer, for `time`.
+async fn count_lookups(cluster: &Cluster, service: &str, time: Duration) -> Lookups {
+    let start = monotonic();
+    let mut lookups = Lookups::default();
     while start.elapsed() < time {
         for agent in observers(cluster) {
-            lookups += 1;
-            failures += usize::from(expect_instances(agent, service, 1).await.is_err());
+            lookups.total += 1;
+            if expect_instances(agent, service, 1).await.is_err() {
+                lookups.failed += 1;
+            }
         }
         sleep(full_or_smoke(3, 20) * POLL_INTERVAL).await;
     }
-    (lookups, failures)
+    lookups
 }
 
 /// Injects `fault` into the client agent with the index `victim`, and then restores the agent.
@@ -242,11 +249,13 @@ pub(super) async fn inject(
         Fault::Killed | Fault::Frozen => String::new(),
     };
     let table = format!("table ip fault{}", ip.to_bits());
+
     // Wait a random time, so that faults are not synchronized with the periodic failure detection
     // probes.
     sleep(Duration::from_secs_f64(full_or_smoke(rand::random(), 0.0))).await;
-    nft(format!("{table} {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"))
-        .await?;
+    let chain = format!("chain input {{ type filter hook input priority 0; {rules} }}");
+    nft(format!("{table} {{ {chain}; }}")).await?;
+
     let start = monotonic();
     match fault {
         Fault::Killed | Fault::ContainerGone => agent.daemon.process.kill()?,

@@ -16,6 +16,9 @@ use crate::rounds::side_by_side;
 use crate::table::Table;
 use crate::time::retry;
 
+/// The index of `a3` in [`Pool::agents`].
+const VICTIM: usize = 2;
+
 /// A gossip pool of the agents `a1`, `a2` and `a3`. The measurement kills `a3`.
 struct Pool {
     name: &'static str,
@@ -27,13 +30,16 @@ struct Pool {
 }
 
 pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
-    let builds = bench.builds().into_iter();
-    let mut pools: Vec<_> = builds.map(|it| Pool::herald(bench, it)).try_collect()?;
+    let mut pools = Vec::new();
+    for program in bench.builds() {
+        pools.push(Pool::herald(bench, program)?);
+    }
     match require("serf", "serf") {
         Ok(()) => pools.push(Pool::serf(bench)?),
         Err(error) if bench.smoke => return Err(error),
         Err(error) => eprintln!("warning: {error}"),
     }
+
     for pool in &pools {
         // Wait until both survivors have logged the join of `a3` at least once.
         pool.wait_for(pool.joined, [0, 0]).await?;
@@ -41,12 +47,11 @@ pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
     let results = side_by_side(kills, &mut pools, async |pool, _| pool.kill_last().await).await?;
 
     let title = format!("{kills} kills among three agents: median (range)");
-    let mut table = Table::new(title, pools.iter().map(|it| it.name));
-    for (index, title) in ["time until one survivor logs the failure", "time until both log it"]
-        .into_iter()
-        .enumerate()
-    {
-        table.row(title, results.iter().map(|it| it.median_and_range(|times| times[index])));
+    let mut table = Table::new(title, pools.iter().map(|pool| pool.name));
+    let titles = ["time until one survivor logs the failure", "time until both log it"];
+    for (index, title) in titles.into_iter().enumerate() {
+        let cells = results.iter().map(|samples| samples.median_and_range(|times| times[index]));
+        table.row(title, cells);
     }
     table.print();
     Ok(())
@@ -54,8 +59,8 @@ pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
 
 impl Pool {
     fn herald(bench: &Bench, program: &Program) -> Result<Self> {
-        let first = Launch::new("a1", &["-log-level=info", "-server", "-bootstrap"]);
-        let first = Agent::spawn(bench, program, first)?;
+        let launch = Launch::new("a1", &["-log-level=info", "-server", "-bootstrap"]);
+        let first = Agent::spawn(bench, program, launch)?;
         let flags = ["-log-level=info", &format!("-retry-join={}", first.ip)];
         let mut agents = vec![first.daemon];
         for name in ["a2", "a3"] {
@@ -94,11 +99,13 @@ impl Pool {
         // Wait until gossip has spread the previous join. The random part keeps the kills from
         // being synchronized with gossip's periodic probes.
         tokio::time::sleep(Duration::from_secs_f64(2.0 + rand::random::<f64>())).await;
+
         let failures = self.count(self.failed);
-        self.agents[2].process.kill()?;
+        self.agents[VICTIM].process.kill()?;
         let times = self.wait_for(self.failed, failures).await?;
+
         let joins = self.count(self.joined);
-        self.agents[2].process.restart()?;
+        self.agents[VICTIM].process.restart()?;
         self.wait_for(self.joined, joins).await?;
         Ok(times)
     }

@@ -23,17 +23,6 @@ use crate::time::{scaled, seconds};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The title and the target of each metric that [`sample`] returns.
-const METRICS: [(&str, &str); 7] = [
-    ("bytes/s between an agent and all servers", "<= Consul"),
-    ("server CPU per additional client agent, µs/s", "<= 10"),
-    ("control cluster: CPU of a server, µs/s", ""),
-    ("control cluster: RSS of the largest server, MB", "<= 18"),
-    ("control cluster: RSS of the client agent, MB", "<= 11"),
-    ("RSS of the largest server, MB", ""),
-    ("RSS of the largest agent, MB", ""),
-];
-
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds. Before the first round, the agents are left to settle for the total duration of all
@@ -49,24 +38,67 @@ pub(crate) struct Options {
     agents: u16,
 }
 
+/// The results of one round for one program.
+struct Sample {
+    /// The traffic between one client agent and all servers.
+    bytes_per_second: f64,
+    /// The CPU time of a server for each client agent beyond the first.
+    extra_micros_per_second: f64,
+    /// The CPU time of a server in the control cluster.
+    control_micros_per_second: f64,
+    control_memory: LargestRss,
+    memory: LargestRss,
+}
+
+/// The largest resident memory among the servers of a cluster, and among its client agents.
+pub(super) struct LargestRss {
+    pub(super) server_megabytes: f64,
+    pub(super) client_megabytes: f64,
+}
+
+impl LargestRss {
+    pub(super) fn read(cluster: &Cluster) -> Result<Self> {
+        Ok(Self {
+            server_megabytes: max_megabytes(&cluster.servers)?,
+            client_megabytes: max_megabytes(&cluster.clients)?,
+        })
+    }
+}
+
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let programs = bench.programs()?;
+    // Each pair is a cluster with many client agents, followed by its control cluster.
     let mut pairs = Vec::new();
     // Start one program at a time, because many agents joining at once use all cores.
     for program in &programs {
         let starts = [options.agents.into(), 1].map(|agents| start(bench, program, agents));
         pairs.push(try_join_all(starts).await?);
     }
+
     sleep(options.time * options.rounds).await;
-    let sample = async |pair: &mut Vec<Cluster>, _| sample(&pair[0], &pair[1], options.time).await;
-    let results = side_by_side(options.rounds as usize, &mut pairs, sample).await?;
+    let measure =
+        async |pair: &mut Vec<Cluster>, _| measure(&pair[0], &pair[1], options.time).await;
+    let results = side_by_side(options.rounds as usize, &mut pairs, measure).await?;
 
     let Options { rounds, time, agents } = options;
     let title = format!("{agents} idle agents, medians of {rounds} rounds of {time:?}");
-    let mut table = Table::new(title, programs.iter().map(|it| it.name));
-    for (index, (title, target)) in METRICS.into_iter().enumerate() {
-        table.median(title, &results, |metrics| metrics[index]).target(target);
-    }
+    let mut table = Table::new(title, programs.iter().map(|program| program.name));
+    let mut row = |title: &str, target: &'static str, metric: fn(&Sample) -> f64| {
+        table.median(title, &results, metric).target(target);
+    };
+    row("bytes/s between an agent and all servers", "<= Consul", |sample| sample.bytes_per_second);
+    row("server CPU per additional client agent, µs/s", "<= 10", |sample| {
+        sample.extra_micros_per_second
+    });
+    row("control cluster: CPU of a server, µs/s", "", |sample| sample.control_micros_per_second);
+    row("control cluster: RSS of the largest server, MB", "<= 18", |sample| {
+        sample.control_memory.server_megabytes
+    });
+    row("control cluster: RSS of the client agent, MB", "<= 11", |sample| {
+        sample.control_memory.client_megabytes
+    });
+    row("RSS of the largest server, MB", "", |sample| sample.memory.server_megabytes);
+    row("RSS of the largest agent, MB", "", |sample| sample.memory.client_megabytes);
     table.print();
     Ok(())
 }
@@ -74,37 +106,39 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 /// Starts three servers and `agents` client agents, and waits until all have joined.
 pub(super) async fn start(bench: &Bench, program: &Program, agents: usize) -> Result<Cluster> {
     let mut cluster = Cluster::start(bench, program, 3).await?;
-    let joined = cluster.join_clients(bench, program, agents);
-    let joined = tokio::time::timeout(scaled(JOIN_TIMEOUT), joined).await;
+    let joining = cluster.join_clients(bench, program, agents);
+    let joined = tokio::time::timeout(scaled(JOIN_TIMEOUT), joining).await;
     joined.with_context(|| format!("{}: the agents have not joined", program.name))??;
     Ok(cluster)
 }
 
-/// Observes both clusters for `time`, and returns the values of [`METRICS`] in order.
-async fn sample(cluster: &Cluster, control: &Cluster, time: Duration) -> Result<[f64; 7]> {
-    let cpu_times = || anyhow::Ok([total_cpu(&cluster.servers)?, total_cpu(&control.servers)?]);
+/// Observes both clusters for `time`.
+async fn measure(cluster: &Cluster, control: &Cluster, time: Duration) -> Result<Sample> {
     let mut traffic = Traffic::default();
     // The first call sets the baseline; the next one returns the bytes transferred since.
     traffic.advance(&cluster.clients)?;
-    let (before, start) = (cpu_times()?, monotonic());
+    let cluster_cpu_before = total_cpu(&cluster.servers)?;
+    let control_cpu_before = total_cpu(&control.servers)?;
+    let start = monotonic();
+
     sleep(time).await;
-    let (after, seconds) = (cpu_times()?, start.elapsed().as_secs_f64());
+
+    let cluster_cpu = total_cpu(&cluster.servers)?.saturating_sub(cluster_cpu_before);
+    let control_cpu = total_cpu(&control.servers)?.saturating_sub(control_cpu_before);
+    let seconds = start.elapsed().as_secs_f64();
     let bytes = traffic.advance(&cluster.clients)?;
 
-    // The CPU per server in each cluster, in microseconds per second.
-    let [server_cpu, control_cpu] = [0, 1].map(|index| {
-        micros_each(after[index].saturating_sub(before[index]), cluster.servers.len()) / seconds
-    });
+    // The CPU time of one server in each cluster, in microseconds per second.
+    let cluster_micros = micros_each(cluster_cpu, cluster.servers.len()) / seconds;
+    let control_micros = micros_each(control_cpu, control.servers.len()) / seconds;
     let agents = cluster.clients.len() as f64;
-    Ok([
-        bytes as f64 / seconds / agents,
-        (server_cpu - control_cpu) / (agents - 1.0),
-        control_cpu,
-        max_megabytes(&control.servers)?,
-        max_megabytes(&control.clients)?,
-        max_megabytes(&cluster.servers)?,
-        max_megabytes(&cluster.clients)?,
-    ])
+    Ok(Sample {
+        bytes_per_second: bytes as f64 / seconds / agents,
+        extra_micros_per_second: (cluster_micros - control_micros) / (agents - 1.0),
+        control_micros_per_second: control_micros,
+        control_memory: LargestRss::read(control)?,
+        memory: LargestRss::read(cluster)?,
+    })
 }
 
 /// Returns the largest resident memory of any of `agents`, in MB.

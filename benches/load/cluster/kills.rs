@@ -46,19 +46,27 @@ pub(super) struct Sample {
     acknowledged: Vec<String>,
 }
 
+/// The writes that followed the kill of a leader.
+struct Recovery {
+    /// The time until the first acknowledgement.
+    outage: Duration,
+    /// The names of all services acknowledged up to [`MARGIN`] after the first.
+    acknowledged: Vec<String>,
+}
+
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut clusters = start(bench, &bench.programs()?).await?;
     let results = interleave(options.kills, &mut clusters, kill_leader).await?;
     for (cluster, samples) in clusters.iter().zip(&results) {
         cluster.wait_for_service(SERVICE).await?;
         cluster.leader().await?;
-        let acknowledged = samples.0.iter().flat_map(|it| it.acknowledged.clone());
+        let acknowledged = samples.0.iter().flat_map(|sample| sample.acknowledged.clone());
         cluster.verify(&acknowledged.collect::<BTreeSet<_>>()).await?;
     }
 
     let title = format!("leader killed {} times", options.kills);
-    let mut table = Table::new(title, clusters.iter().map(|it| it.name));
-    let outages = results.iter().map(|it| it.median_and_range(|it| it.outage));
+    let mut table = Table::new(title, clusters.iter().map(|cluster| cluster.name));
+    let outages = results.iter().map(|samples| samples.median_and_range(|sample| sample.outage));
     table.row("write outage: median (range)", outages).target("<= 1 s");
     let title = "failed lookups on the two surviving servers";
     table
@@ -89,8 +97,12 @@ pub(super) async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<S
     wait_until_idle(&cluster.servers).await?;
 
     let survivors = [1, 2].map(|offset| &cluster.servers[(leader + offset) % 3]);
-    let (dns, http) = (survivors.map(Agent::dns), survivors.map(Agent::http));
-    let (lookups, failed_lookups, is_done) = (Cell::new(0), Cell::new(0), Cell::new(false));
+    let dns = survivors.map(Agent::dns);
+    let http = survivors.map(Agent::http);
+
+    let lookups = Cell::new(0);
+    let failed_lookups = Cell::new(0);
+    let is_done = Cell::new(false);
     let look_up = async |server: SocketAddr| {
         while !is_done.get() {
             let result = count_addresses(server, SERVICE).await;
@@ -103,6 +115,7 @@ pub(super) async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<S
         }
         Ok(())
     };
+
     let process = &mut cluster.servers[leader].daemon.process;
     let failover = async {
         sleep(MARGIN).await;
@@ -111,33 +124,30 @@ pub(super) async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<S
         is_done.set(true);
         result.context("no write is acknowledged after the kill")
     };
-    let ((outage, acknowledged), (), ()) =
-        tokio::try_join!(failover, look_up(dns[0]), look_up(dns[1]))?;
+    let (recovery, (), ()) = tokio::try_join!(failover, look_up(dns[0]), look_up(dns[1]))?;
+
     process.restart()?;
     Ok(Sample {
-        outage,
+        outage: recovery.outage,
         lookups: lookups.get(),
         failed_lookups: failed_lookups.get(),
-        acknowledged,
+        acknowledged: recovery.acknowledged,
     })
 }
 
 /// Starts new writes at a steady rate until one is acknowledged. Waiting for a single write would
 /// overstate the outage, because a server may hold a request far longer than the election takes.
-///
-/// Returns the time until the first acknowledgement, and the names of all services acknowledged up
-/// to [`MARGIN`] after it.
-async fn write_until_acknowledged(
-    servers: [SocketAddr; 2],
-    round: usize,
-) -> (Duration, Vec<String>) {
+async fn write_until_acknowledged(servers: [SocketAddr; 2], round: usize) -> Recovery {
     let write = async |number: usize| {
         let service = format!("kill-{round}-{number}");
         let mut connection = Connection::open(servers[number % 2]).await?;
         connection.put(CATALOG_REGISTER, registration(&service, number % node_count())).await?;
         anyhow::Ok(service)
     };
-    let (start, mut writes, mut started) = (monotonic(), FuturesUnordered::new(), 0);
+
+    let start = monotonic();
+    let mut writes = FuturesUnordered::new();
+    let mut started = 0;
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     let mut acknowledged = Vec::new();
     while acknowledged.is_empty() {
@@ -147,14 +157,14 @@ async fn write_until_acknowledged(
                 started += 2;
             }
             // Errors are expected while there is no leader.
-            Some(result) = writes.next() => acknowledged.extend(result),
+            Some(result) = writes.next() => acknowledged.extend(result.ok()),
         }
     }
     let outage = start.elapsed();
     let end = herald_runtime::clock::now() + MARGIN;
     while let Ok(Some(result)) = tokio::time::timeout_at(end, writes.next()).await {
-        acknowledged.extend(result);
+        acknowledged.extend(result.ok());
     }
     tokio::time::sleep_until(end).await;
-    (outage, acknowledged)
+    Recovery { outage, acknowledged }
 }

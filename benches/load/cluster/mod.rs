@@ -30,6 +30,9 @@ use crate::agent::{Agent, Launch};
 use crate::bench::{Bench, Program, full_or_smoke};
 use crate::time::{CONVERGENCE, eventually, retry};
 
+/// Serf's status of a member that is alive.
+const MEMBER_ALIVE: u64 = 1;
+
 /// The agents of one datacenter.
 struct Cluster {
     /// The heading of this cluster's column in result tables.
@@ -61,6 +64,7 @@ impl Cluster {
             launch.ip = Some(ip);
             servers.push(Agent::spawn(bench, program, launch)?);
         }
+
         let cluster = Self::from_servers(program, servers);
         cluster.leader_index().await?;
         Ok(cluster)
@@ -99,12 +103,13 @@ impl Cluster {
         for client in &self.clients {
             self.wait_for_service(&client.name).await?;
         }
+
         let expected = self.servers.len() + count;
         for agent in self.servers.iter().chain(&self.clients) {
             let knows_all = async || {
                 let members = agent.list("/v1/agent/members").await?;
-                // Serf's status 1 means alive.
-                let alive = members.iter().filter(|it| it["Status"] == 1).count();
+                let alive =
+                    members.iter().filter(|member| member["Status"] == MEMBER_ALIVE).count();
                 ensure!(alive == expected, "{} sees {alive} of {expected} members", agent.name);
                 Ok(())
             };
@@ -116,22 +121,27 @@ impl Cluster {
     /// Waits until all servers agree on the leader and count each other as voters. Returns the
     /// leader's index in `servers`.
     async fn leader_index(&self) -> Result<usize> {
-        let agreed = eventually(async || {
-            let mut leaders = Vec::new();
-            for server in &self.servers {
-                let voters = server.list("/v1/status/peers").await?.len();
-                ensure!(voters == self.servers.len(), "{} knows {voters} voters", server.name);
-                leaders.push(server.get("/v1/status/leader").await?);
-            }
-            let is_leader =
-                |server: &Agent| leaders.iter().all(|it| *it == server.rpc().to_string());
-            let index = self.servers.iter().position(is_leader);
-            index.with_context(|| format!("the servers name these leaders: {leaders:?}"))
-        });
-        agreed.await.with_context(|| {
-            let log = |it: &Agent| format!("--- {}\n{}", it.name, it.daemon.log_tail());
+        eventually(async || self.agreed_leader_index().await).await.with_context(|| {
+            let log = |server: &Agent| format!("--- {}\n{}", server.name, server.daemon.log_tail());
             format!("{} has no leader\n{}", self.name, self.servers.iter().map(log).join("\n"))
         })
+    }
+
+    /// Asks each server once for the voters and the leader. Fails unless they agree.
+    async fn agreed_leader_index(&self) -> Result<usize> {
+        let mut leaders = Vec::new();
+        for server in &self.servers {
+            let voters = server.list("/v1/status/peers").await?.len();
+            ensure!(voters == self.servers.len(), "{} knows {voters} voters", server.name);
+            leaders.push(server.get("/v1/status/leader").await?);
+        }
+
+        let is_leader = |server: &Agent| {
+            let address = server.rpc().to_string();
+            leaders.iter().all(|leader| *leader == address)
+        };
+        let index = self.servers.iter().position(is_leader);
+        index.with_context(|| format!("the servers name these leaders: {leaders:?}"))
     }
 
     async fn leader(&self) -> Result<&Agent> {
@@ -141,9 +151,8 @@ impl Cluster {
     /// Waits until every server resolves `service` to exactly one address.
     async fn wait_for_service(&self, service: &str) -> Result<()> {
         for server in &self.servers {
-            let known =
-                server.daemon.wait_until(async || server.expect_addresses(service, 1).await);
-            known.await.context(self.name)?;
+            let is_known = async || server.expect_addresses(service, 1).await;
+            server.daemon.wait_until(is_known).await.context(self.name)?;
         }
         Ok(())
     }
@@ -154,12 +163,11 @@ impl Cluster {
         for server in &self.servers {
             let has_all = async || {
                 let checks = server.list("/v1/health/state/passing?stale").await?;
-                let passing = checks.iter().filter_map(|it| it["ServiceID"].as_str());
-                let passing: BTreeSet<_> = passing.collect();
+                let passing: BTreeSet<_> =
+                    checks.iter().filter_map(|check| check["ServiceID"].as_str()).collect();
                 let services = keys(server, CATALOG_SERVICES).await?;
-                let is_present =
-                    |id: &&String| services.contains(*id) && passing.contains(id.as_str());
-                let lost = acknowledged.len() - acknowledged.iter().filter(is_present).count();
+                let is_present = |id: &str| services.contains(id) && passing.contains(id);
+                let lost = acknowledged.iter().filter(|id| !is_present(id)).count();
                 ensure!(lost == 0, "{} has lost {lost} acknowledged services", server.name);
                 Ok(())
             };
@@ -192,7 +200,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         // Kill all clients before waiting for any of them. On a busy machine, a process is slow to
         // exit while the others are still running.
-        for client in self.clients.iter().filter(|it| it.daemon.process.is_running()) {
+        for client in self.clients.iter().filter(|client| client.daemon.process.is_running()) {
             drop(client.daemon.process.signal(Signal::SIGKILL));
         }
     }

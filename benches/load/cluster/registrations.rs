@@ -17,12 +17,14 @@ use crate::agent::{Agent, CATALOG_REGISTER, Launch, connect, registration, wait_
 use crate::bench::{Bench, full_or_smoke};
 use crate::http::Connection;
 use crate::rounds::interleave;
-use crate::stats::{micros_each, per_second, percent_of_core};
+use crate::stats::{Samples, micros_each, per_second, percent_of_core};
 use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::seconds;
 
 const AGENT_SERVICES: &str = "/v1/agent/services";
+/// The pause between a failed registration and the next connection attempt.
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -58,6 +60,13 @@ pub(super) struct Sample {
     pending: usize,
 }
 
+/// The result of [`register`].
+pub(super) struct Registered {
+    load: Throughput,
+    /// The names of the services whose registration was acknowledged.
+    acknowledged: BTreeSet<String>,
+}
+
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let programs = bench.programs()?;
     if options.case != Some(Case::Agent) {
@@ -83,7 +92,7 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
         Case::Cluster => ("at three servers", &[1, 64, 512]),
         Case::Agent => ("at one agent", &[1, 64]),
     };
-    let mut table = Table::new(title, clusters.iter().map(|it| it.name));
+    let mut table = Table::new(title, clusters.iter().map(|cluster| cluster.name));
     for &connections in connection_counts {
         let measure = async |cluster: &mut Cluster, round| {
             let prefix = format!("web-{connections}-{round}");
@@ -93,38 +102,41 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
             }
         };
         let results = interleave(options.rounds, &mut clusters, measure).await?;
-        let title = format!("{connections} connections: registrations/s");
-        table.median(title, &results, |it| per_second(it.acknowledged, it.load.elapsed));
-        table.latencies("… latency", &results, |it| &it.load.latencies);
-        table.median("… CPU of all servers per registration, µs", &results, |it| {
-            micros_each(it.total_cpu, it.acknowledged)
-        });
-        table.median("… server CPU, % of a core", &results, |it| {
-            percent_of_core(it.load.server_cpu, it.load.elapsed)
-        });
-        table.median("… load generator CPU, % of a core", &results, |it| {
-            percent_of_core(it.load.load_cpu, it.load.elapsed)
-        });
-        match case {
-            Case::Cluster => table.sum("… not acknowledged", &results, |it| {
-                it.load.latencies.len() - it.acknowledged
-            }),
-            Case::Agent => {
-                let title = "… not in the catalog at the last response";
-                table.fraction(
-                    title,
-                    &results,
-                    |sample| sample.pending,
-                    |sample| sample.acknowledged,
-                )
-            }
-        };
-        // This count is always 0, because a lost registration would already have failed the round.
-        let title = "… acknowledged and lost";
-        table.fraction(title, &results, |_| 0, |sample| sample.acknowledged).target("0");
+        add_rows(&mut table, case, connections, &results);
     }
     table.print();
     Ok(())
+}
+
+/// Adds the results for one number of `connections`.
+fn add_rows(table: &mut Table, case: Case, connections: usize, results: &[Samples<Sample>]) {
+    let title = format!("{connections} connections: registrations/s");
+    table.median(title, results, |sample| per_second(sample.acknowledged, sample.load.elapsed));
+    table.latencies("… latency", results, |sample| &sample.load.latencies);
+    table.median("… CPU of all servers per registration, µs", results, |sample| {
+        micros_each(sample.total_cpu, sample.acknowledged)
+    });
+    table.median("… server CPU, % of a core", results, |sample| {
+        percent_of_core(sample.load.server_cpu, sample.load.elapsed)
+    });
+    table.median("… load generator CPU, % of a core", results, |sample| {
+        percent_of_core(sample.load.load_cpu, sample.load.elapsed)
+    });
+
+    match case {
+        Case::Cluster => {
+            table.sum("… not acknowledged", results, |sample| {
+                sample.load.latencies.len() - sample.acknowledged
+            });
+        }
+        Case::Agent => {
+            let title = "… not in the catalog at the last response";
+            table.fraction(title, results, |sample| sample.pending, |sample| sample.acknowledged);
+        }
+    }
+    // This count is always 0, because a lost registration would already have failed the round.
+    let title = "… acknowledged and lost";
+    table.fraction(title, results, |_| 0, |sample| sample.acknowledged).target("0");
 }
 
 /// Registers services whose names start with `prefix` for `time`. Then verifies that none was lost,
@@ -137,25 +149,28 @@ pub(super) async fn measure_cluster(
 ) -> Result<Sample> {
     // The first connection goes to the leader. Forwarding from a follower costs time, so otherwise
     // the outcome of the election would decide a comparison over few connections.
-    let (before, from_leader) = cluster.servers.split_at(cluster.leader_index().await?);
-    let connections = connect(from_leader.iter().chain(before), connections).await?;
+    let (before_leader, from_leader) = cluster.servers.split_at(cluster.leader_index().await?);
+    let connections = connect(from_leader.iter().chain(before_leader), connections).await?;
+
     let cpu_before = wait_until_idle(&cluster.servers).await?;
-    let (load, acknowledged) = register(cluster, connections, prefix, during(time)).await?;
+    let Registered { load, acknowledged } =
+        register(cluster, connections, prefix, during(time)).await?;
     let total_cpu = wait_until_idle(&cluster.servers).await?.saturating_sub(cpu_before);
+
     cluster.verify(&acknowledged).await?;
     cluster.clear(prefix).await?;
     Ok(Sample { load, total_cpu, acknowledged: acknowledged.len(), pending: 0 })
 }
 
-/// Registers new services in the catalog while `proceed` returns true. Returns the throughput and
-/// the names of the services that were acknowledged.
+/// Registers new services in the catalog while `proceed` returns true.
 pub(super) async fn register(
     cluster: &Cluster,
     connections: Vec<Connection>,
     prefix: &str,
     proceed: impl Fn(usize) -> bool,
-) -> Result<(Throughput, BTreeSet<String>)> {
-    let (acknowledged, has_failed) = (RefCell::new(BTreeSet::new()), Cell::new(false));
+) -> Result<Registered> {
+    let acknowledged = RefCell::new(BTreeSet::new());
+    let has_failed = Cell::new(false);
     let nodes = node_count();
     let request = async |connection: &mut Connection, number| {
         let service = format!("{prefix}-{number}");
@@ -166,14 +181,16 @@ pub(super) async fn register(
         };
         // An overloaded cluster may lose its leader. Count the write as unacknowledged instead of
         // failing the run.
-        if !has_failed.replace(true) {
+        if !has_failed.get() {
+            has_failed.set(true);
             eprintln!("{}: not acknowledged: {error:#}", cluster.name);
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
         connection.reconnect().await
     };
+
     let load = Throughput::measure(&cluster.servers, drive(connections, proceed, request)).await?;
-    Ok((load, acknowledged.take()))
+    Ok(Registered { load, acknowledged: acknowledged.take() })
 }
 
 /// Registers services whose names start with `prefix` at a single agent. Then verifies that none
@@ -184,13 +201,16 @@ async fn measure_agent(
     connections: usize,
     prefix: &str,
 ) -> Result<Sample> {
-    let (agents, agent) = (&cluster.servers, &cluster.servers[0]);
+    let agents = &cluster.servers;
+    let agent = &cluster.servers[0];
     let id = |number: usize| format!("{prefix}-{number}");
     let register = async |connection: &mut Connection, number| {
-        let (id, check) = (id(number), json!({"TTL": "30m", "Status": "passing"}));
+        let id = id(number);
+        let check = json!({"TTL": "30m", "Status": "passing"});
         let body = json!({"ID": id, "Name": id, "Port": 8080, "Tags": ["bench"], "Check": check});
         connection.put("/v1/agent/service/register", body.to_string()).await
     };
+
     let connections = connect(agents, connections).await?;
     let cpu_before = wait_until_idle(agents).await?;
     let has_time = during(options.time);

@@ -19,6 +19,7 @@ const INSTANCES_PER_SERVICE: usize = 100;
 /// Maximum number of services that are read back.
 const VERIFIED_SERVICES: usize = 1_000;
 const TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -49,18 +50,15 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     server.daemon.process.restart()?;
     // This service was written last, so a server that has it has replayed its Raft log.
     let last_service = format!("service-{}", services - 1);
-    let answered = retry(TIMEOUT, Duration::from_millis(5), async || {
-        ensure!(
-            count_addresses(server.dns(), &last_service).await? > 0,
-            "{last_service} is not in DNS"
-        );
+    let is_in_dns = async || {
+        let addresses = count_addresses(server.dns(), &last_service).await?;
+        ensure!(addresses > 0, "{last_service} is not in DNS");
         Ok(())
-    });
-    answered.await.with_context(|| server.daemon.log_tail())?;
+    };
+    retry(TIMEOUT, POLL_INTERVAL, is_in_dns).await.with_context(|| server.daemon.log_tail())?;
     let elapsed = || [format!("{:.2?}", start.elapsed())];
-    table
-        .row("time from the restart to the first correct DNS response", elapsed())
-        .target("<= 5 s");
+    let title = "time from the restart to the first correct DNS response";
+    table.row(title, elapsed()).target("<= 5 s");
     table.row("… peak RSS until then", mebibytes(server.daemon.peak_resident_bytes()?));
 
     let body = json!({"Node": "after-restart", "Address": "10.255.255.255"});

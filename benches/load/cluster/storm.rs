@@ -29,8 +29,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let measure = async |program: &mut &Program, _| {
         let mut cluster = Cluster::start(bench, program, 3).await?;
         let start = monotonic();
-        let joined = cluster.join_clients(bench, program, options.agents);
-        match tokio::time::timeout(limit, joined).await {
+        let joining = cluster.join_clients(bench, program, options.agents);
+        match tokio::time::timeout(limit, joining).await {
             Ok(result) => result?,
             Err(_) => ensure!(!bench.smoke, "{}: the agents have not joined", program.name),
         }
@@ -40,13 +40,14 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let results = interleave(options.rounds, &mut programs, measure).await?;
 
     let title = format!("{} agents at once, {} rounds", options.agents, options.rounds);
-    let mut table = Table::new(title, programs.iter().map(|it| it.name));
-    let cells = results.iter().map(|it| it.median_and_range(|time| *time));
-    table
-        .row("time until all agents are in DNS and know each other: median (range)", cells)
-        .target("<= 25 s");
+    let mut table = Table::new(title, programs.iter().map(|program| program.name));
+    let cells = results.iter().map(|samples| samples.median_and_range(|time| *time));
+    let title = "time until all agents are in DNS and know each other: median (range)";
+    table.row(title, cells).target("<= 25 s");
     let title = format!("rounds abandoned after {limit:?}");
-    table.sum(title, &results, |time| usize::from(*time == limit));
+    let abandoned =
+        results.iter().map(|samples| samples.0.iter().filter(|time| **time == limit).count());
+    table.row(title, abandoned);
     table.print();
     Ok(())
 }

@@ -20,6 +20,9 @@ use crate::table::Table;
 
 /// Instances of each service.
 const INSTANCES: usize = 3;
+/// Each blocking query needs a connection, so the limit on open files bounds their number.
+const MAX_BLOCKING_QUERIES: usize = 5_000;
+const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -34,22 +37,31 @@ pub(crate) struct Options {
     connections: usize,
 }
 
+/// The result of [`measure_subscriptions`].
+struct Streaming {
+    /// The time from sending a change until each subscriber of the service has its event.
+    latencies: Latencies,
+    bytes_per_subscription: u64,
+}
+
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     ensure!(
         options.subscriptions.is_multiple_of(options.services),
         "each service needs the same number of subscriptions"
     );
-    let (latencies, subscription) = subscribe(&start(bench, options).await?, options).await?;
-    let query = block(&start(bench, options).await?, options).await?;
+    // Each measurement has a new server, which stops at the end of the statement.
+    let Streaming { latencies, bytes_per_subscription } =
+        measure_subscriptions(&start(bench, options).await?, options).await?;
+    let bytes_per_query = measure_blocking_queries(&start(bench, options).await?, options).await?;
 
     let title = format!("{} subscriptions to {} services", options.subscriptions, options.services);
     let mut table = Table::new(title, ["herald"]);
     table.row("events, none of them for another service", [latencies.len()]);
-    table
-        .row("from sending a critical check to a subscriber: p50, p99, max", [latencies])
-        .target("p99 <= 20 ms");
-    table.row("memory of a subscription, bytes", [subscription]).target("below a blocking query's");
-    table.row("memory of a blocking query over HTTP, bytes", [query]);
+    let title = "from sending a critical check to a subscriber: p50, p99, max";
+    table.row(title, [latencies]).target("p99 <= 20 ms");
+    let title = "memory of a subscription, bytes";
+    table.row(title, [bytes_per_subscription]).target("below a blocking query's");
+    table.row("memory of a blocking query over HTTP, bytes", [bytes_per_query]);
     table.print();
     Ok(())
 }
@@ -59,12 +71,8 @@ fn registration(service: usize, number: usize) -> Value {
 }
 
 async fn start(bench: &Bench, options: &Options) -> Result<Agent> {
-    let server = Agent::start_single(
-        bench,
-        &bench.herald,
-        Launch::new("server", &["-server", "-bootstrap"]),
-    )
-    .await?;
+    let launch = Launch::new("server", &["-server", "-bootstrap"]);
+    let server = Agent::start_single(bench, &bench.herald, launch).await?;
     let body = |number| registration(number / INSTANCES, number % INSTANCES);
     server.register_all(options.services * INSTANCES, body).await?;
     Ok(server)
@@ -75,8 +83,8 @@ async fn settled_memory(server: &Agent) -> Result<u64> {
     server.daemon.resident_bytes()
 }
 
-/// Fails one check of each service. Returns the latencies, and the bytes per subscription.
-async fn subscribe(server: &Agent, options: &Options) -> Result<(Latencies, u64)> {
+/// Opens the subscriptions, and then fails one check of each service.
+async fn measure_subscriptions(server: &Agent, options: &Options) -> Result<Streaming> {
     let before = settled_memory(server).await?;
     let channels =
         try_join_all((0..options.connections).map(|_| Channel::open(server.rpc()))).await?;
@@ -88,41 +96,45 @@ async fn subscribe(server: &Agent, options: &Options) -> Result<(Latencies, u64)
         ensure!(subscription.snapshot().await?.len() == INSTANCES, "a snapshot is incomplete");
         let sender = sender.clone();
         readers.spawn(async move {
-            while subscription.next().await.is_ok()
-                && sender.try_send((service, monotonic())).is_ok()
-            {}
+            while subscription.next().await.is_ok() {
+                if sender.try_send((service, monotonic())).is_err() {
+                    break;
+                }
+            }
         });
     }
-    let bytes = settled_memory(server).await?.saturating_sub(before) / options.subscriptions as u64;
+    let growth = settled_memory(server).await?.saturating_sub(before);
 
-    let (mut writer, mut latencies) = (server.connect().await?, Latencies::default());
+    let mut writer = server.connect().await?;
+    let mut latencies = Latencies::default();
     for service in 0..options.services {
         let mut body = registration(service, 0);
         body["Check"]["Status"] = "critical".into();
         let sent = monotonic();
         writer.put(CATALOG_REGISTER, body.to_string()).await?;
         for _ in 0..options.subscriptions / options.services {
-            let event = tokio::time::timeout(Duration::from_secs(10), events.recv()).await?;
+            let event = tokio::time::timeout(EVENT_TIMEOUT, events.recv()).await?;
             let (woken, received) = event.expect("this function holds a sender");
             ensure!(woken == service, "a change of service {service} woke a subscriber of {woken}");
             latencies.push(received - sent);
         }
     }
-    Ok((latencies, bytes))
+    Ok(Streaming { latencies, bytes_per_subscription: growth / options.subscriptions as u64 })
 }
 
 /// Returns the bytes per blocking query.
-async fn block(server: &Agent, options: &Options) -> Result<u64> {
+async fn measure_blocking_queries(server: &Agent, options: &Options) -> Result<u64> {
     let before = settled_memory(server).await?;
-    // Each needs a connection, and those are limited by the file descriptors.
-    let (count, mut queries) = (options.subscriptions.min(5_000), JoinSet::new());
+    let count = options.subscriptions.min(MAX_BLOCKING_QUERIES);
+    let mut queries = JoinSet::new();
     for number in 0..count {
         let path = format!("/v1/health/service/service-{}", number % options.services);
         let mut connection = server.connect().await?;
         let index = connection.skim(&path).await?.index;
-        queries
-            .spawn(async move { connection.skim(&format!("{path}?index={index}&wait=10m")).await });
+        let blocking_path = format!("{path}?index={index}&wait=10m");
+        queries.spawn(async move { connection.skim(&blocking_path).await });
     }
+
     let bytes = settled_memory(server).await?.saturating_sub(before) / count as u64;
     ensure!(queries.try_join_next().is_none(), "a blocking query has ended");
     Ok(bytes)

@@ -31,7 +31,7 @@ pub(crate) struct Options {
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let programs = bench.programs()?;
     let title = format!("median of {} rounds", options.rounds);
-    let mut table = Table::new(title, programs.iter().map(|it| it.name));
+    let mut table = Table::new(title, programs.iter().map(|program| program.name));
     add_failures(&mut table, bench, &programs, options.rounds).await?;
     add_writes(&mut table, bench, &programs, options).await?;
     add_memory(&mut table, bench, &programs).await?;
@@ -47,12 +47,12 @@ async fn add_failures(
     programs: &[&Program],
     rounds: usize,
 ) -> Result<()> {
-    let starts = programs
-        .iter()
-        // Servers and client agents run the same program. Each round makes a different client agent
-        // fail, so start `rounds` of them.
-        .map(|it| deaths::start(bench, it.name, it, it, rounds));
+    // Servers and client agents run the same program. Each round makes a different client agent
+    // fail, so start `rounds` of them.
+    let starts =
+        programs.iter().map(|program| deaths::start(bench, program.name, program, program, rounds));
     let mut clusters = try_join_all(starts).await?;
+
     let killed = "an agent is killed";
     for (title, fault, instance) in [
         (killed, Fault::Killed, Instance::OneOfTwo),
@@ -81,28 +81,26 @@ async fn add_writes(
     let mut clusters = kills::start(bench, programs).await?;
     let results = interleave(options.rounds, &mut clusters, kills::kill_leader).await?;
     let title = "write outage after the leader is killed, s";
-    table.median(title, &results, |it| it.outage.as_secs_f64());
+    table.median(title, &results, |sample| sample.outage.as_secs_f64());
 
     let register = async |cluster: &mut Cluster, round| {
         registrations::measure_cluster(options.time, cluster, 64, &format!("web-{round}")).await
     };
     let results = interleave(options.rounds, &mut clusters, register).await?;
     let title = "registrations/s at three servers, 64 connections";
-    table.median(title, &results, |it| per_second(it.acknowledged, it.load.elapsed));
+    table.median(title, &results, |sample| per_second(sample.acknowledged, sample.load.elapsed));
     Ok(())
 }
 
 async fn add_memory(table: &mut Table, bench: &Bench, programs: &[&Program]) -> Result<()> {
-    let mut clusters = try_join_all(programs.iter().map(|it| idle::start(bench, it, 1))).await?;
+    let starts = programs.iter().map(|program| idle::start(bench, program, 1));
+    let mut clusters = try_join_all(starts).await?;
     // Allocators take a while to release the memory that was used during startup.
     sleep(Duration::from_secs(full_or_smoke(60, 0))).await;
-    let measure = async |it: &mut Cluster, _| {
-        let servers = idle::max_megabytes(&it.servers)?;
-        Ok((servers, idle::max_megabytes(&it.clients)?))
-    };
+    let measure = async |cluster: &mut Cluster, _| idle::LargestRss::read(cluster);
     let results = side_by_side(1, &mut clusters, measure).await?;
-    table.median("RSS of an idle server, MB", &results, |it| it.0);
-    table.median("RSS of an idle client agent, MB", &results, |it| it.1);
+    table.median("RSS of an idle server, MB", &results, |memory| memory.server_megabytes);
+    table.median("RSS of an idle client agent, MB", &results, |memory| memory.client_megabytes);
     Ok(())
 }
 
@@ -113,8 +111,10 @@ async fn add_dns(
     options: &Options,
 ) -> Result<()> {
     bench.pin_load()?;
-    // The last argument of `start_agent` is `GOMAXPROCS`, which only affects Consul.
-    let mut agents = try_join_all(programs.iter().map(|it| start_agent(bench, it, 1))).await?;
+    let consul_threads = 1;
+    let starts = programs.iter().map(|program| start_agent(bench, program, consul_threads));
+    let mut agents = try_join_all(starts).await?;
+
     let measure = async |agent: &mut Agent, _| {
         // Check that `web` resolves. Otherwise the measurement would time negative answers, which
         // are cheaper.

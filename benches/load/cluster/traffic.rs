@@ -16,9 +16,11 @@ pub(super) struct Traffic(HashMap<String, u64>);
 impl Traffic {
     /// Returns the bytes that `clients` have sent and received since the previous call.
     pub(super) fn advance(&mut self, clients: &[Agent]) -> Result<u64> {
-        let processes = clients.iter().map(|it| u64::from(it.daemon.process.id()));
-        let processes: HashSet<_> = processes.collect();
-        let (previous, mut growth) = (std::mem::take(&mut self.0), 0);
+        let processes: HashSet<_> =
+            clients.iter().map(|client| u64::from(client.daemon.process.id())).collect();
+        let previous = std::mem::take(&mut self.0);
+        let mut growth = 0;
+
         // `ss` prints one line per TCP connection, with its counters and process, and no header.
         for line in output(&["ss", "-HOtinp", "dport = :8300"])?.lines() {
             // ss omits counters that are zero.

@@ -39,20 +39,30 @@ struct Delays {
     stale: usize,
 }
 
+/// How long a service took to appear in the DNS of one server.
+struct Appearance {
+    delay: Duration,
+    /// Number of queries sent, including the one that found the service.
+    queries: usize,
+}
+
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut clusters = Cluster::start_each(bench, &bench.programs()?).await?;
-    let mut table =
-        Table::new("time from acknowledgement until in DNS", clusters.iter().map(|it| it.name));
+    let mut table = Table::new(
+        "time from acknowledgement until in DNS",
+        clusters.iter().map(|cluster| cluster.name),
+    );
     // `others` is the number of connections that register services in the background.
     for others in [0, full_or_smoke(64, 6)] {
         let measure = async |cluster: &mut Cluster, round| {
             measure(cluster, &format!("visible-{others}-{round}"), options.samples, others).await
         };
         let results = interleave(options.rounds, &mut clusters, measure).await?;
+
         let title = format!("on all three servers, with {others} other connections registering");
-        table.latencies(title, &results, |it| &it.all_servers).target("<= 20 ms");
-        table.latencies("… on the server that acknowledged", &results, |it| {
-            &it.acknowledging_server
+        table.latencies(title, &results, |delays| &delays.all_servers).target("<= 20 ms");
+        table.latencies("… on the server that acknowledged", &results, |delays| {
+            &delays.acknowledging_server
         });
         let title = "… missing from that server's first DNS response";
         table
@@ -69,7 +79,9 @@ async fn measure(cluster: &Cluster, prefix: &str, samples: usize, others: usize)
     // Wait until the cluster has a leader.
     cluster.leader().await?;
     wait_until_idle(&cluster.servers).await?;
-    let (connections, is_done) = (connect(&cluster.servers, others).await?, Cell::new(false));
+
+    let connections = connect(&cluster.servers, others).await?;
+    let is_done = Cell::new(false);
     let other_prefix = format!("{prefix}-other");
     let background = register(cluster, connections, &other_prefix, |_| !is_done.get());
     let sampling = async {
@@ -88,10 +100,12 @@ async fn sample(servers: &[Agent], prefix: &str, samples: usize) -> Result<Delay
     let mut connections = connect(servers, servers.len()).await?;
     let mut delays = Delays::default();
     for number in 0..samples {
-        let (service, target) = (format!("{prefix}-{number}"), number % servers.len());
+        let service = format!("{prefix}-{number}");
+        let target = number % servers.len();
         let body = registration(&service, number % node_count());
         connections[target].put(CATALOG_REGISTER, body).await?;
         let acknowledged_at = monotonic();
+
         let polls = servers.iter().map(async |server| {
             let mut queries = 0;
             let is_visible = async || {
@@ -99,13 +113,16 @@ async fn sample(servers: &[Agent], prefix: &str, samples: usize) -> Result<Delay
                 server.expect_addresses(&service, 1).await
             };
             retry(TIMEOUT, Duration::ZERO, is_visible).await?;
-            anyhow::Ok((acknowledged_at.elapsed(), queries))
+            anyhow::Ok(Appearance { delay: acknowledged_at.elapsed(), queries })
         });
-        let polls = try_join_all(polls).await?;
+        let appearances = try_join_all(polls).await?;
         delays.all_servers.push(acknowledged_at.elapsed());
-        let (delay, queries) = polls[target];
-        delays.acknowledging_server.push(delay);
-        delays.stale += usize::from(queries > 1);
+
+        let at_target = &appearances[target];
+        delays.acknowledging_server.push(at_target.delay);
+        if at_target.queries > 1 {
+            delays.stale += 1;
+        }
     }
     Ok(delays)
 }
