@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use itertools::chain;
 use serde_json::json;
 
 use herald_dns_client::Question;
@@ -28,6 +27,9 @@ pub(super) const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_
     key_prefix "" { policy = "read" } agent_prefix "" { policy = "read" }"#;
 const DENY_SOME: &str =
     r#"service_prefix "x" { policy = "deny" } node_prefix "x" { policy = "deny" }"#;
+const TOKENS_PER_POLICY: usize = 10;
+/// Connections over which the measured requests are sent.
+const CONNECTIONS: usize = 8;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -59,7 +61,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         programs.push(with_tokens("before, tokens", before));
     }
     instructions(bench, &programs).await?;
-    programs.extend(bench.consul()?.map(|it| with_tokens("Consul, tokens", it)));
+
+    if let Some(consul) = bench.consul()? {
+        programs.push(with_tokens("Consul, tokens", consul));
+    }
     revocation(bench, &programs).await?;
     for entry in [Entry::Server, Entry::ClientAgent] {
         requests(bench, &programs, entry, options).await?;
@@ -71,7 +76,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Entry {
     Server,
-    /// It forwards them, and the CPU time of its server counts too.
+    /// A client agent forwards the requests, so the CPU time of its server is counted too.
     ClientAgent,
 }
 
@@ -85,6 +90,11 @@ pub(super) fn with_acls(name: &'static str, program: &Program, ttl: &str) -> Pro
     Program { name, flags: vec![acl], ..program.clone() }
 }
 
+/// Returns whether `program` came from [`with_acls`], the only source of flags here.
+fn has_acls(program: &Program) -> bool {
+    !program.flags.is_empty()
+}
+
 /// Returns the accessor ID of token `number`.
 fn accessor_id(number: usize) -> String {
     format!("{number:08x}-0000-4000-8001-000000000000")
@@ -95,7 +105,8 @@ pub(super) fn secret_id(number: usize) -> String {
     format!("{number:08x}-0000-4000-8000-000000000000")
 }
 
-/// Creates the policy `p{number}`, and ten tokens for it from `10 * number` on.
+/// Creates the policy `p{number}`, and its tokens, which are numbered from
+/// `number * TOKENS_PER_POLICY`.
 pub(super) async fn create_tokens(
     connection: &mut Connection,
     number: usize,
@@ -106,8 +117,14 @@ pub(super) async fn create_tokens(
         r#"{rules} key_prefix "{name}/" {{ policy = "write" }} service "{name}" {{ policy = "write" }}"#
     );
     connection.put("/v1/acl/policy", json!({"Name": name, "Rules": rules}).to_string()).await?;
-    for token in 10 * number..10 * number + 10 {
-        let body = json!({"AccessorID": accessor_id(token), "SecretID": secret_id(token), "Policies": [{"Name": name}]});
+
+    let first_token = number * TOKENS_PER_POLICY;
+    for token in first_token..first_token + TOKENS_PER_POLICY {
+        let body = json!({
+            "AccessorID": accessor_id(token),
+            "SecretID": secret_id(token),
+            "Policies": [{"Name": name}],
+        });
         connection.put("/v1/acl/token", body.to_string()).await?;
     }
     Ok(())
@@ -133,9 +150,11 @@ async fn start_with_policies(
 ) -> Result<Vec<Agent>> {
     let launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
     let mut agents = vec![start(bench, program, launch, 10).await?];
-    if !program.flags.is_empty() {
-        let create = async |it: &mut Connection, number| create_tokens(it, number, READ_ALL).await;
-        drive(connect(&agents, 16).await?, |it| it < policies, create).await?;
+    if has_acls(program) {
+        let create = async |connection: &mut Connection, number| {
+            create_tokens(connection, number, READ_ALL).await
+        };
+        drive(connect(&agents, 16).await?, |number| number < policies, create).await?;
     }
     if entry == Entry::ClientAgent {
         let join = format!("-retry-join={}", agents[0].ip);
@@ -149,6 +168,8 @@ async fn start_with_policies(
     Ok(agents)
 }
 
+/// Measures the CPU per request at `entry`. The first of `programs` is herald with ACLs, and the
+/// second is herald without them.
 async fn requests(
     bench: &Bench,
     programs: &[Program],
@@ -156,64 +177,75 @@ async fn requests(
     options: &Options,
 ) -> Result<()> {
     bench.pin_load()?;
-    let mut agents = Vec::new();
+    let mut subjects = Vec::new();
     for program in programs {
         let count = if program.is_consul { 1 } else { options.processes };
-        let mut processes = Vec::new();
+        let mut deployments = Vec::new();
         for _ in 0..count {
-            processes.push(start_with_policies(bench, program, entry, options.policies).await?);
+            deployments.push(start_with_policies(bench, program, entry, options.policies).await?);
         }
-        agents.push(processes);
+        subjects.push(deployments);
     }
+
     let title = match entry {
         Entry::Server => "CPU per request, µs",
         Entry::ClientAgent => "CPU per request through a client agent, µs",
     };
-    let mut table = Table::new(title, programs.iter().map(|it| it.name));
-    let all = 10 * options.policies;
-    for (path, tokens) in [("health/service/web", 1), ("health/service/web", all), ("kv/a", all)] {
-        // The count goes on across rounds, or the same few tokens would stay in the CPU's cache.
+    let mut table = Table::new(title, programs.iter().map(|program| program.name));
+    let all_tokens = TOKENS_PER_POLICY * options.policies;
+    let cases =
+        [("health/service/web", 1), ("health/service/web", all_tokens), ("kv/a", all_tokens)];
+    for (path, tokens) in cases {
+        // The count continues across rounds, or the same few tokens would stay in the CPU's cache.
         let next = Cell::new(0);
         let get = async |connection: &mut Connection, _| {
-            let number = next.replace(next.get() + 1) % tokens;
+            let number = next.get() % tokens;
+            next.set(next.get() + 1);
             let path = format!("/v1/{path}?token={}", secret_id(number));
             // A token without permissions would get an empty list.
             ensure!(connection.get(&path).await?.body().len() > 10, "{path} is empty");
             Ok(())
         };
-        let measure = async |processes: &mut Vec<Vec<Agent>>, round: usize| {
-            let count = processes.len();
-            let agents = &processes[round % count];
-            // The first use of a token compiles it.
-            drive(
-                connect(agents.last(), 8).await?,
-                |number| round < count && number < tokens,
-                &get,
-            )
-            .await?;
-            let load = drive(connect(agents.last(), 8).await?, during(options.time), &get);
-            Throughput::measure(agents, load).await
+        let measure = async |deployments: &mut Vec<Vec<Agent>>, round: usize| {
+            let agents = &deployments[round % deployments.len()];
+            // The first use of a token compiles it, so use each once before measuring.
+            let is_first_turn = round < deployments.len();
+            let needs_warm_up = |number| is_first_turn && number < tokens;
+            drive(connect(agents.last(), CONNECTIONS).await?, needs_warm_up, &get).await?;
+
+            let connections = connect(agents.last(), CONNECTIONS).await?;
+            Throughput::measure(agents, drive(connections, during(options.time), &get)).await
         };
-        let results = interleave(options.rounds, &mut agents, measure).await?;
+        let results = interleave(options.rounds, &mut subjects, measure).await?;
+
         let title = format!("{path}, {tokens} tokens in turn");
         let row = table.median(title, &results, Throughput::server_micros);
         // The targets are for a server.
         if entry == Entry::ClientAgent {
             continue;
         }
-        row.target(if tokens == 1 { "<= 1.05" } else { "" });
-        let pairs = results[0].0.iter().zip(&results[1].0);
-        let extra = pairs.map(|(with, without)| with.server_micros() - without.server_micros());
-        let extra = Samples(extra.collect());
-        let median = extra.median(|micros| *micros);
-        let interval = extra.confidence_interval();
-        let cell = format!("{median:.2} ({:.2} to {:.2})", interval.start(), interval.end());
-        let cells = chain([cell], programs[1..].iter().map(|_| String::new()));
-        let row = table.row("… more than in the same round without tokens (95 %)", cells);
-        row.target("<= 2 µs");
+        if tokens == 1 {
+            row.target("<= 1.05");
+        }
+        let title = "… more than in the same round without tokens (95 %)";
+        table.row(title, [describe_extra_cpu(&results[0], &results[1])]).target("<= 2 µs");
     }
     table.print();
     Ok(())
+}
+
+/// Compares the CPU per request round by round. Returns the median difference and its confidence
+/// interval, in microseconds.
+fn describe_extra_cpu(
+    with_tokens: &Samples<Throughput>,
+    without_tokens: &Samples<Throughput>,
+) -> String {
+    let rounds = with_tokens.0.iter().zip(&without_tokens.0);
+    let differences = rounds.map(|(with, without)| with.server_micros() - without.server_micros());
+    let extra: Samples<f64> = Samples(differences.collect());
+    let median = extra.median(|micros| *micros);
+    let interval = extra.confidence_interval();
+    format!("{median:.2} ({:.2} to {:.2})", interval.start(), interval.end())
 }
 
 async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
@@ -227,19 +259,21 @@ async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
         let server = start(bench, program, launch, 1).await?;
         subjects.push(Profiled { server, callgrind });
     }
-    let mut table =
-        Table::new(format!("instructions for {QUESTION}"), programs.iter().map(|it| it.name));
+
+    let title = format!("instructions for {QUESTION}");
+    let mut table = Table::new(title, programs.iter().map(|program| program.name));
     let cases = [("the DNS token reads everything", ""), ("it has deny rules", DENY_SOME)];
     for (number, (title, rules)) in cases.into_iter().enumerate() {
         for (program, subject) in programs.iter().zip(&subjects) {
-            if program.flags.is_empty() {
+            if !has_acls(program) {
                 continue;
             }
             let mut connection = subject.server.connect().await?;
             create_tokens(&mut connection, number, &format!("{READ_ALL} {rules}")).await?;
-            let token = json!({"Token": secret_id(10 * number)});
+            let token = json!({"Token": secret_id(number * TOKENS_PER_POLICY)});
             connection.put("/v1/agent/token/dns", token.to_string()).await?;
         }
+
         let count = async |subject: &mut Profiled<Agent>, _| {
             let Profiled { server, callgrind } = subject;
             server.expect_addresses("web", 1).await?;
@@ -255,50 +289,67 @@ async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
 /// Measures from the sending of a deletion until three servers and a client agent refuse the token.
 async fn revocation(bench: &Bench, programs: &[Program]) -> Result<()> {
     let mut cells = Vec::new();
-    let programs: Vec<_> = programs.iter().filter(|it| !it.flags.is_empty()).collect();
+    let programs: Vec<_> = programs.iter().filter(|program| has_acls(program)).collect();
     for program in &programs {
         let mut cluster = Cluster::start(bench, program, 3).await?;
         cluster.join_clients(bench, program, 1).await?;
         let mut connection = cluster.leader().await?.connect().await?;
         create_tokens(&mut connection, 0, READ_ALL).await?;
+
+        let tokens = if program.is_consul { 1 } else { TOKENS_PER_POLICY };
         let mut longest = Duration::ZERO;
-        for token in 0..if program.is_consul { 1 } else { 10 } {
-            let agents = || cluster.servers.iter().chain(&cluster.clients);
-            let query = format!("token={}", secret_id(token));
-            let is_refused = async |agent: &Agent, path: &str| {
-                let result = agent.get(&format!("{path}{query}")).await;
-                ensure!(
-                    result.is_err_and(|it| format!("{it:#}").contains("403")),
-                    "{path} is not refused"
-                );
-                Ok(())
-            };
-            let blocking = agents().filter(|_| !program.is_consul);
-            let blocking = try_join_all(
-                blocking.map(|it| is_refused(it, "/v1/catalog/nodes?index=100000&stale&")),
-            );
-            let delete = async {
-                for agent in agents() {
-                    agent
-                        .daemon
-                        .wait_until(async || agent.get(&format!("/v1/agent/self?{query}")).await)
-                        .await?;
-                }
-                let start = monotonic();
-                connection.delete(&format!("/v1/acl/token/{}", accessor_id(token))).await?;
-                for agent in agents() {
-                    let attempt = async || is_refused(agent, "/v1/agent/self?").await;
-                    retry(CONVERGENCE, Duration::from_millis(1), attempt).await?;
-                }
-                anyhow::Ok(start)
-            };
-            let (_, start) = tokio::try_join!(blocking, delete)?;
-            longest = longest.max(start.elapsed());
+        for token in 0..tokens {
+            longest = longest.max(revoke(&cluster, program, &mut connection, token).await?);
         }
         cells.push(format!("{longest:.1?}"));
     }
-    let mut table = Table::new("a deleted token", programs.iter().map(|it| it.name));
+
+    let mut table = Table::new("a deleted token", programs.iter().map(|program| program.name));
     table.row("longest time until every agent refuses it", cells).target("<= 100 ms");
     table.print();
+    Ok(())
+}
+
+/// Deletes token number `token` over `connection`. Returns the time until every agent refuses it.
+async fn revoke(
+    cluster: &Cluster,
+    program: &Program,
+    connection: &mut Connection,
+    token: usize,
+) -> Result<Duration> {
+    let agents: Vec<_> = cluster.servers.iter().chain(&cluster.clients).collect();
+    let query = format!("token={}", secret_id(token));
+
+    // herald must also refuse the blocking queries that are already waiting.
+    let mut blocking_queries = Vec::new();
+    if !program.is_consul {
+        for agent in &agents {
+            let path = "/v1/catalog/nodes?index=100000&stale&";
+            blocking_queries.push(expect_refused(agent, path, &query));
+        }
+    }
+
+    let delete = async {
+        for agent in &agents {
+            let is_accepted = async || agent.get(&format!("/v1/agent/self?{query}")).await;
+            agent.daemon.wait_until(is_accepted).await?;
+        }
+        let start = monotonic();
+        connection.delete(&format!("/v1/acl/token/{}", accessor_id(token))).await?;
+        for agent in &agents {
+            let is_refused = async || expect_refused(agent, "/v1/agent/self?", &query).await;
+            retry(CONVERGENCE, Duration::from_millis(1), is_refused).await?;
+        }
+        anyhow::Ok(start)
+    };
+    let (_, start) = tokio::try_join!(try_join_all(blocking_queries), delete)?;
+    Ok(start.elapsed())
+}
+
+/// Succeeds if `agent` responds with 403. `query` is appended to `path`, which ends in `?` or `&`.
+async fn expect_refused(agent: &Agent, path: &str, query: &str) -> Result<()> {
+    let result = agent.get(&format!("{path}{query}")).await;
+    let is_refused = result.is_err_and(|error| format!("{error:#}").contains("403"));
+    ensure!(is_refused, "{path} is not refused");
     Ok(())
 }

@@ -63,33 +63,39 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut programs = bench.programs()?;
     let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
     let results = interleave(options.rounds, &mut programs, measure).await?;
-    let overhead = async |it: &mut &Program, _| overhead(bench, it, options.memory_keys).await;
+    let overhead =
+        async |program: &mut &Program, _| overhead(bench, program, options.memory_keys).await;
     let overheads = interleave(1, &mut programs, overhead).await?;
 
-    let mut table = Table::new("keys", programs.iter().map(|it| it.name));
+    let mut table = Table::new("keys", programs.iter().map(|program| program.name));
     let title = format!("writes/s of {WRITTEN_BYTES} bytes");
-    add_load(&mut table, &title, ">= 6 times Consul", &results, |it| &it.writes);
+    add_load(&mut table, &title, ">= 6 times Consul", &results, |sample| &sample.writes);
     let target = ">= 4 times Consul";
-    add_load(&mut table, "reads/s on the leader", target, &results, |it| &it.leader_reads);
-    add_load(&mut table, "reads/s on a follower, `?stale`", target, &results, |it| &it.stale_reads);
+    add_load(&mut table, "reads/s on the leader", target, &results, |sample| &sample.leader_reads);
+    let title = "reads/s on a follower, `?stale`";
+    add_load(&mut table, title, target, &results, |sample| &sample.stale_reads);
 
-    let (keys, at_leader) = (options.keys, options.keys.min(watchers::MAX_AT_LEADER));
+    let keys = options.keys;
+    let at_leader = options.keys.min(watchers::MAX_AT_LEADER);
     let title = format!(
         "time from a write to its watchers' responses, with {keys} other blocking queries open \
          ({at_leader} of them on the leader)"
     );
-    table.latencies(title, &results, |it| &it.wakeups.latencies).target("p99 <= 10 ms");
-    table.sum("… queries of other keys woken", &results, |it| it.wakeups.other_keys).target("0");
+    table.latencies(title, &results, |sample| &sample.wakeups.latencies).target("p99 <= 10 ms");
+    let title = "… queries of other keys woken";
+    table.sum(title, &results, |sample| sample.wakeups.other_keys).target("0");
+
     let title = format!(
         "bytes of memory per key beyond its name and value, with {} keys",
         options.memory_keys
     );
     table.median(title, &overheads, |bytes| *bytes).target("<= 300");
+
     let target = "<= 0.25 times Consul";
     let title = format!("CPU of the leader for a list of {keys} keys, µs");
-    table.median(title, &results, |it| it.lists.server_micros()).target(target);
+    table.median(title, &results, |sample| sample.lists.server_micros()).target(target);
     let title = format!("CPU of the leader for a transaction of {OPERATIONS} operations, µs");
-    table.median(title, &results, |it| it.transactions.server_micros()).target(target);
+    table.median(title, &results, |sample| sample.transactions.server_micros()).target(target);
     table.print();
     Ok(())
 }
@@ -103,19 +109,24 @@ fn add_load(
     results: &[Samples<Sample>],
     load: fn(&Sample) -> &Throughput,
 ) {
-    table.median(title, results, |it| load(it).rate()).target(target);
-    table.latencies("… latency", results, |it| &load(it).latencies);
-    table.median("… server CPU per request, µs", results, |it| load(it).server_micros());
-    table.median("… load generator CPU per request, µs", results, |it| load(it).load_micros());
+    table.median(title, results, |sample| load(sample).rate()).target(target);
+    table.latencies("… latency", results, |sample| &load(sample).latencies);
+    table.median("… server CPU per request, µs", results, |sample| load(sample).server_micros());
+    table.median("… load generator CPU per request, µs", results, |sample| {
+        load(sample).load_micros()
+    });
 }
 
 async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
-    let (keys, time) = (options.keys, options.time);
+    let keys = options.keys;
+    let time = options.time;
     let cluster = Cluster::start(bench, program, 3).await?;
     let leader_index = cluster.leader_index().await?;
-    let (leader, follower) =
-        (&cluster.servers[leader_index], &cluster.servers[(leader_index + 1) % 3]);
-    let (at_leader, at_follower) = (slice::from_ref(leader), slice::from_ref(follower));
+    let leader = &cluster.servers[leader_index];
+    let follower = &cluster.servers[(leader_index + 1) % 3];
+    let at_leader = slice::from_ref(leader);
+    let at_follower = slice::from_ref(follower);
+
     fill(leader, keys).await?;
     // A stale read of a key that has not arrived yet would fail.
     follower.daemon.wait_until(async || expect_key(follower, keys - 1).await).await?;
@@ -141,6 +152,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
         let path = format!("/v1/kv/written/{}", number % keys);
         connection.put(&path, new_value(WRITTEN_BYTES)).await
     };
+
     // Run the reads first, because they leave no deferred work that would distort the next load.
     let leader_reads = read(at_leader, "").await?;
     let stale_reads = read(at_follower, "?stale").await?;
@@ -180,13 +192,16 @@ async fn overhead(bench: &Bench, program: &Program, keys: usize) -> Result<f64> 
     let growth = server.daemon.resident_bytes()?.saturating_sub(empty_bytes);
     expect_key(server, 0).await?;
     expect_key(server, keys - 1).await?;
-    Ok(growth as f64 / keys as f64 - (key(0).len() + STORED_BYTES) as f64)
+
+    let payload_bytes = key(0).len() + STORED_BYTES;
+    Ok(growth as f64 / keys as f64 - payload_bytes as f64)
 }
 
 /// Writes the first `keys` keys in transactions.
 pub(super) async fn fill(leader: &Agent, keys: usize) -> Result<()> {
     let transact = async |connection: &mut Connection, number: usize| {
-        set_all(connection, number * OPERATIONS..keys.min((number + 1) * OPERATIONS)).await
+        let first = number * OPERATIONS;
+        set_all(connection, first..keys.min(first + OPERATIONS)).await
     };
     let connections = connect(slice::from_ref(leader), 8).await?;
     drive(connections, |number| number * OPERATIONS < keys, transact).await.map(drop)
@@ -195,7 +210,8 @@ pub(super) async fn fill(leader: &Agent, keys: usize) -> Result<()> {
 /// Writes new values to the keys with these `numbers`, in one transaction.
 pub(super) async fn set_all(connection: &mut Connection, numbers: Range<usize>) -> Result<()> {
     let mut operations = numbers.map(|number| {
-        let (key, value) = (key(number), BASE64.encode(new_value(STORED_BYTES).as_bytes()));
+        let key = key(number);
+        let value = BASE64.encode(new_value(STORED_BYTES).as_bytes());
         format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{value}"}}}}"#)
     });
     connection.put("/v1/txn", format!("[{}]", operations.join(","))).await

@@ -71,9 +71,12 @@ impl Watcher {
 /// key under the same prefix, and measures the wake-ups.
 pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
     let leader_index = cluster.leader_index().await?;
-    let (leader, follower) =
-        (&cluster.servers[leader_index], &cluster.servers[(leader_index + 1) % 3]);
-    let (connecting, opened, woken) = (Semaphore::new(MAX_CONNECTING), Cell::new(0), Cell::new(0));
+    let leader = &cluster.servers[leader_index];
+    let follower = &cluster.servers[(leader_index + 1) % 3];
+
+    let connecting = Semaphore::new(MAX_CONNECTING);
+    let opened = Cell::new(0);
+    let woken = Cell::new(0);
     // Each watcher blocks as soon as it is connected, since a server closes idle connections.
     let watch = async |number: usize| -> Result<()> {
         let server = if number < MAX_AT_LEADER { leader } else { follower };
@@ -87,6 +90,7 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
         }
     };
     let mut watchers: FuturesUnordered<_> = (0..keys).map(watch).collect();
+
     let changes = async {
         while opened.get() < keys {
             sleep(GRACE).await;
@@ -107,9 +111,11 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
 
 /// Writes `key` `changes` times, and returns the wake-up latencies of its watchers.
 async fn change(server: &Agent, key: &str, changes: usize) -> Result<Latencies> {
-    let (mut writer, path) = (server.connect().await?, format!("/v1/kv/{key}"));
+    let mut writer = server.connect().await?;
+    let path = format!("/v1/kv/{key}");
     writer.put(&path, new_value(STORED_BYTES)).await?;
     let mut watchers = try_join_all((0..WATCHERS).map(|_| Watcher::open(server, key))).await?;
+
     let mut latencies = Latencies::default();
     for _ in 0..changes {
         let responses = watchers.iter_mut().map(async |watcher| {

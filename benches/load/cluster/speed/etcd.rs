@@ -20,35 +20,56 @@ use crate::throughput::{drive, during};
 use crate::time::eventually;
 
 const CLIENT_PORT: u16 = 2379;
+const PEER_PORT: u16 = 2380;
+/// The protobuf tag of `PutRequest.key`: field 1, length-delimited.
+const KEY_TAG: u8 = 0x0a;
+/// The protobuf tag of `PutRequest.value`: field 2, length-delimited.
+const VALUE_TAG: u8 = 0x12;
 
-pub(super) struct Etcd(Vec<(Ipv4Addr, Daemon)>);
+pub(super) struct Etcd {
+    members: Vec<Member>,
+}
+
+struct Member {
+    ip: Ipv4Addr,
+    daemon: Daemon,
+}
 
 impl Etcd {
     pub(super) async fn start(bench: &Bench) -> Result<Self> {
         require("etcd", "etcd-server")?;
         let ips = [(); 3].map(|()| bench.new_address());
-        let members = ips.iter().map(|ip| format!("{ip}=http://{ip}:2380")).join(",");
-        let start = |ip: Ipv4Addr| {
-            let client = format!("http://{ip}:{CLIENT_PORT}");
-            let peer = format!("http://{ip}:2380");
-            let line = format!(
-                "etcd --name={ip} --initial-cluster={members} --listen-client-urls={client} \
-                 --advertise-client-urls={client} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
-            );
-            Ok((ip, Daemon::spawn(bench, line.split(' ').map(String::from).collect())?))
-        };
-        let cluster = Self(ips.into_iter().map(start).collect::<Result<_>>()?);
+        let initial_cluster =
+            ips.iter().map(|ip| format!("{ip}=http://{ip}:{PEER_PORT}")).join(",");
+
+        let mut members = Vec::new();
+        for ip in ips {
+            let client_url = format!("http://{ip}:{CLIENT_PORT}");
+            let peer_url = format!("http://{ip}:{PEER_PORT}");
+            let command = vec![
+                "etcd".to_owned(),
+                format!("--name={ip}"),
+                format!("--initial-cluster={initial_cluster}"),
+                format!("--listen-client-urls={client_url}"),
+                format!("--advertise-client-urls={client_url}"),
+                format!("--listen-peer-urls={peer_url}"),
+                format!("--initial-advertise-peer-urls={peer_url}"),
+            ];
+            members.push(Member { ip, daemon: Daemon::spawn(bench, command)? });
+        }
+
+        let cluster = Self { members };
         cluster.leader().await?;
         Ok(cluster)
     }
 
     async fn leader(&self) -> Result<Ipv4Addr> {
         eventually(async || {
-            for (ip, _) in &self.0 {
-                let metrics =
-                    Connection::open((*ip, CLIENT_PORT).into()).await?.get("/metrics").await?;
+            for member in &self.members {
+                let mut connection = Connection::open((member.ip, CLIENT_PORT).into()).await?;
+                let metrics = connection.get("/metrics").await?;
                 if String::from_utf8_lossy(metrics.body()).contains("etcd_server_is_leader 1") {
-                    return Ok(*ip);
+                    return Ok(member.ip);
                 }
             }
             anyhow::bail!("etcd has no leader")
@@ -56,15 +77,16 @@ impl Etcd {
         .await
     }
 
-    /// Writes the keys and values of `entry` over `count` connections to the leader for `time`. Returns
-    /// the CPU time of all servers for each, in microseconds.
+    /// Writes to the leader over `count` connections for `time`. `entry` returns the key and the
+    /// value of each write. Returns the CPU time of all servers per write, in microseconds.
     pub(super) async fn cpu_per_put(
         &self,
         count: usize,
         time: Duration,
         entry: impl Fn(usize) -> (String, String),
     ) -> Result<f64> {
-        let (leader, mut senders) = (self.leader().await?, Vec::new());
+        let leader = self.leader().await?;
+        let mut senders = Vec::new();
         let mut drivers = tokio::task::JoinSet::new();
         for _ in 0..count {
             let stream = TcpStream::connect((leader, CLIENT_PORT)).await?;
@@ -74,28 +96,39 @@ impl Etcd {
             drivers.spawn(connection);
             senders.push(sender);
         }
-        let cpu_time = || self.0.iter().map(|it| it.1.cpu_time()).sum::<Result<Duration>>();
-        let before = cpu_time()?;
-        let puts =
-            drive(senders, during(time), async |it, number| put(it, entry(number)).await).await?;
-        Ok(micros_each(cpu_time()?.saturating_sub(before), puts.len()))
+
+        let request = async |sender: &mut SendRequest<Full<Bytes>>, number| {
+            let (key, value) = entry(number);
+            put(sender, &key, &value).await
+        };
+        let cpu_before = self.cpu_time()?;
+        let puts = drive(senders, during(time), request).await?;
+        Ok(micros_each(self.cpu_time()?.saturating_sub(cpu_before), puts.len()))
+    }
+
+    fn cpu_time(&self) -> Result<Duration> {
+        self.members.iter().map(|member| member.daemon.cpu_time()).sum()
     }
 }
 
-async fn put(sender: &mut SendRequest<Full<Bytes>>, (key, value): (String, String)) -> Result<()> {
-    // Fields 1 and 2 of `PutRequest`, each with a length in a varint of two bytes.
-    let field = |tag: u8, text: &str| {
-        let length = [text.len() as u8 | 0x80, (text.len() >> 7) as u8];
-        [&[tag][..], &length, text.as_bytes()].concat()
-    };
-    let message = [field(0x0a, &key), field(0x12, &value)].concat();
+/// Encodes a length-delimited protobuf field. The length is always a varint of two bytes.
+fn encode_field(tag: u8, text: &str) -> Vec<u8> {
+    let header = [tag, text.len() as u8 | 0x80, (text.len() >> 7) as u8];
+    [header.as_slice(), text.as_bytes()].concat()
+}
+
+async fn put(sender: &mut SendRequest<Full<Bytes>>, key: &str, value: &str) -> Result<()> {
+    let message = [encode_field(KEY_TAG, key), encode_field(VALUE_TAG, value)].concat();
+    // A gRPC frame is a byte that is 0 without compression, the length, and the message.
     let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     let request = Request::post("http://etcd/etcdserverpb.KV/Put")
         .header("Content-Type", "application/grpc")
         .header("TE", "trailers")
         .body(Full::from(frame))?;
+
     let response = sender.send_request(request).await?.collect().await?;
     let trailers = response.trailers().context("etcd has rejected a write")?;
-    ensure!(trailers.get("grpc-status").is_some_and(|it| it == "0"), "etcd: {trailers:?}");
+    let is_ok = trailers.get("grpc-status").is_some_and(|status| status == "0");
+    ensure!(is_ok, "etcd: {trailers:?}");
     Ok(())
 }

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use herald_runtime::clock;
 
+use self::reads::Acls;
 use super::tokens::with_acls;
 use super::{Cluster, idle};
 use crate::agent::{Agent, connect};
@@ -58,24 +59,30 @@ enum Part {
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let has = |part| options.parts.is_empty() || options.parts.contains(&part);
     let rounds = Rounds { count: options.rounds, time: options.time };
-    let path = options.glibc.as_ref().unwrap_or(&bench.herald.path);
-    let path = locate(path).with_context(|| format!("there is no {path}"))?;
+    let glibc_path = options.glibc.as_ref().unwrap_or(&bench.herald.path);
+    let path = locate(glibc_path).with_context(|| format!("there is no {glibc_path}"))?;
     let glibc = Program { name: "glibc", path, ..bench.herald.clone() };
     let programs = bench.programs()?;
-    // Allocators take a while to release the memory of startup, which the other parts put to use.
-    let sized: Vec<_> = if has(Part::Size) { bench.builds() } else { Vec::new() };
-    let idle = try_join_all(sized.iter().map(|it| idle::start(bench, it, 1))).await?;
+
+    // Allocators take a while to release the memory that was used during startup. So start the
+    // idle clusters now, and measure the reads meanwhile.
+    let sized_builds = if has(Part::Size) { bench.builds() } else { Vec::new() };
+    let starts = sized_builds.iter().map(|program| idle::start(bench, program, 1));
+    let idle_clusters = try_join_all(starts).await?;
     let idle_at = clock::now() + Duration::from_secs(full_or_smoke(60, 0));
     if has(Part::Reads) {
-        reads::run(Cluster::start_each(bench, &programs).await?, false, rounds).await?;
+        let clusters = Cluster::start_each(bench, &programs).await?;
+        reads::run(clusters, Acls::Disabled, rounds).await?;
     }
     if has(Part::Size) {
-        print_sizes(&sized, idle, idle_at).await?;
+        print_sizes(&sized_builds, idle_clusters, idle_at).await?;
     }
+
     if has(Part::Tokens) {
-        let programs: Vec<_> = programs.iter().map(|it| with_acls(it.name, it, "30s")).collect();
+        let programs: Vec<_> =
+            programs.iter().map(|program| with_acls(program.name, program, "30s")).collect();
         let clusters = Cluster::start_each(bench, &Vec::from_iter(&programs)).await?;
-        reads::run(clusters, true, rounds).await?;
+        reads::run(clusters, Acls::Enabled, rounds).await?;
     }
     if has(Part::Writes) {
         writes::run(bench, &programs, rounds).await?;
@@ -83,6 +90,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     if has(Part::Dns) {
         paths::on_shared_cores(bench, rounds).await?;
     }
+
     // The rest runs last, because the load generator stays pinned to one core.
     bench.pin_load()?;
     if has(Part::Dns) {
@@ -98,6 +106,12 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 struct Memory {
     resident: f64,
     private: f64,
+}
+
+/// The memory of the largest server and of the largest client agent of a cluster.
+struct ClusterMemory {
+    server: Memory,
+    client: Memory,
 }
 
 impl Memory {
@@ -117,17 +131,24 @@ async fn print_sizes(
 ) -> Result<()> {
     sleep_until(idle_at).await;
     let measure = async |cluster: &mut Cluster, _| {
-        Ok([Memory::largest(&cluster.servers)?, Memory::largest(&cluster.clients)?])
+        Ok(ClusterMemory {
+            server: Memory::largest(&cluster.servers)?,
+            client: Memory::largest(&cluster.clients)?,
+        })
     };
     let memory = side_by_side(1, &mut clusters, measure).await?;
-    let size = async |it: &mut &Program, _| Ok(std::fs::metadata(&it.path)?.len() as f64 / 1e6);
+    let size = async |program: &mut &Program, _| {
+        let bytes = std::fs::metadata(&program.path)?.len();
+        Ok(bytes as f64 / 1e6)
+    };
     let sizes = side_by_side(1, &mut programs.to_vec(), size).await?;
-    let mut table = Table::new("size, MB", programs.iter().map(|it| it.name));
+
+    let mut table = Table::new("size, MB", programs.iter().map(|program| program.name));
     table.median("binary", &sizes, |size| *size).target("<= 45");
-    for (position, agent) in ["server", "client agent"].into_iter().enumerate() {
-        table.median(format!("RSS of an idle {agent}"), &memory, |both| both[position].resident);
-        table.median("… private (RssAnon)", &memory, |both| both[position].private);
-    }
+    table.median("RSS of an idle server", &memory, |memory| memory.server.resident);
+    table.median("… private (RssAnon)", &memory, |memory| memory.server.private);
+    table.median("RSS of an idle client agent", &memory, |memory| memory.client.resident);
+    table.median("… private (RssAnon)", &memory, |memory| memory.client.private);
     table.print();
     Ok(())
 }
@@ -146,8 +167,8 @@ impl Cluster {
         Ok(connections)
     }
 
-    /// Repeats `request` on `connections` for `time`. Returns the CPU time of all servers for each, in
-    /// microseconds.
+    /// Repeats `request` on `connections` for `time`. Returns the CPU time of all servers per
+    /// request, in microseconds.
     async fn cpu_per_request(
         &self,
         connections: Vec<Connection>,
@@ -159,7 +180,8 @@ impl Cluster {
     }
 }
 
-/// Builds the registration of instance `number` of `service`, on a node of its own. Its check has `output`.
+/// Builds the registration of instance `number` of `service`, on a node of its own. Its check has
+/// `output`, so registering again with another `output` changes the service.
 pub(super) fn instance(service: &str, number: usize, output: usize) -> Value {
     json!({
         "Node": format!("node-{number}"),

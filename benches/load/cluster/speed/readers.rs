@@ -20,6 +20,8 @@ use crate::table::Table;
 const PATH: &str = "/v1/health/service/large";
 /// DNS queries per second.
 const DNS_RATE: f64 = 5_000.0;
+/// Maximum number of readers that connect concurrently.
+const MAX_CONNECTING: usize = 64;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -47,30 +49,33 @@ pub(crate) struct Options {
 struct Sample {
     changes: usize,
     responses: usize,
+    /// DNS latencies while the service does not change.
     calm: Latencies,
+    /// DNS latencies while the service changes every second.
     changing: Latencies,
     lost_queries: usize,
-    /// The highest resident memory of a server before the readers came, and after each round.
+    /// The highest resident memory of a server before the readers connect, and after each round.
     megabytes: Vec<f64>,
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut program = bench.herald.clone();
-    program
-        .flags
-        .extend(options.realtime.then(|| "-hcl=dns_config { worker_realtime = true }".to_owned()));
+    if options.realtime {
+        program.flags.push("-hcl=dns_config { worker_realtime = true }".to_owned());
+    }
     let mut programs = vec![&program];
     let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
     let results = interleave(1, &mut programs, measure).await?;
+
     let sample = &results[0].0[0];
     let title = format!("{} blocking queries on {} instances", options.queries, options.instances);
     let mut table = Table::new(title, ["herald"]);
     table.row("changes", [sample.changes]);
     table.row("responses, none of them an error", [sample.responses]);
-    let megabytes: Vec<_> = sample.megabytes.iter().map(|it| format!("{it:.0}")).collect();
+    let megabytes: Vec<_> = sample.megabytes.iter().map(|peak| format!("{peak:.0}")).collect();
     table.row("peak RSS of a server at the start and after each round, MB", [megabytes.join(", ")]);
-    table.latencies("DNS without changes", &results, |it| &it.calm);
-    table.latencies("DNS with changes", &results, |it| &it.changing);
+    table.latencies("DNS without changes", &results, |sample| &sample.calm);
+    table.latencies("DNS with changes", &results, |sample| &sample.changing);
     let ratio = sample.changing.quantile(0.99) / sample.calm.quantile(0.99);
     table.row("… ratio of p99", [format!("{ratio:.2}")]).target("<= 1.1");
     table.row("… unanswered", [sample.lost_queries]).target("0");
@@ -84,14 +89,19 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     leader.register_all(options.instances, |number| instance("large", number, 0)).await?;
     leader.register(instance("web", 0, 0).to_string()).await?;
     let mut sample = Sample { megabytes: vec![peak_megabytes(&cluster)?], ..Sample::default() };
-    let (connecting, opened, responses) = (Semaphore::new(64), Cell::new(0), Cell::new(0));
+
+    let connecting = Semaphore::new(MAX_CONNECTING);
+    let opened = Cell::new(0);
+    let responses = Cell::new(0);
     let first_index = leader.connect().await?.skim(PATH).await?.index;
     let watch = async |server: &Agent| -> Result<()> {
         let permit = connecting.acquire().await?;
         let mut connection = server.connect().await?;
         drop(permit);
         opened.update(|count| count + 1);
-        connection.headers.extend((!options.plain).then(|| ("Accept-Encoding", "gzip".to_owned())));
+        if !options.plain {
+            connection.headers.push(("Accept-Encoding", "gzip".to_owned()));
+        }
         let mut index = first_index;
         loop {
             index = connection.skim(&format!("{PATH}?index={index}&wait=10m")).await?.index;
@@ -100,6 +110,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     };
     let servers = cluster.servers.iter().cycle().take(options.queries);
     let mut readers: FuturesUnordered<_> = servers.map(watch).collect();
+
     let rounds = async {
         while opened.get() < options.queries {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -116,11 +127,12 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     Ok(Sample { responses: responses.get(), ..sample })
 }
 
-/// Queries DNS at the leader without changes, and then with one each second.
+/// Queries DNS at the leader without changes, and then with one change each second.
 async fn run_round(cluster: &Cluster, seconds: u64, sample: &mut Sample) -> Result<()> {
     let leader = cluster.leader().await?;
     wait_until_idle(&cluster.servers).await?;
     let calm = query_dns(leader, seconds).await?;
+
     let change = async {
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
         let mut writer = leader.connect().await?;
@@ -132,6 +144,7 @@ async fn run_round(cluster: &Cluster, seconds: u64, sample: &mut Sample) -> Resu
         Ok(())
     };
     let (changing, ()) = tokio::try_join!(query_dns(leader, seconds), change)?;
+
     sample.calm.merge(&calm.latencies);
     sample.changing.merge(&changing.latencies);
     sample.lost_queries += changing.sent - changing.responses();
@@ -152,6 +165,9 @@ async fn query_dns(server: &Agent, seconds: u64) -> Result<LoadStats> {
 }
 
 fn peak_megabytes(cluster: &Cluster) -> Result<f64> {
-    let peaks = cluster.servers.iter().map(|it| it.daemon.peak_resident_bytes());
-    Ok(peaks.collect::<Result<Vec<_>>>()?.into_iter().max().unwrap_or(0) as f64 / 1e6)
+    let mut bytes = 0;
+    for server in &cluster.servers {
+        bytes = bytes.max(server.daemon.peak_resident_bytes()?);
+    }
+    Ok(bytes as f64 / 1e6)
 }

@@ -15,56 +15,94 @@ use crate::table::Table;
 /// The number of keys that are overwritten in turn.
 const KEYS: usize = 10_000;
 
+/// A column in the comparison of key writes.
+enum Subject<'a> {
+    Cluster(&'a Cluster),
+    Etcd(&'a Etcd),
+}
+
 pub(super) async fn run(bench: &Bench, programs: &[&Program], rounds: Rounds) -> Result<()> {
     let (mut clusters, etcd) =
         tokio::try_join!(Cluster::start_each(bench, programs), Etcd::start(bench))?;
-    let mut table =
-        Table::new("writes: CPU, µs", clusters.iter().map(|it| it.name).chain(["etcd"]));
-    let path = |number| format!("/v1/kv/written/{}", number % KEYS);
-    let put =
-        async |it: &mut Connection, number| it.put(&path(number), new_value(WRITTEN_BYTES)).await;
-    let mut subjects: Vec<_> = clusters.iter().map(Some).chain([None]).collect();
-    for (title, count, target) in [
+    let columns = clusters.iter().map(|cluster| cluster.name).chain(["etcd"]);
+    let mut table = Table::new("writes: CPU, µs", columns);
+
+    add_keys(&mut table, &clusters, &etcd, rounds).await?;
+    drop(etcd);
+    add_transactions(&mut table, &mut clusters, rounds).await?;
+    add_registrations(&mut table, &mut clusters, rounds).await?;
+    table.print();
+    Ok(())
+}
+
+async fn add_keys(
+    table: &mut Table,
+    clusters: &[Cluster],
+    etcd: &Etcd,
+    rounds: Rounds,
+) -> Result<()> {
+    let path = |number: usize| format!("/v1/kv/written/{}", number % KEYS);
+    let put = async |connection: &mut Connection, number| {
+        connection.put(&path(number), new_value(WRITTEN_BYTES)).await
+    };
+    let mut subjects: Vec<_> = clusters.iter().map(Subject::Cluster).collect();
+    subjects.push(Subject::Etcd(etcd));
+
+    for (title, connections, target) in [
         ("key, 1 connection", 1, "0.6, and below etcd"),
         ("key", CONNECTIONS, "0.25, and below etcd"),
     ] {
-        let measure = async |subject: &mut Option<&Cluster>, _| match subject {
-            Some(cluster) => cpu_per_write(cluster, count, rounds, put).await,
-            None => {
-                etcd.cpu_per_put(count, rounds.time, |it| (path(it), new_value(WRITTEN_BYTES)))
-                    .await
+        let measure = async |subject: &mut Subject<'_>, _| match subject {
+            Subject::Cluster(cluster) => cpu_per_write(cluster, connections, rounds, put).await,
+            Subject::Etcd(etcd) => {
+                let entry = |number| (path(number), new_value(WRITTEN_BYTES));
+                etcd.cpu_per_put(connections, rounds.time, entry).await
             }
         };
         let results = interleave(rounds.count, &mut subjects, measure).await?;
-        table.median(title, &results, |it| *it).target(target);
+        table.median(title, &results, |micros| *micros).target(target);
     }
-    drop(etcd);
+    Ok(())
+}
 
-    let transact = async |it: &mut Connection, number: usize| {
+async fn add_transactions(
+    table: &mut Table,
+    clusters: &mut [Cluster],
+    rounds: Rounds,
+) -> Result<()> {
+    let transact = async |connection: &mut Connection, number: usize| {
         let first = number * OPERATIONS % KEYS;
-        set_all(it, first..first + OPERATIONS).await
+        set_all(connection, first..first + OPERATIONS).await
     };
-    let measure = async |it: &mut Cluster, _| cpu_per_write(it, 1, rounds, transact).await;
-    let results = interleave(rounds.count, &mut clusters, measure).await?;
-    table.median("transaction of 64 keys, 1 connection", &results, |it| *it).target("0.3");
+    let measure =
+        async |cluster: &mut Cluster, _| cpu_per_write(cluster, 1, rounds, transact).await;
+    let results = interleave(rounds.count, clusters, measure).await?;
+    table.median("transaction of 64 keys, 1 connection", &results, |micros| *micros).target("0.3");
+    Ok(())
+}
 
+async fn add_registrations(
+    table: &mut Table,
+    clusters: &mut [Cluster],
+    rounds: Rounds,
+) -> Result<()> {
     let nodes = node_count();
-    let register = async |it: &mut Connection, number| {
-        it.put(CATALOG_REGISTER, registration(&format!("web-{number}"), number % nodes)).await
+    let register = async |connection: &mut Connection, number: usize| {
+        let body = registration(&format!("web-{number}"), number % nodes);
+        connection.put(CATALOG_REGISTER, body).await
     };
-    for (title, count, target) in
+    for (title, connections, target) in
         [("registration, 1 connection", 1, "0.4"), ("registration", CONNECTIONS, "0.09")]
     {
         let measure = async |cluster: &mut Cluster, _| {
-            let micros = cpu_per_write(cluster, count, rounds, register).await?;
+            let micros = cpu_per_write(cluster, connections, rounds, register).await?;
             cluster.clear("web-").await?;
             wait_until_idle(&cluster.servers).await?;
             Ok(micros)
         };
-        let results = interleave(rounds.count, &mut clusters, measure).await?;
-        table.median(title, &results, |it| *it).target(target);
+        let results = interleave(rounds.count, clusters, measure).await?;
+        table.median(title, &results, |micros| *micros).target(target);
     }
-    table.print();
     Ok(())
 }
 
