@@ -28,6 +28,8 @@ use crate::support;
 
 const DNS_PORT: u16 = 8600;
 const CONTROL_PORT: u16 = 8601;
+/// The response bit (QR) in the third byte of a DNS message.
+const RESPONSE_BIT: u8 = 0x80;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -90,8 +92,8 @@ impl Engine {
         let ip = bench.new_address();
         command.extend(["serve".to_owned(), ip.to_string(), json!(mode).to_string()]);
         let daemon = Daemon::spawn(bench, command)?;
-        let control = daemon.wait_until(async || Ok(TcpStream::connect((ip, CONTROL_PORT))?));
-        let control = control.await?;
+        let connect = async || Ok(TcpStream::connect((ip, CONTROL_PORT))?);
+        let control = daemon.wait_until(connect).await?;
         Ok(Self { address: (ip, DNS_PORT).into(), daemon, control: BufReader::new(control) })
     }
 
@@ -118,7 +120,10 @@ pub(crate) fn serve(options: &Options) -> Result<()> {
         workers: Some(NonZeroUsize::MIN),
         ..Config::default()
     };
-    let (zones, metrics, tasks) = (StaticZones::none(), Metrics::new(), Tasks::new());
+    let zones = StaticZones::none();
+    let metrics = Metrics::new();
+    let tasks = Tasks::new();
+
     let (mut writer, reader) = open_server();
     let mode = serde_json::from_str(&options.mode)?;
     match mode {
@@ -173,10 +178,9 @@ struct Identity;
 
 impl Handler for Identity {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
-        // The response bit (QR) is the top bit of the third byte.
         match buffer.get_mut(2) {
-            Some(flags) if *flags & 0x80 == 0 => {
-                *flags |= 0x80;
+            Some(flags) if *flags & RESPONSE_BIT == 0 => {
+                *flags |= RESPONSE_BIT;
                 Action::Send(received.length)
             }
             _ => Action::Drop,
@@ -192,7 +196,7 @@ fn echo(ip: Ipv4Addr) -> Result<()> {
     let mut buffer = vec![0; 65_535];
     loop {
         let (length, source) = socket.recv_from(&mut buffer)?;
-        buffer[2] |= 0x80;
+        buffer[2] |= RESPONSE_BIT;
         socket.send_to(&buffer[..length], source)?;
     }
 }

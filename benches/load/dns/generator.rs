@@ -37,6 +37,11 @@ const BATCH: usize = 64;
 const SATURATION_WINDOW: usize = 1_024;
 /// After this time without a response, the queries in flight count as lost.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(300);
+/// After this time without a response, the measurement fails.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+const RECEIVE_BUFFER_BYTES: usize = 16 << 20;
+/// The RCODE of a successful response (RFC 1035 §4.1.1).
+pub(crate) const NOERROR: u8 = 0;
 
 /// Statistics of the queries sent and the responses received.
 #[derive(Default)]
@@ -106,19 +111,22 @@ impl Generator {
 
     /// Keeps `window` queries in flight for `time`, and at least until the first response.
     pub(crate) fn closed_loop(&mut self, time: Duration, window: usize) -> Result<LoadStats> {
-        let (start, mut stats, mut in_flight) = (monotonic(), LoadStats::default(), 0);
+        let start = monotonic();
+        let mut stats = LoadStats::default();
+        let mut in_flight = 0;
         let mut last_response = start;
         while start.elapsed() < time || stats.responses() == 0 {
             if in_flight + SEGMENTS <= window {
                 self.send(&mut stats)?;
                 in_flight += SEGMENTS;
             }
+
             let responses = self.receive(&mut stats);
             in_flight = in_flight.saturating_sub(responses);
             if responses > 0 {
                 last_response = monotonic();
             } else if last_response.elapsed() > LOSS_TIMEOUT {
-                let is_dead = last_response.elapsed() > scaled(Duration::from_secs(10));
+                let is_dead = last_response.elapsed() > scaled(SERVER_TIMEOUT);
                 ensure!(!is_dead, "the DNS server does not respond");
                 // Lost queries would otherwise fill the window permanently.
                 in_flight = 0;
@@ -173,7 +181,8 @@ impl Generator {
             let inode = nix::sys::stat::fstat(&client.socket)?.st_ino.to_string();
             for line in table.lines() {
                 // The last four columns are inode, references, pointer and drops.
-                if let [.., socket, _, _, count] = line.split_whitespace().collect::<Vec<_>>()[..]
+                let columns: Vec<_> = line.split_whitespace().collect();
+                if let [.., socket, _, _, count] = columns[..]
                     && socket == inode
                 {
                     drops += count.parse::<usize>()?;
@@ -187,14 +196,19 @@ impl Generator {
     fn send(&mut self, stats: &mut LoadStats) -> Result<()> {
         let client = &mut self.clients[self.next_client];
         self.next_client = (self.next_client + 1) % SOCKETS;
-        let (first_id, length) = (usize::from(client.next_id), self.datagram.len() / SEGMENTS);
+
+        let first_id = usize::from(client.next_id);
+        let length = self.datagram.len() / SEGMENTS;
         for query in self.datagram.chunks_exact_mut(length) {
             query[..2].copy_from_slice(&client.next_id.to_be_bytes());
             client.next_id = client.next_id.wrapping_add(1);
         }
+
         let control = [ControlMessage::UdpGsoSegments(&(length as u16))];
-        let (fd, slices) = (client.socket.as_raw_fd(), [IoSlice::new(&self.datagram)]);
+        let fd = client.socket.as_raw_fd();
+        let slices = [IoSlice::new(&self.datagram)];
         sendmsg::<SockaddrStorage>(fd, &slices, &control, MsgFlags::empty(), None)?;
+
         // SEGMENTS divides 65,536, so the ids never wrap within a send.
         client.sent_at[first_id..][..SEGMENTS].fill(since_epoch());
         stats.sent += SEGMENTS;
@@ -206,19 +220,24 @@ impl Generator {
         let responses_before = stats.responses();
         for client in &self.clients {
             loop {
-                let buffers = self.buffers.iter_mut().map(|it| [IoSliceMut::new(it)]);
+                let buffers = self.buffers.iter_mut().map(|buffer| [IoSliceMut::new(buffer)]);
                 let mut slices: Vec<_> = buffers.collect();
-                let (fd, flags) = (client.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+                let fd = client.socket.as_raw_fd();
+                let flags = MsgFlags::MSG_DONTWAIT;
                 let messages = recvmmsg(fd, &mut self.headers, &mut slices, flags, None);
+
                 let mut received = 0;
                 for message in messages.into_iter().flatten() {
                     received += 1;
                     // The first two bytes are the message ID. The top bit of the third marks a
                     // response.
                     if let Some(response @ [high, low, 0x80..=0xff, ..]) = message.iovs().next() {
-                        let sent = client.sent_at[usize::from(u16::from_be_bytes([*high, *low]))];
-                        stats.latencies.push(arrival(&message).saturating_sub(sent));
-                        stats.errors += usize::from(rcode(response) != Some(0));
+                        let id = u16::from_be_bytes([*high, *low]);
+                        let sent_at = client.sent_at[usize::from(id)];
+                        stats.latencies.push(arrival(&message).saturating_sub(sent_at));
+                        if rcode(response) != Some(NOERROR) {
+                            stats.errors += 1;
+                        }
                     }
                 }
                 if received < BATCH {
@@ -236,10 +255,9 @@ pub(crate) fn connect(server: SocketAddr) -> Result<UdpSocket> {
     socket.connect(server)?;
     socket.set_nonblocking(true)?;
     setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
-    let bytes = 16 << 20;
     // Only root may exceed the system's limit.
-    if setsockopt(&socket, sockopt::RcvBufForce, &bytes).is_err() {
-        setsockopt(&socket, sockopt::RcvBuf, &bytes)?;
+    if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).is_err() {
+        setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES)?;
     }
     Ok(socket)
 }

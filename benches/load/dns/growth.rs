@@ -30,37 +30,76 @@ pub(crate) struct Options {
     services: usize,
 }
 
+/// One row of the result table.
+struct Comparison<'a> {
+    title: String,
+    large: Side<'a>,
+    small: Side<'a>,
+    /// The target for the ratio of `large` to `small`.
+    target: &'static str,
+}
+
+/// One side of a comparison.
+struct Side<'a> {
+    engine: &'a Engine,
+    /// Number of distinct services to query.
+    queried_services: usize,
+}
+
+/// An engine, and the dnsperf input file for it.
+struct Subject<'a> {
+    engine: &'a Engine,
+    questions: PathBuf,
+}
+
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     require("dnsperf", "dnsperf")?;
     bench.pin_load()?;
-    let (instances, services) = (options.instances, options.services);
+    let instances = options.instances;
+    let services = options.services;
     // Starts herald's DNS engine in a child process, with `services` services of `instances`
     // instances each.
     let start = |services, instances| Engine::start(bench, Mode::filled(services, instances));
-    let (few, many) = (start(1, 10).await?, start(1, instances).await?);
-    let (small, large) = (start(100, 10).await?, start(services, 10).await?);
-    let catalogs =
-        format!("catalogs of {} and 1000 instances, querying one service", services * 10);
-    // Each comparison has a title, two sides and a target ratio. A side is an engine and the number
-    // of distinct services to query.
+    let small_service = start(1, 10).await?;
+    let large_service = start(1, instances).await?;
+    let small_catalog = start(100, 10).await?;
+    let large_catalog = start(services, 10).await?;
+
+    let catalog_instances = services * 10;
     let comparisons = [
-        (format!("services of {instances} and 10 instances"), [(&many, 1), (&few, 1)], "<= 1.3"),
-        (catalogs, [(&large, 1), (&small, 1)], "<= 1.1"),
-        (
-            "the same catalogs, querying random services".to_owned(),
-            [(&large, services), (&small, 100)],
-            "<= 1.3",
-        ),
+        Comparison {
+            title: format!("services of {instances} and 10 instances"),
+            large: Side { engine: &large_service, queried_services: 1 },
+            small: Side { engine: &small_service, queried_services: 1 },
+            target: "<= 1.3",
+        },
+        Comparison {
+            title: format!(
+                "catalogs of {catalog_instances} and 1000 instances, querying one service"
+            ),
+            large: Side { engine: &large_catalog, queried_services: 1 },
+            small: Side { engine: &small_catalog, queried_services: 1 },
+            target: "<= 1.1",
+        },
+        Comparison {
+            title: "the same catalogs, querying random services".to_owned(),
+            large: Side { engine: &large_catalog, queried_services: services },
+            small: Side { engine: &small_catalog, queried_services: 100 },
+            target: "<= 1.3",
+        },
     ];
+
     let mut table = Table::new("CPU per response under dnsperf, µs", ["large", "small"]);
-    for (title, sides, target) in comparisons {
+    for Comparison { title, large, small, target } in comparisons {
         let mut subjects = Vec::new();
-        for (engine, service_count) in sides {
-            subjects.push((engine, write_questions(bench, service_count)?));
+        for side in [large, small] {
+            let questions = write_questions(bench, side.queried_services)?;
+            subjects.push(Subject { engine: side.engine, questions });
         }
-        let measure = async |(engine, questions): &mut (&Engine, PathBuf), _| {
-            let cpu_time = || engine.daemon.cpu_time();
-            Cost::measure(engine.address, Load::Dnsperf(questions), options.time, cpu_time)
+        let measure = async |subject: &mut Subject<'_>, _| {
+            let load = Load::Dnsperf(&subject.questions);
+            let cpu_time = || subject.engine.daemon.cpu_time();
+            Cost::measure(subject.engine.address, load, options.time, cpu_time)
         };
         let results = interleave(options.rounds, &mut subjects, measure).await?;
         table.median(title, &results, Cost::micros).target(target);
@@ -74,6 +113,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 fn write_questions(bench: &Bench, services: usize) -> Result<PathBuf> {
     let question = |_| format!("service-{}.service.consul SRV\n", rand::random_range(0..services));
     let path = bench.new_directory()?.join("questions");
-    fs::write(&path, (0..full_or_smoke(200_000, 2_000)).map(question).collect::<String>())?;
+    let lines: String = (0..full_or_smoke(200_000, 2_000)).map(question).collect();
+    fs::write(&path, lines)?;
     Ok(path)
 }

@@ -21,25 +21,34 @@ use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::scaled;
 
-/// Each question, and whether it has EDNS.
-type Questions = &'static [(&'static str, bool)];
+/// The UDP payload size that a query with EDNS advertises.
+const EDNS_BYTES: u16 = 4_096;
+
+/// Whether a query has EDNS.
+#[derive(Clone, Copy)]
+enum Edns {
+    Off,
+    On,
+}
+
+type Questions = &'static [(&'static str, Edns)];
 
 /// Questions for a catalog with one instance of `web` on the node `n1`.
 const SINGLE: Questions = &[
-    ("web.service.consul SRV", false),
-    ("web.service.consul SRV", true),
-    ("web.service.consul A", false),
-    ("web.service.consul A", true),
-    ("n1.node.consul A", true),
-    ("no.service.consul A", true),
-    ("web.service.consul AAAA", true),
+    ("web.service.consul SRV", Edns::Off),
+    ("web.service.consul SRV", Edns::On),
+    ("web.service.consul A", Edns::Off),
+    ("web.service.consul A", Edns::On),
+    ("n1.node.consul A", Edns::On),
+    ("no.service.consul A", Edns::On),
+    ("web.service.consul AAAA", Edns::On),
 ];
 
 /// Questions for a catalog whose services have 100 instances each.
 const FILLED: Questions = &[
-    ("service-0.service.consul SRV", false),
-    ("service-0.service.consul SRV", true),
-    ("service-0.service.consul A", true),
+    ("service-0.service.consul SRV", Edns::Off),
+    ("service-0.service.consul SRV", Edns::On),
+    ("service-0.service.consul A", Edns::On),
 ];
 
 #[derive(clap::Args)]
@@ -71,8 +80,11 @@ pub(crate) struct QueryCost {
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut builds = vec![("herald", std::env::current_exe()?.display().to_string())];
-    builds.extend(bench.before.iter().map(|it| (it.name, it.path.clone())));
-    let mut table = Table::new("instructions per query", builds.iter().map(|it| it.0));
+    if let Some(before) = &bench.before {
+        builds.push((before.name, before.path.clone()));
+    }
+    let mut table = Table::new("instructions per query", builds.iter().map(|(name, _)| name));
+
     let catalogs = [(Mode::Single, SINGLE), (Mode::filled(10, 100), FILLED)];
     // valgrind takes seconds to start a debug build. So a smoke run, which only checks that the
     // measurement works, uses only the first catalog.
@@ -85,10 +97,12 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
             let server = Engine::start_with(bench, command, mode).await?;
             subjects.push(Profiled { server, callgrind });
         }
-        for &(text, has_edns) in questions {
-            let (question, title) = match text.parse::<Question>()? {
-                question if has_edns => (question.with_edns(4_096), format!("{text} with EDNS")),
-                question => (question, text.to_owned()),
+
+        for &(text, edns) in questions {
+            let plain: Question = text.parse()?;
+            let (question, title) = match edns {
+                Edns::On => (plain.with_edns(EDNS_BYTES), format!("{text} with EDNS")),
+                Edns::Off => (plain, text.to_owned()),
             };
             let count = async |subject: &mut Profiled<Engine>, _| {
                 let Profiled { server, callgrind } = subject;
@@ -141,7 +155,9 @@ impl Callgrind {
             }
             output(&["vgdb", &prefix, &process, command])?;
         }
+
         self.dumps += 1;
+        // Each thread has its own file. The busiest thread is the DNS worker.
         let totals = (1..100).filter_map(|thread| {
             let file = self.profile.with_extension(format!("{}-{thread:02}", self.dumps));
             number_after("\ntotals:", &fs::read_to_string(file).ok()?)

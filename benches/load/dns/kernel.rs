@@ -14,7 +14,7 @@ use herald_testkit::cpu_time;
 use super::QUESTION;
 use super::generator::encode_query;
 use super::paths::{Server, compare};
-use super::peers::{KNOT, KNOT_CONFIG, start_name_server};
+use super::peers::{KNOT, KNOT_CONFIG, NameServer, start_name_server};
 use crate::agent::Launch;
 use crate::bench::{Bench, Program, require};
 use crate::daemon::{output, pin, taskset};
@@ -48,54 +48,68 @@ pub(crate) async fn run(bench: &Bench, rounds: Rounds) -> Result<()> {
         ..bench.herald.clone()
     };
     let sockets = Program { name: "socket", ..bench.herald.clone() };
+
     let pinned = || Launch::default().pinned(bench);
     let kernel = Server::agent(bench, &with_kernel("lo"), pinned()).await?;
-    if let Some(line) = kernel.daemon.log_tail().lines().find(|it| it.contains("kernel_interfaces"))
-    {
+    let log = kernel.daemon.log_tail();
+    if let Some(line) = log.lines().find(|line| line.contains("kernel_interfaces")) {
         println!("\nThe kernel's answers are not measured: {line}");
         return Ok(());
     }
+
     let servers = vec![kernel, Server::agent(bench, &sockets, pinned()).await?];
-    let round_trip = async |it: &Server| {
-        exchange(it.address, 1, WARM_UP)?;
-        Ok(micros_each(rounds.time, exchange(it.address, 1, rounds.time)?))
+    let round_trip = async |server: &Server| {
+        exchange(server.address, 1, WARM_UP)?;
+        let answers = exchange(server.address, 1, rounds.time)?;
+        Ok(micros_each(rounds.time, answers))
     };
-    let row = ("round trip of one lookup on loopback", "<= 0.25 times socket");
-    compare(row, servers, QUESTION, rounds, round_trip).await?;
+    let title = "round trip of one lookup on loopback";
+    compare(title, "<= 0.25 times socket", servers, QUESTION, rounds, round_trip).await?;
 
     let mut servers = Vec::new();
     for (link, program) in [(1, &with_kernel("s1")), (2, &sockets)] {
-        let (ip, wrapper) = behind_link(bench, link);
+        let LinkedHost { ip, wrapper } = behind_link(bench, link);
         let launch = Launch { ip: Some(ip), wrapper, ..Launch::default() };
         servers.push(Server::agent(bench, program, launch).await?);
     }
-    let (ip, wrapper) = behind_link(bench, 3);
-    let (address, daemon) = start_name_server(bench, ip, wrapper, KNOT, KNOT_CONFIG)?;
+    let LinkedHost { ip, wrapper } = behind_link(bench, 3);
+    let NameServer { address, daemon } = start_name_server(bench, ip, wrapper, KNOT, KNOT_CONFIG)?;
     servers.push(Server { name: "Knot", address, daemon });
-    let row = ("CPU per answer over veth, with the kernel's receive thread", "<= 0.45 times Knot");
-    compare(row, servers, QUESTION, rounds, async |it| cpu_per_answer(bench, it, rounds.time)).await
+    let measure = async |server: &Server| cpu_per_answer(bench, server, rounds.time);
+    let title = "CPU per answer over veth, with the kernel's receive thread";
+    compare(title, "<= 0.45 times Knot", servers, QUESTION, rounds, measure).await
 }
 
-/// Returns the address of the server behind link number `link`, and the command that runs it there.
-fn behind_link(bench: &Bench, link: u8) -> (Ipv4Addr, Vec<String>) {
-    let (number, outer) = (link.to_string(), std::process::id().to_string());
+/// The network namespace at the far end of a veth link.
+struct LinkedHost {
+    ip: Ipv4Addr,
+    /// The command prefix that creates the namespace and runs a server in it.
+    wrapper: Vec<String>,
+}
+
+fn behind_link(bench: &Bench, link: u8) -> LinkedHost {
+    let number = link.to_string();
+    let outer = std::process::id().to_string();
     let shell = ["unshare", "--net", "--mount", "sh", "-ec", LINK_SCRIPT, "sh", &number, &outer];
     let wrapper = shell.map(String::from).into_iter().chain(taskset(bench));
-    (Ipv4Addr::new(10, 9, link, 1), wrapper.collect())
+    LinkedHost { ip: Ipv4Addr::new(10, 9, link, 1), wrapper: wrapper.collect() }
 }
 
 /// Returns the CPU time of the server and of its link's receive thread per answer, in microseconds.
 fn cpu_per_answer(bench: &Bench, server: &Server, time: Duration) -> Result<f64> {
     let address = server.address.ip().to_string();
     let link = address.split('.').nth(2).context("the address has no link number")?;
-    let thread = |end| -> Result<u32> {
-        Ok(output(&["pgrep", "-n", &format!("^napi/{end}{link}-")])?.trim().parse()?)
+    // `LINK_SCRIPT` names the server's end of a link `s{link}`, and the client's end `c{link}`.
+    let receive_thread = |end| -> Result<u32> {
+        let id = output(&["pgrep", "-n", &format!("^napi/{end}{link}-")])?;
+        Ok(id.trim().parse()?)
     };
-    let counted = [server.daemon.process.id(), thread("s")?];
-    pin(thread("c")?, bench.load_cpu)?;
+    let counted = [server.daemon.process.id(), receive_thread("s")?];
+    pin(receive_thread("c")?, bench.load_cpu)?;
     for process in counted {
         pin(process, bench.server_cpu)?;
     }
+
     let total = || counted.iter().map(|&id| Ok(cpu_time(id)?)).sum::<Result<Duration>>();
     exchange(server.address, SOCKETS, WARM_UP)?;
     let before = total()?;
@@ -114,7 +128,9 @@ fn exchange(server: SocketAddr, count: usize, time: Duration) -> Result<usize> {
         socket.send(&query)?;
         sockets.push(socket);
     }
-    let (start, mut answers) = (monotonic(), 0);
+
+    let start = monotonic();
+    let mut answers = 0;
     while start.elapsed() < time {
         for socket in &sockets {
             socket.recv(&mut [0; 512]).context("a query was lost")?;
@@ -122,6 +138,7 @@ fn exchange(server: SocketAddr, count: usize, time: Duration) -> Result<usize> {
         }
         answers += count;
     }
+
     // Together with those of the next call, the queries in flight would overflow the link's queue.
     for socket in &sockets {
         socket.recv(&mut [0; 512]).context("a query was lost")?;

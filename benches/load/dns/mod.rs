@@ -89,11 +89,17 @@ impl Cost {
 
 /// Runs dnsperf, and returns the number of responses.
 fn dnsperf(server: SocketAddr, questions: &Path, time: Duration) -> Result<usize> {
-    let (ip, port, seconds) = (server.ip(), server.port(), time.as_secs_f64());
+    let ip = server.ip();
+    let port = server.port();
+    let seconds = time.as_secs_f64();
     // 16 sockets (-c), one thread (-T) and a timeout of 1 s (-t). The input file follows -d.
     let line = format!("dnsperf -s {ip} -p {port} -l {seconds} -q {WINDOW} -c 16 -T 1 -t 1 -d");
-    let questions = questions.to_string_lossy();
-    let report = output(&line.split(' ').chain([&*questions]).collect::<Vec<_>>())?;
-    let responses = number_after("Queries completed:", &report);
-    Ok(responses.with_context(|| format!("dnsperf printed: {report}"))? as usize)
+    let file = questions.to_string_lossy();
+    let mut arguments: Vec<&str> = line.split(' ').collect();
+    arguments.push(&file);
+
+    let report = output(&arguments)?;
+    let responses = number_after("Queries completed:", &report)
+        .with_context(|| format!("dnsperf printed: {report}"))?;
+    Ok(responses as usize)
 }

@@ -13,7 +13,7 @@ use herald_types::Transport;
 
 use super::generator::encode_query;
 use super::peers::{
-    KNOT, KNOT_CONFIG, NSD, NSD_CONFIG, process_tree, start_name_server, start_with_web,
+    KNOT, KNOT_CONFIG, NSD, NSD_CONFIG, NameServer, process_tree, start_name_server, start_with_web,
 };
 use super::{Cost, Load, QUESTION};
 use crate::agent::Launch;
@@ -25,6 +25,8 @@ use crate::table::Table;
 use crate::throughput::{drive, during};
 
 const OUTSIDE_QUESTION: &str = "www.example A";
+/// Number of concurrent clients in [`connect_each_time`].
+const TCP_CLIENTS: usize = 16;
 
 const UNBOUND_CONFIG: &str = r#"
 server:
@@ -71,7 +73,7 @@ impl Server {
         command: &[&str],
         config: &str,
     ) -> Result<Self> {
-        let (address, daemon) =
+        let NameServer { address, daemon } =
             start_name_server(bench, bench.new_address(), wrapper, command, config)?;
         Ok(Self { name, address, daemon })
     }
@@ -92,6 +94,11 @@ impl Server {
         let processes = process_tree(self.daemon.process.id());
         move || processes.iter().map(|&id| Ok(cpu_time(id)?)).sum()
     }
+
+    /// Puts the server under `load` for `time`. Returns its CPU time per answer, in microseconds.
+    fn cpu_per_answer(&self, load: Load<'_>, time: Duration) -> Result<f64> {
+        Ok(Cost::measure(self.address, load, time, self.cpu_clock())?.micros())
+    }
 }
 
 /// Starts an agent of each of `programs`, with the options that `launch` returns.
@@ -109,7 +116,8 @@ async fn agents(
 
 /// Prints a table of one row: the median of `measure` for each server, once all answer `question`.
 pub(super) async fn compare(
-    (title, target): (&str, &'static str),
+    title: &str,
+    target: &'static str,
     mut servers: Vec<Server>,
     question: &str,
     rounds: Rounds,
@@ -118,9 +126,11 @@ pub(super) async fn compare(
     for server in &servers {
         server.wait_for_answer(question).await?;
     }
-    let results = interleave(rounds.count, &mut servers, async |it, _| measure(it).await).await?;
-    let mut table = Table::new("DNS, µs", servers.iter().map(|it| it.name));
-    table.median(title, &results, |it| *it).target(target);
+    let measure_round = async |server: &mut Server, _| measure(server).await;
+    let results = interleave(rounds.count, &mut servers, measure_round).await?;
+
+    let mut table = Table::new("DNS, µs", servers.iter().map(|server| server.name));
+    table.median(title, &results, |micros| *micros).target(target);
     table.print();
     Ok(())
 }
@@ -135,14 +145,13 @@ pub(crate) async fn on_shared_cores(bench: &Bench, rounds: Rounds) -> Result<()>
     let per_core = NSD_CONFIG.replace("server-count: 1", &format!("server-count: {cores}"));
     servers.push(Server::peer(bench, "NSD", Vec::new(), NSD, &per_core)?);
     servers.push(Server::peer(bench, "NSD, one process", Vec::new(), NSD, NSD_CONFIG)?);
+
     let questions = bench.new_directory()?.join("questions");
     std::fs::write(&questions, format!("{QUESTION}\n"))?;
-    let measure = async |it: &Server| {
-        Ok(Cost::measure(it.address, Load::Dnsperf(&questions), rounds.time, it.cpu_clock())?
-            .micros())
-    };
-    let row = ("CPU per answer over UDP, on cores shared with dnsperf", "<= 1 times NSD");
-    compare(row, servers, QUESTION, rounds, measure).await
+    let measure =
+        async |server: &Server| server.cpu_per_answer(Load::Dnsperf(&questions), rounds.time);
+    let title = "CPU per answer over UDP, on cores shared with dnsperf";
+    compare(title, "<= 1 times NSD", servers, QUESTION, rounds, measure).await
 }
 
 /// Measures with the servers on one core. The load must be pinned to another.
@@ -150,15 +159,6 @@ pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) 
     require("knotd", "knot")?;
     require("unbound", "unbound")?;
     let pinned = || Launch::default().pinned(bench);
-    let saturate = |server: &Server, question| {
-        Ok(Cost::measure(
-            server.address,
-            Load::Saturating(question),
-            rounds.time,
-            server.cpu_clock(),
-        )?
-        .micros())
-    };
 
     let zone = KNOT_CONFIG.replace("domain: consul.", "domain: example.");
     let recursor = Server::peer(bench, "recursor", Vec::new(), KNOT, &zone)?;
@@ -167,16 +167,14 @@ pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) 
         || Launch { flags: vec![format!("-recursor={}", recursor.address)], ..pinned() };
     let mut servers = agents(bench, &bench.builds(), forwarding).await?;
     let config = UNBOUND_CONFIG.replace("RECURSOR", &recursor.address.ip().to_string());
-    servers.push(Server::peer(
-        bench,
-        "Unbound",
-        taskset(bench),
-        &["unbound", "-d", "-c"],
-        &config,
-    )?);
-    let row = ("CPU per answer for a cached outside name", "<= 1 times Unbound");
-    compare(row, servers, OUTSIDE_QUESTION, rounds, async |it| saturate(it, OUTSIDE_QUESTION))
-        .await?;
+    let unbound =
+        Server::peer(bench, "Unbound", taskset(bench), &["unbound", "-d", "-c"], &config)?;
+    servers.push(unbound);
+    let measure = async |server: &Server| {
+        server.cpu_per_answer(Load::Saturating(OUTSIDE_QUESTION), rounds.time)
+    };
+    let title = "CPU per answer for a cached outside name";
+    compare(title, "<= 1 times Unbound", servers, OUTSIDE_QUESTION, rounds, measure).await?;
 
     let mut servers = agents(bench, &bench.builds(), pinned).await?;
     let knot = Server::peer(bench, "Knot", taskset(bench), KNOT, KNOT_CONFIG)?;
@@ -184,19 +182,22 @@ pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) 
     // Knot sets the CPU affinity of its own threads.
     pin(knot.daemon.process.id(), bench.server_cpu)?;
     servers.push(knot);
-    let row = ("CPU per answer over TCP, with a connection for each", "<= 1 times Knot");
-    compare(row, servers, QUESTION, rounds, async |it| connect_each_time(it, rounds.time).await)
-        .await?;
+    let measure = async |server: &Server| connect_each_time(server, rounds.time).await;
+    let title = "CPU per answer over TCP, with a connection for each";
+    compare(title, "<= 1 times Knot", servers, QUESTION, rounds, measure).await?;
 
     let programs: Vec<_> = bench.builds().into_iter().chain([glibc]).collect();
     let servers = agents(bench, &programs, pinned).await?;
-    let row = ("CPU per answer over UDP, saturated", "<= 1.02 times glibc");
-    compare(row, servers, QUESTION, rounds, async |it| saturate(it, QUESTION)).await
+    let measure =
+        async |server: &Server| server.cpu_per_answer(Load::Saturating(QUESTION), rounds.time);
+    let title = "CPU per answer over UDP, saturated";
+    compare(title, "<= 1.02 times glibc", servers, QUESTION, rounds, measure).await
 }
 
-/// Has 16 clients open a connection for each query. Returns the CPU per answer, in microseconds.
+/// Opens a new TCP connection for each query. Returns the CPU per answer, in microseconds.
 async fn connect_each_time(server: &Server, time: Duration) -> Result<f64> {
     let query = encode_query(QUESTION)?;
+    // Over TCP, each message is preceded by its length in two bytes.
     let framed = [&(query.len() as u16).to_be_bytes()[..], &query].concat();
     let exchange = async |(): &mut (), _| {
         let mut stream = TcpStream::connect(server.address).await?;
@@ -205,8 +206,9 @@ async fn connect_each_time(server: &Server, time: Duration) -> Result<f64> {
         ensure!(length > framed.len(), "{} sent {length} bytes", server.name);
         Ok(())
     };
+
     let cpu_time = server.cpu_clock();
     let before = cpu_time()?;
-    let answers = drive(vec![(); 16], during(time), exchange).await?.len();
+    let answers = drive(vec![(); TCP_CLIENTS], during(time), exchange).await?.len();
     Ok(micros_each(cpu_time()?.saturating_sub(before), answers))
 }

@@ -116,6 +116,13 @@ pub(crate) struct Options {
     consul_threads: usize,
 }
 
+/// A running name server other than herald or Consul.
+pub(super) struct NameServer {
+    pub(super) address: SocketAddr,
+    pub(super) daemon: Daemon,
+}
+
+/// A column of the result table.
 struct Server<'a> {
     name: &'static str,
     address: SocketAddr,
@@ -129,32 +136,33 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     require("pgrep", "procps")?;
     let consul = bench.consul()?;
     bench.pin_load()?;
+
     let herald = Engine::start(bench, Mode::Single).await?;
     let identity = Engine::start(bench, Mode::Identity).await?;
     let echo = Engine::start(bench, Mode::Echo).await?;
     let start = |command, config| {
         start_name_server(bench, bench.new_address(), taskset(bench), command, config)
     };
-    let (knot_address, knot) = start(KNOT, KNOT_CONFIG)?;
-    let (nsd_address, nsd) = start(NSD, NSD_CONFIG)?;
+    let knot = start(KNOT, KNOT_CONFIG)?;
+    let nsd = start(NSD, NSD_CONFIG)?;
     let consul = match consul {
         Some(program) => Some(start_agent(bench, program, options.consul_threads).await?),
         None => None,
     };
-    let servers = [
-        ("herald", herald.address, &herald.daemon),
-        ("identity", identity.address, &identity.daemon),
-        ("echo", echo.address, &echo.daemon),
-        ("Knot", knot_address, &knot),
-        ("NSD", nsd_address, &nsd),
+
+    let mut servers = vec![
+        Server { name: "herald", address: herald.address, daemon: &herald.daemon },
+        Server { name: "identity", address: identity.address, daemon: &identity.daemon },
+        Server { name: "echo", address: echo.address, daemon: &echo.daemon },
+        Server { name: "Knot", address: knot.address, daemon: &knot.daemon },
+        Server { name: "NSD", address: nsd.address, daemon: &nsd.daemon },
     ];
-    let consul = consul.iter().map(|it| ("Consul", it.dns(), &it.daemon));
-    let servers = servers.into_iter().chain(consul);
-    let servers = servers.map(|(name, address, daemon)| Server { name, address, daemon });
-    let mut servers = servers.collect_vec();
+    if let Some(agent) = &consul {
+        servers.push(Server { name: "Consul", address: agent.dns(), daemon: &agent.daemon });
+    }
     compare_records(&servers, &options.question.parse()?).await?;
     // Knot sets the CPU affinity of its own threads, so pin it again now that it has started.
-    pin(knot.process.id(), bench.server_cpu)?;
+    pin(knot.daemon.process.id(), bench.server_cpu)?;
 
     let questions = bench.new_directory()?.join("questions");
     fs::write(&questions, format!("{}\n", options.question))?;
@@ -165,6 +173,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         Ok([cost(Load::Saturating(&options.question))?, cost(Load::Dnsperf(&questions))?])
     };
     let results = interleave(options.rounds, &mut servers, measure).await?;
+
     for version in [["knotd", "--version"], ["nsd", "-v"]] {
         println!("{}", output(&version)?.lines().next().unwrap_or_default());
     }
@@ -172,24 +181,26 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Starts a name server at `ip` under the command `wrapper`, and returns its DNS address and process.
-/// `ADDRESS` and `DIRECTORY` in `config` are placeholders.
+/// Starts a name server at `ip` under the command `wrapper`. `ADDRESS` and `DIRECTORY` in `config`
+/// are placeholders.
 pub(super) fn start_name_server(
     bench: &Bench,
     ip: Ipv4Addr,
     wrapper: Vec<String>,
     command: &[&str],
     config: &str,
-) -> Result<(SocketAddr, Daemon)> {
+) -> Result<NameServer> {
     let directory = bench.new_directory()?;
-    let config = config.replace("ADDRESS", &ip.to_string());
-    let config = config.replace("DIRECTORY", &directory.to_string_lossy());
+    let config = config
+        .replace("ADDRESS", &ip.to_string())
+        .replace("DIRECTORY", &directory.to_string_lossy());
     fs::write(directory.join("config"), config)?;
     fs::write(directory.join("consul.zone"), ZONE)?;
+
     let mut arguments = wrapper;
     arguments.extend(command.iter().map(ToString::to_string));
     arguments.push(directory.join("config").display().to_string());
-    Ok(((ip, 8600).into(), Daemon::spawn(bench, arguments)?))
+    Ok(NameServer { address: (ip, 8600).into(), daemon: Daemon::spawn(bench, arguments)? })
 }
 
 /// Starts a `-dev` agent, pinned to the core reserved for servers, and registers one instance of
@@ -217,18 +228,19 @@ pub(super) async fn start_with_web(
 /// differ from herald's.
 async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<()> {
     let mut expected = None;
-    for server in servers.iter().filter(|it| !["identity", "echo"].contains(&it.name)) {
-        let response = server.daemon.wait_until(async || {
+    for server in servers.iter().filter(|server| !["identity", "echo"].contains(&server.name)) {
+        let query = async || {
             let timeout = Duration::from_secs(1);
             let response = send_query(server.address, Transport::Udp, question, timeout).await?;
             ensure!(u16::from(response.code()) == 0, "{}: {}", server.name, response.code());
             Ok(response)
-        });
-        let response = response.await?;
+        };
+        let response = server.daemon.wait_until(query).await?;
         println!("{} responds with {} bytes.", server.name, response.bytes);
+
         let message = response.message;
         let records = [message.answers, message.authorities, message.additionals].map(|section| {
-            let lines = section.iter().map(|it| it.to_string().to_lowercase());
+            let lines = section.iter().map(|record| record.to_string().to_lowercase());
             lines.sorted().collect_vec()
         });
         let expected = expected.get_or_insert_with(|| records.clone());
@@ -242,8 +254,8 @@ async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<
 /// Returns the IDs of a process and its descendants. NSD answers queries in a grandchild process.
 pub(super) fn process_tree(root: u32) -> Vec<u32> {
     // pgrep fails if there are no children.
-    let children = output(&["pgrep", "-P", &root.to_string()]).unwrap_or_default();
-    let children = children.lines().filter_map(|line| line.parse().ok());
+    let listing = output(&["pgrep", "-P", &root.to_string()]).unwrap_or_default();
+    let children = listing.lines().filter_map(|line| line.parse().ok());
     children.flat_map(process_tree).chain([root]).collect()
 }
 
@@ -251,10 +263,11 @@ pub(super) fn process_tree(root: u32) -> Vec<u32> {
 /// under the saturating load, then under dnsperf.
 fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
     let loads = ["saturated", "dnsperf"];
-    let mut table = Table::new("one UDP worker", servers.iter().map(|it| it.name));
+    let mut table = Table::new("one UDP worker", servers.iter().map(|server| server.name));
     for (index, load) in loads.into_iter().enumerate() {
         let mut row = |title: &str, decimals: usize, metric: fn(&Cost) -> f64| {
-            let medians = results.iter().map(|it| it.median(|costs| metric(&costs[index])));
+            let medians =
+                results.iter().map(|samples| samples.median(|costs| metric(&costs[index])));
             table.row(title, medians.map(|median| format!("{median:.decimals$}")));
         };
         row(&format!("{load}: responses/s"), 0, Cost::rate);
@@ -264,12 +277,16 @@ fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
     table.print();
 
     let micros = |name: &str| {
-        let samples = &results[servers.iter().position(|it| it.name == name)?];
+        let column = servers.iter().position(|server| server.name == name)?;
+        let samples = &results[column];
         Some([0, 1].map(|index| samples.median(|costs| costs[index].micros())))
     };
     let mut table = Table::new("CPU per response", loads);
     for (first, second, target) in RATIOS {
-        if let Some((numerator, denominator)) = micros(first).zip(micros(second)) {
+        // Consul is optional.
+        if let Some(numerator) = micros(first)
+            && let Some(denominator) = micros(second)
+        {
             let ratios =
                 [0, 1].map(|index| format!("{:.2}", numerator[index] / denominator[index]));
             table.row(format!("{first} / {second}"), ratios).target(target);

@@ -1,6 +1,7 @@
 //! The cost of zone-aware answers and of counting callers, in instructions of the DNS worker, and the
 //! query rate with dnstap, compared with Knot's module.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -13,7 +14,7 @@ use super::peers::{KNOT, KNOT_CONFIG, start_name_server, start_with_web};
 use super::{Cost, Load, QUESTION};
 use crate::agent::{Agent, Launch, count_addresses};
 use crate::bench::{Bench, Program, full_or_smoke, require};
-use crate::daemon::{Daemon, pin, taskset};
+use crate::daemon::{Daemon, number_after, pin, taskset};
 use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::seconds;
@@ -21,6 +22,17 @@ use crate::time::seconds;
 const CALLERS: &str = "-hcl=dns_config { callers { enabled = true } }";
 /// Every client is in the first of three zones.
 const ZONES: &str = r#"-hcl=dns_config { locality { networks { "127.0.0.0/8" = "eu/z0" } } }"#;
+
+/// The part of Knot's configuration that sends responses to dnstap. `SOCKET` is a placeholder.
+const KNOT_DNSTAP_CONFIG: &str = "\
+mod-dnstap:
+  - id: tap
+    sink: unix:SOCKET
+    log-queries: off
+template:
+  - id: default
+    global-module: mod-dnstap/tap
+";
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -75,14 +87,17 @@ async fn settings(bench: &Bench, options: &Options) -> Result<()> {
     for program in bench.builds() {
         subjects.push(start_counted(bench, program, &[]).await?);
     }
-    let mut defaults =
-        Table::new("instructions with nothing set", bench.builds().iter().map(|it| it.name));
+
+    let columns = bench.builds().into_iter().map(|program| program.name);
+    let mut defaults = Table::new("instructions with nothing set", columns);
     let mut callers = Table::new("instructions", ["counting callers", "not counting"]);
     for question in [QUESTION, "web.service.consul A", "no.service.consul A"] {
-        let results =
-            interleave(3, &mut subjects, async |it, _| count(it, question, options).await).await?;
-        defaults.median(question, &results[1..], |it| *it).target("<= 1.01");
-        callers.median(question, &results[..2], |it| *it).target("<= 1.03");
+        let measure =
+            async |subject: &mut Profiled<Agent>, _| count(subject, question, options).await;
+        let results = interleave(3, &mut subjects, measure).await?;
+        // The subjects are herald counting callers, herald, and the earlier build if there is one.
+        defaults.median(question, &results[1..], |instructions| *instructions).target("<= 1.01");
+        callers.median(question, &results[..2], |instructions| *instructions).target("<= 1.03");
     }
     defaults.print();
     callers.print();
@@ -94,8 +109,10 @@ async fn zones(bench: &Bench, options: &Options) -> Result<()> {
     let mut subject = start_counted(bench, &bench.herald, &[ZONES]).await?;
     let mut table = Table::new("instructions for A records", ["zone-aware", "plain"]);
     for size in [10, options.instances / 10, options.instances] {
-        let mut names = ["zone", "off"].map(|mode| (format!("{mode:-<4}-{size}"), mode));
-        for (name, mode) in &names {
+        let mut names = Vec::new();
+        for mode in ["zone", "off"] {
+            // The padding gives both names the same length.
+            let name = format!("{mode:-<4}-{size}");
             let registration = |number: usize| {
                 json!({
                     "Node": format!("node-{number}"),
@@ -105,25 +122,33 @@ async fn zones(bench: &Bench, options: &Options) -> Result<()> {
                 })
             };
             subject.server.register_all(size, registration).await?;
+            names.push(name);
         }
-        let measure = async |(name, _): &mut (String, &str), _| {
+
+        let measure = async |name: &mut String, _| {
             count(&mut subject, &format!("{name}.service.consul A"), options).await
         };
         let results = interleave(3, &mut names, measure).await?;
-        table.median(format!("{size} instances"), &results, |it| *it).target("<= 1.15");
+        let title = format!("{size} instances");
+        table.median(title, &results, |instructions| *instructions).target("<= 1.15");
     }
     table.print();
     Ok(())
 }
 
-/// Starts a dnstap reader that discards what it reads, and returns its socket.
-async fn start_reader(bench: &Bench) -> Result<(String, Daemon)> {
-    let socket = bench.new_directory()?.join("s").display().to_string();
-    let reader =
-        ["fstrm_capture", "-t", "protobuf:dnstap.Dnstap", "-u", &socket, "-w", "/dev/null"];
-    let reader = Daemon::spawn(bench, reader.map(str::to_owned).to_vec())?;
-    reader.wait_until(async || Ok(std::fs::metadata(&socket).map(drop)?)).await?;
-    Ok((socket, reader))
+/// Starts a dnstap reader that listens on the path `socket` and discards what it reads.
+async fn start_reader(bench: &Bench, socket: &str) -> Result<Daemon> {
+    let command =
+        ["fstrm_capture", "-t", "protobuf:dnstap.Dnstap", "-u", socket, "-w", "/dev/null"];
+    let reader = Daemon::spawn(bench, command.map(str::to_owned).to_vec())?;
+    reader.wait_until(async || Ok(std::fs::metadata(socket).map(drop)?)).await?;
+    Ok(reader)
+}
+
+/// A server that is measured with or without dnstap.
+struct Subject<'a> {
+    address: SocketAddr,
+    daemon: &'a Daemon,
 }
 
 /// Measures saturated servers with and without dnstap. The reader shares the load generator's core.
@@ -131,32 +156,36 @@ async fn dnstap(bench: &Bench, options: &Options) -> Result<()> {
     require("knotd", "knot knot-module-dnstap")?;
     require("fstrm_capture", "fstrm-bin")?;
     bench.pin_load()?;
-    let (socket, _reader) = start_reader(bench).await?;
+    let socket = bench.new_directory()?.join("s").display().to_string();
+    let _reader = start_reader(bench, &socket).await?;
+
     let setting = format!(r#"-hcl=dns_config {{ dnstap {{ socket = "{socket}" }} }}"#);
     let tapped = start_with_web(bench, &bench.herald, launch(bench, &[&setting])).await?;
     let plain = start_with_web(bench, &bench.herald, launch(bench, &[])).await?;
-    let module = format!(
-        "mod-dnstap:\n  - id: tap\n    sink: unix:{socket}\n    log-queries: off\ntemplate:\n  - id: default\n    global-module: mod-dnstap/tap\n"
-    );
-    let knot =
+
+    let start_knot =
         |config: &str| start_name_server(bench, bench.new_address(), taskset(bench), KNOT, config);
-    let knots = [knot(&(module + KNOT_CONFIG))?, knot(KNOT_CONFIG)?];
-    for (address, daemon) in &knots {
-        daemon.wait_until(async || count_addresses(*address, "web").await).await?;
+    let tapped_config = KNOT_DNSTAP_CONFIG.replace("SOCKET", &socket) + KNOT_CONFIG;
+    let tapped_knot = start_knot(&tapped_config)?;
+    let plain_knot = start_knot(KNOT_CONFIG)?;
+    for knot in [&tapped_knot, &plain_knot] {
+        knot.daemon.wait_until(async || count_addresses(knot.address, "web").await).await?;
         // Knot sets the CPU affinity of its own threads.
-        pin(daemon.process.id(), bench.server_cpu)?;
+        pin(knot.daemon.process.id(), bench.server_cpu)?;
     }
 
-    let mut servers = [
-        (tapped.dns(), &tapped.daemon),
-        (plain.dns(), &plain.daemon),
-        (knots[0].0, &knots[0].1),
-        (knots[1].0, &knots[1].1),
+    let mut subjects = [
+        Subject { address: tapped.dns(), daemon: &tapped.daemon },
+        Subject { address: plain.dns(), daemon: &plain.daemon },
+        Subject { address: tapped_knot.address, daemon: &tapped_knot.daemon },
+        Subject { address: plain_knot.address, daemon: &plain_knot.daemon },
     ];
-    let measure = async |(address, daemon): &mut (_, &Daemon), _| {
-        Cost::measure(*address, Load::Saturating(QUESTION), options.time, || daemon.cpu_time())
+    let measure = async |subject: &mut Subject<'_>, _| {
+        let cpu_time = || subject.daemon.cpu_time();
+        Cost::measure(subject.address, Load::Saturating(QUESTION), options.time, cpu_time)
     };
-    let results = interleave(options.rounds, &mut servers, measure).await?;
+    let results = interleave(options.rounds, &mut subjects, measure).await?;
+
     let mut table = Table::new("one saturated core", ["with dnstap", "without"]);
     for (name, target, results) in
         [("herald", ">= 0.85", &results[..2]), ("Knot", "", &results[2..])]
@@ -164,15 +193,14 @@ async fn dnstap(bench: &Bench, options: &Options) -> Result<()> {
         table.median(format!("{name}: responses/s"), results, Cost::rate).target(target);
         table.median("… CPU per response, µs", results, Cost::micros);
     }
-    let metrics = tapped.connect().await?.get("/v1/agent/metrics?format=prometheus").await?;
-    let dropped = crate::daemon::number_after(
-        "\nherald_dns_log_dropped_total",
-        &String::from_utf8_lossy(metrics.body()),
-    );
-    table.row(
-        "answers that herald's reader did not get",
-        [dropped.map_or("?".to_owned(), |it| it.to_string())],
-    );
+
+    let response = tapped.connect().await?.get("/v1/agent/metrics?format=prometheus").await?;
+    let metrics = String::from_utf8_lossy(response.body());
+    let dropped = match number_after("\nherald_dns_log_dropped_total", &metrics) {
+        Some(count) => count.to_string(),
+        None => "?".to_owned(),
+    };
+    table.row("answers that herald's reader did not get", [dropped]);
     table.print();
     Ok(())
 }

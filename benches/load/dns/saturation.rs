@@ -12,7 +12,7 @@ use anyhow::Result;
 use herald_testkit::Signal;
 
 use super::QUESTION;
-use super::engine::{Engine, Mode};
+use super::engine::{Engine, Mode, Outcomes};
 use super::generator::{Generator, LoadStats};
 use crate::bench::{Bench, full_or_smoke};
 use crate::stats::per_second;
@@ -53,13 +53,15 @@ fn overload(
 ) -> Result<()> {
     // Discard the outcomes of the earlier queries.
     engine.take_outcomes()?;
-    let (memory_before, drops_before) =
-        (engine.daemon.resident_bytes()?, generator.kernel_drops()?);
+    let memory_before = engine.daemon.resident_bytes()?;
+    let drops_before = generator.kernel_drops()?;
+
     let mut stats = LoadStats::default();
     generator.open_loop(2.0 * saturation, time, &mut stats)?;
     let goodput = per_second(stats.responses(), time);
     generator.drain(&mut stats);
-    let (outcomes, memory) = (engine.take_outcomes()?, engine.daemon.resident_bytes()?);
+    let outcomes = engine.take_outcomes()?;
+    let memory = engine.daemon.resident_bytes()?;
     let drops = generator.kernel_drops()? - drops_before;
 
     let mut table = Table::new(format!("2 x saturation for {time:?}"), ["result"]);
@@ -68,14 +70,17 @@ fn overload(
     table.row("offered", share(per_second(stats.sent, time))).target("200 %");
     table.row("goodput", share(goodput)).target(">= 90 %");
     table.row("latency: p50, p99, max", [&stats.latencies]).target("p99 <= 10 ms");
-    let (sent, received) = (stats.sent, stats.responses());
-    let (answered, shed, dropped) = (outcomes.answered, outcomes.shed, outcomes.kernel_dropped);
+
+    let sent = stats.sent;
+    let received = stats.responses();
+    let Outcomes { answered, shed, kernel_dropped: dropped } = outcomes;
     let missing = |total: usize, known: usize| [total.cast_signed() - known.cast_signed()];
     let title =
         format!("sent {sent} - answered {answered} - shed {shed} - kernel-dropped {dropped}");
     table.row(title, missing(sent, answered + shed + dropped)).target("0");
     let title = format!("answered - received {received} - dropped at the load generator {drops}");
     table.row(title, missing(answered, received + drops)).target("0");
+
     let memory = format!("{} KiB, {} KiB", memory_before >> 10, memory >> 10);
     table.row("RSS before, after", [memory]).target("flat");
     table.print();

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use herald_runtime::clock::monotonic;
 
+use self::streams::Priority;
 use super::QUESTION;
 use super::generator::{Generator, LoadStats};
 use crate::agent::{Agent, Launch};
@@ -115,24 +116,20 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let recursor = UdpSocket::bind((bench.new_address(), 0))?;
     let recursor_flag = format!("-recursor={}", recursor.local_addr()?);
     let mut launch = Launch::new("bench", &["-server", "-bootstrap", &recursor_flag]).pinned(bench);
-    launch.flags.extend(options.hcl.iter().map(|hcl| format!("-hcl={hcl}")));
+    if let Some(hcl) = &options.hcl {
+        launch.flags.push(format!("-hcl={hcl}"));
+    }
     let agent = Agent::start_single(bench, &bench.herald, launch).await?;
     let instance = |node| {
         let service = json!({"Service": "web", "Port": 8_080});
-        let (name, address) = (format!("node-{node}"), format!("10.0.1.{node}"));
+        let name = format!("node-{node}");
+        let address = format!("10.0.1.{node}");
         json!({"Node": name, "Address": address, "Service": service})
     };
     agent.register_all(3, instance).await?;
 
     let mut generator = Generator::new(agent.dns(), QUESTION)?;
-    // `saturation_rate` sends new queries only as responses arrive. A single stall makes the agent
-    // drop queries, which lowers the result far below the true rate. So measure several times and
-    // take the highest rate.
-    let mut saturation = 0.0_f64;
-    for _ in 0..full_or_smoke(5, 2) {
-        let time = options.time.min(Duration::from_secs(10)) / 5;
-        saturation = saturation.max(generator.saturation_rate(time)?);
-    }
+    let saturation = highest_saturation_rate(&mut generator, options.time)?;
     println!("Saturation: {saturation:.0} responses/s.");
     let rate = MEASURED_SHARE * saturation;
     let quiet = measure(&agent, &mut generator, rate, options.time).await?;
@@ -140,11 +137,15 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let stop = CancellationToken::new();
     // A smoke run only checks that the measurement works. It does not give the floods idle
     // priority, because on a busy machine they would never be scheduled.
-    let mut threads = vec![streams::spawn(&agent, &options.floods, !bench.smoke, stop.clone())];
+    let priority = if bench.smoke { Priority::Normal } else { Priority::Idle };
+    let mut threads = vec![streams::spawn(&agent, &options.floods, priority, stop.clone())];
     if options.floods.contains(&Flood::Recursor) {
-        let (dns, rate, stop) = (agent.dns(), OUTSIDE_SHARE * saturation, stop.clone());
+        let dns = agent.dns();
+        let rate = OUTSIDE_SHARE * saturation;
+        let stop = stop.clone();
         threads.push(std::thread::spawn(move || recursor::flood(dns, &recursor, rate, &stop)));
     }
+
     tokio::time::sleep(WARM_UP).await;
     let flooded = measure(&agent, &mut generator, rate, options.time).await;
     stop.cancel();
@@ -153,13 +154,27 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         tallies.extend(thread.join().expect("a flood does not panic")?);
     }
 
-    print(options.time, &[quiet, flooded?], &tallies);
+    print_phases(options.time, &[quiet, flooded?]);
+    print_floods(&tallies);
     for tally in tallies {
         // If every request of a flood failed, the results do not show the effect of that flood.
         let name = tally.name;
         ensure!(tally.succeeded > 0 || tally.failed == 0, "every request failed: {name}");
     }
     Ok(())
+}
+
+/// Measures the saturation rate several times, and returns the highest result.
+///
+/// [`Generator::saturation_rate`] sends new queries only as responses arrive. A single stall makes
+/// the agent drop queries, which lowers one result far below the true rate.
+fn highest_saturation_rate(generator: &mut Generator, time: Duration) -> Result<f64> {
+    let time_per_run = time.min(Duration::from_secs(10)) / 5;
+    let mut highest = 0.0_f64;
+    for _ in 0..full_or_smoke(5, 2) {
+        highest = highest.max(generator.saturation_rate(time_per_run)?);
+    }
+    Ok(highest)
 }
 
 async fn measure(
@@ -169,13 +184,16 @@ async fn measure(
     time: Duration,
 ) -> Result<Phase> {
     let before = Counters::read(agent, generator).await?;
-    let (cpu_before, start, mut stats) =
-        (agent.daemon.cpu_time()?, monotonic(), LoadStats::default());
+    let cpu_before = agent.daemon.cpu_time()?;
+    let start = monotonic();
+    let mut stats = LoadStats::default();
     generator.open_loop(rate, time, &mut stats)?;
-    let (agent_cpu, elapsed) =
-        (agent.daemon.cpu_time()?.saturating_sub(cpu_before), start.elapsed());
+    let agent_cpu = agent.daemon.cpu_time()?.saturating_sub(cpu_before);
+    let elapsed = start.elapsed();
+
     generator.drain(&mut stats);
-    Ok(Phase { stats, agent_cpu, elapsed, before, after: Counters::read(agent, generator).await? })
+    let after = Counters::read(agent, generator).await?;
+    Ok(Phase { stats, agent_cpu, elapsed, before, after })
 }
 
 impl Counters {
@@ -187,6 +205,7 @@ impl Counters {
             number_after(&format!("\n{name} "), metrics)
                 .with_context(|| format!("no metric {name}"))
         };
+
         let cpu = <procfs::KernelStats as procfs::CurrentSI>::current()?.total;
         let optional_ticks = [cpu.iowait, cpu.irq, cpu.softirq, cpu.steal].into_iter();
         let basic_ticks = cpu.user + cpu.nice + cpu.system + cpu.idle;
@@ -211,34 +230,44 @@ impl Phase {
     }
 }
 
-fn print(time: Duration, phases: &[Phase; 2], tallies: &[Tally]) {
+fn print_phases(time: Duration, phases: &[Phase; 2]) {
     let title = format!("UDP at half of saturation for {time:?}");
     let mut table = Table::new(title, ["no floods", "floods"]);
     let mut row = |title: &str, target, cell: fn(&Phase) -> String| {
         table.row(title, phases.iter().map(cell)).target(target);
     };
-    row("queries/s", "", |it| format!("{:.0}", per_second(it.stats.sent, it.elapsed)));
-    row("sent", "", |it| it.stats.sent.to_string());
-    row("lost by the agent", "0", |it| {
-        let arrived = it.stats.responses() + it.load_drops();
-        (it.stats.sent.cast_signed() - arrived.cast_signed()).to_string()
+    row("queries/s", "", |phase| format!("{:.0}", per_second(phase.stats.sent, phase.elapsed)));
+    row("sent", "", |phase| phase.stats.sent.to_string());
+    row("lost by the agent", "0", |phase| {
+        let arrived = phase.stats.responses() + phase.load_drops();
+        (phase.stats.sent.cast_signed() - arrived.cast_signed()).to_string()
     });
-    row("answered with an error", "0", |it| it.stats.errors.to_string());
-    row("latency: p50, p99, max", "p99 <= 10 ms", |it| it.stats.latencies.to_string());
-    row("agent: % of a core", "", |it| format!("{:.0}", percent_of_core(it.agent_cpu, it.elapsed)));
-    row("agent: shed, including outside names", "", |it| it.growth(|it| it.agent_shed).to_string());
-    row("agent: kernel-dropped, including outside names", "", |it| {
-        it.growth(|it| it.agent_drops).to_string()
+    row("answered with an error", "0", |phase| phase.stats.errors.to_string());
+    row("latency: p50, p99, max", "p99 <= 10 ms", |phase| phase.stats.latencies.to_string());
+    row("agent: % of a core", "", |phase| {
+        format!("{:.0}", percent_of_core(phase.agent_cpu, phase.elapsed))
     });
-    row("machine: % of time stolen by its host", "", |it| {
-        (100 * it.growth(|it| it.stolen_ticks) / it.growth(|it| it.all_ticks).max(1)).to_string()
+    row("agent: shed, including outside names", "", |phase| {
+        phase.growth(|counters| counters.agent_shed).to_string()
     });
-    row("load generator: responses dropped at its sockets", "0", |it| it.load_drops().to_string());
-    row("load generator: longest lag behind its schedule", "", |it| {
-        format!("{:.2?}", it.stats.max_lag)
+    row("agent: kernel-dropped, including outside names", "", |phase| {
+        phase.growth(|counters| counters.agent_drops).to_string()
+    });
+    row("machine: % of time stolen by its host", "", |phase| {
+        let stolen_ticks = phase.growth(|counters| counters.stolen_ticks);
+        let all_ticks = phase.growth(|counters| counters.all_ticks);
+        (100 * stolen_ticks / all_ticks.max(1)).to_string()
+    });
+    row("load generator: responses dropped at its sockets", "0", |phase| {
+        phase.load_drops().to_string()
+    });
+    row("load generator: longest lag behind its schedule", "", |phase| {
+        format!("{:.2?}", phase.stats.max_lag)
     });
     table.print();
+}
 
+fn print_floods(tallies: &[Tally]) {
     let mut table = Table::new("flood", ["succeeded", "failed", "first error"]);
     for tally in tallies {
         let rate = format!("{:.0}/s", per_second(tally.succeeded, tally.elapsed));

@@ -29,18 +29,24 @@ pub(super) fn flood(
     recursor.set_nonblocking(true)?;
     let mut answered = Tally::new("outside names: answered with SERVFAIL");
     let mut forwarded = Tally::new("outside names: forwarded to the silent recursor");
+
+    let start = monotonic();
     // `elapsed` stops advancing once `stop` is cancelled. That ends the sending, while the
     // remaining responses are still received.
-    let (start, mut elapsed, mut sent, mut buffer) = (monotonic(), Duration::ZERO, 0, [0; 512]);
+    let mut elapsed = Duration::ZERO;
+    let mut sent: usize = 0;
+    let mut buffer = [0; 512];
     loop {
-        let outstanding = usize::saturating_sub(sent, answered.succeeded + answered.failed);
+        let outstanding = sent.saturating_sub(answered.succeeded + answered.failed);
         if !stop.is_cancelled() {
             elapsed = start.elapsed();
         } else if outstanding == 0 || start.elapsed() > elapsed + scaled(DRAIN_TIMEOUT) {
             answered.fail(outstanding, || "no response".to_owned());
             break;
         }
-        while sent < (elapsed.as_secs_f64() * rate) as usize {
+
+        let due = (elapsed.as_secs_f64() * rate) as usize;
+        while sent < due {
             socket.send(&encode_query(&format!("host-{sent}.example.com A"))?)?;
             sent += 1;
         }
@@ -55,8 +61,9 @@ pub(super) fn flood(
         }
         std::thread::sleep(Duration::from_millis(1));
     }
+
     if forwarded.succeeded == 0 {
         forwarded.fail(1, || "the agent forwarded nothing".to_owned());
     }
-    Ok([answered, forwarded].map(|tally| Tally { elapsed, ..tally }).into())
+    Ok(vec![Tally { elapsed, ..answered }, Tally { elapsed, ..forwarded }])
 }

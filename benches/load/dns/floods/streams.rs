@@ -20,7 +20,7 @@ use super::{Flood, Tally};
 use crate::agent::Agent;
 use crate::daemon::output;
 use crate::dns::QUESTION;
-use crate::dns::generator::{encode_query, rcode};
+use crate::dns::generator::{NOERROR, encode_query, rcode};
 use crate::http::Connection;
 use crate::rpc::client::Session;
 
@@ -52,6 +52,14 @@ enum Kind {
     RpcWrite,
 }
 
+/// The scheduling priority of the thread that runs the clients.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Priority {
+    Normal,
+    /// The policy `SCHED_IDLE` (sched(7)): any other thread preempts it at once.
+    Idle,
+}
+
 /// The clients of one kind.
 struct Clients {
     kind: Kind,
@@ -62,23 +70,28 @@ struct Clients {
     registrations: Cell<usize>,
 }
 
-/// Runs the clients of `floods` on one new thread until `stop`. With `is_idle_class`, the thread
-/// has the policy `SCHED_IDLE` (sched(7)), so that any other thread preempts it at once.
+/// Runs the clients of `floods` on one new thread until `stop`.
 pub(super) fn spawn(
     agent: &Agent,
     floods: &[Flood],
-    is_idle_class: bool,
+    priority: Priority,
     stop: CancellationToken,
 ) -> JoinHandle<Result<Vec<Tally>>> {
-    let (dns, http, rpc, floods) = (agent.dns(), agent.http(), agent.rpc(), floods.to_vec());
+    let dns = agent.dns();
+    let http = agent.http();
+    let rpc = agent.rpc();
+    let floods = floods.to_vec();
     std::thread::spawn(move || {
-        if is_idle_class {
+        if priority == Priority::Idle {
             output(&["chrt", "--idle", "--pid", "0", &nix::unistd::gettid().to_string()])?;
         }
         crate::block_on(async {
             let tasks = Tasks::new();
-            let chosen = CLIENTS.into_iter().filter(|it| floods.contains(&it.1));
-            let running = chosen.map(|(kind, _, name, count)| {
+            let mut running = Vec::new();
+            for (kind, flood, name, count) in CLIENTS {
+                if !floods.contains(&flood) {
+                    continue;
+                }
                 let clients = Clients {
                     kind,
                     dns,
@@ -87,8 +100,8 @@ pub(super) fn spawn(
                     tally: RefCell::new(Tally::new(name)),
                     registrations: Cell::new(0),
                 };
-                clients.run(count, &stop)
-            });
+                running.push(clients.run(count, &stop));
+            }
             Ok(join_all(running).await)
         })
     })
@@ -156,8 +169,11 @@ impl Clients {
     /// Returns the number of the next instance to register and a new port for it, so that every
     /// registration changes the catalog.
     fn next_instance(&self) -> (usize, u16) {
-        let number = self.registrations.replace(self.registrations.get() + 1);
-        (number % INSTANCES, 1 + (number / INSTANCES % 60_000) as u16)
+        let count = self.registrations.get();
+        self.registrations.set(count + 1);
+        let rotation = count / INSTANCES;
+        let port = 1 + (rotation % 60_000) as u16;
+        (count % INSTANCES, port)
     }
 }
 
@@ -176,12 +192,13 @@ async fn query(stream: &mut BufReader<TcpStream>, count: usize) -> Result<usize>
     // Over TCP, each message is preceded by its length in two bytes.
     let framed = [&(query.len() as u16).to_be_bytes(), query.as_slice()].concat();
     stream.write_all(&framed.repeat(count)).await?;
+
     let mut response = Vec::new();
     for _ in 0..count {
         response.resize(stream.read_u16().await?.into(), 0);
         stream.read_exact(&mut response).await?;
         let rcode = rcode(&response);
-        ensure!(rcode == Some(0), "a response with RCODE {rcode:?}");
+        ensure!(rcode == Some(NOERROR), "a response with RCODE {rcode:?}");
     }
     Ok(count)
 }
