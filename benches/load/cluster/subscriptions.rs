@@ -1,5 +1,5 @@
-//! The streaming backend: the time until a failed check has reached its service's subscribers, and the
-//! memory of a subscription compared with that of a blocking query.
+//! The streaming backend: the time until a failed check has reached its service's subscribers, and
+//! the memory of a subscription compared with that of a blocking query.
 
 use std::time::Duration;
 

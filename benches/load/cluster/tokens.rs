@@ -1,5 +1,6 @@
 //! The cost of ACLs: CPU per request with and without tokens, instructions per DNS query, and the
-//! time until a deleted token is refused. With `--before`, also compares the first two with that build.
+//! time until a deleted token is refused. With `--before`, also compares the first two with that
+//! build.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -140,8 +141,8 @@ async fn start(bench: &Bench, program: &Program, launch: Launch, nodes: usize) -
     Ok(agent)
 }
 
-/// Starts the agents for [`requests`], of which the last is the `entry`. If they have ACLs, they get
-/// `policies` policies with their tokens.
+/// Starts the agents for [`requests`], of which the last is the `entry`. If they have ACLs, they
+/// get `policies` policies with their tokens.
 async fn start_with_policies(
     bench: &Bench,
     program: &Program,

@@ -1,7 +1,9 @@
-//! The part of `speed` in which the kernel answers. It needs root, and herald's feature `kernel`.
+//! The part of `speed` that measures DNS answers from the kernel. It needs root, and herald's
+//! feature `kernel`.
 //!
-//! Each server has a network namespace behind a veth pair whose ends receive in threads of their own.
-//! That moves the kernel's work for a query out of the sender's system call, to where it can be counted.
+//! Each server has a network namespace behind a veth pair whose ends receive in threads of their
+//! own. That moves the kernel's work for a query out of the sender's system call, to where it can
+//! be counted.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -22,12 +24,14 @@ use crate::rounds::Rounds;
 use crate::stats::micros_each;
 use crate::time::scaled;
 
-/// Clients with one query in flight each, as resolvers have. More would overflow Knot's socket buffer.
+/// Number of clients. Like a resolver, each has one query in flight. More would overflow Knot's
+/// socket buffer.
 const SOCKETS: usize = 128;
-/// Time until the agent has noticed a frequent question.
+/// Time allowed for the agent to detect that a question is frequent.
 const WARM_UP: Duration = Duration::from_millis(600);
 
-/// Connects the namespaces of process `$2` and of this shell by link number `$1`, then runs the rest.
+/// Connects the namespaces of process `$2` and of this shell by link number `$1`, then runs the
+/// rest.
 const LINK_SCRIPT: &str = r#"
 link=$1 outer=$2
 shift 2

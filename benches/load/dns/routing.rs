@@ -1,5 +1,5 @@
-//! The cost of zone-aware answers and of counting callers, in instructions of the DNS worker, and the
-//! query rate with dnstap, compared with Knot's module.
+//! The cost of zone-aware answers and of counting callers, in instructions of the DNS worker, and
+//! the query rate with dnstap, compared with Knot's module.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -104,7 +104,8 @@ async fn settings(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Compares two services that differ only in `dns-locality`. Without EDNS, both answers have three records.
+/// Compares two services that differ only in `dns-locality`. Without EDNS, both answers have three
+/// records.
 async fn zones(bench: &Bench, options: &Options) -> Result<()> {
     let mut subject = start_counted(bench, &bench.herald, &[ZONES]).await?;
     let mut table = Table::new("instructions for A records", ["zone-aware", "plain"]);

@@ -1,5 +1,5 @@
-//! The speed targets of `docs/benchmarks.md`, in one run: the CPU time of all three servers for each
-//! kind of read and write, that of a DNS answer on each path, and the size.
+//! The speed targets of `docs/benchmarks.md`, in one run: the CPU time of all three servers for
+//! each kind of read and write, that of a DNS answer on each path, and the size.
 
 mod etcd;
 pub(crate) mod readers;
