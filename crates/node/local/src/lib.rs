@@ -54,7 +54,6 @@ mod node;
 mod parse;
 mod pending;
 mod probe;
-mod refused;
 mod restart;
 mod runs;
 mod scheduler;

@@ -20,9 +20,9 @@ use herald_types::{Node, NodeName, ServiceId};
 use super::config::Config;
 use super::core::Core;
 use super::metrics::LocalMetrics;
-use super::refused::RefusedEntries;
 use super::scheduler::RunClass;
 use super::state::LocalState;
+use super::sync::RefusedEntries;
 
 /// The core behind its lock, and the signals that wake each task.
 #[derive(Debug)]

@@ -39,9 +39,9 @@ use herald_types::{Consistency, RequestContext, TokenSecret};
 
 use super::core::SyncTokens;
 use super::pending::DirtyEntries;
-use super::refused::RefusedEntries;
 use super::state::LocalState;
 use super::{Local, Shared, SyncConfig, sleep_until};
+pub(crate) use refusals::RefusedEntries;
 pub use schedule::NodeCount;
 
 /// Maximum number of operations per command, which bounds the command's size in the Raft log.

@@ -1,20 +1,71 @@
-//! Retries the entries that the servers refuse for lack of permission.
+//! Tracks and retries the entries whose latest change the servers refuse for lack of permission.
+//!
+//! Until a retry succeeds, the catalog is wrong, and callers and operators must be able to find
+//! that out.
 //!
 //! A refusal may end at any time, for example when a snapshot with the token is restored. So a full
 //! sync is repeated with exponential backoff, and at once when the servers report a change.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::time::Duration;
 
 use herald_api::{Api, MethodError};
-use herald_types::TokenSecret;
+use herald_store::catalog::{Deregistration, Operation};
+use herald_types::{CheckId, ServiceId, TokenSecret};
 
 use super::schedule;
+use crate::pending::DirtyEntries;
 
 /// The delay before the first retry. It doubles with each further one.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of refused entries that one log line names.
 const MAX_LOGGED_ENTRIES: usize = 8;
+
+/// The IDs that refused entries have in the catalog.
+#[derive(Debug, Default)]
+pub(crate) struct RefusedEntries {
+    pub(crate) services: BTreeSet<ServiceId>,
+    pub(crate) checks: BTreeSet<CheckId>,
+}
+
+impl RefusedEntries {
+    /// Adds the entry of a refused operation. For the registration of a service, that is only the
+    /// service, because its checks are then sent on their own.
+    pub(crate) fn add(&mut self, operation: &Operation) {
+        match operation {
+            Operation::Register(registration) => {
+                if let Some(service) = &registration.service {
+                    self.services.insert(service.id.clone());
+                } else if let [check] = registration.checks.as_slice() {
+                    self.checks.insert(check.id.clone());
+                }
+            }
+            Operation::Deregister(Deregistration::Service(_, id)) => {
+                self.services.insert(id.clone());
+            }
+            Operation::Deregister(Deregistration::Check(_, id)) => {
+                self.checks.insert(id.clone());
+            }
+            _ => {}
+        }
+    }
+
+    /// Removes the entries in `work`, which has been sent again.
+    pub(crate) fn forget(&mut self, work: &DirtyEntries) {
+        self.services.retain(|id| !work.services.contains(id));
+        self.checks.retain(|id| !work.checks.contains(id));
+    }
+
+    pub(crate) fn merge(&mut self, mut other: Self) {
+        self.services.append(&mut other.services);
+        self.checks.append(&mut other.checks);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.services.len() + self.checks.len()
+    }
+}
 
 /// What the servers have refused in one round.
 #[derive(Debug)]
@@ -90,4 +141,25 @@ fn log(refused: &Refused) {
         entries.join(", "),
         refused.error
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_stays_refused_until_it_is_sent_again() {
+        let mut refused = RefusedEntries::default();
+        for id in ["db", "web"] {
+            let removal = Deregistration::Service("n1".parse().unwrap(), id.parse().unwrap());
+            refused.add(&Operation::Deregister(removal));
+        }
+        let mut work = DirtyEntries::new(10);
+        work.add_service("web".parse().unwrap());
+        work.add_check("db".parse().unwrap());
+
+        refused.forget(&work);
+
+        assert_eq!(refused.services, ["db".parse().unwrap()].into());
+    }
 }
