@@ -290,6 +290,37 @@ impl Local {
         self.change(|core, _| core.mark_node_dirty()).await;
     }
 
+    /// Checks that the servers have not refused the latest change of a service, such as its removal.
+    ///
+    /// # Errors
+    /// [`SyncRefused`].
+    pub fn ensure_service_not_refused(&self, id: &ServiceId) -> Result<(), SyncRefused> {
+        if self.shared.refused.lock().services.contains(id) {
+            return Err(SyncRefused);
+        }
+        Ok(())
+    }
+
+    /// Like [`Local::ensure_service_not_refused`], for a check. A refused one is first sent again with this
+    /// handle's token, because repeating a maintenance changes nothing, and so causes no sync.
+    ///
+    /// # Errors
+    /// [`SyncRefused`].
+    pub async fn ensure_check_not_refused(&self, id: &CheckId) -> Result<(), SyncRefused> {
+        let id = catalog_id(id);
+        let is_refused = || self.shared.refused.lock().checks.contains(&id);
+        if !is_refused() {
+            return Ok(());
+        }
+        let author = self.author.clone();
+        self.change(|core, _| core.with_author(author, |core| core.mark_check_dirty(id.clone())))
+            .await;
+        if is_refused() {
+            return Err(SyncRefused);
+        }
+        Ok(())
+    }
+
     /// Changes the core, and waits for the resulting catalog sync, if any.
     async fn change<T>(&self, change: impl FnOnce(&mut Core, Instant) -> T) -> T {
         let (result, generation) = self.shared.change(change);
@@ -356,38 +387,5 @@ impl Local {
         let sync_done = synced.wait_for(|synced| *synced >= generation);
         // On timeout the change remains in effect, and its sync continues in the background.
         drop(tokio::time::timeout(self.shared.ack_timeout, sync_done).await);
-    }
-}
-
-impl Local {
-    /// Checks that the servers have not refused the latest change of a service, such as its removal.
-    ///
-    /// # Errors
-    /// [`SyncRefused`].
-    pub fn ensure_service_not_refused(&self, id: &ServiceId) -> Result<(), SyncRefused> {
-        if self.shared.refused.lock().services.contains(id) {
-            return Err(SyncRefused);
-        }
-        Ok(())
-    }
-
-    /// Like [`Local::ensure_service_not_refused`], for a check. A refused one is first sent again with this
-    /// handle's token, because repeating a maintenance changes nothing, and so causes no sync.
-    ///
-    /// # Errors
-    /// [`SyncRefused`].
-    pub async fn ensure_check_not_refused(&self, id: &CheckId) -> Result<(), SyncRefused> {
-        let id = catalog_id(id);
-        let is_refused = || self.shared.refused.lock().checks.contains(&id);
-        if !is_refused() {
-            return Ok(());
-        }
-        let author = self.author.clone();
-        self.change(|core, _| core.with_author(author, |core| core.mark_check_dirty(id.clone())))
-            .await;
-        if is_refused() {
-            return Err(SyncRefused);
-        }
-        Ok(())
     }
 }

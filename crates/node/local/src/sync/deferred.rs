@@ -93,3 +93,16 @@ impl DeferredEntries {
         Some(CapacityEvent::Full(count, first_error))
     }
 }
+
+pub(super) fn log_capacity_event(event: Option<CapacityEvent>) {
+    match event {
+        Some(CapacityEvent::Full(count, first_error)) => tracing::error!(
+            "the catalog is full: {count} entries of this node will be retried until it \
+             has capacity: {first_error}"
+        ),
+        Some(CapacityEvent::Recovered) => {
+            tracing::info!("the catalog has capacity again for this node's entries");
+        }
+        None => {}
+    }
+}

@@ -17,6 +17,7 @@
 
 mod compare;
 mod deferred;
+mod failures;
 mod plan;
 mod refusals;
 mod schedule;
@@ -25,7 +26,8 @@ mod tokens;
 use std::sync::Arc;
 use std::time::Duration;
 
-use deferred::{CapacityEvent, DeferredEntries};
+use deferred::{DeferredEntries, log_capacity_event};
+use failures::{LastFailure, is_expected_at_startup};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use refusals::{Refusals, Refused};
@@ -46,24 +48,6 @@ pub use schedule::NodeCount;
 
 /// Maximum number of operations per command, which bounds the command's size in the Raft log.
 const MAX_OPERATIONS: usize = 128;
-
-/// How long an agent may take to find a server before a warning is logged.
-const JOIN_GRACE: Duration = Duration::from_secs(10);
-
-/// How long a new cluster may take to elect its first leader before a warning is logged. Operators
-/// often start servers by hand, one at a time.
-const BOOTSTRAP_GRACE: Duration = Duration::from_secs(300);
-
-/// Returns whether `error` is expected while the agent, which started `age` ago, has not reached
-/// the catalog yet.
-fn is_expected_at_startup(error: &MethodError, age: Duration) -> bool {
-    match error {
-        MethodError::NoServers => age < JOIN_GRACE,
-        // The text is compared because a client agent receives this error from a server only as a
-        // string.
-        _ => age < BOOTSTRAP_GRACE && error.to_string().ends_with("No cluster leader"),
-    }
-}
 
 /// The task that syncs local changes to the catalog.
 pub(super) struct Syncer {
@@ -104,24 +88,6 @@ metrics! {
             "Number of this agent's changes that the catalog rejected";
         refused: Gauge = "local_sync_refused",
             "Number of services and checks that this agent lacks permission to sync to the catalog";
-    }
-}
-
-/// Suppresses repeated log lines for the same failure.
-#[derive(Debug, Default)]
-struct LastFailure(Option<MethodError>);
-
-impl LastFailure {
-    /// Records a failed round. Returns whether to log it: it is the first failure, or has a new
-    /// cause.
-    fn record_failure(&mut self, error: &MethodError) -> bool {
-        let previous_error = self.0.replace(error.clone());
-        previous_error.as_ref() != Some(error)
-    }
-
-    /// Records a successful round. Returns whether to log it, because the previous round failed.
-    fn record_success(&mut self) -> bool {
-        self.0.take().is_some()
     }
 }
 
@@ -460,19 +426,6 @@ impl Syncer {
             Err(error) if error.is_rejection() => Ok(Some(error)),
             Err(error) => Err(error),
         }
-    }
-}
-
-fn log_capacity_event(event: Option<CapacityEvent>) {
-    match event {
-        Some(CapacityEvent::Full(count, first_error)) => tracing::error!(
-            "the catalog is full: {count} entries of this node will be retried until it \
-             has capacity: {first_error}"
-        ),
-        Some(CapacityEvent::Recovered) => {
-            tracing::info!("the catalog has capacity again for this node's entries");
-        }
-        None => {}
     }
 }
 

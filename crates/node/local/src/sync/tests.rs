@@ -16,6 +16,7 @@ use herald_store::Reader;
 use herald_store::catalog::{self, CheckEntry, Deregistration, Instance, Registration};
 use herald_types::{Address, Check, Member, MemberStatus, Meta, Node, NodeId, NodeName, Status};
 
+use super::deferred::CapacityEvent;
 use super::*;
 use crate::definition::tests::{service, ttl};
 use crate::{

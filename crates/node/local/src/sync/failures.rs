@@ -1,0 +1,41 @@
+//! Decides which failures of the catalog sync are logged.
+
+use std::time::Duration;
+
+use herald_api::MethodError;
+
+/// How long an agent may take to find a server before a warning is logged.
+const JOIN_GRACE: Duration = Duration::from_secs(10);
+
+/// How long a new cluster may take to elect its first leader before a warning is logged. Operators
+/// often start servers by hand, one at a time.
+const BOOTSTRAP_GRACE: Duration = Duration::from_secs(300);
+
+/// Returns whether `error` is expected while the agent, which started `age` ago, has not reached
+/// the catalog yet.
+pub(super) fn is_expected_at_startup(error: &MethodError, age: Duration) -> bool {
+    match error {
+        MethodError::NoServers => age < JOIN_GRACE,
+        // The text is compared because a client agent receives this error from a server only as a
+        // string.
+        _ => age < BOOTSTRAP_GRACE && error.to_string().ends_with("No cluster leader"),
+    }
+}
+
+/// Suppresses repeated log lines for the same failure.
+#[derive(Debug, Default)]
+pub(super) struct LastFailure(Option<MethodError>);
+
+impl LastFailure {
+    /// Records a failed round. Returns whether to log it: it is the first failure, or has a new
+    /// cause.
+    pub(super) fn record_failure(&mut self, error: &MethodError) -> bool {
+        let previous_error = self.0.replace(error.clone());
+        previous_error.as_ref() != Some(error)
+    }
+
+    /// Records a successful round. Returns whether to log it, because the previous round failed.
+    pub(super) fn record_success(&mut self) -> bool {
+        self.0.take().is_some()
+    }
+}
