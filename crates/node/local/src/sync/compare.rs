@@ -79,7 +79,7 @@ pub(super) fn differences(
 
 /// Removes from `work` the drains that would replace or end an operator's maintenance in the catalog,
 /// which has the same check ID.
-pub(super) fn spare_catalog_maintenance(
+pub(super) fn preserve_catalog_maintenance(
     work: &mut DirtyEntries,
     state: &LocalState,
     entry: &NodeEntry,

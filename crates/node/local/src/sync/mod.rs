@@ -30,7 +30,7 @@ use deferred::{DeferredEntries, log_capacity_event};
 use failures::{LastFailure, is_expected_at_startup};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use refusals::{Refusals, Refused};
+use refusals::{RefusalReport, RefusalRetry};
 use tokio::time::Instant;
 
 use herald_api::{Api, MethodError, TokenKind};
@@ -70,10 +70,10 @@ struct Round {
 
 /// What the catalog did not take in one round.
 #[derive(Default)]
-struct Sent {
+struct Rejections {
     /// Whether it rejected an entry for a reason that a full sync might fix.
     any_rejected: bool,
-    refused: Option<Refused>,
+    refused: Option<RefusalReport>,
     refused_entries: RefusedEntries,
 }
 
@@ -100,7 +100,7 @@ impl Syncer {
         let mut last_failure = LastFailure::default();
         let mut has_synced = false;
         let mut deferred = DeferredEntries::new(&self.config);
-        let mut refusals = Refusals::default();
+        let mut refusals = RefusalRetry::default();
         let mut tokens = self.api.access().tokens.subscribe();
         loop {
             tokio::select! {
@@ -164,7 +164,7 @@ impl Syncer {
         &self,
         full_sync_at: Instant,
         deferred: &mut DeferredEntries,
-        refusals: &mut Refusals,
+        refusals: &mut RefusalRetry,
     ) -> Result<bool, MethodError> {
         let is_full_sync =
             full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
@@ -261,7 +261,7 @@ impl Syncer {
                 work.needs_full_sync = false;
             }
             if let Some(entry) = entry {
-                compare::spare_catalog_maintenance(&mut work, core.state(), entry);
+                compare::preserve_catalog_maintenance(&mut work, core.state(), entry);
             }
         }
         self.shared.publish(&mut core);
@@ -282,13 +282,13 @@ impl Syncer {
         round: &Round,
         is_full_sync: bool,
         deferred: &mut DeferredEntries,
-    ) -> Result<Sent, MethodError> {
+    ) -> Result<Rejections, MethodError> {
         let tokens = &round.tokens;
         let operations = plan::operations(&self.shared.node.load(), &round.state, &round.work);
         let first_token = |operation: &Operation| self.tokens_for(operation, tokens).swap_remove(0);
         let runs = operations.chunk_by(|left, right| first_token(left) == first_token(right));
         let chunks: Vec<_> = runs.flat_map(|run| run.chunks(MAX_OPERATIONS)).collect();
-        let mut sent = Sent::default();
+        let mut sent = Rejections::default();
         for chunk in chunks {
             if self.write(chunk, first_token(&chunk[0])).await?.is_none() {
                 continue;
@@ -324,8 +324,11 @@ impl Syncer {
                 if let Some(entry) = plan::describe(operation, is_full_sync) {
                     let mut entries = sent.refused.map_or_else(Vec::new, |refused| refused.entries);
                     entries.push(entry);
-                    sent.refused =
-                        Some(Refused { entries, error: rejection, token: first_token(operation) });
+                    sent.refused = Some(RefusalReport {
+                        entries,
+                        error: rejection,
+                        token: first_token(operation),
+                    });
                 }
             }
         }

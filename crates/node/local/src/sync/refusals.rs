@@ -69,7 +69,7 @@ impl RefusedEntries {
 
 /// What the servers have refused in one round.
 #[derive(Debug)]
-pub(super) struct Refused {
+pub(super) struct RefusalReport {
     /// Descriptions of the entries.
     pub(super) entries: Vec<String>,
     /// The last refusal.
@@ -80,7 +80,7 @@ pub(super) struct Refused {
 
 /// Decides when to retry refused entries.
 #[derive(Default)]
-pub(super) struct Refusals {
+pub(super) struct RefusalRetry {
     /// The entries of the last warning.
     logged: Vec<String>,
     /// The last delay, or zero while nothing is refused.
@@ -89,9 +89,9 @@ pub(super) struct Refusals {
     retry: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
-impl Refusals {
+impl RefusalRetry {
     /// Logs the entries unless that was just done, and schedules a retry within `max_backoff`.
-    pub(super) fn record(&mut self, refused: Refused, api: &Api, max_backoff: Duration) {
+    pub(super) fn record(&mut self, refused: RefusalReport, api: &Api, max_backoff: Duration) {
         if refused.entries != self.logged {
             log(&refused);
             self.logged = refused.entries;
@@ -130,7 +130,7 @@ impl Refusals {
     }
 }
 
-fn log(refused: &Refused) {
+fn log(refused: &RefusalReport) {
     let mut entries: Vec<_> = refused.entries.iter().map(String::as_str).collect();
     if entries.len() > MAX_LOGGED_ENTRIES {
         entries.truncate(MAX_LOGGED_ENTRIES);
