@@ -64,9 +64,14 @@ impl AliasIndex {
             return None;
         };
         let is_local = node.is_empty() || node.eq_ignore_ascii_case(self.node.as_str());
-        // Anything that is not a valid service ID, such as the empty string, targets the node.
-        let target = service.parse().map_or(Target::Node, Target::Service);
-        is_local.then_some(target)
+        if !is_local {
+            return None;
+        }
+        match service.parse() {
+            Ok(service_id) => Some(Target::Service(service_id)),
+            // Anything that is not a valid service ID, such as the empty string, targets the node.
+            Err(_) => Some(Target::Node),
+        }
     }
 }
 
@@ -91,11 +96,13 @@ mod tests {
             let found = aliases.watching(service.as_ref());
             found.iter().map(ToString::to_string).collect::<String>()
         };
+
         // `watching_ids` concatenates the IDs. Alias `c` watches another node and is never
         // returned.
         assert_eq!(watching_ids(&aliases, Some("web")), "ab");
         assert_eq!(watching_ids(&aliases, Some("db")), "");
         assert_eq!(watching_ids(&aliases, None), "dab");
+
         aliases.remove(&"a".parse().unwrap(), &alias("", "web"));
         assert_eq!(watching_ids(&aliases, Some("web")), "b");
     }

@@ -63,8 +63,9 @@ keys! {
         /// The user that script checks run as, with only that user's primary group. The agent must
         /// run as root. Default: the agent's user.
         check_user: Option<Account>
-            => key_with("check_user", |it| Some(it.non_empty()?.parse("a user name as a string", str::parse)))
-                .reloads(),
+            => key_with("check_user", |field| {
+                Some(field.non_empty()?.parse("a user name as a string", str::parse))
+            }).reloads(),
         /// When the output of a check changes but its status does not, the agent waits at most this
         /// long before it syncs the new output to the catalog.
         check_update_interval: Duration = Duration::from_secs(300)
@@ -109,11 +110,11 @@ pub struct SyncConfig {
 impl Limits {
     /// Passes on the limits that `runner` enforces.
     pub fn apply_to(&self, runner: &CheckRunner) {
-        runner.set_agent_tls(
-            self.agent_tls
-                .clone()
-                .map(|tls| AgentTls { tls, server_name: self.server_name.clone() }),
-        );
+        let agent_tls = self
+            .agent_tls
+            .clone()
+            .map(|tls| AgentTls { tls, server_name: self.server_name.clone() });
+        runner.set_agent_tls(agent_tls);
         runner.set_allowed_networks(self.check_allowed_networks.clone());
         runner.set_restrictions(Restrictions {
             env_vars: self.check_env_vars.clone(),

@@ -92,12 +92,13 @@ impl CheckDefinition {
 
     /// Returns the parameters of the check's state machine, given the agent's output limit.
     pub(super) fn limits(&self, max_output_bytes: usize) -> CheckLimits {
-        let reap_after = self.deregister_critical_service_after;
+        // A node check has no service to deregister.
+        let reap_after =
+            if self.service_id.is_some() { self.deregister_critical_service_after } else { None };
         let check_max_bytes = self.max_output_bytes.unwrap_or(usize::MAX);
         CheckLimits {
             ttl: self.kind.ttl(),
-            // A node check has no service to deregister.
-            reap_after: reap_after.filter(|_| self.service_id.is_some()),
+            reap_after,
             max_output_bytes: check_max_bytes.min(max_output_bytes),
             interval: self.kind.interval(),
             success_before_passing: self.success_before_passing,
@@ -114,12 +115,16 @@ impl ServiceDefinition {
     /// A default ID is too long.
     pub fn check_ids(&self) -> Result<Vec<CheckId>, NameError> {
         let service = &self.service.id;
-        let ids = (1..).zip(&self.checks).map(|(number, check)| match &check.id {
-            Some(id) => Ok(id.clone()),
-            None if self.checks.len() > 1 => format!("service:{service}:{number}").parse(),
-            None => format!("service:{service}").parse(),
-        });
-        ids.collect()
+        let mut ids = Vec::with_capacity(self.checks.len());
+        for (number, check) in (1..).zip(&self.checks) {
+            let id = match &check.id {
+                Some(id) => id.clone(),
+                None if self.checks.len() > 1 => format!("service:{service}:{number}").parse()?,
+                None => format!("service:{service}").parse()?,
+            };
+            ids.push(id);
+        }
+        Ok(ids)
     }
 }
 
@@ -130,6 +135,7 @@ pub(super) fn assign_check_ids(
 ) -> Result<(Service, Checks), NameError> {
     let ids = definition.check_ids()?;
     let ServiceDefinition { service, checks, .. } = definition;
+
     let mut checks_by_id = BTreeMap::new();
     for (id, mut check) in ids.into_iter().zip(checks) {
         check.id = None;
@@ -231,7 +237,7 @@ pub(super) mod tests {
             let tagged = service.tagged_addresses.unwrap_or_default();
             tagged
                 .iter()
-                .map(|(label, at)| format!("{label}={}:{}", at.address, at.port))
+                .map(|(label, entry)| format!("{label}={}:{}", entry.address, entry.port))
                 .collect::<Vec<_>>()
                 .join(" ")
         };
@@ -253,7 +259,9 @@ pub(super) mod tests {
         let wan_address = TaggedAddress { address: Address::from_text("192.0.2.1"), port: 8080 };
         let explicit = TaggedAddresses::from([("wan_ipv4".into(), wan_address.clone())]);
         service.tagged_addresses = Some(Box::new(explicit));
+
         add_tagged_addresses(&mut service);
+
         let tagged = service.tagged_addresses.unwrap();
         assert_eq!(tagged.get("wan_ipv4"), Some(&wan_address));
         assert_eq!(tagged.len(), 2);

@@ -1,4 +1,4 @@
-//! Shows the dry run of ACLs what this agent would have to register again.
+//! Reports to the ACL dry run the permissions that this agent needs to register its entries again.
 //!
 //! The dry run records the permissions that calls lack. An agent that is in sync makes no calls, but
 //! after a restart or a restore it has to write everything that it holds.
@@ -14,10 +14,11 @@ use herald_types::RequestContext;
 
 use crate::Shared;
 
-/// Evaluates the permissions for this node and its services, again and again. Never returns.
+/// Periodically evaluates the permissions for this node and its services. Never returns.
 pub(super) async fn run(shared: Arc<Shared>, api: Api) {
     loop {
         tokio::time::sleep(DRY_RUN_REVIEW_INTERVAL).await;
+
         let services = shared.core().services_with_tokens();
         let mut needed: HashMap<_, Vec<_>> = HashMap::new();
         for (service, token) in &services {
@@ -30,12 +31,13 @@ pub(super) async fn run(shared: Arc<Shared>, api: Api) {
         needed.entry(agent_token).or_default().push(permission);
 
         for (token, permissions) in needed {
-            // A token that is refused now is no matter of the default policy.
+            // A token that is already rejected fails regardless of the default policy.
             let Ok(granted) = api.authorize(&RequestContext::own(token), &[]).await else {
                 continue;
             };
             for (number, batch) in permissions.chunks(MAX_RULES_PER_REPORT).enumerate() {
-                // What exceeds a report is dropped, and would be the same rules in every round.
+                // A report drops the rules beyond its limit, and would drop the same ones in every
+                // round. Wait until the previous batch has been reported.
                 if number > 0 {
                     tokio::time::sleep(2 * DRY_RUN_REPORT_INTERVAL).await;
                 }

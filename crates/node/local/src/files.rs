@@ -26,14 +26,22 @@ impl FileDefinitions {
     /// Declares the four configuration keys that hold definitions; each takes one object or a list.
     pub fn key() -> Key<Self> {
         Key::new("services|service|checks|check", |source| {
-            let (read, validate) = (RawService::from_fields, RawService::validate);
-            let services = ["services", "service"]
-                .map(|key| read_definitions(source.fields, key, read, validate));
-            let (read, validate) = (RawCheck::from_fields, RawCheck::validate);
-            let checks =
-                ["checks", "check"].map(|key| read_definitions(source.fields, key, read, validate));
-            let (services, checks) = (services.concat(), checks.concat());
-            Some(Self { services, checks })
+            let mut definitions = Self::default();
+            for key in ["services", "service"] {
+                let services = read_definitions(
+                    source.fields,
+                    key,
+                    RawService::from_fields,
+                    RawService::validate,
+                );
+                definitions.services.extend(services);
+            }
+            for key in ["checks", "check"] {
+                let checks =
+                    read_definitions(source.fields, key, RawCheck::from_fields, RawCheck::validate);
+                definitions.checks.extend(checks);
+            }
+            Some(definitions)
         })
     }
 }
@@ -82,8 +90,8 @@ fn read_definitions<D, T>(
     read: fn(&mut Fields<'_>) -> D,
     validate: fn(D) -> Result<T, DefinitionError>,
 ) -> Vec<Located<T>> {
-    fields.get_with(key, |all| {
-        all.one_or_many(|field| {
+    fields.get_with(key, |list| {
+        list.one_or_many(|field| {
             let raw = field.object(read)?;
             Some(Located {
                 location: field.node.location.to_string().into(),

@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
 use herald_runtime::clock;
@@ -54,6 +54,25 @@ pub(super) struct QueuedChange {
     pub(super) reply: oneshot::Sender<Result<Option<u64>, ChangeError<Rejection>>>,
 }
 
+/// The planned changes of a batch. Both lists have one element for each change, in order.
+#[derive(Default)]
+struct BatchPlan {
+    /// The records of each change; empty if it is rejected.
+    lines: Vec<Vec<Record>>,
+    /// Why each change is rejected, if it is.
+    rejections: Vec<Option<Rejection>>,
+}
+
+/// A write to the journal failed. A retry is safe.
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The blocking task panicked or was cancelled.
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
 metrics! {
     /// Metrics of journal writes.
     pub(super) struct JournalMetrics {
@@ -72,7 +91,7 @@ pub(super) struct JournalWriter {
     metrics: JournalMetrics,
     /// Whether the last deferred write failed, in which case the failure has already been logged. A
     /// deferred write persists changes that are already in effect, such as check results.
-    failing: bool,
+    is_failing: bool,
 }
 
 impl JournalWriter {
@@ -88,7 +107,7 @@ impl JournalWriter {
             shared,
             files: Arc::new(Mutex::new(files)),
             metrics: JournalMetrics::new(metrics),
-            failing: false,
+            is_failing: false,
         };
         tasks.spawn_draining(writer.run(queue, tasks.stopping()));
         sender
@@ -111,7 +130,8 @@ impl JournalWriter {
                 // A TTL report is waiting: write at once, and retry later if that fails.
                 () = self.shared.report_wake.notified() => {
                     let states_written = self.write_states().await;
-                    if self.track_failure(states_written) {
+                    self.record_outcome(states_written);
+                    if self.is_failing {
                         write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
                     }
                 }
@@ -120,7 +140,8 @@ impl JournalWriter {
                     write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
                 }
                 () = super::sleep_until(write_at) => {
-                    write_at = self.flush_deferred().await.then(|| clock::now() + FLUSH_DELAY);
+                    self.flush_deferred().await;
+                    write_at = if self.is_failing { Some(clock::now() + FLUSH_DELAY) } else { None };
                 }
                 () = stopping.cancelled() => break,
             }
@@ -128,27 +149,12 @@ impl JournalWriter {
         self.flush_deferred().await;
     }
 
-    async fn commit_batch(&mut self, batch: Vec<QueuedChange>) {
-        let (plans, rejections): (Vec<_>, Vec<_>) = {
-            let core = self.shared.core();
-            let plan = |queued: &QueuedChange| match queued.change.plan(&core) {
-                Ok(records) => (records, None),
-                Err(rejection) => (Vec::new(), Some(rejection)),
-            };
-            batch.iter().map(plan).unzip()
-        };
-        let records: Vec<Record> = plans.iter().flatten().cloned().collect();
-        let write_result = if records.is_empty() {
-            Ok(())
-        } else {
-            self.metrics.writes.inc();
-            self.append_registrations(plans).await
-        };
-        let write_result = write_result.map_err(|reason| {
-            self.metrics.failures.inc();
-            tracing::error!("rejecting registrations, cannot write the journal: {reason}");
-            PersistError::Disk { reason }
-        });
+    /// Writes a batch of changes, applies them, and replies to their callers.
+    async fn commit_batch(&self, batch: Vec<QueuedChange>) {
+        let BatchPlan { lines, rejections } = self.plan_batch(&batch);
+        let records: Vec<Record> = lines.iter().flatten().cloned().collect();
+        let write_result = if records.is_empty() { Ok(()) } else { self.write_batch(lines).await };
+
         for (queued, rejection) in batch.into_iter().zip(rejections) {
             drop(queued.reservation);
             let outcome = match (rejection, &write_result) {
@@ -159,13 +165,17 @@ impl JournalWriter {
                     let apply = |core: &mut Core, now| {
                         core.with_author(queued.author, |core| queued.change.apply(core, now))
                     };
-                    let (result, generation) = self.shared.change(apply);
-                    result.map(|()| generation).map_err(ChangeError::Rejected)
+                    let changed = self.shared.change(apply);
+                    match changed.result {
+                        Ok(()) => Ok(changed.generation),
+                        Err(rejection) => Err(ChangeError::Rejected(rejection)),
+                    }
                 }
             };
             // The caller may have been cancelled; the change remains in effect.
             drop(queued.reply.send(outcome));
         }
+
         // If a written record does not match the state after the batch has been applied, schedule a
         // deferred write to correct it.
         if write_result.is_ok() {
@@ -173,61 +183,101 @@ impl JournalWriter {
         }
     }
 
-    /// Writes the deferred changes. Returns whether the write must be retried.
-    async fn flush_deferred(&mut self) -> bool {
-        let registrations = self.shared.core().take_registrations();
-        let mut write_result = Ok(());
-        if !registrations.is_empty() {
-            write_result = self.append_registrations(vec![registrations.clone()]).await;
-            if write_result.is_err() {
-                self.shared.core().mark_unsaved(&registrations);
+    /// Plans all changes of a batch against the same state.
+    fn plan_batch(&self, batch: &[QueuedChange]) -> BatchPlan {
+        let core = self.shared.core();
+        let mut plan = BatchPlan::default();
+        for queued in batch {
+            match queued.change.plan(&core) {
+                Ok(records) => {
+                    plan.lines.push(records);
+                    plan.rejections.push(None);
+                }
+                Err(rejection) => {
+                    plan.lines.push(Vec::new());
+                    plan.rejections.push(Some(rejection));
+                }
             }
         }
-        let states_written = self.write_states().await;
-        self.track_failure(write_result.and(states_written))
+        plan
     }
 
-    /// Writes the check states (status and output) and notifies the TTL reports that wait for them.
-    async fn write_states(&self) -> Result<(), String> {
-        let (now, wall_time) = (clock::now(), clock::since_epoch());
-        let (states, state_changes) = self.shared.core().take_states(now, wall_time);
-        if !states.is_empty()
-            && let Err(reason) = self.append_states(states.clone()).await
-        {
-            self.shared.core().mark_unsaved(&states);
-            return Err(reason);
+    /// Writes the records of a batch. A failure is logged and counted.
+    async fn write_batch(&self, lines: Vec<Vec<Record>>) -> Result<(), PersistError> {
+        self.metrics.writes.inc();
+        if let Err(error) = self.append_registrations(lines).await {
+            self.metrics.failures.inc();
+            tracing::error!("rejecting registrations, cannot write the journal: {error}");
+            return Err(PersistError::Disk { reason: error.to_string() });
         }
-        self.shared.persisted_states.send_replace(state_changes);
         Ok(())
     }
 
-    /// Returns whether a deferred write failed. Logs only the first failure and the recovery.
-    fn track_failure(&mut self, written: Result<(), String>) -> bool {
-        let failed = written.is_err();
-        if let Err(reason) = written {
-            self.metrics.failures.inc();
-            if !self.failing {
-                tracing::error!("cannot persist check states, will retry: {reason}");
+    /// Writes the deferred changes. Afterwards, `is_failing` says whether a retry is needed.
+    async fn flush_deferred(&mut self) {
+        let registrations = self.shared.core().take_registrations();
+        let mut registrations_written = Ok(());
+        if !registrations.is_empty() {
+            registrations_written = self.append_registrations(vec![registrations.clone()]).await;
+            if registrations_written.is_err() {
+                self.shared.core().mark_unsaved(&registrations);
             }
-        } else if self.failing {
-            tracing::info!("check states are persisted again");
         }
-        self.failing = failed;
-        failed
+
+        let states_written = self.write_states().await;
+        self.record_outcome(registrations_written.and(states_written));
+    }
+
+    /// Writes the check states (status and output) and notifies the TTL reports that wait for them.
+    async fn write_states(&self) -> Result<(), WriteError> {
+        let now = clock::now();
+        let wall_time = clock::since_epoch();
+        let states = self.shared.core().take_states(now, wall_time);
+        if !states.records.is_empty()
+            && let Err(error) = self.append_states(states.records.clone()).await
+        {
+            self.shared.core().mark_unsaved(&states.records);
+            return Err(error);
+        }
+        self.shared.persisted_states.send_replace(states.change_count);
+        Ok(())
+    }
+
+    /// Records whether a deferred write failed. Logs only the first failure and the recovery.
+    fn record_outcome(&mut self, written: Result<(), WriteError>) {
+        match written {
+            Ok(()) => {
+                if self.is_failing {
+                    tracing::info!("check states are persisted again");
+                }
+                self.is_failing = false;
+            }
+            Err(error) => {
+                self.metrics.failures.inc();
+                if !self.is_failing {
+                    tracing::error!("cannot persist check states, will retry: {error}");
+                }
+                self.is_failing = true;
+            }
+        }
     }
 
     /// Appends the records of each change. The journal may rewrite the whole file instead of
     /// appending; `snapshot` then supplies all current registrations.
-    async fn append_registrations(&self, registrations: Vec<Vec<Record>>) -> Result<(), String> {
+    async fn append_registrations(
+        &self,
+        registrations: Vec<Vec<Record>>,
+    ) -> Result<(), WriteError> {
         let shared = Arc::clone(&self.shared);
         let snapshot = move || shared.core().all_registrations();
         self.write(move |files| files.append_registrations(registrations, snapshot)).await
     }
 
-    async fn append_states(&self, states: Vec<Record>) -> Result<(), String> {
+    async fn append_states(&self, states: Vec<Record>) -> Result<(), WriteError> {
         let shared = Arc::clone(&self.shared);
         let snapshot = move || {
-            let (now, wall_time) = (clock::now(), clock::since_epoch());
+            let now = clock::now();
+            let wall_time = clock::since_epoch();
             shared.core().all_states(now, wall_time)
         };
         self.write(move |files| files.append_states(states, snapshot)).await
@@ -237,10 +287,9 @@ impl JournalWriter {
     async fn write(
         &self,
         write: impl FnOnce(&mut JournalFiles) -> Result<(), FileError> + Send + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), WriteError> {
         let files = Arc::clone(&self.files);
-        let task = spawn_blocking(move || write(&mut files.lock()));
-        let written = task.await.map_err(|error| error.to_string())?;
-        written.map_err(|error| error.to_string())
+        let written = spawn_blocking(move || write(&mut files.lock())).await?;
+        written.map_err(WriteError::File)
     }
 }

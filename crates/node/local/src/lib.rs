@@ -93,7 +93,7 @@ pub use self::parse::DefinitionError;
 pub use self::parse::fixture::CHECK_FIELDS;
 pub use self::parse::{RawCheck, RawService};
 pub use self::restart::RestartReporter;
-use self::shared::{Shared, sleep_until};
+use self::shared::{Changed, Shared, sleep_until};
 pub use self::start_error::StartError;
 pub use self::startup::{start, start_with_storage, validate};
 use self::state::catalog_id;
@@ -162,12 +162,14 @@ impl Local {
         replace_checks: bool,
     ) -> Result<(), ChangeError<RegisterError>> {
         let id = definition.service.id.clone();
-        // Note this first, because the sync starts as soon as the change is applied.
+        // Record the registration first, because the sync starts as soon as the change is applied.
         let number = self.shared.next_registration_number();
-        let is_noted = self.shared.new_registrations.lock().insert(id.clone(), number).is_none();
+        let earlier_number = self.shared.new_registrations.lock().insert(id.clone(), number);
+
         let change = Change::RegisterService { definition: Box::new(definition), replace_checks };
         let result = self.commit(change).await;
-        if result.is_err() && is_noted {
+        // An earlier registration that still awaits its sync keeps the entry.
+        if result.is_err() && earlier_number.is_none() {
             self.shared.new_registrations.lock().remove(&id);
         }
         result
@@ -217,8 +219,9 @@ impl Local {
                 core.with_author(self.author.clone(), |core| core.update_ttl(now, id, report));
             result.map(|()| core.state_change_count())
         };
-        let (result, generation) = self.shared.change(apply_report);
+        let Changed { result, generation } = self.shared.change(apply_report);
         let state_changes = result?;
+
         tokio::join!(self.wait_until_synced(generation), self.wait_until_persisted(state_changes));
         Ok(())
     }
@@ -274,7 +277,7 @@ impl Local {
     }
 
     /// Reports that a server has joined. This triggers a full sync within 2 s, which retries
-    /// whatever failed for lack of a server.
+    /// the syncs that failed for lack of a server.
     pub fn servers_changed(&self) {
         self.shared.servers_wake.notify_one();
     }
@@ -301,29 +304,42 @@ impl Local {
         Ok(())
     }
 
-    /// Like [`Local::ensure_service_not_refused`], for a check. A refused one is first sent again with this
-    /// handle's token, because repeating a maintenance changes nothing, and so causes no sync.
+    /// Resends a check whose latest change the servers have refused, with this handle's token, and
+    /// fails if they still refuse it. Does nothing for any other check.
+    ///
+    /// The resend is needed because enabling a maintenance again changes nothing, and therefore
+    /// causes no sync.
     ///
     /// # Errors
     /// [`SyncRefused`].
     pub async fn ensure_check_not_refused(&self, id: &CheckId) -> Result<(), SyncRefused> {
         let id = catalog_id(id);
-        let is_refused = || self.shared.refused.lock().checks.contains(&id);
-        if !is_refused() {
+        if !self.is_check_refused(&id) {
             return Ok(());
         }
-        let author = self.author.clone();
-        self.change(|core, _| core.with_author(author, |core| core.mark_check_dirty(id.clone())))
-            .await;
-        if is_refused() {
+
+        self.resend_check(&id).await;
+        if self.is_check_refused(&id) {
             return Err(SyncRefused);
         }
         Ok(())
     }
 
+    /// Returns whether the servers have refused the check that has this ID in the catalog.
+    fn is_check_refused(&self, id: &CheckId) -> bool {
+        self.shared.refused.lock().checks.contains(id)
+    }
+
+    /// Syncs a check again with this handle's token, and waits for that sync.
+    async fn resend_check(&self, id: &CheckId) {
+        let author = self.author.clone();
+        self.change(|core, _| core.with_author(author, |core| core.mark_check_dirty(id.clone())))
+            .await;
+    }
+
     /// Changes the core, and waits for the resulting catalog sync, if any.
     async fn change<T>(&self, change: impl FnOnce(&mut Core, Instant) -> T) -> T {
-        let (result, generation) = self.shared.change(change);
+        let Changed { result, generation } = self.shared.change(change);
         self.wait_until_synced(generation).await;
         result
     }
@@ -347,19 +363,24 @@ impl Local {
             };
             return self.change(apply).await.map_err(ChangeError::Rejected);
         };
-        let max_bytes = MAX_BACKLOG_BYTES;
-        let backlog_full = ChangeError::Persist(PersistError::Backlog { max_bytes });
-        let reservation = self.backlog.try_reserve(change.estimate_bytes());
-        let reservation = reservation.ok_or(backlog_full)?;
-        let (reply, outcome) = oneshot::channel();
+
+        let Some(reservation) = self.backlog.try_reserve(change.estimate_bytes()) else {
+            let error = PersistError::Backlog { max_bytes: MAX_BACKLOG_BYTES };
+            return Err(ChangeError::Persist(error));
+        };
+        let (reply, response) = oneshot::channel();
         let queued = QueuedChange { change, author: self.author.clone(), reservation, reply };
-        let limit = MAX_QUEUED_CHANGES;
-        queue.try_send(queued).map_err(|error| match error {
-            TrySendError::Full(_) => ChangeError::Persist(PersistError::Busy { limit }),
-            TrySendError::Closed(_) => ChangeError::Persist(PersistError::Stopping),
-        })?;
-        let outcome = outcome.await;
-        let generation = outcome.unwrap_or(Err(ChangeError::Persist(PersistError::Stopping)))?;
+        let enqueued = queue.try_send(queued).map_err(|error| match error {
+            TrySendError::Full(_) => PersistError::Busy { limit: MAX_QUEUED_CHANGES },
+            TrySendError::Closed(_) => PersistError::Stopping,
+        });
+        enqueued.map_err(ChangeError::Persist)?;
+
+        // The journal writer drops its queue without replying when the agent stops.
+        let Ok(outcome) = response.await else {
+            return Err(ChangeError::Persist(PersistError::Stopping));
+        };
+        let generation = outcome?;
         self.wait_until_synced(generation).await;
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! This node's own entry in the catalog.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use herald_types::{Address, Meta, Node, NodeId, NodeName, SEGMENT_KEY};
@@ -8,18 +9,20 @@ use herald_types::{Address, Meta, Node, NodeId, NodeName, SEGMENT_KEY};
 /// addresses, under labels with and without the address family, as in `wan` and `wan_ipv4`. The
 /// metadata gets an empty `consul-network-segment`, as in Consul.
 pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &Meta) -> Node {
-    let tagged = [("lan", lan), ("wan", wan)].into_iter().flat_map(|(pool, ip)| {
+    let mut tagged_addresses = BTreeMap::new();
+    for (pool, ip) in [("lan", lan), ("wan", wan)] {
         let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
-        [pool.to_owned(), format!("{pool}_{family}")].map(|label| (label.into(), Address::from(ip)))
-    });
+        tagged_addresses.insert(pool.into(), Address::from(ip));
+        tagged_addresses.insert(format!("{pool}_{family}").into(), Address::from(ip));
+    }
+
+    let pairs = meta.iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
     let segment = (SEGMENT_KEY.to_owned(), String::new());
-    let pairs = meta.iter();
-    let pairs = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
     Node {
         id: Some(id),
         name,
         address: lan.into(),
-        tagged_addresses: tagged.collect(),
+        tagged_addresses,
         meta: Meta::from_pairs(pairs.chain([segment])),
         locality: None,
     }
@@ -31,9 +34,12 @@ mod tests {
 
     #[test]
     fn addresses_are_tagged_by_pool_and_family() {
-        let (lan, wan) = ("10.0.0.1".parse().unwrap(), "2001:db8::1".parse().unwrap());
+        let lan = "10.0.0.1".parse().unwrap();
+        let wan = "2001:db8::1".parse().unwrap();
         let meta = Meta::from_pairs([("rack".into(), "7".into())]);
+
         let node = node_entry(NodeId::random(), "n1".parse().unwrap(), lan, wan, &meta);
+
         let tagged: Vec<_> = node
             .tagged_addresses
             .iter()

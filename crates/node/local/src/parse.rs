@@ -102,19 +102,22 @@ impl RawService {
         // An empty list is the same as no tags.
         service.tags.take_if(|tags| tags.is_empty());
         let mut checks =
-            fields.get_with("Checks", |it| it.one_or_many(RawCheck::from_service_field));
+            fields.get_with("Checks", |field| field.one_or_many(RawCheck::from_service_field));
         let token = read_token(fields);
+
         // In a file, `check` may also be a list. A request body takes only one object there.
         if fields.dialect() == Dialect::File {
             let singular_checks =
-                fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field));
+                fields.get_with("Check", |field| field.one_or_many(RawCheck::from_service_field));
             checks.extend(singular_checks);
             fields.reject_unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
             service.locality = fields.get("Locality");
             service.socket_path = fields.get("SocketPath");
             service.meta.take_if(|meta| meta.0.is_empty());
         } else {
-            checks.extend(fields.get_with("Check", |it| Some(RawCheck::from_service_field(it))));
+            let single_check =
+                fields.get_with("Check", |field| Some(RawCheck::from_service_field(field)));
+            checks.extend(single_check);
             fields.get_with("Namespace", require_default);
             fields.get_with("Partition", require_default);
             service = service.with_passthrough(fields);
@@ -144,6 +147,7 @@ impl RawService {
                 return Err(DefinitionError::Length { what, count });
             }
         }
+
         let checks = self.checks.into_iter().map(RawCheck::into_definition);
         Ok(ServiceDefinition {
             checks: checks.collect::<Result<_, _>>()?,
@@ -185,9 +189,12 @@ pub(super) fn read_token(fields: &mut Fields<'_>) -> Option<TokenSecret> {
 
 /// Rejects any namespace or partition other than the default.
 fn require_default(field: &mut Field<'_>) -> Option<()> {
-    let name: String = field.non_empty()?.get().filter(|name| name != "default")?;
-    let name = quote_truncated(&name);
-    field.reject(format!("{name} is not known, there is only \"default\""))
+    let name: String = field.non_empty()?.get()?;
+    if name == "default" {
+        return None;
+    }
+    let quoted = quote_truncated(&name);
+    field.reject(format!("{quoted} is not known, there is only \"default\""))
 }
 
 impl RawCheck {
@@ -206,14 +213,17 @@ impl RawCheck {
     /// Reads a check nested in a service. An empty object is ignored.
     fn from_service_field(field: &mut Field<'_>) -> Option<Self> {
         let is_file = field.dialect() == Dialect::File;
+        let id_field = if is_file { "ID" } else { "CheckID" };
         let (service_id, raw) = field.object(|fields| {
-            // A nested check belongs to the enclosing service, whatever its own `ServiceID` says.
-            let id_field = if is_file { "ID" } else { "CheckID" };
-            (ignored_field(fields, "ServiceID"), Self::read(fields, id_field))
+            // A nested check belongs to the enclosing service, regardless of its own `ServiceID`.
+            let service_id = ignored_field(fields, "ServiceID");
+            let raw = Self::read(fields, id_field);
+            (service_id, raw)
         })?;
         if service_id.is_empty() && raw == Self::default() {
             return None;
         }
+
         if is_file {
             // The check is validated again with its service, but an error here reports the check's
             // own line.
@@ -222,9 +232,10 @@ impl RawCheck {
         Some(raw)
     }
 
-    /// Reads the fields that standalone and nested checks share. `id` is the name of the ID field.
-    fn read(fields: &mut Fields<'_>, id: &'static str) -> Self {
-        if fields.dialect() == Dialect::File {
+    /// Reads the fields that standalone and nested checks share.
+    fn read(fields: &mut Fields<'_>, id_field: &'static str) -> Self {
+        let is_file = fields.dialect() == Dialect::File;
+        if is_file {
             fields.alias("CheckID", "ID");
             fields.alias("ScriptArgs", "Args");
             fields.reject_unsupported(&["proxy_grpc", "proxy_http"]);
@@ -232,9 +243,10 @@ impl RawCheck {
             fields.discard("ProxyHTTP", NO_MESH);
             fields.discard("ProxyGRPC", NO_MESH);
         }
+
         let threshold = |field: &mut Field<'_>| field.integer(0..=MAX_THRESHOLD);
         Self {
-            id: fields.get(id),
+            id: fields.get(id_field),
             name: fields.get("Name"),
             notes: fields.get("Notes"),
             status: fields.get("Status"),
@@ -244,8 +256,8 @@ impl RawCheck {
             failures_before_warning: fields.get_with("FailuresBeforeWarning", threshold),
             failures_before_critical: fields.get_with("FailuresBeforeCritical", threshold),
             max_output_bytes: fields
-                .get_with("OutputMaxSize", |it| it.integer(0..=i32::MAX.into())),
-            token: (fields.dialect() == Dialect::File).then(|| read_token(fields)).flatten(),
+                .get_with("OutputMaxSize", |field| field.integer(0..=i32::MAX.into())),
+            token: if is_file { read_token(fields) } else { None },
             ..Self::default()
         }
     }
@@ -267,7 +279,9 @@ impl RawCheck {
 
     /// Validates a check without requiring a name.
     pub(super) fn into_definition(self) -> Result<CheckDefinition, DefinitionError> {
-        let reap_after = Some(self.deregister_after).filter(|after| !after.is_zero());
+        // Zero stands for a missing field.
+        let reap_after = (!self.deregister_after.is_zero()).then_some(self.deregister_after);
+        let max_output_bytes = (self.max_output_bytes > 0).then_some(self.max_output_bytes);
         Ok(CheckDefinition {
             service_id: parse_non_empty(&self.service_id)?,
             status: parse_non_empty(&self.status)
@@ -284,16 +298,17 @@ impl RawCheck {
             success_before_passing: self.success_before_passing,
             failures_before_warning: self.failures_before_warning,
             failures_before_critical: self.failures_before_critical,
-            max_output_bytes: Some(self.max_output_bytes).filter(|bytes| *bytes > 0),
+            max_output_bytes,
             token: self.token,
         })
     }
 }
 
 fn read_settings(fields: &mut Fields<'_>) -> CheckSettings {
-    let (args, script_args): (Vec<_>, _) = (fields.get("Args"), fields.get("ScriptArgs"));
-    let (h2ping, h2ping_use_tls): (String, Option<_>) =
-        (fields.get("H2PING"), fields.get("H2PingUseTLS"));
+    let args: Vec<_> = fields.get("Args");
+    let script_args = fields.get("ScriptArgs");
+    let h2ping: String = fields.get("H2PING");
+    let h2ping_use_tls: Option<bool> = fields.get("H2PingUseTLS");
     CheckSettings {
         // `ScriptArgs` is the fallback for `Args`.
         args: if args.is_empty() { script_args } else { args },
@@ -334,28 +349,46 @@ impl CheckDefinition {
         let CheckKind::Http(_, http) = &self.kind else {
             return Ok(());
         };
-        // A URL that is just a path refers to the service's own address and port.
         let url = http.url.trim_start();
-        let scheme = url.split_once(':').map(|(scheme, _)| scheme);
-        let is_http = |scheme: &str| matches!(&*scheme.to_ascii_lowercase(), "http" | "https");
-        if url.starts_with('/') || scheme.is_some_and(is_http) {
+        // A URL that is just a path refers to the service's own address and port.
+        if url.starts_with('/') || has_http_scheme(url) {
             return Ok(());
         }
-        // Suggest the same URL with `http://`, replacing any other scheme.
-        let (_, without_scheme) = url.split_once("://").unwrap_or(("", url));
-        // The error is logged, so leave out the credentials and the query.
-        let (host, path) =
-            without_scheme.split_at(without_scheme.find('/').unwrap_or(without_scheme.len()));
-        // After a mistyped scheme, or with a slash in the password, the credentials look like a path.
-        if path.contains('@') && !host.contains('@') {
-            let example = "http://host:8080/health".to_owned();
-            return Err(DefinitionError::Url { example });
-        }
-        let (_, host) = host.rsplit_once('@').unwrap_or(("", host));
-        let mut example = format!("http://{host}{path}");
-        example.truncate(example.find(['?', '#']).unwrap_or(example.len()));
-        Err(DefinitionError::Url { example })
+        Err(DefinitionError::Url { example: suggest_url(url) })
     }
+}
+
+fn has_http_scheme(url: &str) -> bool {
+    let Some((scheme, _)) = url.split_once(':') else {
+        return false;
+    };
+    scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
+}
+
+/// Returns `url` with `http://` in place of any other scheme. The result is logged, so it omits the
+/// credentials, the query and the fragment.
+fn suggest_url(url: &str) -> String {
+    let without_scheme = match url.split_once("://") {
+        Some((_scheme, rest)) => rest,
+        None => url,
+    };
+    let path_start = without_scheme.find('/').unwrap_or(without_scheme.len());
+    let (authority, path) = without_scheme.split_at(path_start);
+
+    // After a mistyped scheme, or with a slash in the password, the credentials look like a path.
+    if path.contains('@') && !authority.contains('@') {
+        return "http://host:8080/health".to_owned();
+    }
+    let host = match authority.rsplit_once('@') {
+        Some((_credentials, host)) => host,
+        None => authority,
+    };
+
+    let mut suggestion = format!("http://{host}{path}");
+    if let Some(query_start) = suggestion.find(['?', '#']) {
+        suggestion.truncate(query_start);
+    }
+    suggestion
 }
 
 #[cfg(any(test, feature = "test-support"))]

@@ -87,11 +87,14 @@ mod tests {
         pending.add_service("a".parse().unwrap());
         pending.add_check("b".parse().unwrap());
         assert!(!pending.needs_full_sync);
+
         pending.add_check("c".parse().unwrap());
         assert!(pending.needs_full_sync);
         assert_eq!(pending.len(), 0);
+
         let taken = pending.take();
         assert!(!pending.needs_full_sync);
+
         pending.merge(taken);
         assert!(pending.needs_full_sync);
     }

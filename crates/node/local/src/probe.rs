@@ -53,39 +53,45 @@ impl AliasProbe {
                 _ => return unknown_service(self.shared.node_name.as_str(), service),
             }
         };
-        let others = checks.into_iter().filter(|local| {
+
+        let mut aliased_checks = Vec::new();
+        for local in checks {
             // Skip this check itself and node-level alias checks (those without a service).
             // Otherwise they would keep each other stuck in their current status.
             let is_alias = matches!(local.definition.kind, CheckKind::Alias { .. });
-            local.check.id != self.id && !(is_alias && local.check.service_id.is_none())
-        });
-        let visible = others.map(|local| {
+            let is_node_alias = is_alias && local.check.service_id.is_none();
+            if local.check.id == self.id || is_node_alias {
+                continue;
+            }
+
             let needed = match &local.service_name {
-                Some(service) => Resource::Service.read(service.as_str()),
+                Some(name) => Resource::Service.read(name.as_str()),
                 None => Resource::Node.read(self.shared.node_name.as_str()),
             };
+            let may_read = permissions.is_some_and(|permissions| permissions.allows(needed));
             let mut check = aliased(&local.check);
-            if !permissions.is_some_and(|it| it.allows(needed)) {
+            if !may_read {
                 check.output = "".into();
             }
-            check
-        });
-        AliasTarget::Known(visible.collect())
+            aliased_checks.push(check);
+        }
+        AliasTarget::Known(aliased_checks)
     }
 
     async fn look_up_remote(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
-        let unknown = |what: String| Ok(AliasTarget::Unknown(what));
         let Ok(name) = node.parse::<NodeName>() else {
-            return unknown(format!("{node:?} is not a valid node name"));
+            return Ok(AliasTarget::Unknown(format!("{node:?} is not a valid node name")));
         };
+
         // A stale read lets any server answer, so aliases keep working without a leader.
         let context = RequestContext { consistency: Consistency::Stale, ..self.context() };
         let subset = CatalogSubset::Checks(&name);
-        let state = self.api.fetch_catalog(&context, subset).await;
-        let state = state.map_err(|error| error.to_string())?;
+        let state =
+            self.api.fetch_catalog(&context, subset).await.map_err(|error| error.to_string())?;
         let Some(entry) = state.catalog.node(&name) else {
-            return unknown(format!("Node {node} is not in the catalog"));
+            return Ok(AliasTarget::Unknown(format!("Node {node} is not in the catalog")));
         };
+
         let node_checks = entry.node_checks();
         if service.is_empty() {
             return Ok(known_target(node_checks.map(|entry| &entry.check)));

@@ -25,7 +25,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before a failed call is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A call to the servers has failed for good. It may have been applied.
+/// A call to the servers has failed and is not retried. It may have been applied.
 #[derive(Debug, thiserror::Error)]
 enum CallError {
     #[error(transparent)]
@@ -76,6 +76,7 @@ impl RestartReporter {
         }
     }
 
+    /// Ends the grace period that would last `until` this time.
     async fn end(self, until: Timestamp) {
         let end = || self.api.end_restart(&self.node, self.id, until);
         match retry(RESTART_GRACE, end).await {
@@ -89,7 +90,7 @@ impl RestartReporter {
     }
 }
 
-/// Reads and removes the file.
+/// Reads the end of the grace period from the file, and removes the file.
 fn take_file(path: &Path) -> Option<Timestamp> {
     let text = std::fs::read_to_string(path).ok()?;
     // If the file stays, the next start merely ends the same grace period again.

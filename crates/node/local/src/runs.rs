@@ -74,6 +74,7 @@ impl RunDispatcher {
             // Take the permit that both classes share only once there is a job, or an idle class
             // would hold one.
             let permits = (class_permit, acquire_permit(&all_permits).await);
+
             // Create the guard before spawning, so that the run is recorded even if the task never
             // starts.
             let guard = RunGuard::new(&self, &job);
@@ -105,27 +106,29 @@ impl RunDispatcher {
         service: &Service,
     ) -> Option<CheckKind> {
         let node = self.shared.node.load();
-        let address = Some(&service.address).filter(|address| !address.is_none());
-        let address = address.unwrap_or(&node.address).to_string();
-        definition.kind.resolve_path(&address, service.port)
+        let address = if service.address.is_none() { &node.address } else { &service.address };
+        definition.kind.resolve_path(&address.to_string(), service.port)
     }
 
     async fn execute(&self, job: RunJob, mut guard: RunGuard) {
         let delay = clock::now().saturating_duration_since(job.run.due);
         self.metrics.start_delay.observe(delay.as_secs_f64());
-        let probe =
-            AliasProbe { shared: Arc::clone(&self.shared), api: self.api.clone(), id: job.run.id };
+
         let service_id = job.definition.service_id.as_ref();
         let service = service_id.and_then(|id| self.shared.published.load().service(id).cloned());
-        let service = service.as_deref();
-        let resolved = service.and_then(|it| self.resolve_against_service(&job.definition, it));
+        let resolved = service
+            .as_deref()
+            .and_then(|service| self.resolve_against_service(&job.definition, service));
         let kind = resolved.as_ref().unwrap_or(&job.definition.kind);
         let origin = if job.is_from_file {
             CheckOrigin::File
         } else {
-            let service_address = service.map(|service| &service.address);
+            let service_address = service.as_deref().map(|service| &service.address);
             CheckOrigin::Api { service_address }
         };
+
+        let probe =
+            AliasProbe { shared: Arc::clone(&self.shared), api: self.api.clone(), id: job.run.id };
         let run = self.runner.run(kind, origin, job.max_output_bytes, &probe);
         // If the check is removed or redefined meanwhile, abandon the run.
         let report = tokio::select! {
@@ -170,9 +173,11 @@ impl Drop for RunGuard {
     fn drop(&mut self) {
         self.metrics.in_flight.dec();
         let report = self.report.take();
-        let result = report.as_ref().map_or("abandoned", |it| it.status.as_str());
+        let result = match &report {
+            Some(report) => report.status.as_str(),
+            None => "abandoned",
+        };
         self.metrics.runs.with([self.kind, result]).inc();
-        let (id, number) = (&self.id, self.number);
-        self.shared.change(|core, now| core.finish_run(now, id, number, report));
+        self.shared.change(|core, now| core.finish_run(now, &self.id, self.number, report));
     }
 }

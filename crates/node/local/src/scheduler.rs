@@ -53,6 +53,7 @@ pub(super) struct RunJob {
 ///
 /// **Invariant**: a queue accepts no run while it is as long as the limit on checks. The run is then
 /// skipped until the check is next due.
+///
 /// **Invariant**: the runs of one service take at most its share of a class's limit.
 #[derive(Debug)]
 pub(super) struct RunQueue {
@@ -87,7 +88,7 @@ struct ClassQueue {
 /// The runs of one service in one class.
 #[derive(Debug, Default)]
 struct Share {
-    /// The number of runs that are ready or in flight.
+    /// The number of runs that are ready or in flight. Each holds one of the service's slots.
     admitted: usize,
     /// The runs that wait for one of those to end, by run number.
     deferred: BTreeMap<u64, CheckId>,
@@ -116,7 +117,7 @@ impl ClassQueue {
         self.ready.push_back((id, run.number));
     }
 
-    /// Passes the place of a run that has ended or was cancelled to the next run of its service.
+    /// Passes the slot of a run that has ended or was cancelled to the next run of its service.
     fn release(&mut self, run: &Run) {
         let Some(service) = &run.service else {
             return;
@@ -124,7 +125,8 @@ impl ClassQueue {
         let Some(share) = self.shares.get_mut(service) else {
             return;
         };
-        // A deferred run had no place.
+
+        // A deferred run holds no slot.
         if share.deferred.remove(&run.number).is_some() {
             return;
         }
@@ -161,8 +163,9 @@ impl RunQueue {
         if self.queue(class).ready.len() >= self.max_len {
             return false;
         }
-        // An earlier run must give up its place.
+        // An earlier run must give up its slot.
         self.cancel(id);
+
         self.last_number += 1;
         let run =
             Run { number: self.last_number, due, class, service: service.cloned(), started: None };
@@ -248,7 +251,7 @@ mod tests {
         assert!(queue.push(&id("w"), Some(&web), RunClass::Light, clock::now()));
         assert_eq!(start_all(&mut queue), ["a", "b", "w"]);
 
-        // Neither a deferred run nor that of another service frees a place.
+        // Neither a deferred run nor that of another service frees a slot.
         queue.cancel(&id("c"));
         queue.cancel(&id("w"));
         assert!(!queue.has_queued(RunClass::Light));
@@ -270,6 +273,7 @@ mod tests {
             assert!(queue.push(&id(name), None, RunClass::Light, now));
         }
         assert!(queue.push(&id("program"), None, RunClass::Heavy, now));
+
         let mut light = || queue.pop(RunClass::Light).map(|run| run.id.to_string());
         assert_eq!(light().as_deref(), Some("b"));
         assert_eq!(light().as_deref(), Some("a"));
@@ -286,6 +290,7 @@ mod tests {
         queue.push(&id("a"), None, RunClass::Light, now);
         let run = queue.pop(RunClass::Light).unwrap();
         assert!(queue.pop(RunClass::Light).is_none());
+
         queue.cancel(&id("a"));
         assert!(run.stop.is_cancelled());
         assert!(!queue.finish(&id("a"), run.number));

@@ -51,7 +51,7 @@ pub(super) struct Shared {
     /// The generation up to which the catalog has been synced. The core increments its generation
     /// for each change that needs a sync.
     pub(super) synced: watch::Sender<u64>,
-    /// What the servers have refused up to that generation.
+    /// The entries that the servers have refused up to that generation.
     pub(super) refused: Mutex<RefusedEntries>,
     /// The number of changes of a check's status or output that have been persisted.
     pub(super) persisted_states: watch::Sender<u64>,
@@ -66,9 +66,19 @@ pub(super) struct Shared {
     metrics: LocalMetrics,
 }
 
+/// The outcome of [`Shared::change`].
+pub(super) struct Changed<T> {
+    /// What the change returned.
+    pub(super) result: T,
+    /// The generation that `Shared::synced` reaches once the catalog has the change, or `None` if
+    /// there is nothing to sync.
+    pub(super) generation: Option<u64>,
+}
+
 impl Shared {
     pub(super) fn new(config: &Config, metrics: &Metrics) -> Self {
-        let (limits, node_name) = (config.limits.clone(), config.node.name.clone());
+        let limits = config.limits.clone();
+        let node_name = config.node.name.clone();
         let seed = rand::rng().random();
         Self {
             core: Mutex::new(Core::new(limits, config.server, node_name.clone(), seed)),
@@ -108,17 +118,16 @@ impl Shared {
         self.core.lock()
     }
 
-    /// Changes the core and publishes the result. If the catalog must be synced, also returns the
-    /// generation that `synced` will reach once it has been.
-    pub(super) fn change<T>(
-        &self,
-        change: impl FnOnce(&mut Core, Instant) -> T,
-    ) -> (T, Option<u64>) {
+    /// Changes the core, publishes its new state, and wakes the tasks that have work to do.
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Core, Instant) -> T) -> Changed<T> {
         let mut core = self.core();
-        let (old_generation, old_deadline) = (core.generation(), core.next_deadline());
+        let old_generation = core.generation();
+        let old_deadline = core.next_deadline();
+
         let result = change(&mut core, clock::now());
         // Publish under the lock, so that readers see states in the order of the changes.
         self.publish(&mut core);
+
         if core.next_deadline() != old_deadline {
             self.timer_wake.notify_one();
         }
@@ -132,12 +141,13 @@ impl Shared {
         }
         let new_generation = core.generation();
         drop(core);
+
         // An unchanged generation means that there is nothing to sync or to wait for.
         if new_generation == old_generation {
-            return (result, None);
+            return Changed { result, generation: None };
         }
         self.sync_wake.notify_one();
-        (result, Some(new_generation))
+        Changed { result, generation: Some(new_generation) }
     }
 
     /// Returns the signal that wakes the dispatcher of a run class.
@@ -148,7 +158,9 @@ impl Shared {
     /// Makes the core's state visible to readers, and updates the metrics.
     pub(super) fn publish(&self, core: &mut Core) {
         self.metrics.update(core);
-        let (new, old) = (core.state(), self.published.load());
+
+        let new = core.state();
+        let old = self.published.load();
         // The maps are copy-on-write (`imbl`), so comparing pointers is enough to detect a change.
         let services_differ = !new.services.ptr_eq(&old.services);
         if services_differ || !new.checks.ptr_eq(&old.checks) {
@@ -166,7 +178,9 @@ impl Shared {
             tokio::select! {
                 // The deadline has changed; read it again.
                 () = self.timer_wake.notified() => {}
-                () = sleep_until(deadline) => drop(self.change(Core::tick)),
+                () = sleep_until(deadline) => {
+                    self.change(Core::tick);
+                }
             }
         }
     }

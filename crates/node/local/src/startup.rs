@@ -48,21 +48,26 @@ pub fn start_with_storage(
 ) -> Result<Local, StartError> {
     config.validate()?;
     let shared = Arc::new(Shared::new(&config, metrics));
-    let journal_queue = journal.map(|(journal_files, content)| {
+
+    let mut journal_queue = None;
+    if let Some((journal_files, content)) = journal {
         let wall_time = clock::since_epoch();
         shared.change(|core, now| core.restore(now, wall_time, content));
-        JournalWriter::start(Arc::clone(&shared), journal_files, metrics, tasks)
-    });
+        journal_queue =
+            Some(JournalWriter::start(Arc::clone(&shared), journal_files, metrics, tasks));
+    }
+
     let runner = Arc::new(CheckRunner::new(RunnerConfig::default()));
     config.limits.apply_to(&runner);
-    let runs = runs::RunDispatcher {
+    let dispatcher = runs::RunDispatcher {
         shared: Arc::clone(&shared),
         api: api.clone(),
         runner: Arc::clone(&runner),
         tasks: tasks.clone(),
         metrics: runs::CheckRunMetrics::new(metrics),
     };
-    runs.start(&config.limits);
+    dispatcher.start(&config.limits);
+
     let local = Local {
         shared: Arc::clone(&shared),
         runner,
@@ -73,7 +78,8 @@ pub fn start_with_storage(
     if api.access().is_dry_run() {
         tasks.spawn(dry_run::run(Arc::clone(&shared), api.clone()));
     }
-    let sync = sync::Syncer {
+
+    let syncer = sync::Syncer {
         shared: Arc::clone(&shared),
         local: local.clone(),
         api,
@@ -81,8 +87,8 @@ pub fn start_with_storage(
         metrics: sync::SyncMetrics::new(metrics),
     };
     tasks.spawn(async move {
-        sync.shared.wait_until_loaded().await;
-        sync.run().await;
+        syncer.shared.wait_until_loaded().await;
+        syncer.run().await;
     });
     tasks.spawn(async move {
         shared.wait_until_loaded().await;
@@ -97,7 +103,8 @@ pub fn start_with_storage(
 /// # Errors
 /// [`FilesError`] if such an agent would fail to start.
 pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), FilesError> {
-    let (limits, node) = (config.limits.clone(), config.node.name.clone());
+    let limits = config.limits.clone();
+    let node = config.node.name.clone();
     // The last argument seeds the schedule of check runs, which does not matter here.
     let mut core = Core::new(limits.clone(), config.server, node, 0);
     // A check may belong to a service that was registered over HTTP.

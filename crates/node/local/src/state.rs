@@ -101,8 +101,7 @@ impl LocalState {
         let ids_of_node = self.checks_by_service.get(&None);
         let mut ids: Vec<_> = ids_of_service.into_iter().chain(ids_of_node).flatten().collect();
         ids.sort();
-        let checks = ids.into_iter().filter_map(|id| self.checks.get(id));
-        checks.collect()
+        ids.into_iter().filter_map(|id| self.checks.get(id)).collect()
     }
 
     /// Iterates over the node's own checks in ID order.
@@ -131,6 +130,7 @@ impl LocalState {
 
     /// Returns the local check that the catalog has under `id`. See [`catalog_id`].
     pub(super) fn check_for_catalog(&self, id: &CheckId) -> Option<&Arc<LocalCheck>> {
+        // The catalog never has a check under the ID of a drain.
         if id.as_str().starts_with(SERVICE_DRAIN) {
             return None;
         }
@@ -138,7 +138,8 @@ impl LocalState {
             return Some(local);
         }
         let service = id.as_str().strip_prefix(SERVICE_MAINTENANCE)?;
-        self.check(&format!("{SERVICE_DRAIN}{service}").parse().ok()?)
+        let drain_id: CheckId = format!("{SERVICE_DRAIN}{service}").parse().ok()?;
+        self.check(&drain_id)
     }
 
     /// Returns the check that the catalog is to have under `id`.

@@ -17,6 +17,8 @@ const VERSION: u64 = 1;
 /// The length of a hyphenated UUID. Clients derive the blocking-query index of the event list from
 /// the characters of an ID, so no other notation is accepted.
 const ID_CHARACTERS: usize = 36;
+/// An estimate of the encoded size of an event without its payload.
+const TYPICAL_OVERHEAD_BYTES: usize = 128;
 
 /// An event. Empty filters match every agent.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -92,6 +94,7 @@ impl Event {
             version: VERSION,
             time: 0,
         };
+
         if event.name.is_empty() {
             return Err(EventError::Name);
         }
@@ -139,6 +142,7 @@ impl Event {
                 _ => reader.skip()?,
             }
         }
+
         // `try_parse` also accepts other notations of a UUID, from which clients would derive a
         // different blocking-query index.
         if id.len() != ID_CHARACTERS {
@@ -166,24 +170,32 @@ impl Event {
     /// Encodes the event as the payload of a serf user event, with sorted keys and without empty
     /// fields.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(128 + self.payload.len());
         let id = self.id.to_string();
         // The string fields are split into those before and after `p`, the only binary field, so
         // that the keys are written in Consul's order.
-        let before_payload = [("ID", id.as_str()), ("n", &self.name), ("nf", &self.node_filter)];
-        let after_payload = [("sf", &*self.service_filter), ("tf", &*self.tag_filter)];
-        let is_present = |(_, text): &&(&str, &str)| !text.is_empty();
-        let string_count = before_payload.iter().chain(&after_payload).filter(is_present).count();
+        let mut before_payload =
+            vec![("ID", id.as_str()), ("n", self.name.as_str()), ("nf", self.node_filter.as_str())];
+        let mut after_payload =
+            vec![("sf", self.service_filter.as_str()), ("tf", self.tag_filter.as_str())];
+        before_payload.retain(|(_, text)| !text.is_empty());
+        after_payload.retain(|(_, text)| !text.is_empty());
+
+        // The extra field is `v`, which is always written.
+        let mut field_count = before_payload.len() + after_payload.len() + 1;
+        if !self.payload.is_empty() {
+            field_count += 1;
+        }
+
+        let mut out = Vec::with_capacity(TYPICAL_OVERHEAD_BYTES + self.payload.len());
         let mut writer = Writer::new(&mut out);
-        // The extra entry is `v`, which is always written.
-        writer.map(string_count + usize::from(!self.payload.is_empty()) + 1);
-        for (key, text) in before_payload.iter().filter(is_present) {
+        writer.map(field_count);
+        for (key, text) in before_payload {
             writer.key(key).string(text);
         }
         if !self.payload.is_empty() {
             writer.key("p").bytes(&self.payload);
         }
-        for (key, text) in after_payload.iter().filter(is_present) {
+        for (key, text) in after_payload {
             writer.key(key).string(text);
         }
         writer.key("v").unsigned(self.version);
@@ -254,6 +266,7 @@ mod tests {
         let too_long = "user event exceeds configured limit of 512 bytes before encoding";
         assert_eq!(error_message("a", &[0; 600], ["", "", ""]), too_long);
         assert_eq!(error_message("a", b"", [&"[".repeat(600), "", ""]), too_long);
+
         for (filters, which) in
             [(["[", "", ""], "node"), (["", "[", ""], "service"), (["", "a", "["], "tag")]
         {
@@ -261,6 +274,7 @@ mod tests {
             let text = error_message("a", b"", filters);
             assert!(text.starts_with(&expected), "{text}");
         }
+
         // A short expression that exceeds the size limit once it is compiled.
         let huge = r"\pL{1000}";
         assert!(error_message("a", b"", [huge, "", ""]).contains("bytes"));
@@ -283,6 +297,7 @@ mod tests {
         for end in 0..whole.len() {
             assert!(Event::decode(1, &whole[..end]).is_err(), "{end} bytes");
         }
+
         for id in ["", "x", "e036def22710317b03cee525727c5be1", "urn:uuid:e036def2"] {
             let mut out = Vec::new();
             let mut writer = Writer::new(&mut out);
@@ -301,6 +316,7 @@ mod tests {
         writer.nil();
         writer.key("ID").string("e036def2-2710-317b-03ce-e525727c5be1");
         writer.key("n").string("deploy");
+
         assert_eq!(Event::decode(1, &out).unwrap().name, "deploy");
     }
 

@@ -39,7 +39,9 @@ impl Filters {
         node: &str,
         mut services: impl Iterator<Item = &'a Service>,
     ) -> bool {
-        if !matches(self.node.as_ref(), node) {
+        if let Some(node_filter) = &self.node
+            && !node_filter.is_match(node)
+        {
             return false;
         }
         let Some(service_filter) = &self.service else {
@@ -47,11 +49,18 @@ impl Filters {
         };
         services.any(|service| {
             // Users expect the name to match, but Consul agents match the ID, so accept both.
-            let names = [service.name.as_str(), service.id.as_str()];
-            let mut tags = service.tags.iter();
-            names.iter().any(|name| service_filter.is_match(name))
-                && (self.tag.is_none() || tags.any(|tag| matches(self.tag.as_ref(), tag)))
+            let is_named = service_filter.is_match(service.name.as_str())
+                || service_filter.is_match(service.id.as_str());
+            is_named && self.matches_tags(service)
         })
+    }
+
+    /// Returns whether one of the service's tags matches, or there is no tag filter.
+    fn matches_tags(&self, service: &Service) -> bool {
+        let Some(tag_filter) = &self.tag else {
+            return true;
+        };
+        service.tags.iter().any(|tag| tag_filter.is_match(tag))
     }
 }
 
@@ -59,12 +68,8 @@ fn compile(which: &'static str, filter: &str) -> Result<Option<Pattern>, FilterE
     if filter.is_empty() {
         return Ok(None);
     }
-    let compiled = Pattern::new(filter).map(Some);
-    compiled.map_err(|source| FilterError { which, source })
-}
-
-fn matches(filter: Option<&Pattern>, text: &str) -> bool {
-    filter.is_none_or(|pattern| pattern.is_match(text))
+    let pattern = Pattern::new(filter).map_err(|source| FilterError { which, source })?;
+    Ok(Some(pattern))
 }
 
 #[cfg(test)]

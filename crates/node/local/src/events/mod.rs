@@ -75,24 +75,27 @@ async fn receive_loop(
     executions: broadcast::Sender<Arc<Event>>,
 ) {
     loop {
-        let received = incoming.recv().await;
-        match received.map(|user_event| accept(&user_event, &local)) {
-            // There are no subscribers if remote execution is disabled.
-            Ok(Some(event)) if event.name == REMOTE_EXEC_EVENT => {
-                drop(executions.send(event.into()));
-            }
-            Ok(Some(event)) => {
-                recent_sender.send_modify(|recent| *recent = push_bounded(recent, event));
-            }
-            Ok(None) => {}
+        let user_event = match incoming.recv().await {
+            Ok(user_event) => user_event,
             // The broadcast channel is bounded, and events are best effort.
             Err(RecvError::Lagged(missed)) => {
                 tracing::warn!(
                     missed,
                     "dropped events that arrived faster than they could be processed"
                 );
+                continue;
             }
             Err(RecvError::Closed) => return,
+        };
+        let Some(event) = accept(&user_event, &local) else {
+            continue;
+        };
+
+        if event.name == REMOTE_EXEC_EVENT {
+            // There are no subscribers if remote execution is disabled.
+            drop(executions.send(event.into()));
+        } else {
+            recent_sender.send_modify(|recent| *recent = push_bounded(recent, event));
         }
     }
 }
@@ -113,13 +116,26 @@ fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
 /// Returns `None` for an invalid event, and for one of Consul's internal events.
 fn decode(user_event: &UserEvent) -> Option<(Event, Filters)> {
     let name = user_event.name.strip_prefix(EVENT_PREFIX)?;
-    Event::decode(user_event.time, &user_event.payload)
-        .and_then(|event| event.filters().map(|filters| (event, filters)).map_err(Into::into))
-        // This is logged only at debug level, since any member of the pool can send invalid events.
-        .inspect_err(|error| tracing::debug!(name, "ignoring an invalid event: {error}"))
-        .ok()
-        // A server authorizes the outer name, so the payload must not claim another.
-        .filter(|(event, _)| event.name == name)
+    let (event, filters) = match decode_payload(user_event) {
+        Ok(decoded) => decoded,
+        Err(error) => {
+            // Any member of the pool can send invalid events, so log them only at debug level.
+            tracing::debug!(name, "ignoring an invalid event: {error}");
+            return None;
+        }
+    };
+    // A server authorizes the outer name, so the payload must not claim another.
+    if event.name != name {
+        return None;
+    }
+    Some((event, filters))
+}
+
+/// Decodes the event in the payload, and compiles its filters.
+fn decode_payload(user_event: &UserEvent) -> Result<(Event, Filters), ReceiveError> {
+    let event = Event::decode(user_event.time, &user_event.payload)?;
+    let filters = event.filters()?;
+    Ok((event, filters))
 }
 
 /// Returns `recent` with `event` appended, evicting the oldest if it is full.
@@ -155,6 +171,7 @@ mod tests {
             let event = Event::new(&number.to_string(), &[], "", "", "").unwrap();
             recent = push_bounded(&recent, event);
         }
+
         let names: Vec<&str> = recent.iter().map(|event| event.name.as_str()).collect();
         let expected: Vec<String> =
             (3..MAX_RECENT_EVENTS + 3).map(|number| number.to_string()).collect();

@@ -29,6 +29,13 @@ use super::{Core, ServiceMaintenance, is_removed_by_registration};
 /// they could not read a new record type.
 const EXPIRING_DRAIN: &str = "Expiring Service Drain";
 
+/// The check states that have changed since they were last taken for a write.
+pub(crate) struct UnsavedStates {
+    pub(crate) records: Vec<Record>,
+    /// The number of check state changes since startup, including these.
+    pub(crate) change_count: u64,
+}
+
 impl Registrations {
     /// Describes each service and check that the agent `node` would skip when it restores them.
     pub fn refusals(&self, limits: Limits, is_server: bool, node: NodeName) -> Vec<String> {
@@ -179,12 +186,11 @@ impl Core {
         services.chain(checks).collect()
     }
 
-    /// Takes the check states that changed since the last call. Also returns the number of check
-    /// state changes since startup.
-    pub(crate) fn take_states(&mut self, now: Instant, wall_time: Duration) -> (Vec<Record>, u64) {
+    /// Takes the check states that changed since the last call.
+    pub(crate) fn take_states(&mut self, now: Instant, wall_time: Duration) -> UnsavedStates {
         let ids = std::mem::take(&mut self.unsaved.states);
-        let states = ids.iter().map(|id| self.state_record(id, now, wall_time));
-        (states.collect(), self.unsaved.state_changes)
+        let records = ids.iter().map(|id| self.state_record(id, now, wall_time)).collect();
+        UnsavedStates { records, change_count: self.unsaved.state_changes }
     }
 
     /// Returns the number of check state changes since startup.

@@ -213,10 +213,9 @@ fn planned_records_match_applied_state() {
     core.deregister_service(now, &web).unwrap();
     core.reconcile_written(&plan);
     assert!(core.take_registrations().is_empty());
-    let (states, _) = core.take_states(now, WALL);
-    let removals = states.iter();
-    assert!(removals.clone().count() > 0);
-    assert!(removals.clone().all(|record| matches!(record, Record::RemoveState(_))));
+    let states = core.take_states(now, WALL).records;
+    assert!(!states.is_empty());
+    assert!(states.iter().all(|record| matches!(record, Record::RemoveState(_))));
 }
 
 #[test]
