@@ -1,4 +1,4 @@
-//! The ACL tokens that are kept for services and checks.
+//! The ACL tokens that the agent stores for services and checks.
 
 use std::collections::BTreeMap;
 

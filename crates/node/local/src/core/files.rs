@@ -26,20 +26,49 @@ use super::{Core, Limits, log};
 /// A validated set of files, ready to apply.
 #[derive(Debug, Default)]
 struct Plan {
-    /// The token of each service.
-    tokens: BTreeMap<ServiceId, Option<TokenSecret>>,
-    services: BTreeMap<ServiceId, (Arc<Service>, Checks)>,
+    services: BTreeMap<ServiceId, PlannedService>,
+    /// The standalone checks.
     checks: Checks,
     /// Existing checks that must move (be renamed) to another ID, because two services request the
     /// same check ID.
     moves: Vec<CheckMove>,
 }
 
+/// A validated service from a file.
+#[derive(Debug)]
+struct PlannedService {
+    service: Arc<Service>,
+    /// The checks that are nested in its definition.
+    checks: Checks,
+    token: Option<TokenSecret>,
+}
+
+/// A validated standalone check that has not been assigned its final ID yet.
+struct RequestedCheck<'a> {
+    /// File and line, for messages.
+    location: &'a str,
+    /// The ID that the check requests.
+    id: CheckId,
+    definition: CheckDefinition,
+}
+
 impl Plan {
     /// Iterates over the nested and the standalone checks. An ID may occur more than once.
     fn all_checks(&self) -> impl Iterator<Item = (&CheckId, &CheckDefinition)> {
-        let nested = self.services.values().flat_map(|(_, checks)| checks);
+        let nested = self.services.values().flat_map(|planned| &planned.checks);
         nested.chain(&self.checks)
+    }
+
+    /// Returns the entries that the files own once the plan is applied. `defined_ids` are the IDs
+    /// of all its checks.
+    fn file_entries(&self, defined_ids: &BTreeSet<CheckId>) -> FileEntries {
+        let mut services = BTreeMap::new();
+        for (id, planned) in &self.services {
+            services.insert(id.clone(), Arc::clone(&planned.service));
+        }
+        let standalone_checks: BTreeSet<CheckId> = self.checks.keys().cloned().collect();
+        let nested_checks = defined_ids.difference(&standalone_checks).cloned().collect();
+        FileEntries { services, nested_checks, standalone_checks }
     }
 }
 
@@ -54,8 +83,14 @@ impl Core {
     ) -> Result<(), FilesError> {
         // Validate against the new limits, and restore the old ones on failure.
         let old_limits = std::mem::replace(&mut self.limits, limits);
-        let plan = self.plan(definitions);
-        let plan = plan.inspect_err(|_| self.limits.clone_from(&old_limits))?;
+        let plan = match self.plan(definitions) {
+            Ok(plan) => plan,
+            Err(error) => {
+                self.limits = old_limits;
+                return Err(error);
+            }
+        };
+
         if old_limits.max_output_bytes != self.limits.max_output_bytes {
             self.limit_outputs(now);
         }
@@ -75,91 +110,105 @@ impl Core {
     fn plan(&self, definitions: &FileDefinitions) -> Result<Plan, FilesError> {
         let mut plan = Plan::default();
         for located in &definitions.services {
-            let (location, definition) = (&located.location, &located.definition);
-            let (service, checks) = with_location(location, self.prepare_service(definition))?;
-            let id = service.id.clone();
+            let location = &located.location;
+            let planned = with_location(location, self.prepare_service(&located.definition))?;
+            let id = planned.service.id.clone();
             // Remove first, or the map would keep the earlier spelling of the ID.
             if plan.services.remove(&id).is_some() {
                 tracing::warn!(service = %id, "{location}: this service is defined more than once, using the last definition");
             }
-            plan.tokens.insert(id.clone(), definition.token.clone());
-            plan.services.insert(id, (Arc::new(service), checks));
+            plan.services.insert(id, planned);
         }
+
         // The services were planned first, because standalone checks may refer to them.
         let mut standalone = Vec::with_capacity(definitions.checks.len());
         for located in &definitions.checks {
             let prepared = self.prepare_check(&located.definition, &plan);
-            let (id, check) = with_location(&located.location, prepared)?;
-            standalone.push((&*located.location, id, check));
+            let (id, definition) = with_location(&located.location, prepared)?;
+            standalone.push(RequestedCheck { location: &located.location, id, definition });
         }
+
         self.assign_ids(&mut plan, standalone)?;
+        plan.moves = self.plan_file_moves(&plan)?;
         self.check_limits(&plan)?;
         Ok(plan)
     }
 
     /// Assigns a unique ID to each check of the files, and adds the standalone checks to the plan.
-    /// Each standalone check is given as (file location, requested ID, definition).
     fn assign_ids(
         &self,
         plan: &mut Plan,
-        standalone: Vec<(&str, CheckId, CheckDefinition)>,
+        standalone: Vec<RequestedCheck<'_>>,
     ) -> Result<(), FilesError> {
         // Collect all requests before assigning, so that a generated ID never takes one that is
         // requested later.
         let mut allocator = CheckIdAllocator::default();
-        for (service, (_, checks)) in &plan.services {
-            for id in checks.keys() {
+        for (service, planned) in &plan.services {
+            for id in planned.checks.keys() {
                 allocator.request(id, Some(service));
             }
         }
-        for (_, id, check) in &standalone {
-            allocator.request(id, check.service_id.as_ref());
+        for check in &standalone {
+            allocator.request(&check.id, check.definition.service_id.as_ref());
         }
-        for (service, (_, checks)) in &mut plan.services {
-            let requested = std::mem::take(checks).into_iter();
-            let assigned = requested.map(|(id, check)| allocator.assign(self, service, id, check));
-            let assigned: Result<Checks, _> = assigned.collect();
-            let assigned = assigned.map_err(RegisterError::Id);
-            *checks = with_location(&format!("service {service}"), assigned)?;
+
+        for (service, planned) in &mut plan.services {
+            let location = format!("service {service}");
+            for (requested, mut definition) in std::mem::take(&mut planned.checks) {
+                let assigned = allocator.assign(self, service, requested, &mut definition);
+                let id = with_location(&location, assigned.map_err(RegisterError::Id))?;
+                planned.checks.insert(id, definition);
+            }
         }
-        for (location, mut id, mut check) in standalone {
-            if let Some(service) = check.service_id.clone() {
-                let assigned = allocator.assign(self, &service, id, check);
-                (id, check) = with_location(location, assigned.map_err(RegisterError::Id))?;
+
+        for RequestedCheck { location, mut id, mut definition } in standalone {
+            // A node check always gets the ID that it requests.
+            if let Some(service) = definition.service_id.clone() {
+                let assigned = allocator.assign(self, &service, id, &mut definition);
+                id = with_location(location, assigned.map_err(RegisterError::Id))?;
             }
             if plan.checks.remove(&id).is_some() {
                 tracing::warn!(check = %id, "{location}: this check is defined more than once, using the last definition");
             }
-            plan.checks.insert(id, check);
-        }
-        // An existing check that came from the files moves only if the move gives it back the ID
-        // that it requested. `definition.id` holds that ID while the check has a different one.
-        let should_move = |check_move: &CheckMove| {
-            let local = self.state.check(&check_move.from);
-            let regains_id =
-                local.is_some_and(|local| local.definition.id.as_ref() == Some(&check_move.to));
-            regains_id || !self.files.defines_check(&check_move.from)
-        };
-        let nested = plan.services.values().map(|(_, checks)| checks);
-        for checks in nested.chain([&plan.checks]) {
-            let planned =
-                with_location("checks", self.plan_moves(checks).map_err(RegisterError::Id))?;
-            plan.moves.extend(planned.into_iter().filter(should_move));
+            plan.checks.insert(id, definition);
         }
         Ok(())
+    }
+
+    /// Returns the moves of existing checks that must precede adding the checks of `plan`.
+    fn plan_file_moves(&self, plan: &Plan) -> Result<Vec<CheckMove>, FilesError> {
+        let mut moves = Vec::new();
+        let nested = plan.services.values().map(|planned| &planned.checks);
+        for checks in nested.chain([&plan.checks]) {
+            let candidates =
+                with_location("checks", self.plan_moves(checks).map_err(RegisterError::Id))?;
+            moves.extend(candidates.into_iter().filter(|check_move| self.may_move(check_move)));
+        }
+        Ok(moves)
+    }
+
+    /// Returns whether a load may move an existing check. One that came from the files moves only
+    /// if that gives it back the ID that it requested.
+    fn may_move(&self, check_move: &CheckMove) -> bool {
+        if !self.files.defines_check(&check_move.from) {
+            return true;
+        }
+        // `definition.id` holds the requested ID while the check has a different one.
+        let existing = self.state.check(&check_move.from);
+        existing.is_some_and(|local| local.definition.id.as_ref() == Some(&check_move.to))
     }
 
     fn prepare_service(
         &self,
         definition: &ServiceDefinition,
-    ) -> Result<(Service, Checks), RegisterError> {
+    ) -> Result<PlannedService, RegisterError> {
         let (mut service, checks) = definition::assign_check_ids(definition.clone())?;
         self.validate_service(&service)?;
         for (id, check) in &checks {
             self.validate_file_check(id, check)?;
         }
         definition::add_tagged_addresses(&mut service);
-        Ok((service, checks))
+        Ok(PlannedService { service: Arc::new(service), checks, token: definition.token.clone() })
     }
 
     fn prepare_check(
@@ -196,16 +245,19 @@ impl Core {
 
     /// Returns whether a service exists and was registered over HTTP.
     fn is_registered_over_http(&self, id: &ServiceId) -> bool {
-        self.state.service(id).is_some() && !self.files.services.contains_key(id)
+        self.state.service(id).is_some() && !self.files.defines_service(id)
     }
 
+    /// Enforces the maximum numbers of services and checks on the state after the load: the new
+    /// files, plus the HTTP registrations that survive it.
     fn check_limits(&self, plan: &Plan) -> Result<(), FilesError> {
-        // Count the state after the load: the new files plus the HTTP registrations that survive
-        // it.
-        let http_services = self.state.services.keys();
-        let http_services = http_services
+        let http_services = self
+            .state
+            .services
+            .keys()
             .filter(|id| self.is_registered_over_http(id) && !plan.services.contains_key(*id));
         let service_count = plan.services.len() + http_services.count();
+
         let defined_ids: BTreeSet<&CheckId> = plan.all_checks().map(|(id, _)| id).collect();
         let retained = self.state.checks().filter(|local| {
             let id = &local.check.id;
@@ -216,6 +268,7 @@ impl Core {
             !from_files && !loses_service && !defined_ids.contains(id)
         });
         let check_count = defined_ids.len() + retained.count();
+
         let limits = &self.limits;
         for (what, count, limit) in [
             ("services", service_count, limits.max_services),
@@ -233,27 +286,11 @@ impl Core {
             self.move_check(now, check_move);
         }
         let defined_ids: BTreeSet<CheckId> = plan.all_checks().map(|(id, _)| id.clone()).collect();
-        // `check.id` holds the ID that the check requested, and is set only if the check got a
-        // different one. The result that was saved under the requested ID before a restart may
-        // belong to another service's check, so discard it. The exception is a result whose own
-        // check is in the journal and still waits for its service, provided that no check of the
-        // files has that ID.
-        for id in plan.all_checks().filter_map(|(_, check)| check.id.as_ref()) {
-            if defined_ids.contains(id) || !self.unsaved.is_waiting(id) {
-                drop(self.unsaved.take_saved_report(id));
-            }
-        }
-        let services = plan.services.iter();
-        let services = services.map(|(id, (service, _))| (id.clone(), Arc::clone(service)));
-        let standalone_checks: BTreeSet<CheckId> = plan.checks.keys().cloned().collect();
-        let files = FileEntries {
-            services: services.collect(),
-            nested_checks: defined_ids.difference(&standalone_checks).cloned().collect(),
-            standalone_checks,
-        };
+        self.discard_ambiguous_reports(&plan, &defined_ids);
+
         // Replace `self.files` before removing or adding anything, because check types and journal
         // records depend on it.
-        let old_files = std::mem::replace(&mut self.files, files);
+        let old_files = std::mem::replace(&mut self.files, plan.file_entries(&defined_ids));
         // The files now own these entries, so the journal must drop any HTTP registration of them.
         for id in plan.services.keys() {
             self.unsaved.mark_service(id);
@@ -261,6 +298,7 @@ impl Core {
         for id in &defined_ids {
             self.unsaved.mark_check(id);
         }
+
         for id in old_files.services.keys() {
             if !plan.services.contains_key(id) {
                 // An error means that it has already been deregistered over HTTP.
@@ -273,19 +311,36 @@ impl Core {
                 drop(self.deregister_check(now, id));
             }
         }
-        for (id, (service, mut checks)) in plan.services {
+
+        for (id, PlannedService { service, mut checks, token }) in plan.services {
             // A standalone check overrides a nested one with the same ID.
-            checks.retain(|check, _| !plan.checks.contains_key(check));
-            // A new token may be what a service that could not be synced was waiting for.
-            let has_new_token =
-                self.set_service_token(&id, plan.tokens.get(&id).cloned().flatten());
+            checks.retain(|check_id, _| !plan.checks.contains_key(check_id));
+            // A new token counts as a change, because it may allow a sync that was refused.
+            let has_new_token = self.set_service_token(&id, token);
             let is_unchanged = !has_new_token && old_files.services.get(&id) == Some(&service);
             self.put_service(now, service, checks, is_unchanged);
         }
         for (id, check) in plan.checks {
-            let service = check.service_id.as_ref();
-            let service = service.and_then(|service| self.state.service(service).cloned());
+            let service_id = check.service_id.as_ref();
+            let service = service_id.and_then(|service_id| self.state.service(service_id)).cloned();
             self.put_check_if_changed(now, id, check, service.as_ref());
+        }
+    }
+
+    /// Discards the results that were saved before a restart under an ID that a check of `plan`
+    /// requested but did not get. Such a result may belong to another service's check.
+    fn discard_ambiguous_reports(&mut self, plan: &Plan, defined_ids: &BTreeSet<CheckId>) {
+        for (_, check) in plan.all_checks() {
+            // This ID is set only if the check got a different one.
+            let Some(requested) = &check.id else {
+                continue;
+            };
+            // A check from the journal that still waits for its service keeps its result, unless a
+            // check of the files has its ID.
+            if self.unsaved.is_waiting(requested) && !defined_ids.contains(requested) {
+                continue;
+            }
+            drop(self.unsaved.take_saved_report(requested));
         }
     }
 

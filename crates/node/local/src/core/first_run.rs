@@ -11,6 +11,7 @@ const FIRST_RUN_SPACING: Duration = Duration::from_millis(20);
 /// most 50 such runs per second, since there may be thousands of new checks at startup.
 #[derive(Debug, Default)]
 pub(super) struct FirstRunLimiter {
+    /// The earliest time for the next early run.
     next: Option<Instant>,
 }
 
@@ -18,10 +19,14 @@ impl FirstRunLimiter {
     /// Reserves a time for the early run of a new check. Returns `None` if that time would not
     /// precede `scheduled`, the check's first regular run.
     pub(super) fn reserve(&mut self, now: Instant, scheduled: Instant) -> Option<Instant> {
-        let at = self.next.map_or(now, |next| next.max(now));
-        (at < scheduled).then(|| {
-            self.next = Some(at + FIRST_RUN_SPACING);
-            at
-        })
+        let start = match self.next {
+            Some(next) => next.max(now),
+            None => now,
+        };
+        if start >= scheduled {
+            return None;
+        }
+        self.next = Some(start + FIRST_RUN_SPACING);
+        Some(start)
     }
 }

@@ -10,12 +10,14 @@ const MAX_LOGGED_OUTPUT_BYTES: usize = 512;
 /// Logs that `service` was registered, over HTTP or by a file. `replaced` is the service that it
 /// replaces, if any.
 pub(super) fn service_registered(replaced: Option<&Service>, service: &Service) {
-    let (id, name) = (&service.id, service.name.as_str());
+    let name = service.name.as_str();
     if replaced.is_none() {
-        tracing::info!(service = %id, name, "service registered");
+        tracing::info!(service = %service.id, name, "service registered");
     }
+
     // Warn once per name, not on every repeated registration.
-    if replaced.is_some_and(|replaced| replaced.name == service.name) || is_dns_label(name) {
+    let has_same_name = replaced.is_some_and(|replaced| replaced.name == service.name);
+    if has_same_name || is_dns_label(name) {
         return;
     }
     let dns_name = name.replace('_', "-");

@@ -50,8 +50,12 @@ impl ServiceMaintenance {
     }
 }
 
-/// The ID of a maintenance check, and its definition if maintenance is being enabled.
-type MaintenanceCheck = (CheckId, Option<CheckDefinition>);
+/// The check that a change of maintenance adds or removes.
+struct MaintenanceCheck {
+    id: CheckId,
+    /// The definition if maintenance is being enabled, or `None` if it is being disabled.
+    definition: Option<CheckDefinition>,
+}
 
 impl Core {
     /// Returns the records to persist for [`Core::set_node_maintenance`].
@@ -67,7 +71,8 @@ impl Core {
         reason: Option<&str>,
     ) -> Result<Vec<Record>, MaintenanceError> {
         let service = self.require_service(id)?;
-        Ok(self.plan_maintenance(service_maintenance_check(service, kind, reason)?))
+        let check = service_maintenance_check(service, kind, reason)?;
+        Ok(self.plan_maintenance(check))
     }
 
     /// Enables node maintenance with a reason, which may be empty, or disables it with `None`.
@@ -90,35 +95,38 @@ impl Core {
     }
 
     pub(super) fn require_service(&self, id: &ServiceId) -> Result<&Arc<Service>, UnknownService> {
-        let service = self.state.service(id);
-        service.ok_or_else(|| UnknownService { id: id.to_string() })
+        self.state.service(id).ok_or_else(|| UnknownService { id: id.to_string() })
     }
 
     /// Returns the record that enables or disables maintenance, or none if nothing changes.
-    fn plan_maintenance(&self, (id, check): MaintenanceCheck) -> Vec<Record> {
-        match (check, self.state.check(&id).is_some()) {
-            (Some(check), false) => vec![Record::Check(id, Arc::new(check))],
-            (None, true) => vec![Record::RemoveCheck(id)],
-            (Some(_), true) | (None, false) => Vec::new(),
+    fn plan_maintenance(&self, check: MaintenanceCheck) -> Vec<Record> {
+        let MaintenanceCheck { id, definition } = check;
+        let is_enabled = self.state.check(&id).is_some();
+        match definition {
+            Some(definition) if !is_enabled => vec![Record::Check(id, Arc::new(definition))],
+            None if is_enabled => vec![Record::RemoveCheck(id)],
+            _ => Vec::new(),
         }
     }
 
     fn set_maintenance(
         &mut self,
         now: Instant,
-        (id, check): MaintenanceCheck,
+        check: MaintenanceCheck,
         service: Option<&Arc<Service>>,
     ) {
-        match (check, self.state.check(&id).is_some()) {
-            (Some(check), false) => {
-                tracing::info!(check = %id, reason = %check.notes, "maintenance enabled");
-                self.restart_drain_hold(now, &id);
-                self.put_check(now, id, check, service);
-            }
+        let MaintenanceCheck { id, definition } = check;
+        let is_enabled = self.state.check(&id).is_some();
+        match definition {
             // Enabling it again keeps the first reason.
-            (Some(_), true) => self.restart_drain_hold(now, &id),
-            (None, true) => self.end_maintenance(now, id),
-            (None, false) => {}
+            Some(_) if is_enabled => self.restart_drain_hold(now, &id),
+            Some(definition) => {
+                tracing::info!(check = %id, reason = %definition.notes, "maintenance enabled");
+                self.restart_drain_hold(now, &id);
+                self.put_check(now, id, definition, service);
+            }
+            None if is_enabled => self.end_maintenance(now, id),
+            None => {}
         }
     }
 
@@ -135,8 +143,9 @@ impl Core {
         old: Option<&Service>,
         new: &Service,
     ) -> bool {
-        old.is_some_and(|old| old.address == new.address && old.port == new.port)
-            && self.is_drain_held(id)
+        let has_same_endpoint =
+            old.is_some_and(|old| old.address == new.address && old.port == new.port);
+        has_same_endpoint && self.is_drain_held(id)
     }
 
     /// Returns whether the check `id` is a drain whose hold time has not expired yet.
@@ -162,9 +171,9 @@ impl Core {
 
 fn node_maintenance_check(reason: Option<&str>) -> MaintenanceCheck {
     let id = NODE_MAINTENANCE.parse().expect("the ID is valid");
-    let check =
+    let definition =
         reason.map(|reason| maintenance_definition("node", "Node Maintenance Mode", reason));
-    (id, check)
+    MaintenanceCheck { id, definition }
 }
 
 fn service_maintenance_check(
@@ -173,11 +182,11 @@ fn service_maintenance_check(
     reason: Option<&str>,
 ) -> Result<MaintenanceCheck, MaintenanceError> {
     let id = kind.check_id(&service.id)?;
-    let check = reason.map(|reason| CheckDefinition {
+    let definition = reason.map(|reason| CheckDefinition {
         service_id: Some(service.id.clone()),
         ..maintenance_definition("service", kind.check_name(), reason)
     });
-    Ok((id, check))
+    Ok(MaintenanceCheck { id, definition })
 }
 
 /// Returns a maintenance check. `what` is "node" or "service", for the default reason.

@@ -57,6 +57,14 @@ enum Timer {
     DrainHold(CheckId),
 }
 
+/// A validated check that is registered on its own.
+struct StandaloneCheck {
+    /// Holds only this check, by its ID.
+    checks: Checks,
+    /// The service that it belongs to; `None` for a check of the node.
+    service: Option<Arc<Service>>,
+}
+
 /// The local services and checks, and the checks' state machines.
 #[derive(Debug)]
 pub(super) struct Core {
@@ -86,6 +94,7 @@ pub(super) struct Core {
     service_tokens: BTreeMap<ServiceId, TokenSecret>,
     /// The tokens of removed entries whose removal has yet to be synced.
     removed_tokens: EntryTokens,
+    /// The tokens of the callers whose changes have yet to be synced.
     authors: Authors,
 }
 
@@ -142,21 +151,25 @@ impl Core {
         let (mut service, checks) = definition::assign_check_ids(definition)?;
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
+
         // Check IDs are unique per node, so if another service's check has one of these IDs, that
         // check is moved (renamed) to a new ID. Planning the moves is the last step that can fail,
         // so a rejected registration changes nothing.
         for check_move in self.plan_moves(&checks)? {
             self.move_check(now, &check_move);
         }
+
         // From now on the service counts as an HTTP registration, which a reload of the
         // configuration files leaves alone.
         self.files.forget(&service.id, &checks);
         definition::add_tagged_addresses(&mut service);
-        let (id, service) = (service.id.clone(), Arc::new(service));
+        let id = service.id.clone();
+        let service = Arc::new(service);
         self.unsaved.mark_service(&id);
         self.set_service_token(&id, token);
         let old_service = self.state.services.insert(id.clone(), Arc::clone(&service));
         log::service_registered(old_service.as_deref(), &service);
+
         for existing_id in self.state.checks_of(&id) {
             if self.drain_survives(&existing_id, old_service.as_deref(), &service) {
                 // The service was registered again, with the same address and port, during the hold
@@ -173,6 +186,7 @@ impl Core {
             // it.
             self.mark_check_dirty(existing_id);
         }
+
         for (check_id, check) in checks {
             self.put_check(now, check_id, check, Some(&service));
         }
@@ -190,11 +204,14 @@ impl Core {
         let Some(service) = self.state.services.remove(id) else {
             return Err(UnknownService { id: id.to_string() });
         };
+
         for check in self.state.checks_of(id) {
             self.remove_check(now, &check);
-            // By then the check has gone with its service, so the caller's token would be refused.
+            // The catalog removes the check together with its service. The check's own removal is
+            // sent after that, when the caller's token would be refused.
             self.with_author(None, |core| core.mark_check_dirty(check));
         }
+
         tracing::info!(service = %service.id, name = %service.name, "service deregistered");
         self.unsaved.mark_service(&service.id);
         self.wake_aliases(now, Some(&service.id));
@@ -207,7 +224,7 @@ impl Core {
         now: Instant,
         definition: CheckDefinition,
     ) -> Result<(), RegisterError> {
-        let (checks, service) = self.validate_standalone_check(definition)?;
+        let StandaloneCheck { checks, service } = self.validate_standalone_check(definition)?;
         for check_move in self.plan_moves(&checks)? {
             self.move_check(now, &check_move);
         }
@@ -218,18 +235,23 @@ impl Core {
         Ok(())
     }
 
-    /// Validates a standalone check. Returns it keyed by its ID, together with its service.
+    /// Validates a standalone check, and looks up its service.
     fn validate_standalone_check(
         &self,
         mut definition: CheckDefinition,
-    ) -> Result<(Checks, Option<Arc<Service>>), RegisterError> {
+    ) -> Result<StandaloneCheck, RegisterError> {
         let id = definition.take_id()?;
-        let service = definition.service_id.as_ref();
-        let service = service.map(|id| self.require_service(id)).transpose();
-        let service = service.map_err(|error| RegisterError::UnknownService { id: error.id })?;
+        let mut service = None;
+        if let Some(service_id) = &definition.service_id {
+            let Some(existing) = self.state.service(service_id) else {
+                return Err(RegisterError::UnknownService { id: service_id.to_string() });
+            };
+            service = Some(Arc::clone(existing));
+        }
+
         let checks = BTreeMap::from([(id, definition)]);
         self.admit_checks(&checks)?;
-        Ok((checks, service.cloned()))
+        Ok(StandaloneCheck { checks, service })
     }
 
     pub(super) fn deregister_check(
@@ -260,6 +282,7 @@ impl Core {
         if !machine.is_ttl() {
             return Err(ReportError::NotTtl { id: id.to_string() });
         }
+
         let actions = machine.handle(now, CheckInput::Report(report));
         // Persist even an unchanged report, because it extends the TTL.
         self.unsaved.mark_state(id);
@@ -309,13 +332,17 @@ impl Core {
             tracing::warn!(check = %id, "check missed its TTL");
             self.record_result(now, id, report);
         }
-        let expired = self.state.check(id).filter(|_| actions.reap);
-        if let Some(service) = expired.and_then(|local| local.check.service_id.clone()) {
+
+        if actions.reap
+            && let Some(local) = self.state.check(id)
+            && let Some(service) = local.check.service_id.clone()
+        {
             tracing::info!(%service, check = %id, "critical for too long, deregistering the service");
             // This cannot fail: a check is removed with its service, so the service still exists.
             drop(self.deregister_service(now, &service));
             return;
         }
+
         if let Some(due) = actions.run {
             self.enqueue_run(now, id, due);
         }
@@ -329,8 +356,7 @@ impl Core {
         self.validate_service(service)?;
         // Replacing an existing service is allowed at the limit.
         if self.state.service(&service.id).is_none() && self.state.services.len() >= limit {
-            let what = "services";
-            return Err(RegisterError::TooMany { what, limit });
+            return Err(RegisterError::TooMany { what: "services", limit });
         }
         Ok(())
     }
@@ -339,15 +365,16 @@ impl Core {
     fn validate_service(&self, service: &Service) -> Result<(), RegisterError> {
         service.name.reject_reserved()?;
         if service.address.is_unspecified() {
-            Err(RegisterError::ServiceAddress)
-        } else if self.server && service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
-            let (what, id) = ("service id", service.id.to_string());
-            Err(RegisterError::Reserved { what, id })
-        } else if service.name.is_servers() {
-            Err(RegisterError::Reserved { what: "service name", id: service.name.to_string() })
-        } else {
-            Ok(())
+            return Err(RegisterError::ServiceAddress);
         }
+        if self.server && service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
+            return Err(RegisterError::Reserved { what: "service id", id: service.id.to_string() });
+        }
+        if service.name.is_servers() {
+            let id = service.name.to_string();
+            return Err(RegisterError::Reserved { what: "service name", id });
+        }
+        Ok(())
     }
 
     /// Validates checks that are registered over HTTP, and enforces the maximum number of checks.
@@ -356,14 +383,12 @@ impl Core {
         // A check that takes the ID of another service's check counts as new, because the other
         // check moves to a new ID.
         let new_checks = checks.iter().filter(|(id, check)| {
-            let existing = self.state.check(id);
-            let owner = existing.map(|existing| &existing.check.service_id);
-            owner.is_none_or(|owner| owner.is_some() && *owner != check.service_id)
+            self.state.check(id).is_none() || self.is_taken_by_other_service(id, check)
         });
         if self.state.checks.len() + new_checks.count() > limit {
-            let what = "checks";
-            return Err(RegisterError::TooMany { what, limit });
+            return Err(RegisterError::TooMany { what: "checks", limit });
         }
+
         for (id, check) in checks {
             reject_reserved_check(id)?;
             if check.kind.is_program() && !self.limits.enable_script_checks {
@@ -371,6 +396,15 @@ impl Core {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether `id` belongs to the check of a service other than that of `definition`.
+    fn is_taken_by_other_service(&self, id: &CheckId, definition: &CheckDefinition) -> bool {
+        let Some(existing) = self.state.check(id) else {
+            return false;
+        };
+        let owner = &existing.check.service_id;
+        owner.is_some() && *owner != definition.service_id
     }
 
     /// Adds or replaces a check. A replacement keeps the current status and output, regardless of
@@ -382,24 +416,21 @@ impl Core {
         definition: CheckDefinition,
         service: Option<&Arc<Service>>,
     ) {
-        let limits = definition.limits(self.limits.max_output_bytes);
-        let owner = self.state.check(&id).map(|old| &old.check.service_id);
-        if owner.is_some_and(|owner| owner.is_some() && *owner != definition.service_id) {
+        if self.is_taken_by_other_service(&id, &definition) {
             // The status of another service's check does not apply to this one.
             self.remove_check(now, &id);
         }
-        let old_check = self.state.check(&id);
-        let previous_kind = old_check.map(|old_check| &old_check.definition.kind);
+
+        let previous_kind = self.state.check(&id).map(|old_check| &old_check.definition.kind);
         // A check that runs the same way as before keeps its schedule and its run in flight.
         let kind_changed = previous_kind != Some(&definition.kind);
         if let Some(kind) = previous_kind {
             self.aliases.remove(&id, kind);
         }
         self.aliases.add(&id, &definition.kind);
-        let initial_status = definition.status.unwrap_or(Status::Critical);
-        let mut status = old_check.map_or(initial_status, |old_check| old_check.check.status);
-        let mut output =
-            old_check.map_or_else(Box::default, |old_check| old_check.check.output.clone());
+
+        let mut result = self.initial_result(&id, &definition);
+        let limits = definition.limits(self.limits.max_output_bytes);
         if let Some(machine) = self.machines.get_mut(&id) {
             machine.redefine(now, limits);
             if kind_changed {
@@ -409,31 +440,32 @@ impl Core {
             let mut machine = CheckMachine::new(now, limits, definition.status);
             // After an agent restart, resume with the saved result instead of the initial status.
             if let Some(saved) = self.unsaved.take_saved_report(&id) {
-                let report = machine.restore(now, saved.report, saved.until);
-                (status, output) = (report.status, report.output);
+                result = machine.restore(now, saved.report, saved.until);
             }
             self.machines.insert(id.clone(), machine);
         }
         if self.limits.discard_output {
-            output = Box::default();
+            result.output = Box::default();
         }
+
         self.unsaved.mark_check(&id);
         if kind_changed {
             self.schedule(now, &id, &definition.kind);
         }
+
+        let passthrough = definition.kind.schedule().and_then(|schedule| {
+            herald_api::wire::check_schedule(schedule.interval, schedule.timeout)
+        });
         let check = Check {
             id: id.clone(),
             name: definition.name.clone(),
-            status,
+            status: result.status,
             notes: definition.notes.clone(),
-            output,
+            output: result.output,
             service_id: service.map(|service| service.id.clone()),
             check_type: self.files.type_of(&id, &definition),
             definition: None,
-            passthrough: definition
-                .kind
-                .schedule()
-                .and_then(|it| herald_api::wire::check_schedule(it.interval, it.timeout)),
+            passthrough,
         };
         let local = LocalCheck {
             check,
@@ -447,14 +479,27 @@ impl Core {
         self.mark_check_dirty(id);
     }
 
+    /// Returns the result that a check starts with: that of the check which it replaces, or else
+    /// the initial status of its definition.
+    fn initial_result(&self, id: &CheckId, definition: &CheckDefinition) -> CheckResult {
+        if let Some(local) = self.state.check(id) {
+            return CheckResult { status: local.check.status, output: local.check.output.clone() };
+        }
+        let status = definition.status.unwrap_or(Status::Critical);
+        CheckResult { status, output: Box::default() }
+    }
+
     /// Stores a check result and publishes it locally. The first result and status changes are
     /// synced to the catalog immediately; a change of the output alone is deferred.
     fn record_result(&mut self, now: Instant, id: &CheckId, mut report: CheckResult) {
-        let machine = self.machines.get_mut(id);
-        let is_first = machine.is_some_and(CheckMachine::mark_first_result);
+        let is_first = match self.machines.get_mut(id) {
+            Some(machine) => machine.mark_first_result(),
+            None => false,
+        };
         let Some(old_check) = self.state.check(id).map(|local| &local.check) else {
             return;
         };
+
         let status_differs = old_check.status != report.status;
         // Checks start out critical, so a first failure is not a status change but is still worth
         // logging.
@@ -467,9 +512,11 @@ impl Core {
         if !status_differs && old_check.output == report.output {
             return;
         }
+
         self.state.put_report(id, report);
         self.unsaved.mark_state(id);
         self.wake_aliases_of_check(now, id);
+
         let delay = self.limits.check_update_interval;
         if status_differs || is_first || delay == Duration::ZERO {
             self.mark_check_dirty(id.clone());
@@ -516,8 +563,8 @@ impl Core {
 
     pub(super) fn mark_check_dirty(&mut self, id: CheckId) {
         self.generation += 1;
-        // This sync includes the latest output, so a deferred one is no longer needed.
         let catalog_id = catalog_id(&id);
+        // This sync includes the latest output, so a deferred one is no longer needed.
         self.timers.set(&Timer::Output(id), None);
         self.note_check_author(&catalog_id);
         self.pending.add_check(catalog_id);

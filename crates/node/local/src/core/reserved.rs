@@ -14,14 +14,14 @@ pub(super) fn is_removed_by_registration(
     // A client that replaces checks does not know about an operator's maintenance check, so that
     // check is retained.
     let is_replaced = replace_checks && !checks.contains_key(id) && !is_reserved_check(id);
-    id.as_str().starts_with(SERVICE_DRAIN) || is_replaced
+    let is_drain = id.as_str().starts_with(SERVICE_DRAIN);
+    is_drain || is_replaced
 }
 
 /// Rejects an ID that is reserved for the checks that herald creates itself.
 pub(super) fn reject_reserved_check(id: &CheckId) -> Result<(), RegisterError> {
     if is_reserved_check(id) {
-        let (what, id) = ("check id", id.to_string());
-        return Err(RegisterError::Reserved { what, id });
+        return Err(RegisterError::Reserved { what: "check id", id: id.to_string() });
     }
     Ok(())
 }

@@ -40,11 +40,18 @@ impl Core {
         number: u64,
         report: Option<CheckResult>,
     ) {
-        let machine = self.machines.get_mut(id);
-        let Some(machine) = machine.filter(|_| self.run_queue.finish(id, number)) else {
+        let Some(machine) = self.machines.get_mut(id) else {
             return;
         };
-        let input = report.map_or(CheckInput::Abandoned, CheckInput::Finished);
+        let is_current_run = self.run_queue.finish(id, number);
+        if !is_current_run {
+            return;
+        }
+
+        let input = match report {
+            Some(report) => CheckInput::Finished(report),
+            None => CheckInput::Abandoned,
+        };
         let actions = machine.handle(now, input);
         self.reset_timer(id);
         if let Some(report) = actions.report {
@@ -59,11 +66,10 @@ impl Core {
         };
         let class =
             if local.definition.kind.spawns_process() { RunClass::Heavy } else { RunClass::Light };
+        let is_queued = self.run_queue.push(id, local.service_name.as_ref(), class, due);
         // If the queue is full, report the run as abandoned, so that the check's state machine
         // schedules the next one.
-        if !self.run_queue.push(id, local.service_name.as_ref(), class, due)
-            && let Some(machine) = self.machines.get_mut(id)
-        {
+        if !is_queued && let Some(machine) = self.machines.get_mut(id) {
             machine.handle(now, CheckInput::Abandoned);
         }
     }
@@ -80,16 +86,18 @@ impl Core {
             CheckKind::Alias { .. } => Duration::ZERO,
             _ => interval.mul_f64(self.random.random()),
         };
-        if let Some(machine) = self.machines.get_mut(id) {
-            machine.start_schedule(now, delay);
-            // Only critical checks run early: a service that registers its check as passing may not
-            // be ready to be checked yet.
-            if machine.is_critical()
-                && !delay.is_zero()
-                && let Some(at) = self.first_runs.reserve(now, now + delay)
-            {
-                machine.schedule_early_run(at);
-            }
+        let Some(machine) = self.machines.get_mut(id) else {
+            return;
+        };
+        machine.start_schedule(now, delay);
+
+        // Only critical checks run early: a service that registers its check as passing may not be
+        // ready to be checked yet.
+        if !machine.is_critical() || delay.is_zero() {
+            return;
+        }
+        if let Some(start) = self.first_runs.reserve(now, now + delay) {
+            machine.schedule_early_run(start);
         }
     }
 
@@ -99,12 +107,12 @@ impl Core {
             return;
         };
         let is_alias = matches!(local.definition.kind, CheckKind::Alias { .. });
-        match local.check.service_id.clone() {
-            // The check `id` is itself an alias check and has no service. No alias check watches
-            // such a check, so none needs to be woken.
-            None if is_alias => {}
-            owner => self.wake_aliases(now, owner.as_ref()),
+        let owner = local.check.service_id.clone();
+        // No alias check watches an alias check of the node, so none needs to be woken.
+        if is_alias && owner.is_none() {
+            return;
         }
+        self.wake_aliases(now, owner.as_ref());
     }
 
     /// Wakes the alias checks that watch `service`. `None` stands for a change of a node check,

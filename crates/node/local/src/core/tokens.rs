@@ -1,8 +1,8 @@
 //! The ACL tokens with which services and checks are synced to the catalog.
 //!
 //! An entry is synced with the token that it was registered with. A check without one uses its
-//! service's. What remains falls to the agent's token for configuration files, or to its default
-//! token.
+//! service's. An entry that still has none uses the agent's token for configuration files if it
+//! comes from a file, and the default token otherwise.
 //!
 //! A change that a caller makes to an existing entry is sent with that caller's token first. The
 //! entry's own may have expired, and the history should name who made the change.
@@ -20,14 +20,14 @@ use crate::state::catalog_id;
 /// The tokens for one round of syncing.
 #[derive(Debug)]
 pub(crate) struct SyncTokens {
-    /// Those that the entries were registered with.
+    /// The tokens that the entries were registered with.
     pub(crate) registered: EntryTokens,
-    /// Those of the callers who have changed them.
+    /// The tokens of the callers who have changed the entries.
     pub(crate) authors: EntryTokens,
 }
 
 impl Core {
-    /// Runs `change` as that of a caller with the token `author`.
+    /// Runs `change`, and attributes it to the caller with the token `author`.
     pub(crate) fn with_author<T>(
         &mut self,
         author: Option<TokenSecret>,
@@ -39,7 +39,7 @@ impl Core {
         result
     }
 
-    /// Notes who has changed a service, if that is a caller.
+    /// Records the current caller's token, if any, as the author of a service's change.
     pub(super) fn note_service_author(&mut self, id: &ServiceId) {
         let Authors { current, tokens } = &mut self.authors;
         if let Some(author) = current
@@ -49,7 +49,7 @@ impl Core {
         }
     }
 
-    /// Notes who has changed a check, if that is a caller.
+    /// Records the current caller's token, if any, as the author of a check's change.
     pub(super) fn note_check_author(&mut self, id: &CheckId) {
         let Authors { current, tokens } = &mut self.authors;
         if let Some(author) = current
@@ -77,18 +77,25 @@ impl Core {
     /// Returns the tokens of the entries in `work`. An entry that was removed before the agent
     /// started has none.
     fn tokens_of(&self, work: &DirtyEntries) -> EntryTokens {
-        let service = |id: &ServiceId| Some((id.clone(), self.service_token(id)?));
-        let check = |id: &CheckId| Some((id.clone(), self.check_token(id)?));
-        EntryTokens {
-            services: work.services.iter().filter_map(service).collect(),
-            checks: work.checks.iter().filter_map(check).collect(),
+        let mut tokens = EntryTokens::default();
+        for id in &work.services {
+            if let Some(token) = self.service_token(id) {
+                tokens.services.insert(id.clone(), token);
+            }
         }
+        for id in &work.checks {
+            if let Some(token) = self.check_token(id) {
+                tokens.checks.insert(id.clone(), token);
+            }
+        }
+        tokens
     }
 
     /// Forgets the tokens of the removed entries in `work`, which has been synced.
     pub(crate) fn forget_removed_tokens(&mut self, work: &DirtyEntries) {
+        let removed = &mut self.removed_tokens;
+        let pending = &self.pending;
         // An entry that is pending again was removed once more in the meantime.
-        let (removed, pending) = (&mut self.removed_tokens, &self.pending);
         removed
             .services
             .retain(|id, _| !work.services.contains(id) || pending.services.contains(id));
@@ -147,8 +154,10 @@ impl Core {
         if self.state.service(id).is_none() {
             return self.removed_tokens.services.get(id).cloned();
         }
-        let own = self.service_tokens.get(id).cloned().map(EntryToken::Own);
-        Some(own.unwrap_or_else(|| agent_token(self.files.defines_service(id))))
+        match self.service_tokens.get(id) {
+            Some(token) => Some(EntryToken::Own(token.clone())),
+            None => Some(agent_token(self.files.defines_service(id))),
+        }
     }
 }
 

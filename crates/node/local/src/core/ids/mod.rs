@@ -33,43 +33,55 @@ fn first_free_id(
     service: &ServiceId,
     is_taken: impl Fn(&CheckId) -> bool,
 ) -> Result<CheckId, NameError> {
-    let ids = (1_u32..).map(|number| format!("service:{service}:{number}").parse::<CheckId>());
-    // An ID that is too long ends the search with an error.
-    let mut free = ids.filter(|id| !id.as_ref().is_ok_and(&is_taken));
-    free.next().expect("there are fewer checks than u32 values")
+    let mut number = 1_u32;
+    loop {
+        // An ID that is too long ends the search with an error.
+        let id: CheckId = format!("service:{service}:{number}").parse()?;
+        if !is_taken(&id) {
+            return Ok(id);
+        }
+        number += 1;
+    }
 }
 
 impl Core {
     /// Returns the moves that must precede adding `checks`: other services' checks give up the
     /// requested IDs, and checks that lost one of these IDs earlier get it back.
     pub(super) fn plan_moves(&self, checks: &Checks) -> Result<Vec<CheckMove>, NameError> {
-        let (mut moves, mut moves_back) = (Vec::new(), Vec::new());
-        let (mut reserved, substitute_ids) = (BTreeSet::new(), self.moved_checks(checks));
+        let substitute_ids = self.moved_checks(checks);
+        let mut moves = Vec::new();
+        let mut moves_back = Vec::new();
+        // The IDs that the moves planned so far will take.
+        let mut reserved = BTreeSet::new();
         for (id, check) in checks {
-            let (existing, service) = (self.state.check(id), check.service_id.as_ref());
+            let service = check.service_id.as_ref();
+            let existing = self.state.check(id);
             let owner = existing.and_then(|existing| existing.check.service_id.as_ref());
             // The same owner registers its check again, so nothing moves.
             if existing.is_some() && owner == service {
                 continue;
             }
+
             // Only a service's check moves to another ID; a node check is simply replaced.
             if let Some(owner) = owner {
-                let to = first_free_id(owner, |id| {
-                    self.state.check(id).is_some()
-                        || checks.contains_key(id)
-                        || reserved.contains(id)
+                let to = first_free_id(owner, |candidate| {
+                    self.state.check(candidate).is_some()
+                        || checks.contains_key(candidate)
+                        || reserved.contains(candidate)
                 })?;
                 reserved.insert(to.clone());
-                let from = id.clone();
-                moves.push(CheckMove { from, to });
+                moves.push(CheckMove { from: id.clone(), to });
             }
+
             // If the service lost this ID earlier, its check moves back.
-            let substitute_id = service.and_then(|service| substitute_ids.get(&(service, id)));
-            if let Some(from) = substitute_id.filter(|from| !checks.contains_key(*from)) {
-                let (from, to) = (from.clone(), id.clone());
-                moves_back.push(CheckMove { from, to });
+            if let Some(service) = service
+                && let Some(substitute_id) = substitute_ids.get(&(service, id))
+                && !checks.contains_key(substitute_id)
+            {
+                moves_back.push(CheckMove { from: substitute_id.clone(), to: id.clone() });
             }
         }
+
         // Checks that get their ID back move last, because that ID must be vacated first.
         moves.extend(moves_back);
         Ok(moves)
@@ -81,14 +93,15 @@ impl Core {
         &'a self,
         checks: &'a Checks,
     ) -> BTreeMap<(&'a ServiceId, &'a CheckId), CheckId> {
-        let owners = checks.values().map(|check| &check.service_id);
-        let services: BTreeSet<&ServiceId> = owners.flatten().collect();
+        let services: BTreeSet<&ServiceId> =
+            checks.values().filter_map(|check| check.service_id.as_ref()).collect();
         let mut moved = BTreeMap::new();
         for service in services {
             for id in self.state.checks_of(service) {
                 // `definition.id` is only set on a check that was moved. It holds the requested ID.
-                let local = self.state.check(&id);
-                if let Some(requested) = local.and_then(|local| local.definition.id.as_ref()) {
+                if let Some(local) = self.state.check(&id)
+                    && let Some(requested) = &local.definition.id
+                {
                     moved.insert((service, requested), id);
                 }
             }
@@ -98,8 +111,7 @@ impl Core {
 
     /// Returns the current ID of the check of `service` that requested the given ID and was moved.
     fn moved_check(&self, service: &ServiceId, requested: &CheckId) -> Option<CheckId> {
-        let mut ids = self.state.checks_of(service).into_iter();
-        ids.find(|id| {
+        self.state.checks_of(service).into_iter().find(|id| {
             let local = self.state.check(id);
             local.is_some_and(|local| local.definition.id.as_ref() == Some(requested))
         })
@@ -107,21 +119,22 @@ impl Core {
 
     /// Returns the records that persist `moves` in the on-disk journal. The IDs that the new
     /// registration takes need no record here, because that registration writes them.
-    pub(super) fn move_records<'a>(
-        &'a self,
-        moves: &'a [CheckMove],
-    ) -> impl Iterator<Item = Record> + 'a {
-        moves.iter().filter_map(|CheckMove { from, to }| {
-            let local = self.state.check(from)?;
-            // A check that gets its requested ID back is written by the new registration, so only
-            // its temporary ID is removed here.
+    pub(super) fn move_records(&self, moves: &[CheckMove]) -> Vec<Record> {
+        let mut records = Vec::new();
+        for CheckMove { from, to } in moves {
+            let Some(local) = self.state.check(from) else {
+                continue;
+            };
             if local.definition.id.as_ref() == Some(to) {
-                return Some(Record::RemoveCheck(from.clone()));
+                // A check that gets its requested ID back is written by the new registration, so
+                // only its temporary ID is removed here.
+                records.push(Record::RemoveCheck(from.clone()));
+            } else if !self.files.defines_check(from) {
+                let definition = moved_definition(local, from, to);
+                records.push(Record::Check(to.clone(), Arc::new(definition)));
             }
-            let is_persisted = !self.files.defines_check(from);
-            is_persisted
-                .then(|| Record::Check(to.clone(), Arc::new(moved_definition(local, from, to))))
-        })
+        }
+        records
     }
 
     /// Moves a check to another ID, keeping its status and output.
@@ -135,6 +148,7 @@ impl Core {
         self.mark_check_dirty(from.clone());
         self.remove_check(now, to);
         self.files.move_check(from, to);
+
         let definition = Arc::new(moved_definition(&old_check, from, to));
         // `definition.id` is `None` if the check is getting its requested ID back, which needs no
         // warning.
@@ -145,6 +159,7 @@ impl Core {
                 "another service registered check ID {from}: this service's check is now {to} and must be updated under that ID"
             );
         }
+
         if let Some(machine) = machine {
             self.machines.insert(to.clone(), machine);
         }
@@ -162,9 +177,10 @@ impl Core {
 
 /// Returns the definition of a check that moves to `to`. It records the ID that was requested.
 fn moved_definition(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDefinition {
-    let definition = CheckDefinition::clone(&local.definition);
-    let requested = definition.id.clone().unwrap_or_else(|| from.clone());
-    CheckDefinition { id: Some(requested).filter(|requested| requested != to), ..definition }
+    let mut definition = CheckDefinition::clone(&local.definition);
+    let requested = definition.id.unwrap_or_else(|| from.clone());
+    definition.id = if requested == *to { None } else { Some(requested) };
+    definition
 }
 
 /// Assigns IDs to the checks of a set of configuration files.
@@ -192,30 +208,42 @@ impl CheckIdAllocator {
         core: &Core,
         service: &ServiceId,
         requested: CheckId,
-        mut check: CheckDefinition,
-    ) -> Result<(CheckId, CheckDefinition), NameError> {
-        let mut id = requested.clone();
-        if self.is_taken(core, &requested, service) {
-            let key = (requested.clone(), Some(service.clone()));
-            let substitute_in_this_load = self.substitutes_by_request.get(&key).cloned().flatten();
-            // If an earlier load gave the check a substitute ID, reuse that ID, so that a reload
-            // does not rename the check again.
-            let substitute_from_earlier_load = || {
-                let current_id = core.moved_check(service, &requested);
-                current_id.filter(|id| !self.is_wanted(id))
-            };
-            id = match substitute_in_this_load.or_else(substitute_from_earlier_load) {
-                Some(substitute) => substitute,
-                None => first_free_id(service, |id| {
-                    self.is_wanted(id) || core.state.check(id).is_some()
-                })?,
-            };
-            self.substitutes_by_request.insert(key, Some(id.clone()));
-            tracing::warn!(%service, "check ID {requested} is already in use: this service's check gets the ID {id}");
-            check.id = Some(requested);
+        check: &mut CheckDefinition,
+    ) -> Result<CheckId, NameError> {
+        if !self.is_taken(core, &requested, service) {
+            self.assigned.insert(requested.clone(), Some(service.clone()));
+            return Ok(requested);
         }
+
+        let id = self.find_substitute(core, service, &requested)?;
+        let request = (requested.clone(), Some(service.clone()));
+        self.substitutes_by_request.insert(request, Some(id.clone()));
         self.assigned.insert(id.clone(), Some(service.clone()));
-        Ok((id, check))
+        tracing::warn!(%service, "check ID {requested} is already in use: this service's check gets the ID {id}");
+        check.id = Some(requested);
+        Ok(id)
+    }
+
+    /// Returns the ID for a check of `service` whose requested ID is taken.
+    fn find_substitute(
+        &self,
+        core: &Core,
+        service: &ServiceId,
+        requested: &CheckId,
+    ) -> Result<CheckId, NameError> {
+        // The files may define the same check more than once.
+        let request = (requested.clone(), Some(service.clone()));
+        if let Some(Some(substitute)) = self.substitutes_by_request.get(&request) {
+            return Ok(substitute.clone());
+        }
+        // If an earlier load gave the check a substitute ID, reuse that ID, so that a reload does
+        // not rename the check again.
+        if let Some(substitute) = core.moved_check(service, requested)
+            && !self.is_wanted(&substitute)
+        {
+            return Ok(substitute);
+        }
+        first_free_id(service, |id| self.is_wanted(id) || core.state.check(id).is_some())
     }
 
     /// Returns whether a check in the files has or requests `id`.
@@ -238,12 +266,16 @@ impl CheckIdAllocator {
             return core.unsaved.is_waiting_for_other(id, service);
         };
         let owner = &existing.check.service_id;
+        if owner.as_ref() == Some(service) {
+            return false;
+        }
+        if !core.files.defines_check(id) {
+            // The check was registered over HTTP.
+            return true;
+        }
         // A check from an earlier load keeps its ID only if the new files still request that ID for
         // the same owner.
-        let is_from_http = !core.files.defines_check(id);
-        let owner_still_requests_id =
-            || self.substitutes_by_request.contains_key(&(id.clone(), owner.clone()));
-        owner.as_ref() != Some(service) && (is_from_http || owner_still_requests_id())
+        self.substitutes_by_request.contains_key(&(id.clone(), owner.clone()))
     }
 }
 

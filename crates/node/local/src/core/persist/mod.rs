@@ -50,11 +50,12 @@ impl Core {
     pub(crate) fn restore(&mut self, now: Instant, wall_time: Duration, content: JournalContent) {
         for (id, SavedHealth { report, until }) in content.states {
             // An `Instant` does not survive a restart, so expiry is stored as wall-clock time.
-            let until = until.and_then(|until| until.checked_sub(wall_time));
-            let until = until.and_then(|remaining| now.checked_add(remaining));
-            let saved = SavedReport { report, until };
+            let remaining = until.and_then(|until| until.checked_sub(wall_time));
+            let expiry = remaining.and_then(|remaining| now.checked_add(remaining));
+            let saved = SavedReport { report, until: expiry };
             self.unsaved.saved_reports.insert(id, saved);
         }
+
         for (id, (service, token)) in content.services {
             if let Err(reason) = self.admit_service(&service) {
                 tracing::error!(service = %id, "cannot restore a persisted service: {reason}");
@@ -68,6 +69,7 @@ impl Core {
         for (id, check) in content.checks {
             self.restore_check(now, id, check);
         }
+
         // Enable tracking last, so that the restored entries are not written again.
         self.unsaved.enabled = true;
     }
@@ -83,6 +85,7 @@ impl Core {
             content.apply(record);
         }
         self.restore(now, Duration::ZERO, content);
+
         let mut refusals = Vec::new();
         for ServiceDefinition { service, .. } in &registrations.services {
             if let Err(reason) = self.admit_service(service) {
@@ -120,13 +123,16 @@ impl Core {
     }
 
     fn restore_check(&mut self, now: Instant, id: CheckId, check: Arc<CheckDefinition>) {
-        let service = check.service_id.as_ref();
-        let service = service.map(|service| self.state.service(service).cloned());
-        // The service may come from the files, which are loaded later.
-        if let Some(None) = service {
-            self.unsaved.waiting.insert(id, check);
-            return;
+        let mut service = None;
+        if let Some(service_id) = &check.service_id {
+            let Some(existing) = self.state.service(service_id) else {
+                // The service may come from the files, which are loaded later.
+                self.unsaved.waiting.insert(id, check);
+                return;
+            };
+            service = Some(Arc::clone(existing));
         }
+
         let mut definition = CheckDefinition::clone(&check);
         // Maintenance checks have reserved IDs, which `admit_checks` would reject.
         if definition.kind != CheckKind::Maintenance {
@@ -136,6 +142,7 @@ impl Core {
                 return;
             }
         }
+
         // Restart the hold time of a drain. Registration tools repeat their registrations after an
         // agent restart, which must not end the drain immediately.
         self.restart_drain_hold(now, &id);
@@ -149,7 +156,7 @@ impl Core {
             definition.name = ServiceMaintenance::Drain.check_name().into();
             self.expiring_drains.insert(id.clone());
         }
-        self.put_check(now, id, definition, service.flatten().as_ref());
+        self.put_check(now, id, definition, service.as_ref());
     }
 
     /// Returns the records of all persisted registrations.
@@ -265,12 +272,15 @@ impl Core {
     }
 
     fn state_record(&self, id: &CheckId, now: Instant, wall_time: Duration) -> Record {
-        let (Some(local), Some(machine)) = (self.state.check(id), self.machines.get(id)) else {
+        let Some(local) = self.state.check(id) else {
             return Record::RemoveState(id.clone());
         };
+        let Some(machine) = self.machines.get(id) else {
+            return Record::RemoveState(id.clone());
+        };
+
         let report = CheckResult { status: local.check.status, output: local.check.output.clone() };
-        let expires = machine.expires();
-        let remaining = expires.map(|at| at.saturating_duration_since(now));
+        let remaining = machine.expires().map(|expiry| expiry.saturating_duration_since(now));
         // Store wall-clock time, which is still meaningful after a restart.
         let until = remaining.and_then(|remaining| wall_time.checked_add(remaining));
         Record::State(local.check.id.clone(), SavedHealth { report, until })
@@ -289,23 +299,27 @@ impl Core {
         self.admit_service(&service)?;
         self.admit_checks(&checks)?;
         definition::add_tagged_addresses(&mut service);
-        let replaced = self.state.checks_of(&service.id).into_iter();
-        let replaced =
-            replaced.filter(|id| is_removed_by_registration(id, &checks, replace_checks));
-        let old_service = self.state.service(&service.id).map(AsRef::as_ref);
-        let to_record = |id| {
-            if self.drain_survives(&id, old_service, &service) {
-                self.expiring_record(&id)
-            } else {
-                Record::RemoveCheck(id)
-            }
-        };
+
         // Removals and moves come first, so that on replay the new checks overwrite them.
-        let mut records: Vec<_> = replaced.map(to_record).collect();
-        records.extend(self.move_records(&self.plan_moves(&checks)?));
+        let mut records = Vec::new();
+        let old_service = self.state.service(&service.id).map(AsRef::as_ref);
+        for id in self.state.checks_of(&service.id) {
+            if !is_removed_by_registration(&id, &checks, replace_checks) {
+                continue;
+            }
+            if self.drain_survives(&id, old_service, &service) {
+                records.push(self.expiring_record(&id));
+            } else {
+                records.push(Record::RemoveCheck(id));
+            }
+        }
+        let moves = self.plan_moves(&checks)?;
+        records.extend(self.move_records(&moves));
+
         records.push(Record::Service(Arc::new(service), definition.token.clone()));
-        let checks = checks.into_iter();
-        records.extend(checks.map(|(id, check)| Record::Check(id, Arc::new(check))));
+        for (id, check) in checks {
+            records.push(Record::Check(id, Arc::new(check)));
+        }
         Ok(records)
     }
 
@@ -324,16 +338,19 @@ impl Core {
         &self,
         definition: &CheckDefinition,
     ) -> Result<Vec<Record>, RegisterError> {
-        let (checks, _) = self.validate_standalone_check(definition.clone())?;
+        let checks = self.validate_standalone_check(definition.clone())?.checks;
         let moves = self.plan_moves(&checks)?;
-        let checks = checks.into_iter();
-        let checks = checks.map(|(id, check)| Record::Check(id, Arc::new(check)));
-        Ok(self.move_records(&moves).chain(checks).collect())
+        let mut records = self.move_records(&moves);
+        for (id, check) in checks {
+            records.push(Record::Check(id, Arc::new(check)));
+        }
+        Ok(records)
     }
 
     pub(crate) fn plan_deregister_check(&self, id: &CheckId) -> Result<Vec<Record>, UnknownCheck> {
-        let local = self.state.check(id);
-        let local = local.ok_or_else(|| UnknownCheck { id: id.to_string() })?;
+        let Some(local) = self.state.check(id) else {
+            return Err(UnknownCheck { id: id.to_string() });
+        };
         Ok(vec![Record::RemoveCheck(local.check.id.clone())])
     }
 }
