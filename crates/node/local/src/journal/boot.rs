@@ -1,4 +1,4 @@
-//! Discards the results of checks after a reboot, which has also stopped what they checked.
+//! Discards the results of checks after a reboot, which has also stopped the checked services.
 
 use herald_health::{CheckKind, CheckResult};
 use herald_types::Status;
@@ -17,7 +17,7 @@ pub fn boot_id() -> String {
 /// Returns the records that discard all results in `content`.
 pub(super) fn discard_results(content: &JournalContent) -> Vec<Record> {
     let mut records = Vec::new();
-    // A check from the configuration files starts with the status that these give it.
+    // A check from the configuration files starts with the status that its file gives it.
     for id in content.states.keys() {
         if !content.checks.contains_key(id) {
             records.push(Record::RemoveState(id.clone()));

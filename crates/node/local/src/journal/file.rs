@@ -20,9 +20,10 @@ use super::{FileError, OpenError};
 const VERSION: u32 = 1;
 /// A file is never compacted below this size, in bytes.
 const MIN_REWRITE_BYTES: u64 = 1 << 20;
-/// A file is compacted once it has grown by this factor since the last compaction. The first
-/// compaction after opening comes earlier, at twice the file's initial size.
+/// A file is compacted once it has grown by this factor since the last compaction.
 const REWRITE_FACTOR: u64 = 4;
+/// The first compaction comes once the file has grown by this factor since it was opened.
+const FIRST_REWRITE_FACTOR: u64 = 2;
 
 /// The first line.
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,16 +60,35 @@ pub(super) struct Journal {
 #[derive(Debug, Default)]
 struct Content {
     lines: Vec<Vec<Record>>,
-    /// The damaged lines, each with its line number and error.
-    damaged: Vec<(usize, Vec<u8>, LineError)>,
+    damaged: Vec<DamagedLine>,
     /// Whether the last line is unterminated: its write was interrupted, and so never acknowledged.
     torn: bool,
+}
+
+/// A line that cannot be read.
+#[derive(Debug)]
+struct DamagedLine {
+    /// The line number, counted from 1.
+    number: usize,
+    text: Vec<u8>,
+    error: LineError,
+}
+
+/// The format version of a file that is too new for this build.
+struct NewerVersion(u32);
+
+/// A file that has taken the place of the old one.
+struct Replacement {
+    file: File,
+    /// The result of syncing the directory. If that failed, a crash may undo the replacement.
+    dir_synced: Result<(), FileError>,
 }
 
 /// Returns the valid lines of a file without changing it.
 pub(super) fn peek(path: &Path, kind: JournalKind) -> Vec<Vec<Record>> {
     let bytes = std::fs::read(path).unwrap_or_default();
-    read(&bytes, kind).map_or_else(|_| Vec::new(), |content| content.lines)
+    let content = read(&bytes, kind).unwrap_or_default();
+    content.lines
 }
 
 impl Journal {
@@ -88,31 +108,35 @@ impl Journal {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(FileError::new("read", &path, source).into()),
         };
-        let content = read(&bytes, kind).map_err(|version| OpenError::Newer {
+        let content = read(&bytes, kind).map_err(|NewerVersion(version)| OpenError::Newer {
             path: path.clone(),
             version,
             known: VERSION,
         })?;
+
         // Save the damaged lines first, because the rewrite below drops them.
         quarantine(&path, &content.damaged)?;
         // Rewrite a new, torn or damaged file, so that appends start after a valid line.
         let (file, length) = if content.damaged.is_empty() && !content.torn {
-            let file = OpenOptions::new().append(true).open(&path);
-            let file = file.map_err(|source| FileError::new("open", &path, source))?;
+            let file = OpenOptions::new()
+                .append(true)
+                .open(&path)
+                .map_err(|source| FileError::new("open", &path, source))?;
             (file, bytes.len())
         } else {
             let text = encode(kind, &content.lines);
-            let (file, dir_synced) = replace(&path, &text)?;
+            let Replacement { file, dir_synced } = replace(&path, &text)?;
             dir_synced?;
             (file, text.len())
         };
+
         let file_len = u64::try_from(length).unwrap_or(u64::MAX);
         let journal = Self {
             path,
             kind,
             file,
             valid_len: file_len,
-            rewrite_at: MIN_REWRITE_BYTES.max(file_len.saturating_mul(2)),
+            rewrite_at: MIN_REWRITE_BYTES.max(file_len.saturating_mul(FIRST_REWRITE_FACTOR)),
             poisoned: false,
         };
         Ok((journal, content.lines))
@@ -132,11 +156,13 @@ impl Journal {
             let source = io::Error::other("an earlier write left the file in an unknown state");
             return Err(FileError::new("write", &self.path, source));
         }
+
         // Encode everything first, so that the batch takes one write and one sync.
         let mut text = Vec::new();
         for line in lines {
             record::write(line, &mut text);
         }
+
         let mut written = self.file.write_all(&text);
         if written.is_ok() && self.kind.durable {
             written = self.file.sync_data();
@@ -145,7 +171,10 @@ impl Journal {
         }
         if let Err(source) = written {
             // Cut off a partial write, or the next line would be appended to it.
-            self.poisoned |= self.file.set_len(self.valid_len).is_err();
+            let truncated = self.file.set_len(self.valid_len);
+            if truncated.is_err() {
+                self.poisoned = true;
+            }
             return Err(FileError::new("write", &self.path, source));
         }
         self.valid_len += u64::try_from(text.len()).unwrap_or(u64::MAX);
@@ -160,10 +189,15 @@ impl Journal {
     pub(super) fn rewrite(&mut self, records: Vec<Record>) -> Result<(), FileError> {
         let lines: Vec<_> = records.into_iter().map(|record| vec![record]).collect();
         let text = encode(self.kind, &lines);
-        let (file, dir_synced) = replace(&self.path, &text).inspect_err(|_| {
-            // Back off, so that not every write retries the compaction.
-            self.rewrite_at = self.rewrite_at.saturating_mul(2);
-        })?;
+        let Replacement { file, dir_synced } = match replace(&self.path, &text) {
+            Ok(replacement) => replacement,
+            Err(error) => {
+                // Back off, so that not every write retries the compaction.
+                self.rewrite_at = self.rewrite_at.saturating_mul(2);
+                return Err(error);
+            }
+        };
+
         // The new file has replaced the old one even if the directory sync failed, so never append
         // to the old one.
         self.file = file;
@@ -174,53 +208,56 @@ impl Journal {
     }
 }
 
-/// Parses all lines. If the file's version is too new, the error is that version.
-fn read(bytes: &[u8], kind: JournalKind) -> Result<Content, u32> {
-    let mut content = Content::default();
-    let mut lines = bytes.split(|byte| *byte == b'\n').enumerate().peekable();
-    while let Some((index, line)) = lines.next() {
-        if lines.peek().is_none() {
-            // The text after the last newline should be empty. An empty file counts as torn too.
-            content.torn = !line.is_empty() || index == 0;
-            break;
+/// Parses all lines.
+fn read(bytes: &[u8], kind: JournalKind) -> Result<Content, NewerVersion> {
+    let mut lines = bytes.split(|byte| *byte == b'\n');
+    // The text after the last newline should be empty. An empty file counts as torn too.
+    let unterminated = lines.next_back().unwrap_or_default();
+    let torn = !unterminated.is_empty() || bytes.is_empty();
+    let mut content = Content { torn, ..Content::default() };
+
+    if let Some(line) = lines.next() {
+        let header_error = match serde_json::from_slice::<Header>(line) {
+            Ok(header) if header.version > VERSION => return Err(NewerVersion(header.version)),
+            Ok(header) if header.herald == kind.name => None,
+            Ok(_) => Some(LineError::Header),
+            Err(error) => Some(LineError::Json(error)),
+        };
+        // A bad header does not invalidate the other lines, which have their own checksums.
+        if let Some(error) = header_error {
+            content.damaged.push(DamagedLine { number: 1, text: line.to_vec(), error });
         }
-        if index == 0 {
-            match serde_json::from_slice::<Header>(line) {
-                Ok(header) if header.version > VERSION => return Err(header.version),
-                Ok(header) if header.herald == kind.name => {}
-                // A bad header does not invalidate the other lines, which have their own checksums.
-                Ok(_) => content.damaged.push((1, line.to_vec(), LineError::Header)),
-                Err(error) => content.damaged.push((1, line.to_vec(), error.into())),
-            }
-            continue;
-        }
+    }
+
+    for (number, line) in (2..).zip(lines) {
         match record::read(line) {
             Ok(records) => content.lines.push(records),
-            Err(error) => content.damaged.push((index + 1, line.to_vec(), error)),
+            Err(error) => content.damaged.push(DamagedLine { number, text: line.to_vec(), error }),
         }
     }
     Ok(content)
 }
 
 /// Logs damaged lines and copies them to a separate file for the operator.
-fn quarantine(path: &Path, damaged: &[(usize, Vec<u8>, LineError)]) -> Result<(), FileError> {
+fn quarantine(path: &Path, damaged: &[DamagedLine]) -> Result<(), FileError> {
     if damaged.is_empty() {
         return Ok(());
     }
     let damaged_path = path.with_extension("damaged");
-    let mut text = Vec::new();
-    for (number, line, reason) in damaged {
+    let mut copy = Vec::new();
+    for DamagedLine { number, text, error } in damaged {
         tracing::error!(
-            "{}: line {number} is damaged and was skipped; a copy is in {}: {reason}",
+            "{}: line {number} is damaged and was skipped; a copy is in {}: {error}",
             path.display(),
             damaged_path.display()
         );
-        text.extend_from_slice(line);
-        text.push(b'\n');
+        copy.extend_from_slice(text);
+        copy.push(b'\n');
     }
+
     let write = || {
         let mut file = append_options().create(true).open(&damaged_path)?;
-        file.write_all(&text)?;
+        file.write_all(&copy)?;
         file.sync_all()
     };
     write().map_err(|source| FileError::new("write", &damaged_path, source))
@@ -236,37 +273,49 @@ fn encode(kind: JournalKind, lines: &[Vec<Record>]) -> Vec<u8> {
     text
 }
 
-/// Atomically replaces a file. Returns the new file and the result of syncing its directory.
+/// Atomically replaces a file.
 ///
 /// # Errors
 /// Fails if the file was not replaced.
-fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), FileError> {
+fn replace(path: &Path, text: &[u8]) -> Result<Replacement, FileError> {
     let temporary = path.with_extension("new");
-    let write_error = |source| FileError::new("write", path, source);
-    let write = || {
-        // A crash may have left the temporary file behind.
-        if let Err(error) = std::fs::remove_file(&temporary)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(error);
+    match write_and_rename(&temporary, path, text) {
+        Ok(replacement) => Ok(replacement),
+        Err(source) => {
+            // A failure to remove the file is ignored, because the next attempt removes it too.
+            drop(std::fs::remove_file(&temporary));
+            Err(FileError::new("write", path, source))
         }
-        let mut file = append_options().create_new(true).open(&temporary)?;
-        file.write_all(text)?;
-        // Sync before the rename, or a crash could leave an empty file under the real name.
-        file.sync_all()?;
-        // Open the directory first, so that only its sync can fail after the rename.
-        let directory = path.parent().map(File::open).transpose()?;
-        std::fs::rename(&temporary, path)?;
-        Ok((file, directory))
+    }
+}
+
+/// Writes `text` to the file `temporary`, and renames that to `path`.
+fn write_and_rename(temporary: &Path, path: &Path, text: &[u8]) -> io::Result<Replacement> {
+    // A crash may have left the temporary file behind.
+    if let Err(error) = std::fs::remove_file(temporary)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
+    }
+    let mut file = append_options().create_new(true).open(temporary)?;
+    file.write_all(text)?;
+    // Sync before the rename, or a crash could leave an empty file under the real name.
+    file.sync_all()?;
+
+    // Open the directory first, so that only its sync can fail after the rename.
+    let directory = match path.parent() {
+        Some(parent) => Some(File::open(parent)?),
+        None => None,
     };
-    let (file, directory) = write().map_err(|source| {
-        // A failure to remove the file is ignored, because the next attempt removes it too.
-        drop(std::fs::remove_file(&temporary));
-        write_error(source)
-    })?;
+    std::fs::rename(temporary, path)?;
     // The rename is only durable once the directory is synced.
-    let dir_synced = directory.map_or(Ok(()), |directory| directory.sync_all());
-    Ok((file, dir_synced.map_err(write_error)))
+    let dir_synced = match directory {
+        Some(directory) => {
+            directory.sync_all().map_err(|source| FileError::new("write", path, source))
+        }
+        None => Ok(()),
+    };
+    Ok(Replacement { file, dir_synced })
 }
 
 /// Returns options for appending. A new file is only accessible to its owner, since registrations

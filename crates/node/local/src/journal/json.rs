@@ -50,37 +50,42 @@ impl ObjectWriter<'_> {
 }
 
 pub(super) fn write_service(service: &Service, out: &mut ObjectWriter<'_>) {
-    let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
-    let tagged = tagged.map(|(label, at)| (label, at.address.to_string(), at.port));
-    let (weights, passthrough) = (service.weights, service.passthrough.as_ref());
+    let mut tagged_addresses = Vec::new();
+    if let Some(by_label) = service.tagged_addresses.as_deref() {
+        for (label, tagged) in by_label {
+            tagged_addresses.push((label, tagged.address.to_string(), tagged.port));
+        }
+    }
+
     out.required("id", service.id.as_str());
     out.required("name", service.name.as_str());
     out.optional("tags", &service.tags);
     out.optional("address", &service.address.to_string());
     out.optional("port", &service.port);
     out.optional("meta", &service.meta.iter().collect::<Vec<_>>());
-    out.required("weights", (weights.passing, weights.warning));
+    out.required("weights", (service.weights.passing, service.weights.warning));
     out.optional("enable_tag_override", &service.enable_tag_override);
-    out.optional("tagged_addresses", &tagged.collect::<Vec<_>>());
+    out.optional("tagged_addresses", &tagged_addresses);
     // `rest` is the on-disk name of the passthrough fields, which herald stores without
     // interpreting them.
-    let passthrough = passthrough.map(|fields| BASE64.encode(fields.as_bytes()));
+    let passthrough = service.passthrough.as_ref().map(|fields| BASE64.encode(fields.as_bytes()));
     out.optional("rest", &passthrough);
 }
 
 pub(super) fn read_service(fields: &mut Fields<'_>) -> Result<Service, DefinitionError> {
-    let (passing, warning) = fields.get_with("weights", |it| it.deserialize());
-    let tagged: Vec<_> = fields.get_with("tagged_addresses", |it| it.deserialize());
-    let tagged = tagged.into_iter();
-    let tagged = tagged.map(|(label, address, port)| (label, ServiceAddress { address, port }));
+    let (passing, warning) = fields.get_with("weights", |field| field.deserialize());
+    let tagged: Vec<_> = fields.get_with("tagged_addresses", |field| field.deserialize());
+    let tagged_addresses =
+        tagged.into_iter().map(|(label, address, port)| (label, ServiceAddress { address, port }));
     let mut service = validate_service(NodeService {
         weights: Some(Weights { passing, warning }),
-        tagged_addresses: Some(Map(tagged.collect())),
+        tagged_addresses: Some(Map(tagged_addresses.collect())),
         ..NodeService::from_fields(fields, "Name")
     })?;
+
     let decode = |text: &str| BASE64.decode(text.as_bytes());
-    service.passthrough =
-        PassthroughFields::new(fields.get_with("rest", |it| it.parse("Base64", decode)));
+    let passthrough: Vec<u8> = fields.get_with("rest", |field| field.parse("Base64", decode));
+    service.passthrough = PassthroughFields::new(passthrough);
     Ok(service)
 }
 
@@ -118,8 +123,10 @@ pub(super) fn read_check(
     fields.alias("deregister_after", "DeregisterCriticalServiceAfter");
     fields.alias("output_octets_max", "OutputMaxSize");
     fields.alias("container", "DockerContainerID");
+
     let mut raw = RawCheck::from_fields(fields);
     raw.is_maintenance = fields.get("maintenance");
+
     // The journal has a single `tls` flag. Only the setting for the check's type has an effect.
     let tls: bool = fields.get("tls");
     raw.settings.tcp_use_tls = tls;

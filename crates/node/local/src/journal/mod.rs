@@ -102,36 +102,43 @@ impl JournalFiles {
             .mode(0o700)
             .create(&directory)
             .map_err(|source| FileError::new("write", &directory, source))?;
+
         // Lock before opening the journals, because opening may rewrite them.
         let lock = lock(&directory)?;
         let (registrations, registration_lines) = Journal::open(&directory, REGISTRATIONS)?;
         let (checks, state_lines) = Journal::open(&directory, CHECKS)?;
-        let (mut content, mut stored_ids) = (JournalContent::default(), StoredIds::default());
+
+        let mut content = JournalContent::default();
+        let mut stored_ids = StoredIds::default();
         for record in registration_lines.into_iter().chain(state_lines).flatten() {
             stored_ids.apply(&record);
             content.apply(record);
         }
+
         let mut files = Self { registrations, checks, stored_ids, _lock: lock };
-        // A full disk must not keep the agent from starting. The next start discards them again.
+        // A full disk must not keep the agent from starting. The next start discards the results
+        // again.
         if let Err(error) = files.enter_boot(&directory.join("boot"), &mut content) {
             tracing::warn!("the results of checks will not survive the next restart: {error}");
         }
         Ok((files, content))
     }
 
-    /// Discards the results unless the file at `path` names this boot, and then makes it name that.
+    /// Discards the results of checks if the machine has rebooted. The file at `path` holds the ID
+    /// of the boot that they are from, and is updated.
     fn enter_boot(&mut self, path: &Path, content: &mut JournalContent) -> Result<(), FileError> {
         let current = boot_id();
         if std::fs::read_to_string(path).is_ok_and(|saved| saved == current) {
             return Ok(());
         }
+
         let mut lines = Vec::new();
         for record in boot::discard_results(content) {
             self.stored_ids.apply(&record);
             content.apply(record.clone());
             lines.push(vec![record]);
         }
-        // Neither file needs a sync: what could lose these writes is another reboot.
+        // Neither file needs a sync: only another reboot could lose these writes.
         self.checks.append(&lines)?;
         std::fs::write(path, current).map_err(|source| FileError::new("write", path, source))
     }
@@ -179,6 +186,7 @@ impl JournalFiles {
                 tracing::warn!("cannot compact the journal, will retry: {error}");
             }
         }
+
         for line in &mut lines {
             line.retain(|record| stored_ids.is_changed_by(record));
         }
@@ -186,6 +194,7 @@ impl JournalFiles {
         if lines.is_empty() {
             return Ok(());
         }
+
         journal.append(&lines)?;
         // Update the IDs only after a successful write, so that they match the file.
         for record in lines.iter().flatten() {
@@ -206,11 +215,15 @@ impl Storage {
     /// # Errors
     /// [`OpenError`].
     pub fn open(data_dir: Option<&Path>) -> Result<Self, OpenError> {
-        data_dir.map(JournalFiles::open).transpose().map(Self)
+        let Some(data_dir) = data_dir else {
+            return Ok(Self(None));
+        };
+        let journal = JournalFiles::open(data_dir)?;
+        Ok(Self(Some(journal)))
     }
 
     /// Gives each check without a saved result the one that it has in `entry`, the catalog's node of
-    /// this agent. A TTL starts in full.
+    /// this agent. A TTL check gets a full TTL from now.
     pub fn adopt_results(&mut self, entry: &NodeEntry) {
         let Some((_, content)) = &mut self.0 else {
             return;
@@ -227,7 +240,7 @@ impl Storage {
     }
 }
 
-/// What programs have registered at another agent, whose place this one takes.
+/// The services and checks that were registered at another agent, which this one replaces.
 #[derive(Debug)]
 pub struct Registrations {
     /// The services. Their checks are listed separately.
@@ -239,7 +252,8 @@ pub struct Registrations {
 }
 
 impl Registrations {
-    /// Adds them to the journals in `data_dir`, from which an agent restores them when it starts.
+    /// Adds the registrations to the journals in `data_dir`, from which an agent restores them when
+    /// it starts.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -247,10 +261,14 @@ impl Registrations {
         let (mut files, _) = JournalFiles::open(data_dir)?;
         let lines: Vec<_> = self.records().map(|record| vec![record]).collect();
         files.registrations.append(&lines)?;
-        let results = self.results.into_iter().map(|(id, report, until)| {
-            vec![Record::State(id, SavedHealth { report, until: Some(until) })]
-        });
-        Ok(files.checks.append(&results.collect::<Vec<_>>())?)
+
+        let mut state_lines = Vec::new();
+        for (id, report, until) in self.results {
+            let health = SavedHealth { report, until: Some(until) };
+            state_lines.push(vec![Record::State(id, health)]);
+        }
+        files.checks.append(&state_lines)?;
+        Ok(())
     }
 
     /// Returns the journal's records for the services and checks.

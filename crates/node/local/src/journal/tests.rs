@@ -79,6 +79,7 @@ fn persisted_records_are_read_back() {
     let removal = Record::RemoveService("b".parse().unwrap());
     files.append_registrations(vec![vec![removal]], Vec::new).unwrap();
     drop(files);
+
     let (_files, content) = data_dir.open();
     assert_eq!(content.services.len(), 1);
     assert_eq!(*content.services[&"a".parse().unwrap()].0, service("web", "a"));
@@ -104,7 +105,7 @@ fn truncated_last_line_is_dropped_and_appends_continue() {
 fn damaged_line_is_quarantined_and_others_survive() {
     let data_dir = with_three_services();
     // Returns the line of `b`, which follows the header and the line of `a`.
-    let line = |bytes: &[u8]| {
+    let line_of_b = |bytes: &[u8]| {
         let lines: Vec<_> = bytes.split(|byte| *byte == b'\n').collect();
         lines[2].to_vec()
     };
@@ -113,7 +114,8 @@ fn damaged_line_is_quarantined_and_others_survive() {
         // Flip a bit of the ID `b`.
         bytes[position.unwrap() + 6] ^= 1;
     });
-    let damaged = line(&fs::read(data_dir.registrations()).unwrap());
+    let damaged = line_of_b(&fs::read(data_dir.registrations()).unwrap());
+
     assert_eq!(data_dir.services(), ["a", "c"]);
     let quarantined = fs::read(data_dir.0.join("local/registrations.damaged")).unwrap();
     assert_eq!(quarantined, [damaged.as_slice(), b"\n"].concat());
@@ -140,6 +142,7 @@ fn later_version_is_rejected_and_left_unchanged() {
     let data_dir = with_three_services();
     let text = "{\"herald\":\"registrations\",\"version\":2,\"more\":[]}\nwhatever\n";
     data_dir.edit_registrations(|bytes| *bytes = text.into());
+
     let error = JournalFiles::open(&data_dir.0).unwrap_err().to_string();
     let path = data_dir.registrations();
     let expected = format!("{} has version 2, but this build supports only 1", path.display());
@@ -175,14 +178,15 @@ fn compaction_keeps_files_small() {
     let state = |number: usize| {
         let output = format!("{number} {}", "x".repeat(4_000)).into();
         let report = CheckResult { status: Status::Passing, output };
-        let until = None;
-        Record::State(check.clone(), SavedHealth { report, until })
+        Record::State(check.clone(), SavedHealth { report, until: None })
     };
+
     // Write about 8 MB in total. The file must stay below 2 MiB.
     for number in 0..2_000 {
         let all_records = || vec![state(number - 1)];
         files.append_states(vec![state(number)], all_records).unwrap();
     }
+
     let path = data_dir.0.join("local/checks");
     let bytes = fs::metadata(path).unwrap().len();
     assert!(bytes < 2 << 20, "{bytes} bytes");
@@ -203,6 +207,7 @@ fn removal_of_unknown_id_writes_nothing() {
         Record::RemoveService("z".parse().unwrap()),
         Record::RemoveCheck("z".parse().unwrap()),
     ];
+
     files.append_registrations(vec![removal], Vec::new).unwrap();
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
 }
@@ -210,8 +215,7 @@ fn removal_of_unknown_id_writes_nothing() {
 /// Returns a file that can be written and truncated, but on which `fsync` fails. It is the procfs
 /// file that holds this thread's name.
 fn unsyncable_file() -> File {
-    let file = fs::OpenOptions::new().append(true).open("/proc/thread-self/comm");
-    let file = file.unwrap();
+    let file = fs::OpenOptions::new().append(true).open("/proc/thread-self/comm").unwrap();
     assert!(file.set_len(0).is_ok() && file.sync_data().is_err());
     file
 }
@@ -259,8 +263,7 @@ fn results_survive_a_restart_but_not_a_reboot() {
     let from_file: CheckId = "from-file".parse().unwrap();
     let passing = |id: &CheckId| {
         let report = CheckResult { status: Status::Passing, output: "".into() };
-        let until = None;
-        Record::State(id.clone(), SavedHealth { report, until })
+        Record::State(id.clone(), SavedHealth { report, until: None })
     };
     let (mut files, _) = data_dir.open();
     let check = Record::Check(registered.clone(), Arc::new(ttl("registered", 10)));

@@ -16,6 +16,11 @@ use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 use super::super::definition::CheckDefinition;
 use super::json::{self, ObjectWriter};
 
+/// The number of hexadecimal digits in a line's checksum.
+const CHECKSUM_DIGITS: usize = 8;
+/// The initial capacity of the buffer for a line.
+const TYPICAL_LINE_BYTES: usize = 512;
+
 /// A persisted entry, or its removal.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Record {
@@ -58,7 +63,7 @@ pub(crate) enum LineError {
 
 /// Appends `records` to the buffer as one line.
 pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
-    let mut text = Vec::with_capacity(512);
+    let mut text = Vec::with_capacity(TYPICAL_LINE_BYTES);
     text.push(b'[');
     for record in records {
         ObjectWriter::write(&mut text, |out| record.write(out));
@@ -66,41 +71,48 @@ pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
     }
     text.pop_if(|last| *last == b',');
     text.push(b']');
-    line.extend_from_slice(format!("{:08x} ", crc32c::crc32c(&text)).as_bytes());
+
+    let checksum = crc32c::crc32c(&text);
+    line.extend_from_slice(format!("{checksum:0CHECKSUM_DIGITS$x} ").as_bytes());
     line.extend_from_slice(&text);
     line.push(b'\n');
 }
 
 /// Parses a line, given without its newline.
 pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
-    let (checksum, rest) = line.split_at_checked(8).ok_or(LineError::Checksum)?;
+    let (digits, rest) = line.split_at_checked(CHECKSUM_DIGITS).ok_or(LineError::Checksum)?;
     let text = rest.strip_prefix(b" ").ok_or(LineError::Checksum)?;
-    let checksum = str::from_utf8(checksum).ok();
-    let checksum = checksum.and_then(|checksum| u32::from_str_radix(checksum, 16).ok());
-    if checksum != Some(crc32c::crc32c(text)) {
+    if parse_checksum(digits) != Some(crc32c::crc32c(text)) {
         return Err(LineError::Checksum);
     }
+
     // The size is not limited, because this agent wrote the line and its checksum matches.
     let Value::List(items) = document::json::parse(text, usize::MAX)?.value else {
         return Err(LineError::Unknown);
     };
-    let records = items.into_iter().map(|item| {
-        let read = document::read(item, Dialect::Journal, Record::read);
-        let (record, _) = read.map_err(|mut problems| problems.remove(0))?;
-        record.ok_or(LineError::Unknown)
-    });
-    records.collect()
+    let mut records = Vec::with_capacity(items.len());
+    for item in items {
+        let (record, _) = document::read(item, Dialect::Journal, Record::read)
+            .map_err(|mut problems| problems.remove(0))?;
+        records.push(record.ok_or(LineError::Unknown)?);
+    }
+    Ok(records)
+}
+
+fn parse_checksum(digits: &[u8]) -> Option<u32> {
+    let text = str::from_utf8(digits).ok()?;
+    u32::from_str_radix(text, 16).ok()
 }
 
 impl Record {
     fn write(&self, out: &mut ObjectWriter<'_>) {
         match self {
-            Self::Service(it, token) => ObjectWriter::write(out.key("service"), |out| {
-                json::write_service(it, out);
+            Self::Service(service, token) => ObjectWriter::write(out.key("service"), |out| {
+                json::write_service(service, out);
                 out.optional("token", &token.as_deref());
             }),
-            Self::Check(id, it) => {
-                ObjectWriter::write(out.key("check"), |out| json::write_check(id, it, out));
+            Self::Check(id, check) => {
+                ObjectWriter::write(out.key("check"), |out| json::write_check(id, check, out));
             }
             Self::State(id, health) => ObjectWriter::write(out.key("state"), |out| {
                 out.required("id", id.as_str());
@@ -116,30 +128,42 @@ impl Record {
 
     fn read(fields: &mut Fields<'_>) -> Option<Self> {
         if let Some(mut field) = fields.take("service") {
-            let (token, service) =
-                field.object(|it| (crate::parse::read_token(it), json::read_service(it)))?;
-            return Some(Self::Service(field.ok_or_reject(service)?.into(), token));
+            let (token, validated) = field.object(|fields| {
+                let token = crate::parse::read_token(fields);
+                (token, json::read_service(fields))
+            })?;
+            let service = field.ok_or_reject(validated)?;
+            return Some(Self::Service(service.into(), token));
         }
         if let Some(mut field) = fields.take("check") {
-            let check = field.object(json::read_check)?;
-            let (id, check) = field.ok_or_reject(check)?;
+            let validated = field.object(json::read_check)?;
+            let (id, check) = field.ok_or_reject(validated)?;
             return Some(Self::Check(id, check.into()));
         }
-        let state = fields.object("state", |fields| {
-            let (id, status) = (parsed(fields, "id")?, parsed(fields, "status")?);
-            let output = fields.get::<String>("output").into();
-            let (report, until) = (CheckResult { status, output }, fields.get("until"));
-            Some(Self::State(id, SavedHealth { report, until }))
-        });
-        state
-            .flatten()
-            .or_else(|| parsed(fields, "no_service").map(Self::RemoveService))
-            .or_else(|| parsed(fields, "no_check").map(Self::RemoveCheck))
-            .or_else(|| parsed(fields, "no_state").map(Self::RemoveState))
+        if let Some(Some(state)) = fields.object("state", Self::read_state) {
+            return Some(state);
+        }
+        if let Some(id) = parse_field(fields, "no_service") {
+            return Some(Self::RemoveService(id));
+        }
+        if let Some(id) = parse_field(fields, "no_check") {
+            return Some(Self::RemoveCheck(id));
+        }
+        parse_field(fields, "no_state").map(Self::RemoveState)
+    }
+
+    fn read_state(fields: &mut Fields<'_>) -> Option<Self> {
+        let id = parse_field(fields, "id")?;
+        let status = parse_field(fields, "status")?;
+        let output = fields.get::<String>("output").into();
+        let until = fields.get("until");
+        let report = CheckResult { status, output };
+        Some(Self::State(id, SavedHealth { report, until }))
     }
 }
 
-fn parsed<T: FromStr<Err: Display>>(fields: &mut Fields<'_>, name: &'static str) -> Option<T> {
+/// Takes the string field `name` and parses it. Returns `None` if it is missing or invalid.
+fn parse_field<T: FromStr<Err: Display>>(fields: &mut Fields<'_>, name: &'static str) -> Option<T> {
     fields.take(name)?.parse("a string", str::parse)
 }
 

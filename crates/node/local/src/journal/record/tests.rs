@@ -8,42 +8,77 @@ use herald_types::{
 use super::*;
 use crate::definition::tests::service;
 
+/// The types of checks that `settings` generates.
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Ttl,
+    LocalAlias,
+    RemoteAlias,
+    Http,
+    Tcp,
+    Udp,
+    Grpc,
+    H2Ping,
+    Script,
+    Docker,
+    OsService,
+}
+
+fn kinds() -> impl Strategy<Value = Kind> {
+    proptest::sample::select(vec![
+        Kind::Ttl,
+        Kind::LocalAlias,
+        Kind::RemoteAlias,
+        Kind::Http,
+        Kind::Tcp,
+        Kind::Udp,
+        Kind::Grpc,
+        Kind::H2Ping,
+        Kind::Script,
+        Kind::Docker,
+        Kind::OsService,
+    ])
+}
+
 fn settings() -> impl Strategy<Value = CheckSettings> {
-    let interval = (1..1_000_000_000_000_u64).prop_map(Duration::from_nanos);
-    let texts = || proptest::collection::vec(".{0,12}", 1..4);
-    // `kind`, a number below 11, selects the check type in the `match` below.
-    let kinds = (0..11_u8, "[^\0]{1,24}", texts(), any::<[bool; 3]>());
-    (interval, kinds).prop_map(|(time, (kind, text, args, [tls, skip, redirects]))| {
-        let mut settings = CheckSettings { tls_skip_verify: skip, ..CheckSettings::default() };
-        match kind {
-            0 => settings.ttl = time,
-            1 => settings.alias_service = text,
-            2 => (settings.alias_node, settings.alias_service) = (text.clone(), text),
-            _ => {
-                settings.interval = time;
-                settings.timeout = time / 2;
-                match kind {
-                    3 => {
-                        settings.header = vec![(text.clone(), args)];
-                        (settings.method, settings.body) = ("purge".into(), text.clone());
-                        settings.disable_redirects = redirects;
-                        (settings.http, settings.tls_server_name) = (text.clone(), text);
-                    }
-                    4 => settings.tcp = text,
-                    5 => settings.udp = text,
-                    6 => (settings.grpc, settings.grpc_use_tls) = (text, tls),
-                    7 => (settings.h2ping, settings.h2ping_use_tls) = (text, tls),
-                    8 => settings.args = args,
-                    9 => {
-                        settings.shell = text.clone();
-                        (settings.docker_container_id, settings.args) = (text, args);
-                    }
-                    _ => settings.os_service = text,
+    let durations = (1..1_000_000_000_000_u64).prop_map(Duration::from_nanos);
+    let arg_lists = proptest::collection::vec(".{0,12}", 1..4);
+    let inputs = (durations, kinds(), "[^\0]{1,24}", arg_lists, any::<[bool; 3]>());
+    inputs.prop_map(
+        |(duration, kind, text, args, [use_tls, tls_skip_verify, disable_redirects])| {
+            let base = CheckSettings { tls_skip_verify, ..CheckSettings::default() };
+            let periodic =
+                CheckSettings { interval: duration, timeout: duration / 2, ..base.clone() };
+            match kind {
+                Kind::Ttl => CheckSettings { ttl: duration, ..base },
+                Kind::LocalAlias => CheckSettings { alias_service: text, ..base },
+                Kind::RemoteAlias => {
+                    CheckSettings { alias_node: text.clone(), alias_service: text, ..base }
                 }
+                Kind::Http => CheckSettings {
+                    http: text.clone(),
+                    header: vec![(text.clone(), args)],
+                    method: "purge".into(),
+                    body: text.clone(),
+                    disable_redirects,
+                    tls_server_name: text,
+                    ..periodic
+                },
+                Kind::Tcp => CheckSettings { tcp: text, ..periodic },
+                Kind::Udp => CheckSettings { udp: text, ..periodic },
+                Kind::Grpc => CheckSettings { grpc: text, grpc_use_tls: use_tls, ..periodic },
+                Kind::H2Ping => CheckSettings { h2ping: text, h2ping_use_tls: use_tls, ..periodic },
+                Kind::Script => CheckSettings { args, ..periodic },
+                Kind::Docker => CheckSettings {
+                    shell: text.clone(),
+                    docker_container_id: text,
+                    args,
+                    ..periodic
+                },
+                Kind::OsService => CheckSettings { os_service: text, ..periodic },
             }
-        }
-        settings
-    })
+        },
+    )
 }
 
 fn checks() -> impl Strategy<Value = CheckDefinition> {
@@ -72,17 +107,17 @@ fn services() -> impl Strategy<Value = Service> {
     (meta, tags, address, numbers).prop_map(
         |(meta, tags, address_text, (port, passing, warning, set_optional_fields))| {
             let mut web = service("web", "web-1");
-            let address = Address::from_text(address_text);
-            let tagged = TaggedAddress { address, port };
-            let tagged = TaggedAddresses::from([("lan".into(), tagged)]);
-            web.tagged_addresses = set_optional_fields.then(|| Box::new(tagged));
+            web.address = Address::from_text(address_text);
+            web.port = port;
             web.meta = Meta::from_pairs(meta);
             web.tags = tags.into_iter().map(Into::into).collect();
-            (web.address, web.port) = (Address::from_text(address_text), port);
             web.weights = Weights { passing, warning };
-            web.enable_tag_override = set_optional_fields;
-            web.passthrough =
-                PassthroughFields::new(port.to_be_bytes()).filter(|_| set_optional_fields);
+            if set_optional_fields {
+                let lan = TaggedAddress { address: web.address.clone(), port };
+                web.tagged_addresses = Some(Box::new(TaggedAddresses::from([("lan".into(), lan)])));
+                web.enable_tag_override = true;
+                web.passthrough = PassthroughFields::new(port.to_be_bytes());
+            }
             web
         },
     )
@@ -134,7 +169,9 @@ proptest! {
         line[position] ^= 1_u8 << bit;
         // The line may still decode correctly: changing the case of a hex digit in the checksum
         // does not change its value.
-        prop_assert!(read(&line).map_or(true, |decoded| decoded == records));
+        if let Ok(decoded) = read(&line) {
+            prop_assert_eq!(decoded, records);
+        }
     }
 }
 
