@@ -36,6 +36,7 @@ pub(super) fn differences(
 ) -> DirtyEntries {
     // Adopt first, so that overridden tags do not count as a difference.
     adopt_tags(core, entry);
+
     let mut differences = DirtyEntries::new(usize::MAX);
     differences.node = entry.is_none_or(|entry| !is_same_node(&entry.node, node, servers));
     let state = core.state();
@@ -58,6 +59,7 @@ pub(super) fn differences(
             differences.add_check(id.clone());
         }
     }
+
     let Some(entry) = entry else {
         return differences;
     };
@@ -85,9 +87,9 @@ pub(super) fn preserve_catalog_maintenance(
     entry: &NodeEntry,
 ) {
     work.checks.retain(|id| {
-        let stored = entry.check(id);
-        state.check(id).is_some()
-            || !stored.is_some_and(|stored| is_catalog_maintenance(&stored.check))
+        // The agent has this very ID for a manual maintenance, but not for a drain.
+        let is_local = state.check(id).is_some();
+        is_local || !entry.check(id).is_some_and(|stored| is_catalog_maintenance(&stored.check))
     });
 }
 
@@ -95,11 +97,11 @@ fn is_catalog_maintenance(check: &Check) -> bool {
     check.is_maintenance() && &*check.name == CATALOG_MAINTENANCE
 }
 
+/// Copies the catalog's tags to the services that allow tag overrides.
 fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
     // Collect first, because adopting tags needs the core mutably.
-    let services = core.state().services();
-    let overridable = services.filter(|service| service.enable_tag_override);
-    let overridable: Vec<_> = overridable.cloned().collect();
+    let overridable: Vec<_> =
+        core.state().services().filter(|service| service.enable_tag_override).cloned().collect();
     for service in overridable {
         if let Some(stored) = entry.and_then(|entry| entry.instance(&service.id))
             && stored.service.tags != service.tags
@@ -130,16 +132,18 @@ fn is_same_service(stored: &Service, local_entry: &Service, servers: Servers) ->
     } else {
         local_entry
     };
-    if local_entry.passthrough.is_none() && stored.passthrough.is_some() {
-        if !NamedPort::list(stored).is_empty() {
-            return false;
-        }
-        let mut stored = stored.clone();
-        stored.passthrough = None;
-        stored == *local_entry
-    } else {
-        stored == local_entry
+
+    let only_catalog_has_passthrough =
+        local_entry.passthrough.is_none() && stored.passthrough.is_some();
+    if !only_catalog_has_passthrough {
+        return stored == local_entry;
     }
+    if !NamedPort::list(stored).is_empty() {
+        return false;
+    }
+    let mut comparable = stored.clone();
+    comparable.passthrough = None;
+    comparable == *local_entry
 }
 
 /// Returns whether the catalog's check matches the agent's. Passthrough fields are treated as in
@@ -147,16 +151,17 @@ fn is_same_service(stored: &Service, local_entry: &Service, servers: Servers) ->
 fn is_same_check(stored: &Check, local_entry: &Check, ignore_output: bool) -> bool {
     // Consul's servers before 1.10 do not store a check's interval and timeout.
     let ignore_passthrough = local_entry.passthrough.is_some() != stored.passthrough.is_some();
-    if (ignore_output && stored.output != local_entry.output) || ignore_passthrough {
-        let mut stored = stored.clone();
-        if ignore_output {
-            stored.output.clone_from(&local_entry.output);
-        }
-        stored.passthrough.clone_from(&local_entry.passthrough);
-        stored == *local_entry
-    } else {
-        stored == local_entry
+    let has_ignored_output = ignore_output && stored.output != local_entry.output;
+    if !has_ignored_output && !ignore_passthrough {
+        return stored == local_entry;
     }
+
+    let mut comparable = stored.clone();
+    if ignore_output {
+        comparable.output.clone_from(&local_entry.output);
+    }
+    comparable.passthrough.clone_from(&local_entry.passthrough);
+    comparable == *local_entry
 }
 
 #[cfg(test)]

@@ -29,9 +29,8 @@ pub(super) struct DeferredEntries {
 /// A change in the catalog's capacity that should be logged.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CapacityEvent {
-    /// The catalog has no capacity for this many entries of this node. The error is from the first
-    /// rejection.
-    Full(usize, MethodError),
+    /// The catalog has no capacity for `count` entries of this node.
+    Full { count: usize, first_error: MethodError },
     /// The catalog has accepted all deferred entries.
     Recovered,
 }
@@ -55,11 +54,16 @@ impl DeferredEntries {
             return;
         };
         self.first_error.get_or_insert(full);
-        let (entries, service) = (&mut self.entries, registration.service.as_ref());
-        entries.node |= service.is_none() && registration.checks.is_empty();
-        entries.services.extend(service.map(|it| it.id.clone()));
-        let check_ids = registration.checks.iter().map(|it| it.id.clone());
-        entries.checks.extend(check_ids);
+
+        if let Some(service) = &registration.service {
+            self.entries.services.insert(service.id.clone());
+        } else if registration.checks.is_empty() {
+            // A registration without a service or checks is that of the node.
+            self.entries.node = true;
+        }
+        for check in &registration.checks {
+            self.entries.checks.insert(check.id.clone());
+        }
     }
 
     /// Returns when to retry the entries.
@@ -77,26 +81,34 @@ impl DeferredEntries {
     /// syncing), whether or not that round retried any deferred entries. Returns an event if there
     /// is something to log.
     pub(super) fn finish_round(&mut self, config: &SyncConfig) -> Option<CapacityEvent> {
-        let count = self.entries.len() + usize::from(self.entries.node);
+        let mut count = self.entries.len();
+        if self.entries.node {
+            count += 1;
+        }
         if count == 0 {
             let was_logged = self.is_logged;
             *self = Self::new(config);
             return was_logged.then_some(CapacityEvent::Recovered);
         }
+
         // Back off once per retry, not for each unrelated round in between.
         if self.retry_at.is_none() {
             self.retry_at = Some(clock::now() + schedule::with_jitter(self.backoff));
             self.backoff = (self.backoff * 2).min(config.max_backoff);
         }
-        let first_error = self.first_error.clone().filter(|_| !self.is_logged)?;
+
+        if self.is_logged {
+            return None;
+        }
+        let first_error = self.first_error.clone()?;
         self.is_logged = true;
-        Some(CapacityEvent::Full(count, first_error))
+        Some(CapacityEvent::Full { count, first_error })
     }
 }
 
 pub(super) fn log_capacity_event(event: Option<CapacityEvent>) {
     match event {
-        Some(CapacityEvent::Full(count, first_error)) => tracing::error!(
+        Some(CapacityEvent::Full { count, first_error }) => tracing::error!(
             "the catalog is full: {count} entries of this node will be retried until it \
              has capacity: {first_error}"
         ),

@@ -31,7 +31,6 @@ use failures::{LastFailure, is_expected_at_startup};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use refusals::{RefusalReport, RefusalRetry};
-use tokio::time::Instant;
 
 use herald_api::{Api, MethodError, TokenKind};
 use herald_runtime::clock;
@@ -66,15 +65,32 @@ struct Round {
     tokens: SyncTokens,
     /// The sequence number of the latest local change that is synced by this round.
     generation: u64,
+    /// Whether `work` includes the differences that a full comparison has found.
+    is_full_sync: bool,
 }
 
-/// What the catalog did not take in one round.
+/// The entries that the catalog has rejected in one round.
 #[derive(Default)]
 struct Rejections {
     /// Whether it rejected an entry for a reason that a full sync might fix.
-    any_rejected: bool,
-    refused: Option<RefusalReport>,
+    suggests_full_sync: bool,
+    /// The entries that lack a permission.
     refused_entries: RefusedEntries,
+    /// The details for logging and retrying those entries.
+    refusal_report: Option<RefusalReport>,
+}
+
+/// The catalog's response to a command.
+enum WriteOutcome {
+    Applied,
+    Rejected(MethodError),
+}
+
+impl WriteOutcome {
+    /// Returns whether the command was rejected for lack of permission.
+    fn is_denied(&self) -> bool {
+        matches!(self, Self::Rejected(error) if error.is_denied())
+    }
 }
 
 metrics! {
@@ -101,15 +117,17 @@ impl Syncer {
         let mut has_synced = false;
         let mut deferred = DeferredEntries::new(&self.config);
         let mut refusals = RefusalRetry::default();
-        let mut tokens = self.api.access().tokens.subscribe();
+        let mut agent_tokens = self.api.access().tokens.subscribe();
         loop {
             tokio::select! {
                 () = self.shared.sync_wake.notified() => {}
-                () = sleep_until(deferred.retry_at()) => self.shared.core().pending().merge(deferred.take()),
+                () = sleep_until(deferred.retry_at()) => {
+                    self.shared.core().pending().merge(deferred.take());
+                }
                 () = tokio::time::sleep_until(full_sync_at) => {}
                 () = refusals.retry_due() => full_sync_at = clock::now(),
                 // A new token may allow what was refused so far.
-                Ok(()) = tokens.changed() => full_sync_at = clock::now(),
+                Ok(()) = agent_tokens.changed() => full_sync_at = clock::now(),
                 () = self.shared.servers_wake.notified() => {
                     // The random delay keeps all agents from syncing with the new server at the
                     // same moment.
@@ -117,26 +135,26 @@ impl Syncer {
                     continue;
                 }
             }
-            match self.sync_round(full_sync_at, &mut deferred, &mut refusals).await {
-                Ok(did_full_sync) => {
+
+            let is_full_sync =
+                full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
+            match self.sync_round(is_full_sync, &mut deferred, &mut refusals).await {
+                Ok(()) => {
                     has_synced = true;
                     log_capacity_event(deferred.finish_round(&self.config));
                     if last_failure.record_success() {
                         tracing::info!("syncing to the catalog succeeded again");
                     }
-                    if did_full_sync {
-                        let nodes = self.config.nodes.get();
-                        full_sync_at =
-                            clock::now() + schedule::full_sync_delay(self.config.interval, nodes);
+                    if is_full_sync {
+                        full_sync_at = clock::now() + self.full_sync_delay();
                     }
                     backoff = self.config.min_backoff;
                 }
                 Err(error) => {
                     self.metrics.failures.inc();
                     let age = clock::now().saturating_duration_since(started_at);
-                    if (has_synced || !is_expected_at_startup(&error, age))
-                        && last_failure.record_failure(&error)
-                    {
+                    let is_expected = !has_synced && is_expected_at_startup(&error, age);
+                    if !is_expected && last_failure.record_failure(&error) {
                         tracing::warn!("syncing to the catalog failed, will retry: {error}");
                     }
                     self.back_off(backoff).await;
@@ -146,6 +164,11 @@ impl Syncer {
                 }
             }
         }
+    }
+
+    /// Returns a jittered delay between full syncs, for the current size of the cluster.
+    fn full_sync_delay(&self) -> Duration {
+        schedule::full_sync_delay(self.config.interval, self.config.nodes.get())
     }
 
     /// Waits out the backoff after a failure, or less if a server joins.
@@ -158,90 +181,90 @@ impl Syncer {
         }
     }
 
-    /// Sends the pending entries, after a full comparison if one is due. Returns whether it did a
-    /// full sync.
+    /// Sends the pending entries. A full sync first compares all entries with the catalog.
     async fn sync_round(
         &self,
-        full_sync_at: Instant,
+        is_full_sync: bool,
         deferred: &mut DeferredEntries,
         refusals: &mut RefusalRetry,
-    ) -> Result<bool, MethodError> {
-        let is_full_sync =
-            full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
-        // A registration that arrives during this round still has its own sync ahead.
+    ) -> Result<(), MethodError> {
+        // A registration with a higher number arrives during this round, and has its own sync ahead.
         let round_start = self.shared.next_registration_number();
         let round = self.collect_work(is_full_sync).await?;
-        let sent = self.send_entries(&round, is_full_sync, deferred).await;
-        let Round { work, tokens, generation, .. } = round;
-        match sent {
-            Ok(sent) => {
-                match sent.refused {
-                    Some(refused) => {
-                        let max_backoff = schedule::full_sync_delay(
-                            self.config.interval,
-                            self.config.nodes.get(),
-                        );
-                        refusals.record(refused, &self.api, max_backoff);
-                    }
-                    None if is_full_sync => refusals.clear(),
-                    None => {}
-                }
-                self.publish_refused(&work, sent.refused_entries, is_full_sync);
-                self.shared.core().forget_removed_tokens(&work);
-                self.shared
-                    .new_registrations
-                    .lock()
-                    .retain(|id, number| !work.services.contains(id) || *number > round_start);
-                // Release the callers that wait for this generation (the sequence number of their
-                // change), even if some entries were rejected.
-                self.shared.synced.send_replace(generation);
-                if sent.any_rejected && !is_full_sync {
-                    // The catalog has probably lost the service that a rejected check belongs to. A
-                    // full sync will detect that.
-                    self.shared.core().pending().needs_full_sync = true;
-                    self.shared.sync_wake.notify_one();
-                }
-                Ok(is_full_sync)
-            }
+        let sent = self.send_entries(&round, deferred).await;
+        let rejections = match sent {
+            Ok(rejections) => rejections,
             Err(error) => {
-                let mut core = self.shared.core();
-                // Put everything back. Resending what was already written is harmless.
-                core.pending().merge(work);
-                core.restore_authors(tokens.authors);
-                self.shared.publish(&mut core);
-                Err(error)
+                self.requeue(round);
+                return Err(error);
             }
+        };
+
+        if let Some(report) = rejections.refusal_report {
+            refusals.record(report, &self.api, self.full_sync_delay());
+        } else if is_full_sync {
+            refusals.clear();
         }
+        self.publish_refused(&round, rejections.refused_entries);
+
+        self.shared.core().forget_removed_tokens(&round.work);
+        self.shared
+            .new_registrations
+            .lock()
+            .retain(|id, number| !round.work.services.contains(id) || *number > round_start);
+        // Release the callers that wait for this generation (the sequence number of their change),
+        // even if some entries were rejected.
+        self.shared.synced.send_replace(round.generation);
+
+        if rejections.suggests_full_sync && !is_full_sync {
+            // The catalog has probably lost the service that a rejected check belongs to. A full
+            // sync will detect that.
+            self.shared.core().pending().needs_full_sync = true;
+            self.shared.sync_wake.notify_one();
+        }
+        Ok(())
     }
 
-    /// Tells callers and the metric that, of `work`, the servers have refused `entries`.
-    fn publish_refused(&self, work: &DirtyEntries, entries: RefusedEntries, is_full_sync: bool) {
+    /// Makes all entries of a failed round pending again. Resending those that were already
+    /// written is harmless.
+    fn requeue(&self, round: Round) {
+        let mut core = self.shared.core();
+        core.pending().merge(round.work);
+        core.restore_authors(round.tokens.authors);
+        self.shared.publish(&mut core);
+    }
+
+    /// Publishes the entries that the servers have refused in `round`, for callers and the metric.
+    fn publish_refused(&self, round: &Round, entries: RefusedEntries) {
         let mut refused = self.shared.refused.lock();
-        if is_full_sync {
-            // Whatever this round has not sent is in sync.
+        if round.is_full_sync {
+            // Every entry that this round has not sent is in sync.
             *refused = entries;
         } else {
-            refused.forget(work);
+            refused.forget(&round.work);
             refused.merge(entries);
         }
         set_count(&self.metrics.refused, refused.len());
     }
 
     /// Takes the pending entries. For a full sync, adds those that differ in the catalog.
-    async fn collect_work(&self, full_sync: bool) -> Result<Round, MethodError> {
+    async fn collect_work(&self, is_full_sync: bool) -> Result<Round, MethodError> {
         let node = self.shared.node.load_full();
+
         // Fetch before taking the pending entries, so that they are not lost if the read fails.
-        let catalog = if full_sync || self.shared.core().pending().has_service_maintenance() {
+        let needs_catalog = is_full_sync || self.shared.core().pending().has_service_maintenance();
+        let stored = if needs_catalog {
             // A stale read spares the leader; an outdated response is corrected by a later sync.
             let context = RequestContext {
                 consistency: Consistency::Stale,
                 ..self.api.own_context(TokenKind::Agent)
             };
-            Some(match self.api.fetch_own_node(&context, &node.name).await {
+            match self.api.fetch_own_node(&context, &node.name).await {
+                Ok(state) => Some(state),
                 // An unusable agent token must not hold back the services that have their own.
-                Err(error) if error.is_denied() => Arc::default(),
-                catalog => catalog?,
-            })
+                Err(error) if error.is_denied() => Some(Arc::default()),
+                Err(error) => return Err(error),
+            }
         } else {
             None
         };
@@ -250,11 +273,12 @@ impl Syncer {
         } else {
             compare::Servers::Herald
         };
+
         let mut core = self.shared.core();
         let mut work = core.pending().take();
-        if let Some(catalog) = catalog {
-            let entry = catalog.catalog.node(&node.name);
-            if full_sync {
+        if let Some(stored) = stored {
+            let entry = stored.catalog.node(&node.name);
+            if is_full_sync {
                 let differences =
                     compare::differences(&mut core, &node, entry.map(AsRef::as_ref), servers);
                 work.merge_unbounded(differences);
@@ -270,72 +294,102 @@ impl Syncer {
             work,
             state: core.state().clone(),
             generation: core.generation(),
+            is_full_sync,
         })
     }
 
     /// Sends the entries.
     ///
     /// If a batch is rejected, its operations are sent one by one, so that one bad operation cannot
-    /// block the others. Entries that exceed the catalog's capacity are deferred.
+    /// block the others.
     async fn send_entries(
         &self,
         round: &Round,
-        is_full_sync: bool,
         deferred: &mut DeferredEntries,
     ) -> Result<Rejections, MethodError> {
         let tokens = &round.tokens;
         let operations = plan::operations(&self.shared.node.load(), &round.state, &round.work);
-        let first_token = |operation: &Operation| self.tokens_for(operation, tokens).swap_remove(0);
-        let runs = operations.chunk_by(|left, right| first_token(left) == first_token(right));
-        let chunks: Vec<_> = runs.flat_map(|run| run.chunks(MAX_OPERATIONS)).collect();
-        let mut sent = Rejections::default();
-        for chunk in chunks {
-            if self.write(chunk, first_token(&chunk[0])).await?.is_none() {
+        let mut rejections = Rejections::default();
+        for batch in self.split_into_batches(&operations, tokens) {
+            let batch_outcome = self.write(batch, self.first_token(&batch[0], tokens)).await?;
+            if matches!(batch_outcome, WriteOutcome::Applied) {
                 continue;
             }
-            for operation in chunk {
-                let Some(rejection) = self.write_alone(operation, tokens).await? else {
-                    continue;
-                };
-                if rejection.is_removed() {
-                    self.resolve_removal(operation, tokens).await?;
-                    continue;
-                }
-                self.keep_as_new(operation);
-                self.metrics.rejections.inc();
-                if !(rejection.is_full() || rejection.is_denied()) {
-                    tracing::error!("the catalog rejected an entry of this node: {rejection}");
-                    sent.any_rejected = true;
-                    continue;
-                }
-                // Send the checks on their own, so that a status change does not wait for an entry
-                // that needs more capacity or another token.
-                for check in plan::split_checks(operation) {
-                    let rejection = self.write_alone(&check, tokens).await?;
-                    if rejection.is_some_and(|rejection| rejection.is_denied()) {
-                        sent.refused_entries.add(&check);
-                    }
-                }
-                if rejection.is_full() {
-                    deferred.defer(operation, rejection);
-                    continue;
-                }
-                sent.refused_entries.add(operation);
-                if let Some(entry) = plan::describe(operation, is_full_sync) {
-                    let mut entries = sent.refused.map_or_else(Vec::new, |refused| refused.entries);
-                    entries.push(entry);
-                    sent.refused = Some(RefusalReport {
-                        entries,
-                        error: rejection,
-                        token: first_token(operation),
-                    });
+            for operation in batch {
+                let outcome = self.write_alone(operation, tokens).await?;
+                if let WriteOutcome::Rejected(error) = outcome {
+                    self.handle_rejection(round, operation, error, deferred, &mut rejections)
+                        .await?;
                 }
             }
         }
-        Ok(sent)
+        Ok(rejections)
     }
 
-    /// Makes a rejected registration count as new beyond this round, if it does now.
+    /// Groups consecutive operations that start with the same token, up to [`MAX_OPERATIONS`].
+    fn split_into_batches<'a>(
+        &self,
+        operations: &'a [Operation],
+        tokens: &SyncTokens,
+    ) -> Vec<&'a [Operation]> {
+        operations
+            .chunk_by(|left, right| {
+                self.first_token(left, tokens) == self.first_token(right, tokens)
+            })
+            .flat_map(|group| group.chunks(MAX_OPERATIONS))
+            .collect()
+    }
+
+    /// Handles an operation that the catalog has rejected on its own. It is added to `deferred` if
+    /// the catalog is full, and to `rejections` if it lacks a permission.
+    async fn handle_rejection(
+        &self,
+        round: &Round,
+        operation: &Operation,
+        error: MethodError,
+        deferred: &mut DeferredEntries,
+        rejections: &mut Rejections,
+    ) -> Result<(), MethodError> {
+        let tokens = &round.tokens;
+        if error.is_removed() {
+            return self.resolve_removal(operation, tokens).await;
+        }
+        self.keep_as_new(operation);
+        self.metrics.rejections.inc();
+        if !(error.is_full() || error.is_denied()) {
+            tracing::error!("the catalog rejected an entry of this node: {error}");
+            rejections.suggests_full_sync = true;
+            return Ok(());
+        }
+
+        // Send the checks on their own, so that a status change does not wait for an entry that
+        // needs more capacity or another token.
+        for check in plan::split_checks(operation) {
+            let outcome = self.write_alone(&check, tokens).await?;
+            if outcome.is_denied() {
+                rejections.refused_entries.add(&check);
+            }
+        }
+
+        if error.is_full() {
+            deferred.defer(operation, error);
+            return Ok(());
+        }
+        rejections.refused_entries.add(operation);
+        if let Some(description) = plan::describe(operation, round.is_full_sync) {
+            // The report names all refused entries, but has only the last error and token.
+            let mut entries = match rejections.refusal_report.take() {
+                Some(report) => report.entries,
+                None => Vec::new(),
+            };
+            entries.push(description);
+            let token = self.first_token(operation, tokens);
+            rejections.refusal_report = Some(RefusalReport { entries, error, token });
+        }
+        Ok(())
+    }
+
+    /// Renumbers a rejected service in `new_registrations`, so that it stays there after this round.
     fn keep_as_new(&self, operation: &Operation) {
         if let Operation::Register(registration) = operation
             && let Some(service) = &registration.service
@@ -355,26 +409,32 @@ impl Syncer {
         let Operation::Register(registration) = operation else {
             return Ok(());
         };
-        let Some(id) = registration.service.as_ref().map(|it| &it.id) else {
+        let Some(service) = &registration.service else {
             return Ok(());
         };
+        let id = &service.id;
+
         if self.shared.new_registrations.lock().contains_key(id) {
             // A deregistration makes the catalog forget the removal.
             let forget = Deregistration::Service(registration.node.name.clone(), id.clone());
             self.write_alone(&Operation::Deregister(forget), tokens).await?;
-            if self.write_alone(operation, tokens).await?.is_some() {
+            let outcome = self.write_alone(operation, tokens).await?;
+            if matches!(outcome, WriteOutcome::Rejected(_)) {
                 self.keep_as_new(operation);
             }
             return Ok(());
         }
+
         tracing::warn!(
             "deregistering service {id}, which an operator has removed from the catalog"
         );
         let mut services = self.shared.services_changed.subscribe();
         tokio::select! {
             biased;
-            Err(error) = self.local.deregister_service(id) => tracing::warn!("cannot deregister service {id}: {error}"),
-            // The call would go on to wait for its sync, which is this very task.
+            Err(error) = self.local.deregister_service(id) => {
+                tracing::warn!("cannot deregister service {id}: {error}");
+            }
+            // Stop once the change is applied: the call would then wait for this task to sync it.
             _ = services.changed() => {}
         }
         Ok(())
@@ -388,24 +448,28 @@ impl Syncer {
         secrets
     }
 
+    fn first_token(&self, operation: &Operation, tokens: &SyncTokens) -> Option<TokenSecret> {
+        self.tokens_for(operation, tokens).swap_remove(0)
+    }
+
     /// Sends one operation with each of its tokens, until one is not refused.
     async fn write_alone(
         &self,
         operation: &Operation,
         tokens: &SyncTokens,
-    ) -> Result<Option<MethodError>, MethodError> {
-        let mut rejection = None;
+    ) -> Result<WriteOutcome, MethodError> {
+        let mut outcome = WriteOutcome::Applied;
         for token in self.tokens_for(operation, tokens) {
-            rejection = self.write(std::slice::from_ref(operation), token).await?;
-            if !rejection.as_ref().is_some_and(MethodError::is_denied) {
+            outcome = self.write(std::slice::from_ref(operation), token).await?;
+            if !outcome.is_denied() {
                 break;
             }
         }
-        Ok(rejection)
+        Ok(outcome)
     }
 
     /// Sends one command, which takes effect only if the catalog's node of this name belongs to
-    /// this agent. Returns the catalog's error if it rejected the command.
+    /// this agent.
     ///
     /// # Errors
     /// The command could not be sent, or the node belongs to another agent. In the latter case
@@ -414,19 +478,22 @@ impl Syncer {
         &self,
         operations: &[Operation],
         token: Option<TokenSecret>,
-    ) -> Result<Option<MethodError>, MethodError> {
+    ) -> Result<WriteOutcome, MethodError> {
         self.metrics.commands.inc();
         let node = self.shared.node.load();
+        let mut command = Vec::with_capacity(operations.len() + 1);
         // Deregistrations and registrations with `skip_node_update` do not verify the node ID.
         // Without `CheckOwnership`, they could change another machine's node of the same name.
-        let check_ownership = |id| Operation::CheckOwnership(node.name.clone(), id);
-        let ownership = node.id.map(check_ownership);
-        let operations = ownership.into_iter().chain(operations.iter().cloned());
+        if let Some(id) = node.id {
+            command.push(Operation::CheckOwnership(node.name.clone(), id));
+        }
+        command.extend_from_slice(operations);
+
         let context = RequestContext::own(token);
-        match self.api.apply(&context, operations.collect()).await {
-            Ok(_) => Ok(None),
+        match self.api.apply(&context, command).await {
+            Ok(_) => Ok(WriteOutcome::Applied),
             Err(error) if error.is_name_taken() => Err(error),
-            Err(error) if error.is_rejection() => Ok(Some(error)),
+            Err(error) if error.is_rejection() => Ok(WriteOutcome::Rejected(error)),
             Err(error) => Err(error),
         }
     }

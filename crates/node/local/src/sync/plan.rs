@@ -26,35 +26,37 @@ pub(super) fn operations(
     pending: &DirtyEntries,
 ) -> Vec<Operation> {
     let mut operations = Vec::with_capacity(pending.len() + 1);
-    // Only this operation updates the node; all others set `skip_node_update`.
     if pending.node {
-        operations.push(register(node, false, None, Vec::new()));
+        operations.push(register_node(node));
     }
+
     let mut checks_by_service: BTreeMap<Option<ServiceId>, Vec<Check>> = BTreeMap::new();
     let mut check_removals = Vec::new();
     for id in &pending.checks {
-        match state.catalog_check(id) {
-            Some(check) => {
-                let owner = check.service_id.clone();
-                checks_by_service.entry(owner).or_default().push(check);
-            }
-            None => check_removals
-                .push(Operation::Deregister(Deregistration::Check(node.name.clone(), id.clone()))),
+        if let Some(check) = state.catalog_check(id) {
+            let owner = check.service_id.clone();
+            checks_by_service.entry(owner).or_default().push(check);
+        } else {
+            let removal = Deregistration::Check(node.name.clone(), id.clone());
+            check_removals.push(Operation::Deregister(removal));
         }
     }
+
     let mut service_operations = Vec::with_capacity(pending.services.len());
     for id in &pending.services {
-        service_operations.push(match state.service(id) {
+        let operation = match state.service(id) {
             Some(service) => {
                 let service_checks =
                     checks_by_service.remove(&Some(id.clone())).unwrap_or_default();
-                register(node, true, Some(Service::clone(service)), service_checks)
+                register_entries(node, Some(Service::clone(service)), service_checks)
             }
             None => Operation::Deregister(Deregistration::Service(node.name.clone(), id.clone())),
-        });
+        };
+        service_operations.push(operation);
     }
+
     let check_lists = checks_by_service.into_values();
-    operations.extend(check_lists.map(|checks| register(node, true, None, checks)));
+    operations.extend(check_lists.map(|checks| register_entries(node, None, checks)));
     operations.append(&mut service_operations);
     operations.append(&mut check_removals);
     operations
@@ -68,7 +70,7 @@ pub(super) fn split_checks(operation: &Operation) -> Vec<Operation> {
             if registration.service.is_some() || registration.checks.len() > 1 =>
         {
             let register_alone =
-                |check: &Check| register(&registration.node, true, None, vec![check.clone()]);
+                |check: &Check| register_entries(&registration.node, None, vec![check.clone()]);
             registration.checks.iter().map(register_alone).collect()
         }
         _ => Vec::new(),
@@ -78,29 +80,43 @@ pub(super) fn split_checks(operation: &Operation) -> Vec<Operation> {
 /// Names the entry of a refused operation for the log. Outside a full sync, this omits the removal
 /// of a check, which has usually gone with its service.
 pub(super) fn describe(operation: &Operation, is_full_sync: bool) -> Option<String> {
-    Some(match operation {
-        Operation::Register(it) => match (&it.service, it.checks.first()) {
-            (Some(service), _) => format!("service {}", service.id),
-            (None, Some(check)) => format!("check {}", check.id),
-            (None, None) => "its node, which needs acl.tokens.agent".to_owned(),
-        },
-        Operation::Deregister(Deregistration::Service(_, id)) => format!("removal of service {id}"),
-        Operation::Deregister(Deregistration::Check(_, id)) if is_full_sync => {
-            format!("removal of check {id}")
+    match operation {
+        Operation::Register(registration) => Some(describe_registration(registration)),
+        Operation::Deregister(Deregistration::Service(_, id)) => {
+            Some(format!("removal of service {id}"))
         }
-        _ => return None,
-    })
+        Operation::Deregister(Deregistration::Check(_, id)) if is_full_sync => {
+            Some(format!("removal of check {id}"))
+        }
+        _ => None,
+    }
 }
 
-fn register(
-    node: &Node,
-    skip_node_update: bool,
-    service: Option<Service>,
-    checks: Vec<Check>,
-) -> Operation {
+fn describe_registration(registration: &Registration) -> String {
+    if let Some(service) = &registration.service {
+        format!("service {}", service.id)
+    } else if let Some(check) = registration.checks.first() {
+        format!("check {}", check.id)
+    } else {
+        "its node, which needs acl.tokens.agent".to_owned()
+    }
+}
+
+/// Returns the operation that updates the node itself.
+fn register_node(node: &Node) -> Operation {
     Operation::Register(Box::new(Registration {
         node: node.clone(),
-        skip_node_update,
+        skip_node_update: false,
+        service: None,
+        checks: Vec::new(),
+    }))
+}
+
+/// Returns an operation that registers a service or checks without updating their node.
+fn register_entries(node: &Node, service: Option<Service>, checks: Vec<Check>) -> Operation {
+    Operation::Register(Box::new(Registration {
+        node: node.clone(),
+        skip_node_update: true,
         service,
         checks,
     }))

@@ -67,7 +67,7 @@ impl RefusedEntries {
     }
 }
 
-/// What the servers have refused in one round.
+/// The refusals of one round, for the log and the retry.
 #[derive(Debug)]
 pub(super) struct RefusalReport {
     /// Descriptions of the entries.
@@ -90,13 +90,14 @@ pub(super) struct RefusalRetry {
 }
 
 impl RefusalRetry {
-    /// Logs the entries unless that was just done, and schedules a retry within `max_backoff`.
-    pub(super) fn record(&mut self, refused: RefusalReport, api: &Api, max_backoff: Duration) {
-        if refused.entries != self.logged {
-            log(&refused);
-            self.logged = refused.entries;
+    /// Logs the entries unless the last warning named the same ones, and schedules a retry.
+    pub(super) fn record(&mut self, report: RefusalReport, api: &Api, max_backoff: Duration) {
+        if report.entries != self.logged {
+            log(&report);
+            self.logged = report.entries;
         }
-        // Frequent changes must not put the retry off.
+
+        // Frequent changes must not postpone the retry.
         if self.retry.is_some() {
             return;
         }
@@ -106,8 +107,8 @@ impl RefusalRetry {
         let retry = async move {
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
-                () = api.access_changed(refused.token) => {
-                    // All agents learn of the change at the same moment.
+                () = api.access_changed(report.token) => {
+                    // All agents learn of the change at the same moment, so spread their retries.
                     tokio::time::sleep(schedule::server_join_delay()).await;
                 }
             }
@@ -130,8 +131,8 @@ impl RefusalRetry {
     }
 }
 
-fn log(refused: &RefusalReport) {
-    let mut entries: Vec<_> = refused.entries.iter().map(String::as_str).collect();
+fn log(report: &RefusalReport) {
+    let mut entries: Vec<_> = report.entries.iter().map(String::as_str).collect();
     if entries.len() > MAX_LOGGED_ENTRIES {
         entries.truncate(MAX_LOGGED_ENTRIES);
         entries.push("…");
@@ -139,7 +140,7 @@ fn log(refused: &RefusalReport) {
     tracing::warn!(
         "this agent lacks permission to sync some of its entries to the catalog ({}): {}",
         entries.join(", "),
-        refused.error
+        report.error
     );
 }
 

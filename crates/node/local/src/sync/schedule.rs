@@ -62,9 +62,11 @@ pub(super) fn with_jitter(duration: Duration) -> Duration {
 fn scale_factor(nodes: usize) -> u32 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
     // `doublings` is ceil(log2(nodes)), as in Consul's anti-entropy scaling.
-    let power = nodes.checked_next_power_of_two();
-    let doublings = power.map_or(u64::BITS, u64::trailing_zeros);
-    doublings.saturating_sub(SCALE_THRESHOLD.trailing_zeros()) + 1
+    let doublings = match nodes.checked_next_power_of_two() {
+        Some(power) => power.ilog2(),
+        None => u64::BITS,
+    };
+    doublings.saturating_sub(SCALE_THRESHOLD.ilog2()) + 1
 }
 
 #[cfg(test)]
@@ -94,11 +96,15 @@ mod tests {
 
     #[test]
     fn full_syncs_are_jittered() {
-        let (minute, second) = (Duration::from_secs(60), Duration::from_secs(1));
+        let minute = Duration::from_secs(60);
+        let second = Duration::from_secs(1);
+
         // 300 nodes scale the interval by 3, and jitter adds up to 100%.
         let times: Vec<_> = (0..100).map(|_| full_sync_delay(minute, 300)).collect();
+
         assert!(times.iter().all(|time| (3 * minute..=6 * minute).contains(time)));
-        let (first, last) = (times.iter().min().unwrap(), times.iter().max().unwrap());
+        let first = times.iter().min().unwrap();
+        let last = times.iter().max().unwrap();
         assert!(last.abs_diff(*first) > 10 * second, "{first:?} to {last:?}");
         assert!(server_join_delay() <= 2 * second);
     }
@@ -110,6 +116,7 @@ mod tests {
         let counter = Arc::clone(&nodes);
         let count = NodeCount::new(move || counter.load(Ordering::Relaxed));
         assert_eq!(count.get(), 3);
+
         nodes.store(300, Ordering::Relaxed);
         assert_eq!(count.get(), 300);
         assert_eq!(format!("{:?}", NodeCount::default()), "NodeCount(1)");

@@ -382,7 +382,12 @@ async fn full_catalog_is_logged_once_and_retried_with_backoff() {
         deferred.defer(&registration("n1", "b"), full());
         let event = deferred.finish_round(&config);
         // Two services and two checks are deferred.
-        assert_eq!(event, (round == 0).then(|| CapacityEvent::Full(4, full())));
+        if round == 0 {
+            assert_eq!(event, Some(CapacityEvent::Full { count: 4, first_error: full() }));
+        } else {
+            assert_eq!(event, None);
+        }
+
         // A sync round that ends before the retry is due changes nothing.
         let retry_at = deferred.retry_at().unwrap();
         assert_eq!(deferred.finish_round(&config), None);

@@ -16,7 +16,7 @@ pub(super) fn candidates<'a>(operation: &Operation, tokens: &'a SyncTokens) -> V
     let candidates = match operation {
         Operation::Register(registration) => {
             if let Some(service) = &registration.service {
-                // A new service must not get in on another token than its own.
+                // A service must never be registered with a token other than its own.
                 let own = registered.services.get(&service.id);
                 return vec![own.unwrap_or(&EntryToken::Agent(TokenKind::Default))];
             }
