@@ -81,6 +81,7 @@ fn persisted_records_are_read_back() {
     drop(files);
 
     let (_files, content) = data_dir.open();
+
     assert_eq!(content.services.len(), 1);
     assert_eq!(*content.services[&"a".parse().unwrap()].0, service("web", "a"));
     assert_eq!(content.checks[&check].kind.ttl().unwrap().as_secs(), 10);
@@ -144,6 +145,7 @@ fn later_version_is_rejected_and_left_unchanged() {
     data_dir.edit_registrations(|bytes| *bytes = text.into());
 
     let error = JournalFiles::open(&data_dir.0).unwrap_err().to_string();
+
     let path = data_dir.registrations();
     let expected = format!("{} has version 2, but this build supports only 1", path.display());
     assert!(error.starts_with(&expected), "{error}");
@@ -156,6 +158,7 @@ fn data_directory_allows_one_agent_at_a_time() {
     let (files, _) = data_dir.open();
     let error = JournalFiles::open(&data_dir.0).unwrap_err();
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
+
     drop(files);
     data_dir.open();
 }
@@ -190,6 +193,7 @@ fn compaction_keeps_files_small() {
     let path = data_dir.0.join("local/checks");
     let bytes = fs::metadata(path).unwrap().len();
     assert!(bytes < 2 << 20, "{bytes} bytes");
+
     drop(files);
     let (_files, content) = data_dir.open();
     let Record::State(_, last) = state(1_999) else {
@@ -209,6 +213,7 @@ fn removal_of_unknown_id_writes_nothing() {
     ];
 
     files.append_registrations(vec![removal], Vec::new).unwrap();
+
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
 }
 
@@ -231,6 +236,7 @@ fn failed_sync_rejects_write_and_forces_rewrite() {
     data_dir.edit_registrations(|bytes| bytes.extend_from_slice(b"{\"half"));
     files.append_registrations(vec![vec![web("e")]], all_records).unwrap();
     drop(files);
+
     assert_eq!(data_dir.services(), ["a", "b", "c", "e"]);
 }
 
@@ -250,6 +256,7 @@ fn appends_fail_until_rewrite_succeeds() {
         assert!(error.to_string().contains("unknown state"), "{error}");
     }
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
+
     fs::remove_dir(temporary).unwrap();
     files.append_registrations(vec![vec![web("f")]], all_records).unwrap();
     drop(files);

@@ -40,12 +40,15 @@ struct TestAgent {
 /// Starts a catalog with the operations `before` applied, and an agent named `n1` that does a full
 /// sync every `interval`.
 async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
-    let (tasks, raft_tasks, metrics) = (Tasks::new(), Tasks::new(), Metrics::new());
+    let tasks = Tasks::new();
+    let raft_tasks = Tasks::new();
+    let metrics = Metrics::new();
     let (writer, reader) = store::open_server();
     let proposer = raft::start_single_node(writer, &metrics, &raft_tasks).await;
     let api = Api::new(api_config(), reader.clone(), proposer.clone());
     api.apply(&RequestContext::default(), before).await.unwrap();
     let node = node("n1");
+
     let reconciler_config = leader::ReconcilerConfig {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
@@ -54,6 +57,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
         has_acls: false,
     };
     leader::start(reconciler_config, members(&node), reader.clone(), &proposer, &tasks);
+
     let config = Config {
         node: node.clone(),
         server: true,
@@ -68,6 +72,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
     };
     let local = local::start(config, api.clone(), &metrics, &tasks).unwrap();
     let agent = TestAgent { local, api, reader, node, tasks, raft_tasks };
+
     // Register a service named `first`; the call returns once the first full sync is done. Then
     // wait until the leader has registered the gossip member, which adds `serfHealth`.
     agent.register("first", &[]).await;
@@ -202,9 +207,11 @@ async fn registration_is_immediately_in_catalog_and_dns() {
     agent.register("web", &[passing]).await;
     assert_eq!(agent.instance("web").unwrap().checks.len(), 1);
     assert!(agent.reader.dns().service(b"web").is_some());
+
     agent.report("service:web", Status::Critical, "down").await;
     let check = &agent.check("service:web").unwrap().check;
     assert_eq!((check.status, &*check.output), (Status::Critical, "down"));
+
     let id = "web".parse().unwrap();
     agent.local.deregister_service(&id).await.unwrap();
     assert!(agent.instance("web").is_none());
@@ -226,6 +233,7 @@ async fn entries_unknown_to_the_agent_are_removed_from_its_own_node_only() {
     let before = vec![registration("n1", "stray"), registration("n2", "theirs")];
     let agent = start(NEVER, before).await;
     eventually(|| agent.instance("stray").is_none() && agent.check("check-stray").is_none()).await;
+
     let state = agent.reader.state();
     let other = state.catalog.node(&name("n2")).unwrap();
     assert!(other.instance(&"theirs".parse().unwrap()).is_some());
@@ -238,10 +246,13 @@ async fn entries_unknown_to_the_agent_are_removed_from_its_own_node_only() {
 async fn entries_lost_by_the_catalog_are_restored() {
     let agent = start(SOON, Vec::new()).await;
     agent.register("web", &[ttl("", 60)]).await;
+
     let lost = Deregistration::Node(agent.node.name.clone());
     agent.apply(Operation::Deregister(lost)).await;
+
     eventually(|| agent.check("service:web").is_some() && agent.check("serfHealth").is_some())
         .await;
+
     let state = agent.reader.state();
     assert_eq!(*state.catalog.node(&agent.node.name).unwrap().node, agent.node);
     assert!(agent.instance("web").is_some());
@@ -251,6 +262,7 @@ async fn entries_lost_by_the_catalog_are_restored() {
 async fn entries_changed_by_others_are_corrected() {
     let agent = start(SOON, Vec::new()).await;
     agent.register("web", &[]).await;
+
     let mut changed = service("web", "web");
     changed.port = 1;
     let mut node = agent.node.clone();
@@ -263,6 +275,7 @@ async fn entries_changed_by_others_are_corrected() {
             checks: Vec::new(),
         })))
         .await;
+
     // The agent restores its own port, which is 80 in all test services.
     eventually(|| agent.instance("web").unwrap().service.port == 80).await;
     eventually(|| {
@@ -279,12 +292,14 @@ async fn check_update_restores_its_lost_service() {
     let id = "web".parse().unwrap();
     let lost = Deregistration::Service(agent.node.name.clone(), id);
     agent.apply(Operation::Deregister(lost)).await;
+
     agent.report("service:web", Status::Warning, "").await;
     eventually(|| {
         let check = agent.check("service:web");
         check.is_some_and(|check| check.check.status == Status::Warning)
     })
     .await;
+
     assert!(agent.instance("web").is_some());
 }
 
@@ -295,9 +310,11 @@ async fn full_sync_does_not_send_deferred_output() {
     agent.report("service:web", Status::Passing, "one").await;
     // Only the output changes, so its sync is deferred.
     agent.report("service:web", Status::Passing, "two").await;
+
     // Only a full sync removes this stray instance, so its removal shows that one has run.
     agent.apply(registration("n1", "stray")).await;
     eventually(|| agent.instance("stray").is_none()).await;
+
     let check = &agent.check("service:web").unwrap().check;
     assert_eq!(&*check.output, "one");
     let state = agent.local.state();
@@ -313,6 +330,7 @@ async fn overridden_tags_are_adopted() {
     let definition =
         ServiceDefinition { service: overridable.clone(), checks: Vec::new(), token: None };
     agent.local.register_service(definition, false).await.unwrap();
+
     overridable.tags = ["blue".into()].into();
     agent
         .apply(Operation::Register(Box::new(Registration {
@@ -322,8 +340,10 @@ async fn overridden_tags_are_adopted() {
             checks: Vec::new(),
         })))
         .await;
+
     let id = "web".parse().unwrap();
     eventually(|| agent.local.state().service(&id).unwrap().has_tag("blue")).await;
+
     assert!(agent.instance("web").unwrap().service.has_tag("blue"));
 }
 
@@ -332,12 +352,14 @@ async fn rejected_entry_does_not_block_others() {
     let agent = start(NEVER, Vec::new()).await;
     // A limit of one byte makes the catalog full.
     agent.api.capacity().catalog.set_max_bytes(1);
+
     // Both changes are made before the sync task runs, so they share a batch. The full catalog
     // rejects the new service, which comes first.
     let id = "first".parse().unwrap();
     let ((), removed) =
         tokio::join!(agent.register("added", &[]), agent.local.deregister_service(&id));
     removed.unwrap();
+
     assert!(agent.instance("added").is_none());
     assert!(agent.instance("first").is_none());
 }
@@ -354,6 +376,7 @@ async fn agent_without_a_node_id_syncs_to_a_catalog_node_that_has_one() {
     }));
     let agent = start(NEVER, vec![before]).await;
     agent.register("web", &[ttl("", 60)]).await;
+
     assert!(agent.instance("web").is_some());
 }
 
@@ -365,6 +388,7 @@ async fn full_catalog_defers_new_entries_but_not_removals() {
     let id = "first".parse().unwrap();
     agent.local.deregister_service(&id).await.unwrap();
     assert!(agent.instance("first").is_none() && agent.instance("web").is_none());
+
     // Zero removes the limit.
     agent.api.capacity().catalog.set_max_bytes(0);
     eventually(|| agent.instance("web").is_some_and(|web| web.checks.len() == 1)).await;
@@ -375,6 +399,7 @@ async fn full_catalog_is_logged_once_and_retried_with_backoff() {
     let config = SyncConfig::default();
     let mut deferred = DeferredEntries::new(&config);
     assert_eq!(deferred.finish_round(&config), None);
+
     let full = || MethodError::Remote(herald_api::RemoteError::Rejected("full".into()));
     let mut delays = Vec::new();
     for round in 0..10 {
@@ -408,7 +433,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
     let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
     // Stop Raft, so that no write can succeed.
     assert!(tasks.stop(NEVER).await);
-    let api = api_config();
+
     let config = Config {
         node: node("n1"),
         server: true,
@@ -416,9 +441,10 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
         sync: SyncConfig::default(),
         data_dir: None,
     };
-    let api = Api::new(api, reader, proposer);
+    let api = Api::new(api_config(), reader, proposer);
     let tasks = Tasks::new();
     let local = local::start(config, api, &metrics, &tasks).unwrap();
+
     let started_at = clock::now();
     let definition = ServiceDefinition {
         service: service("web", "web"),
@@ -429,6 +455,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
     // The registration waited for the sync until the default `ack_timeout` expired, and then
     // succeeded anyway.
     assert_eq!(started_at.elapsed(), Duration::from_millis(250));
+
     let check = "service:web".parse().unwrap();
     let passing = CheckResult { status: Status::Passing, output: "hi".into() };
     local.update_ttl(&check, passing).await.unwrap();
@@ -440,6 +467,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
     // of its own.
     tokio::time::sleep(Duration::from_millis(9_700)).await;
     assert_eq!(local_status(), Some(Status::Passing));
+
     tokio::time::sleep(Duration::from_millis(400)).await;
     assert_eq!(local_status(), Some(Status::Critical));
 }
@@ -464,13 +492,13 @@ async fn client_agent_without_servers_keeps_its_services() {
     };
     local.register_service(definition, false).await.unwrap();
     assert!(local.state().service(&"web".parse().unwrap()).is_some());
+
     // The agent keeps retrying the sync, with a backoff that levels off at 15 to 30 s.
     let failures = || {
         let text = metrics.to_openmetrics();
-        let line = text.lines().find_map(|line| {
-            line.strip_prefix("herald_local_sync_failures_total ")?.parse::<u32>().ok()
-        });
-        line.unwrap()
+        let count =
+            text.lines().find_map(|line| line.strip_prefix("herald_local_sync_failures_total "));
+        count.unwrap().parse::<u32>().unwrap()
     };
     tokio::time::sleep(Duration::from_secs(120)).await;
     let before = failures();
@@ -491,10 +519,12 @@ async fn sync_is_retried_soon_after_a_server_joins() {
         data_dir: None,
     };
     let local = local::start(config, api, &metrics, &tasks).unwrap();
+
     let has_failed_twice =
         || metrics.to_openmetrics().contains("herald_local_sync_failures_total 2");
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!has_failed_twice());
+
     local.servers_changed();
     // The retry starts within 2 s of the join.
     tokio::time::sleep(Duration::from_millis(2_010)).await;
@@ -510,6 +540,7 @@ fn only_permanent_errors_count_as_rejections() {
     );
     assert!(missing.is_rejection() && !missing.is_denied());
     assert!(!MethodError::NoPathToDatacenter.is_rejection());
+
     let denied = MethodError::Remote(herald_api::RemoteError::Denied("Permission denied".into()));
     assert!(denied.is_rejection() && denied.is_denied());
 }
@@ -519,6 +550,7 @@ fn repeated_failure_is_logged_once() {
     let mut last_failure = LastFailure::default();
     let no_servers = || MethodError::NoServers;
     let no_path = MethodError::NoPathToDatacenter;
+
     assert!(!last_failure.record_success());
     assert!(last_failure.record_failure(&no_servers()));
     assert!(!last_failure.record_failure(&no_servers()));
@@ -543,6 +575,7 @@ fn service_and_its_checks_form_one_registration() {
     let [Operation::Register(registration)] = &operations[..] else {
         panic!("{operations:?}");
     };
+
     assert!(registration.service.is_some());
     assert_eq!(registration.checks.len(), 2);
 }
@@ -568,6 +601,7 @@ fn checks_are_removed_after_their_service_is_changed_or_removed() {
         matches!(operation, Operation::Deregister(Check(..)))
     };
     let order: Vec<_> = operations.iter().map(removes_check).collect();
+
     assert_eq!(order, [false, false, true, true]);
 }
 

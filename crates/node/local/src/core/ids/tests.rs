@@ -52,6 +52,7 @@ fn services_from_files_that_share_a_check_id_each_get_a_check() {
     let expected =
         ["api of a: critical", "service:b:1 of b: critical", "service:c:1 of c: critical"];
     assert_eq!(owners(&fixture), expected);
+
     // `take_dirty` takes the IDs that await a catalog sync. A reload of these files adds none.
     fixture.take_dirty();
     fixture.load(&definitions).unwrap();
@@ -68,6 +69,7 @@ fn reload_leaves_a_taken_check_id_with_its_owner() {
     fixture.load(&files(&[("a", "api"), ("b", "api")])).unwrap();
     let expected = ["api of b: passing", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
+
     // Once `b` is removed, the check of `a` gets the ID that it requested and keeps its own status.
     fixture.report("service:a:1", Status::Warning, "").unwrap();
     fixture.load(&files(&[("a", "api")])).unwrap();
@@ -80,6 +82,7 @@ fn status_is_reset_when_a_check_id_moves_to_another_service() {
     fixture.load(&files(&[("a", "api")])).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.load(&files(&[("b", "api")])).unwrap();
+
     assert_eq!(owners(&fixture), ["api of b: critical"]);
 }
 
@@ -89,6 +92,7 @@ fn standalone_file_checks_do_not_replace_service_checks() {
     let mut definitions = files(&[("a", "api"), ("b", "other")]);
     definitions.checks = vec![standalone("api", None), standalone("api", Some("b"))];
     fixture.load(&definitions).unwrap();
+
     let expected = [
         "api of node: critical",
         "other of b: critical",
@@ -110,12 +114,14 @@ fn latest_registration_gets_the_check_id_and_older_check_is_renamed() {
     register(&mut fixture, "b");
     let expected = ["api of b: critical", "service:a:1 of a: passing"];
     assert_eq!(owners(&fixture), expected);
+
     // The older check receives no more updates, so it expires.
     fixture.advance_secs(50);
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.advance_secs(11);
     let expected = ["api of b: passing", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
+
     // When `a` registers again, its check gets the ID back.
     register(&mut fixture, "a");
     let expected = ["api of a: critical", "service:b:1 of b: passing"];
@@ -139,12 +145,15 @@ fn check_from_a_file_is_renamed_when_an_http_registration_takes_its_id() {
         _ => None,
     });
     assert_eq!(checks.collect::<Vec<_>>(), ["api"]);
+
     // The files still request the ID `api`, but neither a reload nor a restart takes it from `b`.
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);
+
     fixture.restart();
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);
+
     // Once the ID is free, the check gets it back and keeps its status.
     fixture.core.deregister_service(fixture.now, &"b".parse().unwrap()).unwrap();
     fixture.load(&definitions).unwrap();
@@ -164,6 +173,7 @@ fn persisted_check_of_file_service_keeps_its_id() {
     // now also request that check's ID for `a`.
     definitions.services.append(&mut files(&[("a", "api")]).services);
     fixture.load(&definitions).unwrap();
+
     let expected = ["api of b: passing", "other of b: critical", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
 }
@@ -176,6 +186,7 @@ fn restart_does_not_restore_status_to_the_wrong_check() {
     fixture.restart();
     // `a` now gets the ID `api`, and must not inherit the passing status that `b` saved under it.
     fixture.load(&files(&[("a", "api"), ("b", "api")])).unwrap();
+
     let expected = ["api of a: critical", "service:b:1 of b: critical"];
     assert_eq!(owners(&fixture), expected);
 }
@@ -188,6 +199,7 @@ fn file_does_not_take_a_check_id_registered_over_http() {
     fixture.load(&definitions).unwrap();
     let expected = ["api of a: critical", "service:b:1 of b: critical"];
     assert_eq!(owners(&fixture), expected);
+
     // Node checks always get their requested IDs.
     definitions.checks = vec![standalone("api", None)];
     fixture.load(&definitions).unwrap();

@@ -49,9 +49,10 @@ fn last_result(core: &Core) -> (Status, &str) {
 }
 
 fn load_files(core: &mut Core, services: Vec<ServiceDefinition>) {
-    let services = services.into_iter();
-    let services = services.map(|definition| Located { location: "web.json:1".into(), definition });
-    let definitions = FileDefinitions { services: services.collect(), checks: Vec::new() };
+    let located = services
+        .into_iter()
+        .map(|definition| Located { location: "web.json:1".into(), definition });
+    let definitions = FileDefinitions { services: located.collect(), checks: Vec::new() };
     core.load(clock::now(), &definitions, Limits::default()).unwrap();
 }
 
@@ -64,11 +65,14 @@ fn restored_report_keeps_its_remaining_ttl() {
     // A TTL check of 10 s. It has no ID of its own, so it gets `service:web`.
     register(&mut before, 80, &[ttl("", 10)]);
     report(&mut before, now, Status::Passing, "well");
+
     // The restart takes 4 s by the wall clock, which leaves 6 s of the TTL.
     let mut core = restarted(&before, now, WALL + 4 * SECOND);
     assert_eq!(last_result(&core), (Status::Passing, "well"));
+
     core.tick(now + 5 * SECOND);
     assert_eq!(last_result(&core), (Status::Passing, "well"));
+
     core.tick(now + 7 * SECOND);
     let expired = "TTL expired (last output before timeout follows): well";
     assert_eq!(last_result(&core), (Status::Critical, expired));
@@ -80,7 +84,9 @@ fn report_that_expired_during_restart_is_critical() {
     let mut before = core();
     register(&mut before, 80, &[ttl("", 10)]);
     report(&mut before, now, Status::Warning, "so so");
+
     let core = restarted(&before, now, WALL + 11 * SECOND);
+
     let expired = "TTL expired (last output before timeout follows): so so";
     assert_eq!(last_result(&core), (Status::Critical, expired));
 }
@@ -91,8 +97,10 @@ fn setting_the_clock_back_does_not_extend_a_ttl() {
     let mut before = core();
     register(&mut before, 80, &[ttl("", 10)]);
     report(&mut before, now, Status::Passing, "well");
+
     let mut core = restarted(&before, now, WALL.saturating_sub(3_600 * SECOND));
     assert_eq!(last_result(&core).0, Status::Passing);
+
     core.tick(now + 11 * SECOND);
     assert_eq!(last_result(&core).0, Status::Critical);
 }
@@ -105,8 +113,10 @@ fn critical_status_survives_restart() {
     register(&mut before, 80, &[passing]);
     before.tick(now + 11 * SECOND);
     assert_eq!(last_result(&before), (Status::Critical, "TTL expired"));
+
     let mut core = restarted(&before, now + 11 * SECOND, WALL + 60 * SECOND);
     assert_eq!(last_result(&core), (Status::Critical, "TTL expired"));
+
     // A new TTL update makes the check pass again.
     report(&mut core, now + 12 * SECOND, Status::Passing, "back");
     assert_eq!(last_result(&core), (Status::Passing, "back"));
@@ -124,16 +134,17 @@ fn restored_check_keeps_status_until_first_run() {
     let check = Arc::new(CheckDefinition { name: "port".into(), ..CheckDefinition::new(kind) });
     content.apply(Record::Check(id("service:web"), check));
     let report = CheckResult { status: Status::Passing, output: "open".into() };
-    let until = None;
-    content.apply(Record::State(id("service:web"), SavedHealth { report, until }));
+    content.apply(Record::State(id("service:web"), SavedHealth { report, until: None }));
+
     let now = clock::now();
     let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
     core.restore(now, WALL, content);
     assert_eq!(last_result(&core), (Status::Passing, "open"));
+
     core.tick(now + 11 * SECOND);
-    let start = core.take_run(crate::scheduler::RunClass::Light).unwrap();
+    let job = core.take_run(crate::scheduler::RunClass::Light).unwrap();
     let failure = CheckResult { status: Status::Critical, output: "closed".into() };
-    core.finish_run(now, &start.run.id, start.run.number, Some(failure));
+    core.finish_run(now, &job.run.id, job.run.number, Some(failure));
     assert_eq!(last_result(&core), (Status::Critical, "closed"));
 }
 
@@ -145,11 +156,13 @@ fn maintenance_survives_restart() {
     before.set_node_maintenance(now, Some("disks"));
     let web = "web".parse().unwrap();
     before.set_service_maintenance(now, &web, ServiceMaintenance::Manual, Some("")).unwrap();
+
     let mut core = restarted(&before, now, WALL);
     let node = core.state().check(&id("_node_maintenance")).unwrap();
     assert_eq!((node.check.status, &*node.check.notes), (Status::Critical, "disks"));
     let of_service = id("_service_maintenance:web");
     assert!(core.state().check(&of_service).unwrap().check.is_maintenance());
+
     core.set_service_maintenance(now, &web, ServiceMaintenance::Manual, None).unwrap();
     let core = restarted(&core, now, WALL);
     assert!(core.state().check(&of_service).is_none());
@@ -160,14 +173,17 @@ fn configuration_files_override_the_journal_but_keep_checks_added_over_http() {
     let now = clock::now();
     let mut before = core();
     register(&mut before, 80, &[]);
+
     // After the restart, the configuration files define the same service.
     let mut core = restarted(&before, now, WALL);
     load_files(&mut core, vec![with_port(81, &[])]);
     let port = |core: &Core| core.state().service(&"web".parse().unwrap()).unwrap().port;
     assert_eq!(port(&core), 81);
+
     // The service now belongs to the files, so it is removed from the journal.
     let removals = core.take_registrations();
     assert_eq!(removals, [Record::RemoveService("web".parse().unwrap())]);
+
     let added = CheckDefinition {
         name: "added".into(),
         service_id: Some("web".parse().unwrap()),
@@ -176,12 +192,15 @@ fn configuration_files_override_the_journal_but_keep_checks_added_over_http() {
     core.register_check(now, added).unwrap();
     let persisted = core.all_registrations();
     assert!(matches!(persisted.as_slice(), [Record::Check(check, _)] if *check == id("added")));
+
     let mut core = restarted(&core, now, WALL);
     // The added check is only restored once the files have supplied its service.
     assert!(core.state().check(&id("added")).is_none());
+
     load_files(&mut core, vec![with_port(82, &[])]);
     assert_eq!(port(&core), 82);
     assert!(core.state().check(&id("added")).is_some());
+
     // Once the service is gone from the files, its added check is removed too.
     let mut core = restarted(&core, now, WALL);
     load_files(&mut core, Vec::new());
@@ -194,6 +213,7 @@ fn configuration_files_override_the_journal_but_keep_checks_added_over_http() {
 fn planned_records_match_applied_state() {
     let now = clock::now();
     let mut core = core();
+
     let first = with_port(80, &[ttl("", 10), ttl("own", 20)]);
     let plan = core.plan_register_service(&first, false).unwrap();
     core.register_service(now, first, false).unwrap();
@@ -201,13 +221,16 @@ fn planned_records_match_applied_state() {
     // then returns those that must be written again.
     core.reconcile_written(&plan);
     assert!(core.take_registrations().is_empty());
+
     let second = with_port(81, &[ttl("own", 30)]);
     let plan = core.plan_register_service(&second, true).unwrap();
     // The last argument, `replace_checks`, removes the check that the new definition omits.
     assert!(plan.contains(&Record::RemoveCheck(id("service:web:1"))));
+
     core.register_service(now, second, true).unwrap();
     core.reconcile_written(&plan);
     assert!(core.take_registrations().is_empty());
+
     let web = "web".parse().unwrap();
     let plan = core.plan_deregister_service(&web).unwrap();
     core.deregister_service(now, &web).unwrap();
@@ -223,6 +246,7 @@ fn change_that_was_persisted_but_not_applied_is_removed_from_the_journal() {
     let mut core = core();
     let plan = core.plan_register_service(&with_port(80, &[ttl("", 10)]), false);
     core.reconcile_written(&plan.unwrap());
+
     let changes = core.take_registrations();
     let expected =
         [Record::RemoveService("web".parse().unwrap()), Record::RemoveCheck(id("service:web"))];
@@ -240,7 +264,9 @@ fn service_critical_for_too_long_is_removed_from_journal() {
     };
     register(&mut core, 80, &[reaped]);
     drop(core.take_registrations());
+
     core.tick(now + 61 * SECOND);
+
     let changes = core.take_registrations();
     assert!(changes.contains(&Record::RemoveService("web".parse().unwrap())));
     assert!(core.all_registrations().is_empty());
@@ -259,7 +285,9 @@ fn script_checks_are_not_restored_if_the_restart_disables_scripts() {
     };
     let program = CheckDefinition::new(CheckKind::from_settings(settings).unwrap());
     register(&mut before, 80, &[program]);
+
     let core = restarted(&before, now, WALL);
+
     assert!(core.state().service(&"web".parse().unwrap()).is_some());
     assert!(core.state().check(&id("service:web")).is_none());
 }

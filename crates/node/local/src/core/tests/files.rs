@@ -69,6 +69,7 @@ fn file_definitions_are_registered_and_synced() {
     let mut definitions = services(&[("a", &[("", 10)])]);
     definitions.checks = vec![standalone("node", None), standalone("extra", Some("a"))];
     fixture.load(&definitions).unwrap();
+
     assert_eq!(fixture.service_ids(), ["a"]);
     let checks = ["extra critical", "node critical", "service:a critical"];
     assert_eq!(fixture.checks(), checks);
@@ -88,6 +89,7 @@ fn standalone_checks_from_files_have_no_type() {
     assert_eq!(type_of(&fixture, "own"), CheckType::Ttl);
     assert_eq!(type_of(&fixture, "node"), CheckType::Unknown);
     assert_eq!(type_of(&fixture, "extra"), CheckType::Unknown);
+
     // A check that is registered again over HTTP gets its type.
     fixture.core.register_check(fixture.now, ttl("node", 10)).unwrap();
     assert_eq!(type_of(&fixture, "node"), CheckType::Ttl);
@@ -102,8 +104,10 @@ fn reload_adds_new_entries_removes_missing_ones_and_retains_the_rest() {
     fixture.load(&first).unwrap();
     fixture.report("k", Status::Passing, "fine").unwrap();
     fixture.take_dirty();
+
     let second = services(&[("kept", &[("k", 60), ("k2", 60)]), ("new", &[])]);
     fixture.load(&second).unwrap();
+
     assert_eq!(fixture.service_ids(), ["kept", "new", "w1"]);
     let checks = ["k passing fine", "k2 critical", "over-http critical"];
     assert_eq!(fixture.checks(), checks);
@@ -117,9 +121,11 @@ fn unchanged_definition_is_left_alone() {
     fixture.load(&definitions).unwrap();
     fixture.report("c", Status::Passing, "").unwrap();
     fixture.take_dirty();
+
     fixture.advance_secs(6);
     fixture.load(&definitions).unwrap();
     assert!(fixture.take_dirty().is_empty());
+
     // The reload did not restart the check's TTL either.
     fixture.advance_secs(5);
     assert_eq!(fixture.checks(), ["c critical TTL expired"]);
@@ -132,10 +138,12 @@ fn changed_definition_keeps_check_status() {
     fixture.load(&definitions).unwrap();
     fixture.report("c", Status::Passing, "fine").unwrap();
     fixture.take_dirty();
+
     let definition = &mut definitions.services[0].definition;
     definition.service.port = 81;
     definition.checks[0].notes = "other".into();
     fixture.load(&definitions).unwrap();
+
     assert_eq!(fixture.checks(), ["c passing fine"]);
     assert_eq!(fixture.take_dirty(), ["a", "c"]);
     let id = "a".parse().unwrap();
@@ -146,6 +154,7 @@ fn changed_definition_keeps_check_status() {
 fn http_registrations_survive_reload() {
     let mut fixture = Fixture::new();
     fixture.load(&services(&[("w1", &[("c", 10)]), ("w2", &[])])).unwrap();
+
     // Over HTTP, register `w1` again and add a check to `w2`.
     fixture.register("web", &[ttl("c", 20)]);
     let check = CheckDefinition { service_id: Some("w2".parse().unwrap()), ..ttl("added", 60) };
@@ -153,6 +162,7 @@ fn http_registrations_survive_reload() {
     fixture.load(&services(&[("w2", &[])])).unwrap();
     assert_eq!(fixture.service_ids(), ["w1", "w2"]);
     assert_eq!(fixture.checks(), ["added critical", "c critical"]);
+
     // A service that is removed from the files takes all of its checks with it.
     fixture.load(&FileDefinitions::default()).unwrap();
     assert_eq!(fixture.service_ids(), ["w1"]);
@@ -166,6 +176,7 @@ fn reload_restores_a_service_that_was_deregistered_over_http() {
     fixture.load(&definitions).unwrap();
     fixture.core.deregister_service(fixture.now, &"a".parse().unwrap()).unwrap();
     fixture.load(&definitions).unwrap();
+
     assert_eq!(fixture.service_ids(), ["a"]);
     assert_eq!(fixture.checks(), ["c critical"]);
 }
@@ -180,6 +191,7 @@ fn overridden_tags_survive_reload_of_unchanged_files() {
     fixture.core.adopt_tags(&id, &["blue".into()].into());
     fixture.take_dirty();
     fixture.load(&definitions).unwrap();
+
     assert!(fixture.core.state().service(&id).unwrap().has_tag("blue"));
     assert!(fixture.take_dirty().is_empty());
 }
@@ -189,12 +201,14 @@ fn rejected_definition_names_its_location_and_changes_nothing() {
     let mut fixture = Fixture::new();
     fixture.load(&services(&[("a", &[("c", 10)])])).unwrap();
     fixture.take_dirty();
+
     let with_check = |check| FileDefinitions { checks: vec![check], ..services(&[("b", &[])]) };
     let mut consul = services(&[("b", &[]), ("consul", &[])]);
     consul.services[0].definition.service.port = 1;
     let unknown = with_check(standalone("x", Some("a")));
     let reserved = with_check(standalone("serfHealth", None));
     let program = with_check(located("p.json:7", script()));
+
     for (definitions, text) in [
         (&consul, "consul.json:1: service id \"consul\" is managed"),
         // `a` is only in the previous files, so a check of the new files cannot refer to it.
@@ -217,6 +231,7 @@ fn check_from_a_file_may_belong_to_a_service_registered_over_http() {
     let definitions =
         FileDefinitions { checks: vec![standalone("x", Some("w1"))], ..FileDefinitions::default() };
     fixture.load(&definitions).unwrap();
+
     assert_eq!(fixture.checks(), ["x critical"]);
 }
 
@@ -246,6 +261,7 @@ fn last_definition_with_duplicate_id_wins() {
     let mut definitions = services(&[("a", &[("one", 10)]), ("A", &[("two", 10)])]);
     definitions.checks = vec![standalone("two", None), standalone("two", Some("a"))];
     fixture.load(&definitions).unwrap();
+
     assert_eq!(fixture.service_ids(), ["A"]);
     // The check nested in the service and the standalone check for that service count as one check.
     // The node check with the same ID is separate and keeps the ID, so the service's check is
@@ -267,6 +283,7 @@ fn service_and_check_limits_apply_to_the_state_after_the_reload() {
         error.to_string(),
         "with the configuration files this agent would have 3 services, but only 2 are allowed"
     );
+
     let many: &[(&str, u64)] = &[("x", 1), ("y", 1), ("z", 1)];
     let error = fixture.load(&services(&[("e", many)])).unwrap_err();
     assert!(error.to_string().contains("3 checks, but only 2 are allowed"), "{error}");
@@ -278,9 +295,11 @@ fn new_output_limit_applies_to_every_check() {
     let mut fixture = Fixture::new();
     let definitions = services(&[("a", &[("c", 10)])]);
     fixture.load(&definitions).unwrap();
+
     let limits = Limits { max_output_bytes: 4, ..Limits::default() };
     fixture.core.load(fixture.now, &definitions, limits).unwrap();
     fixture.report("c", Status::Passing, "0123456789").unwrap();
+
     assert_eq!(fixture.checks(), ["c passing 0123 ... (captured 4 of 10 bytes)"]);
 }
 
@@ -312,12 +331,14 @@ mod arbitrary {
 
     /// Returns files that define the service `s<n>` with the check `c-s<n>` for each number.
     fn definitions(numbers: &BTreeSet<u8>) -> FileDefinitions {
-        let names: Vec<String> = numbers.iter().map(|number| format!("s{number}")).collect();
-        let checks: Vec<(String, u64)> = names.iter().map(|id| (format!("c-{id}"), 60)).collect();
-        let checks: Vec<[(&str, u64); 1]> = checks.iter().map(|(id, at)| [(&**id, *at)]).collect();
-        let list: Vec<(&str, &[(&str, u64)])> =
-            names.iter().zip(&checks).map(|(id, checks)| (&**id, &checks[..])).collect();
-        services(&list)
+        let mut definitions = FileDefinitions::default();
+        for number in numbers {
+            let service_id = format!("s{number}");
+            let check_id = format!("c-s{number}");
+            let mut file = services(&[(service_id.as_str(), &[(check_id.as_str(), 60)])]);
+            definitions.services.append(&mut file.services);
+        }
+        definitions
     }
 
     proptest! {
@@ -327,7 +348,8 @@ mod arbitrary {
         ) {
             let mut fixture = Fixture::new();
             // The services that exist, and the subset of them that the files own.
-            let (mut present, mut from_files) = (BTreeSet::new(), BTreeSet::new());
+            let mut present = BTreeSet::new();
+            let mut from_files = BTreeSet::new();
             for event in events {
                 match event {
                     Event::Load(numbers) => {
@@ -342,7 +364,8 @@ mod arbitrary {
                         prop_assert!(fixture.load(&definitions).is_err());
                     }
                     Event::Register(number) => {
-                        let (id, check) = (format!("s{number}"), format!("c-s{number}"));
+                        let id = format!("s{number}");
+                        let check = format!("c-s{number}");
                         fixture.try_register("web", &id, &[ttl(&check, 60)], false).unwrap();
                         present.insert(number);
                         from_files.remove(&number);
@@ -353,6 +376,7 @@ mod arbitrary {
                         prop_assert_eq!(known, present.remove(&number));
                     }
                 }
+
                 let ids: Vec<String> = present.iter().map(|number| format!("s{number}")).collect();
                 prop_assert_eq!(fixture.service_ids(), ids);
                 let checks: Vec<String> =

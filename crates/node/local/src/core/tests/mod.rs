@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+mod files;
 mod scheduling;
 
 use super::*;
@@ -15,8 +16,6 @@ use herald_types::Address;
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
-
-mod files;
 
 /// The wall-clock time at the start of a test.
 pub(super) const WALL: Duration = Duration::from_secs(1_000_000);
@@ -124,6 +123,7 @@ fn checks_omitted_from_a_reregistration_stay_and_keep_the_old_service_name() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("old", 10)]);
     agent.register("site", &[ttl("new", 10)]);
+
     assert_eq!(agent.checks(), ["new critical", "old critical"]);
     let old = agent.core.state().check(&check("old")).unwrap();
     assert_eq!(old.service_name.as_ref().unwrap().as_str(), "web");
@@ -134,7 +134,9 @@ fn omitted_checks_are_removed_if_replace_checks_is_set() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("old", 10)]);
     agent.take_dirty();
+
     agent.try_register("web", "w1", &[ttl("new", 10)], true).unwrap();
+
     assert_eq!(agent.checks(), ["new critical"]);
     assert_eq!(agent.take_dirty(), ["w1", "new", "old"]);
 }
@@ -144,9 +146,11 @@ fn existing_check_keeps_status_and_output() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "hi").unwrap();
+
     let mut again = ttl("a", 10);
     again.status = Some(Status::Warning);
     agent.register("web", &[again]);
+
     assert_eq!(agent.checks(), ["a passing hi"]);
 }
 
@@ -156,8 +160,10 @@ fn reregistered_standalone_check_keeps_status_and_output() {
     let mut definition = ttl("a", 10);
     agent.core.register_check(agent.now, definition.clone()).unwrap();
     agent.report("a", Status::Passing, "hi").unwrap();
+
     definition.status = Some(Status::Warning);
     agent.core.register_check(agent.now, definition).unwrap();
+
     assert_eq!(agent.checks(), ["a passing hi"]);
 }
 
@@ -167,6 +173,7 @@ fn check_id_defaults_to_its_name() {
     let mut definition = ttl("", 10);
     let error = agent.core.register_check(agent.now, definition.clone());
     assert_eq!(error, Err(RegisterError::CheckName));
+
     definition.name = "memory".into();
     agent.core.register_check(agent.now, definition).unwrap();
     assert_eq!(agent.checks(), ["memory critical"]);
@@ -178,8 +185,10 @@ fn expired_ttl_is_synced_immediately() {
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "hi").unwrap();
     agent.take_dirty();
+
     agent.advance_secs(9);
     assert_eq!(agent.take_dirty(), [] as [&str; 0]);
+
     agent.advance_secs(1);
     assert_eq!(agent.take_dirty(), ["a"]);
     let text = "TTL expired (last output before timeout follows): hi";
@@ -192,15 +201,19 @@ fn output_sync_is_deferred_but_status_sync_is_immediate() {
     agent.register("web", &[ttl("a", 1000)]);
     agent.report("a", Status::Passing, "one").unwrap();
     agent.take_dirty();
+
     agent.report("a", Status::Passing, "two").unwrap();
     assert_eq!(agent.checks(), ["a passing two"]);
     assert!(agent.core.is_output_deferred(&check("a")));
+
     // The output is synced after `check_update_interval`, 300 s, counted from its first change.
     agent.advance_secs(299);
     agent.report("a", Status::Passing, "three").unwrap();
     assert_eq!(agent.take_dirty(), [] as [&str; 0]);
+
     agent.advance_secs(1);
     assert_eq!(agent.take_dirty(), ["a"]);
+
     agent.report("a", Status::Passing, "four").unwrap();
     agent.report("a", Status::Warning, "five").unwrap();
     assert_eq!(agent.take_dirty(), ["a"]);
@@ -213,9 +226,11 @@ fn unchanged_heartbeat_triggers_no_sync() {
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "").unwrap();
     agent.take_dirty();
+
     // The generation increases whenever something needs to be synced to the catalog.
     let generation = agent.core.generation();
     agent.report("a", Status::Passing, "").unwrap();
+
     assert_eq!(agent.core.generation(), generation);
     assert_eq!(agent.take_dirty(), [] as [&str; 0]);
 }
@@ -227,10 +242,12 @@ fn service_critical_for_too_long_is_removed_with_its_checks() {
     reaping.deregister_critical_service_after = Some(seconds(5));
     reaping.status = Some(Status::Passing);
     agent.register("web", &[reaping, ttl("b", 100)]);
+
     // The TTL expires after 10 s, and the service is removed 5 s later.
     agent.advance_secs(10);
     agent.advance_secs(4);
     assert_eq!(agent.core.state().services().count(), 1);
+
     agent.take_dirty();
     agent.advance_secs(1);
     assert_eq!(agent.core.state().services().count(), 0);
@@ -247,6 +264,7 @@ fn node_check_ignores_deregister_critical_service_after() {
     agent.core.register_check(agent.now, reaping).unwrap();
     agent.advance_secs(10);
     agent.advance_secs(300);
+
     assert_eq!(agent.checks(), ["a critical TTL expired"]);
     assert_eq!(agent.core.next_deadline(), None);
 }
@@ -266,13 +284,17 @@ fn ttl_update_is_rejected_for_non_ttl_and_unknown_checks() {
 fn drain_survives_reregistration_for_its_hold_time() {
     // A drain is a service maintenance that ends when the instance registers again, but not before
     // its hold time (`drain_hold_time`) is over.
-    let (mut agent, id) = (Fixture::new(), "w1".parse().unwrap());
+    let mut agent = Fixture::new();
+    let id = "w1".parse().unwrap();
     let drain = |agent: &mut Fixture| {
-        let (now, kind) = (agent.now, ServiceMaintenance::Drain);
-        agent.core.set_service_maintenance(now, &id, kind, Some("")).unwrap();
+        agent
+            .core
+            .set_service_maintenance(agent.now, &id, ServiceMaintenance::Drain, Some(""))
+            .unwrap();
     };
     let is_drained = |agent: &Fixture| agent.core.state().checks().count() == 1;
     agent.register("web", &[]);
+
     for replace_checks in [false, true] {
         drain(&mut agent);
         agent.try_register("web", "w1", &[], replace_checks).unwrap();
@@ -291,6 +313,7 @@ fn drain_survives_reregistration_for_its_hold_time() {
     drain(&mut agent);
     agent.advance_secs(300);
     assert!(is_drained(&agent));
+
     agent.register("web", &[]);
     assert!(!is_drained(&agent));
 
@@ -302,6 +325,7 @@ fn drain_survives_reregistration_for_its_hold_time() {
     // After a restart the hold time starts over, and the drain ends when that time is up.
     agent.restart();
     assert!(is_drained(&agent));
+
     agent.advance_secs(30);
     assert!(!is_drained(&agent));
 }
@@ -310,7 +334,9 @@ fn drain_survives_reregistration_for_its_hold_time() {
 fn maintenance_keeps_its_first_reason_until_disabled() {
     let mut agent = Fixture::new();
     agent.register("web", &[]);
-    let (now, id) = (agent.now, "w1".parse().unwrap());
+    let now = agent.now;
+    let id = "w1".parse().unwrap();
+
     for reason in ["first", "second"] {
         agent
             .core
@@ -326,9 +352,11 @@ fn maintenance_keeps_its_first_reason_until_disabled() {
         *"Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
     );
     assert_eq!(agent.core.state().health(&id).as_str(), "maintenance");
+
     agent.core.set_service_maintenance(now, &id, ServiceMaintenance::Manual, None).unwrap();
     agent.core.set_node_maintenance(now, None);
     assert_eq!(agent.core.state().health(&id).as_str(), "passing");
+
     let unknown = agent.core.set_service_maintenance(
         now,
         &"nope".parse().unwrap(),
@@ -345,16 +373,19 @@ fn rejected_registration_changes_nothing() {
     agent.register("web", &[ttl("a", 10)]);
     agent.take_dirty();
     let before = agent.checks();
-    let script = CheckKind::from_settings(herald_health::CheckSettings {
+    let script_kind = CheckKind::from_settings(herald_health::CheckSettings {
         args: vec!["/bin/true".into()],
         interval: seconds(1),
         ..herald_health::CheckSettings::default()
     });
-    let script = CheckDefinition { id: Some(check("a")), ..CheckDefinition::new(script.unwrap()) };
+    let script =
+        CheckDefinition { id: Some(check("a")), ..CheckDefinition::new(script_kind.unwrap()) };
+
     let mut orphan = ttl("a", 10);
     orphan.service_id = Some("nope".parse().unwrap());
     let error = agent.core.register_check(agent.now, orphan).unwrap_err();
     assert_eq!(error.to_string(), r#"ServiceID "nope" does not exist"#);
+
     for (id, checks, expected) in [
         ("w1", vec![ttl("serfHealth", 1)], "this agent has 1 checks, which is the limit"),
         ("w1", vec![ttl("b", 1)], "this agent has 1 checks, which is the limit"),
@@ -391,6 +422,7 @@ fn removed_check_leaves_no_timer() {
     agent.report("a", Status::Passing, "one").unwrap();
     agent.report("a", Status::Passing, "two").unwrap();
     agent.core.deregister_check(agent.now, &check("a")).unwrap();
+
     assert_eq!(agent.core.next_deadline(), None);
     assert!(agent.core.deregister_check(agent.now, &check("a")).is_err());
 }
@@ -401,6 +433,7 @@ fn removing_a_service_keeps_the_check_that_took_its_check_id() {
     agent.register("web", &[ttl("a", 10)]);
     agent.try_register("web", "w2", &[ttl("a", 10)], false).unwrap();
     agent.core.deregister_service(agent.now, &"w1".parse().unwrap()).unwrap();
+
     assert_eq!(agent.checks(), ["a critical"]);
 }
 

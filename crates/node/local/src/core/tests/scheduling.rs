@@ -31,16 +31,31 @@ fn alias(id: &str, service: &str) -> CheckDefinition {
     }
 }
 
+/// A run that has started. The test finishes it, and ignores its cancellation token.
+#[derive(Debug, PartialEq)]
+struct StartedRun {
+    id: String,
+    number: u64,
+}
+
 impl Fixture {
-    /// Takes the check runs that are ready to start, in order. Returns the check ID and the run
-    /// number of each.
-    fn take_runs(&mut self) -> Vec<(String, u64)> {
+    /// Takes the check runs that are ready to start, in order.
+    fn take_runs(&mut self) -> Vec<StartedRun> {
         let mut started = Vec::new();
-        while let Some(start) = self.core.take_run(RunClass::Light) {
-            started.push((start.run.id.to_string(), start.run.number));
-            // The test finishes the run itself and ignores its cancellation token.
+        while let Some(job) = self.core.take_run(RunClass::Light) {
+            started.push(StartedRun { id: job.run.id.to_string(), number: job.run.number });
         }
         started
+    }
+
+    /// Finishes the runs that are due now as passing, and returns how many there were.
+    fn finish_due_runs(&mut self) -> usize {
+        self.core.tick(self.now);
+        let started = self.take_runs();
+        for StartedRun { id, number } in &started {
+            self.finish(id, *number, Status::Passing);
+        }
+        started.len()
     }
 
     /// Advances time by `count` seconds, one at a time, and finishes each run as passing. Returns
@@ -49,7 +64,7 @@ impl Fixture {
         let mut start_times = Vec::new();
         for second in 1..=count {
             self.advance_secs(1);
-            for (id, number) in self.take_runs() {
+            for StartedRun { id, number } in self.take_runs() {
                 start_times.push(second);
                 self.finish(&id, number, Status::Passing);
             }
@@ -69,11 +84,12 @@ fn new_check_runs_immediately_and_then_on_schedule() {
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
     agent.core.tick(agent.now);
     let started = agent.take_runs();
-    let [(id, number)] = &started[..] else {
+    let [StartedRun { id, number }] = &started[..] else {
         panic!("expected one run: {started:?}");
     };
     agent.finish(id, *number, Status::Passing);
     assert_eq!(agent.checks(), ["a passing ran"]);
+
     let run_times = agent.runs_in(30);
     let [first, second, third] = run_times[..] else {
         panic!("expected one run per interval: {run_times:?}");
@@ -88,6 +104,7 @@ fn check_registered_as_passing_waits_for_its_schedule() {
     let mut passing = tcp("a", "127.0.0.1:1", 3_600);
     passing.status = Some(Status::Passing);
     agent.register("web", &[passing]);
+
     assert_eq!(agent.runs_in(1).len(), 0);
 }
 
@@ -98,7 +115,7 @@ fn first_result_is_synced_immediately_and_later_outputs_are_deferred() {
     agent.take_dirty();
     let run = |agent: &mut Fixture, output: &str| {
         agent.advance_secs(10);
-        let (id, number) = agent.take_runs().remove(0);
+        let StartedRun { id, number } = agent.take_runs().remove(0);
         let report = CheckResult { status: Status::Critical, output: output.into() };
         agent.core.finish_run(agent.now, &check(&id), number, Some(report));
         agent.take_dirty()
@@ -106,6 +123,7 @@ fn first_result_is_synced_immediately_and_later_outputs_are_deferred() {
     // The status stays critical; only the output is new.
     assert_eq!(run(&mut agent, "refused"), ["a"]);
     assert_eq!(run(&mut agent, "no route"), [] as [&str; 0]);
+
     // A new target makes it a different check, whose first result is synced immediately again.
     agent.register("web", &[tcp("a", "127.0.0.1:2", 10)]);
     agent.take_dirty();
@@ -119,11 +137,13 @@ fn immediate_runs_of_new_checks_are_limited_to_fifty_per_second() {
         let definition = tcp(&format!("c{number}"), "127.0.0.1:1", 3_600);
         agent.core.register_check(agent.now, definition).unwrap();
     }
+
     let mut runs = Vec::new();
     for _ in 0..4 {
         agent.advance_secs(1);
         runs.push(agent.take_runs().len());
     }
+
     // The count can exceed 50 because a few checks also reach their first scheduled run.
     assert!(runs.iter().all(|count| (50..=53).contains(count)), "{runs:?}");
 }
@@ -136,20 +156,22 @@ fn runs_are_spread_over_the_interval() {
         let definition = tcp(&id, "127.0.0.1:1", 10);
         agent.core.register_check(agent.now, definition).unwrap();
     }
+
     // In the first interval, some checks also get the immediate run of a new check.
     for second in 0..10 {
         agent.advance_secs(1);
         let started = agent.take_runs();
         assert!(started.len() <= 200, "second {second}: {}", started.len());
-        for (id, number) in started {
+        for StartedRun { id, number } in started {
             agent.finish(&id, number, Status::Passing);
         }
     }
+
     for round in 1..3 {
         let mut runs_per_second = [0; 10];
         for count in &mut runs_per_second {
             agent.advance_secs(1);
-            for (id, number) in agent.take_runs() {
+            for StartedRun { id, number } in agent.take_runs() {
                 *count += 1;
                 agent.finish(&id, number, Status::Passing);
             }
@@ -183,12 +205,16 @@ fn unchanged_check_keeps_its_schedule() {
     let [run_time] = first[..] else {
         panic!("expected one run per interval: {first:?}");
     };
+
     // Register the same check again every second.
     let mut later_run_times = Vec::new();
     for second in 1..=10 {
         agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
-        later_run_times.extend(agent.runs_in(1).iter().map(|_| second));
+        for _ in agent.runs_in(1) {
+            later_run_times.push(second);
+        }
     }
+
     assert_eq!(later_run_times, [run_time]);
 }
 
@@ -197,10 +223,11 @@ fn run_in_flight_survives_identical_registration() {
     let mut agent = Fixture::new();
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
     agent.advance_secs(10);
-    let start = agent.core.take_run(RunClass::Light).unwrap();
+    let job = agent.core.take_run(RunClass::Light).unwrap();
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
-    assert!(!start.run.stop.is_cancelled());
-    agent.finish("a", start.run.number, Status::Passing);
+    assert!(!job.run.stop.is_cancelled());
+
+    agent.finish("a", job.run.number, Status::Passing);
     assert_eq!(agent.checks(), ["a passing ran"]);
 }
 
@@ -209,10 +236,11 @@ fn result_of_replaced_definition_is_ignored() {
     let mut agent = Fixture::new();
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
     agent.advance_secs(10);
-    let start = agent.core.take_run(RunClass::Light).unwrap();
+    let job = agent.core.take_run(RunClass::Light).unwrap();
     agent.register("web", &[tcp("a", "127.0.0.1:2", 10)]);
-    assert!(start.run.stop.is_cancelled(), "the replaced run is cancelled");
-    agent.finish("a", start.run.number, Status::Passing);
+    assert!(job.run.stop.is_cancelled(), "the replaced run is cancelled");
+
+    agent.finish("a", job.run.number, Status::Passing);
     assert_eq!(agent.checks(), ["a critical"]);
     // The new definition runs once immediately, and once on schedule.
     assert_eq!(agent.runs_in(10).len(), 2);
@@ -224,11 +252,12 @@ fn removed_check_is_neither_started_nor_reported() {
     let mut agent = Fixture::new();
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10), tcp("b", "x:1", 10)]);
     agent.advance_secs(10);
-    let start = agent.core.take_run(RunClass::Light).unwrap();
+    let job = agent.core.take_run(RunClass::Light).unwrap();
     agent.core.deregister_service(agent.now, &"w1".parse().unwrap()).unwrap();
-    assert!(start.run.stop.is_cancelled());
+    assert!(job.run.stop.is_cancelled());
     assert_eq!(agent.take_runs(), []);
-    agent.finish("a", start.run.number, Status::Passing);
+
+    agent.finish("a", job.run.number, Status::Passing);
     assert_eq!(agent.checks(), [] as [&str; 0]);
     assert_eq!(agent.core.next_deadline(), None);
 }
@@ -239,11 +268,12 @@ fn slow_run_is_not_started_twice() {
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
     agent.advance_secs(10);
     let started = agent.take_runs();
-    let [(id, number)] = &started[..] else {
+    let [StartedRun { id, number }] = &started[..] else {
         panic!("expected one run: {started:?}");
     };
     agent.advance_secs(20);
     assert_eq!(agent.take_runs(), []);
+
     agent.finish(id, *number, Status::Passing);
     assert_eq!(agent.runs_in(10).len(), 1);
 }
@@ -253,8 +283,9 @@ fn abandoned_run_changes_nothing_and_is_rescheduled() {
     let mut agent = Fixture::new();
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10)]);
     agent.advance_secs(10);
-    let (id, number) = agent.take_runs().remove(0);
+    let StartedRun { id, number } = agent.take_runs().remove(0);
     agent.core.finish_run(agent.now, &check(&id), number, None);
+
     assert_eq!(agent.checks(), ["a critical"]);
     assert_eq!(agent.runs_in(10).len(), 1);
 }
@@ -264,21 +295,16 @@ fn alias_runs_immediately_and_on_every_change_of_its_target() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("up", 1_000)]);
     agent.core.register_check(agent.now, alias("follows", "w1")).unwrap();
-    let count_runs = |agent: &mut Fixture| {
-        agent.core.tick(agent.now);
-        let started = agent.take_runs();
-        for (id, number) in &started {
-            agent.finish(id, *number, Status::Passing);
-        }
-        started.len()
-    };
-    assert_eq!(count_runs(&mut agent), 1);
-    assert_eq!(count_runs(&mut agent), 0);
+
+    assert_eq!(agent.finish_due_runs(), 1);
+    assert_eq!(agent.finish_due_runs(), 0);
+
     agent.report("up", Status::Passing, "").unwrap();
-    assert_eq!(count_runs(&mut agent), 1);
+    assert_eq!(agent.finish_due_runs(), 1);
+
     agent.core.set_node_maintenance(agent.now, Some(""));
-    assert_eq!(count_runs(&mut agent), 1);
-    assert_eq!(count_runs(&mut agent), 0);
+    assert_eq!(agent.finish_due_runs(), 1);
+    assert_eq!(agent.finish_due_runs(), 0);
 }
 
 #[test]
@@ -287,26 +313,22 @@ fn alias_runs_when_a_check_or_its_service_is_removed() {
     agent.register("web", &[ttl("up", 1_000)]);
     // Time stands still, so the alias's interval cannot cause any of the runs below.
     let now = agent.now;
-    let count_runs = |agent: &mut Fixture| {
-        agent.core.tick(now);
-        let started = agent.take_runs();
-        for (id, number) in &started {
-            agent.finish(id, *number, Status::Passing);
-        }
-        started.len()
-    };
+
     let follows = alias("follows", "w1");
     agent.core.register_check(now, follows).unwrap();
     agent.core.set_node_maintenance(now, Some(""));
-    assert_eq!(count_runs(&mut agent), 1);
-    assert_eq!(count_runs(&mut agent), 0);
+    assert_eq!(agent.finish_due_runs(), 1);
+    assert_eq!(agent.finish_due_runs(), 0);
+
     agent.core.set_node_maintenance(now, None);
-    assert_eq!(count_runs(&mut agent), 1);
+    assert_eq!(agent.finish_due_runs(), 1);
+
     agent.core.deregister_check(now, &check("up")).unwrap();
-    assert_eq!(count_runs(&mut agent), 1);
+    assert_eq!(agent.finish_due_runs(), 1);
+
     let id = "w1".parse().unwrap();
     agent.core.deregister_service(now, &id).unwrap();
-    assert_eq!(count_runs(&mut agent), 1);
+    assert_eq!(agent.finish_due_runs(), 1);
 }
 
 #[test]
@@ -316,16 +338,18 @@ fn critical_service_is_deregistered_exactly_on_time() {
     reaping.deregister_critical_service_after = Some(seconds(90));
     agent.register("web", &[reaping]);
     agent.advance_secs(10);
-    let (id, number) = agent.take_runs().remove(0);
+    let StartedRun { id, number } = agent.take_runs().remove(0);
     agent.finish(&id, number, Status::Critical);
+
     for _ in 0..89 {
         agent.advance_secs(1);
-        for (id, number) in agent.take_runs() {
+        for StartedRun { id, number } in agent.take_runs() {
             agent.finish(&id, number, Status::Critical);
         }
         assert_eq!(agent.core.state().services().count(), 1);
     }
     agent.advance_secs(1);
+
     assert_eq!(agent.core.state().services().count(), 0);
     assert_eq!(agent.core.next_deadline(), None);
 }
@@ -342,6 +366,7 @@ fn checks_are_counted_by_status() {
             .map(|status| agent.core.state().count(status))
     };
     assert_eq!(counts(&agent), [1, 1, 1]);
+
     agent.core.deregister_check(agent.now, &check("b")).unwrap();
     agent.advance_secs(10);
     // The TTL of `a` has expired, and `c` never passed.
