@@ -18,6 +18,7 @@
 mod compare;
 mod deferred;
 mod failures;
+mod outcome;
 mod plan;
 mod refusals;
 mod schedule;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 use deferred::{DeferredEntries, log_capacity_event};
 use failures::{LastFailure, is_expected_at_startup};
+use outcome::{Rejections, WriteOutcome};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use refusals::{RefusalReport, RefusalRetry};
@@ -67,30 +69,6 @@ struct Round {
     generation: u64,
     /// Whether `work` includes the differences that a full comparison has found.
     is_full_sync: bool,
-}
-
-/// The entries that the catalog has rejected in one round.
-#[derive(Default)]
-struct Rejections {
-    /// Whether it rejected an entry for a reason that a full sync might fix.
-    suggests_full_sync: bool,
-    /// The entries that lack a permission.
-    refused_entries: RefusedEntries,
-    /// The details for logging and retrying those entries.
-    refusal_report: Option<RefusalReport>,
-}
-
-/// The catalog's response to a command.
-enum WriteOutcome {
-    Applied,
-    Rejected(MethodError),
-}
-
-impl WriteOutcome {
-    /// Returns whether the command was rejected for lack of permission.
-    fn is_denied(&self) -> bool {
-        matches!(self, Self::Rejected(error) if error.is_denied())
-    }
 }
 
 metrics! {
