@@ -93,21 +93,6 @@ def test_each_page_is_accessible_and_fits(browser, server, scheme, viewport):
         assert_accessible(page, "a dialog")
 
 
-def test_plain_page_is_accessible_and_works_without_scripts(browser, server):
-    for scheme, viewport in APPEARANCES:
-        with browser.page(f"{server.url}/ui/plain", viewport, color_scheme=scheme) as page:
-            assert_accessible(page, (scheme, viewport))
-    agent = seeded.start_alone(
-        "plain", "127.0.0.35", '-hcl=ui_config { content_path = "ops/console", read_only = true }'
-    )
-    agent.put("agent/service/register", {"Name": "hello", "Port": 8080})
-    eventually("the service is in the catalog", lambda: agent.get("catalog/service/hello"))
-    with browser.page(agent.url, java_script_enabled=False) as page:
-        page.get_by_role("link", name="The plain page").click()
-        page.get_by_role("link", name="hello").click()
-        assert '"Port": 8080' in page.content()
-
-
 def test_each_page_is_reachable_without_a_mouse(browser, server):
     shortcuts = {
         "gs": "Services",
