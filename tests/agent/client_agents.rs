@@ -80,9 +80,6 @@ mod http {
             let reply = put(agent.http_address(), &path, &body.to_string()).await;
             assert_no_servers(&reply, &path, IndexHeaders::Absent);
         }
-
-        let page = get(agent.http_address(), "/ui/plain").await;
-        assert_eq!((page.status, page.text().as_str()), (500, NO_SERVERS));
         agent.stop().await;
     }
 

@@ -18,7 +18,7 @@ struct Pair {
 impl Pair {
     async fn start() -> Self {
         let server = TestAgent::start_registered().await;
-        let client = TestAgent::try_named("c1", r#"{"server": false, "ui": true}"#).await;
+        let client = TestAgent::try_named("c1", r#"{"server": false}"#).await;
         let pair = Self { server, client: client.expect("the client agent starts") };
         let path = format!("/v1/agent/join/{}", pair.server.lan());
         let joined = put(pair.client.http_address(), &path, "").await;
@@ -210,18 +210,6 @@ async fn client_returns_the_same_response_as_the_server_for_every_read() {
             actual = comparable(&pair.get_from_client(path).await);
         }
         assert_eq!(actual, expected, "{path}");
-    }
-    pair.stop().await;
-}
-
-#[tokio::test]
-async fn plain_ui_page_shows_the_servers_catalog() {
-    let pair = Pair::start().await;
-    pair.populate().await;
-    let page = get(pair.client.http_address(), "/ui/plain").await;
-    assert_eq!(page.status, 200, "{}", page.text());
-    for text in ["web1", "cache", "bare.example.com"] {
-        assert!(page.text().contains(text), "{text}");
     }
     pair.stop().await;
 }

@@ -284,12 +284,3 @@ async fn debug_config_shows_gossip_settings_and_hides_the_key() {
     assert_eq!(debug_config["GossipLANProbeInterval"], "100ms");
     agent.stop().await;
 }
-
-#[tokio::test]
-async fn ui_shows_ipv6_member_addresses_in_brackets() {
-    let agent = TestAgent::try_with_config(r#"{"bind_addr": "::1", "ui": true}"#).await.unwrap();
-    let page = get(agent.http_address(), "/ui/plain").await;
-    let address = format!("<td>[::1]:{}</td>", agent.lan().port());
-    assert!(page.text().contains(&address), "{}", page.text());
-    agent.stop().await;
-}

@@ -1,5 +1,5 @@
 //! The HTTP API through real sockets: behaviour common to all endpoints, catalog and health reads,
-//! invalid input, blocking queries and the plain HTML page.
+//! invalid input, blocking queries and the console's files.
 //!
 //! `InProcessApi` is a server in the datacenter `dc1` whose catalog is empty at first. The second
 //! argument of its `start_with` selects development mode.
@@ -755,50 +755,17 @@ mod blocking {
     }
 }
 
-mod page {
+mod console_files {
     use super::*;
 
     #[tokio::test]
-    async fn names_are_html_escaped() {
+    async fn only_existing_files_are_served() {
         let api = InProcessApi::start().await;
-        let mut body = web("<img src=x>", "1", &["<b>"], "critical");
-        body["Service"]["Service"] = json!("<script>alert(1)</script>");
-        body["Node"] = json!("<img src=x>");
-        register(api.address, body).await;
 
-        let reply = get(api.address, "/ui/plain?name=%22%3E%3Cscript").await;
-        assert_eq!(reply.status, 200);
-        assert!(!reply.text().contains("\"><script"));
+        let styles = get(api.address, "/ui/console.css").await;
 
-        let reply = get(api.address, "/ui/plain").await;
-        let text = reply.text();
-        assert!(text.contains("&lt;script&gt;alert(1)&lt;/script&gt;"));
-        // `<n1>`, with its angle brackets, is the name of the only gossip member that
-        // `InProcessApi` reports.
-        assert!(text.contains("&lt;n1&gt;"));
-        assert!(text.contains("&lt;img src=x&gt;"));
-        for markup in ["<script", "<img", "<b>"] {
-            assert!(!text.contains(markup), "{markup}");
-        }
-        assert!(reply.header("Content-Security-Policy").unwrap().starts_with("default-src 'none'"));
-        assert_eq!(reply.header("X-Content-Type-Options"), Some("nosniff"));
-
-        assert_eq!(get(api.address, "/ui/console.css").await.status, 200);
+        assert_eq!(styles.status, 200);
+        assert_eq!(styles.header("X-Content-Type-Options"), Some("nosniff"));
         assert_eq!(get(api.address, "/ui/x").await.status, 404);
-    }
-
-    #[tokio::test]
-    async fn long_service_list_is_truncated_with_a_notice() {
-        let api = InProcessApi::start().await;
-        for position in 0..600 {
-            let body = json!({"Node": "n", "Address": "10.0.0.1",
-                              "Service": {"Service": format!("s{position:03}")}});
-            register(api.address, body).await;
-        }
-
-        let text = get(api.address, "/ui/plain").await.text();
-        assert!(text.contains("the first 500 of 600"));
-        assert!(!text.contains("s599"));
-        assert!(get(api.address, "/ui/plain?name=S599").await.text().contains("s599"));
     }
 }

@@ -193,8 +193,6 @@ async fn herald_client_applies_filters_that_a_consul_server_does_not_support() {
         }
     };
     tokio::join!(watch, register("a", "db", "passing"));
-
-    assert!(client.get("/ui/plain").await.text().contains(">web</a></td>"));
 }
 
 #[tokio::test]

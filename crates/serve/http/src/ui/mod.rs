@@ -1,5 +1,4 @@
-//! Serves the web console: embedded static files, and a page named `plain` (by default at
-//! `/ui/plain`) for browsers without JavaScript.
+//! Serves the web console, which consists of embedded static files.
 //!
 //! The files in `files/` are served as written, without a build step; start reading at `main.js`.
 //! They contain no data, so they need no token. A new file needs an entry in `FILES`, and a test
@@ -11,7 +10,6 @@
 
 mod config;
 mod directory;
-mod plain;
 
 use std::sync::{Arc, OnceLock};
 
@@ -83,7 +81,7 @@ pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
     }
     let console = Arc::new(Console { config: config.clone(), files: OnceLock::new() });
     let serve = async move |State(app), headers, uri| console.serve(&app, &headers, uri).await;
-    routes.read(&format!("{path}plain"), plain::page).read_prefix(path, serve)
+    routes.read_prefix(path, serve)
 }
 
 struct Console {
