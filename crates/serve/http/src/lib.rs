@@ -13,7 +13,7 @@
 //! 2. `server` checks `Host` and `Origin` against DNS rebinding and cross-site writes, applies the
 //!    client's rate limit, redirects a path that has empty, `.` or `..` segments, and calls the
 //!    router. A path without a route goes to `unsupported`. A read whose response is cached and still
-//!    current is answered by `encoded` instead.
+//!    current is answered by `shortcut` instead.
 //! 3. The middleware in `routes` checks the declared body size, parses the query, and rejects
 //!    namespaces and partitions. It also writes the audit log.
 //! 4. A handler in `endpoints` takes validated values from the extractors in `extract`.
@@ -90,8 +90,8 @@ pub use self::start_error::StartError;
 use app::{App, SharedApp};
 use endpoints::agent::{monitor, rejection_log};
 use routes::Routes;
-use server::in_process;
 pub use server::unix::Config as UnixSocketConfig;
+use server::{Listeners, in_process};
 pub use ui::Config as ConsoleConfig;
 
 /// The components that the HTTP handlers call.
@@ -155,19 +155,12 @@ pub async fn start(
     tasks: &Tasks,
 ) -> Result<Handle, StartError> {
     let http_metrics = HttpMetrics::new(metrics);
+
     // Bind before spawning anything, so that a failure leaves no task running.
-    let listeners = server::listen(&config.listen, &config.sockets)?;
-    let listen_tls = config.tls.as_ref().map_or(&[][..], |_| &config.listen_tls);
-    let tls_listeners = server::listen(listen_tls, &config.sockets)?;
-    let mut unix_listeners = Vec::new();
-    for path in &config.listen_unix {
-        let listener = server::unix::listen(path, &config.unix_sockets).await;
-        unix_listeners.push(
-            listener.map_err(|source| StartError::ListenUnix { path: path.clone(), source })?,
-        );
-    }
-    let [addresses, tls_addresses] =
-        [&listeners, &tls_listeners].map(|all| all.iter().map(|(address, _)| *address).collect());
+    let listeners = Listeners::bind(&config).await?;
+    let addresses = listeners.http.iter().map(|bound| bound.address).collect();
+    let tls_addresses = listeners.https.iter().map(|bound| bound.address).collect();
+
     let subscribers_per_address = Arc::new(monitor::MAX_SUBSCRIBERS_PER_ADDRESS.into());
     let app = Arc::new(App {
         api: dependencies.api,
@@ -188,18 +181,12 @@ pub async fn start(
         rejection_log: rejection_log::RejectionLog::new(),
         stopping: tasks.stopping(),
     });
+
     let router = ui::routes(Routes::default(), config.ui, &config.console)
         .into_router(endpoints::GROUPS, Arc::clone(&app));
     // The agent's own watches use the same router, so they see exactly what an HTTP client sees.
     let client = in_process::serve(router.clone(), tasks);
-    let clients = server::serve(
-        config,
-        listeners,
-        (tls_listeners, unix_listeners),
-        (router, app),
-        http_metrics,
-        tasks,
-    );
+    let clients = server::serve(config, listeners, router, app, http_metrics, tasks);
     Ok(Handle { addresses, tls_addresses, clients, client })
 }
 

@@ -44,13 +44,14 @@ pub(crate) fn validate_length(request: &Request, app: &App) -> ApiResult<()> {
 /// 400: the chunked encoding is malformed, or the client disconnected.
 pub(crate) async fn read(request: Request, app: &App) -> ApiResult<Vec<u8>> {
     let limits = app.body_limits_for(request.uri());
-    let collected = tokio::time::timeout(limits.timeout, collect(request, limits, app));
-    collected.await.unwrap_or_else(|_| {
+    let collecting = collect(request, limits, app);
+    let Ok(result) = tokio::time::timeout(limits.timeout, collecting).await else {
         app.http_metrics.record_limit_hit(Limit::BodyTime);
         let text = format!("request body did not arrive within {:?}", limits.timeout);
         // The rest of the body is unread, so the connection cannot be reused.
-        Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, text).with_connection_close())
-    })
+        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, text).with_connection_close());
+    };
+    result
 }
 
 /// Discards what a handler left unread of the body, so that the next request on the connection can
@@ -63,7 +64,8 @@ pub(crate) async fn discard(mut unread_body: impl HttpBody<Data = Bytes> + Unpin
     if unread_body.size_hint().lower() > MAX_DISCARD_BYTES as u64 {
         return false;
     }
-    let read = async {
+
+    let read_to_end = async {
         let mut bytes = 0;
         while let Some(frame) = unread_body.frame().await {
             let Ok(frame) = frame else { return false };
@@ -74,15 +76,13 @@ pub(crate) async fn discard(mut unread_body: impl HttpBody<Data = Bytes> + Unpin
         }
         true
     };
-    let read = tokio::time::timeout(DISCARD_TIMEOUT, read).await;
-    read.unwrap_or(false)
+    tokio::time::timeout(DISCARD_TIMEOUT, read_to_end).await.unwrap_or(false)
 }
 
 /// Reads the frames of a body, and charges them to the memory budget. `read` adds the timeout.
 async fn collect(request: Request, limits: BodyLimits, app: &App) -> ApiResult<Vec<u8>> {
     let permit_slot = request.extensions().get::<BodyPermit>().cloned();
     let mut body = request.into_body();
-    let (budget, metrics) = (&app.body_budget, &app.http_metrics);
     let mut bytes = Vec::new();
     let mut permit = None;
     while let Some(frame) = body.frame().await {
@@ -94,42 +94,53 @@ async fn collect(request: Request, limits: BodyLimits, app: &App) -> ApiResult<V
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        if bytes.len() + data.len() > limits.max_bytes {
-            metrics.record_limit_hit(Limit::Body);
+
+        let body_bytes = bytes.len() + data.len();
+        if body_bytes > limits.max_bytes {
+            app.http_metrics.record_limit_hit(Limit::Body);
             let actual_size = format!("more than {}", limits.max_bytes);
             return Err(too_large(&actual_size, limits.max_bytes));
         }
         // Fail rather than wait: requests that each hold part of the budget could block each other.
-        reserve(&mut permit, budget, bytes.len() + data.len()).ok_or_else(|| {
-            metrics.record_limit_hit(Limit::BodyMemory);
+        if !try_reserve(&mut permit, &app.body_budget, body_bytes) {
+            app.http_metrics.record_limit_hit(Limit::BodyMemory);
             let text = "too many request bodies are in memory, try again";
-            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
-                .with_retry_after()
-                .with_connection_close()
-        })?;
+            let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text);
+            return Err(error.with_retry_after().with_connection_close());
+        }
         bytes.extend_from_slice(&data);
     }
-    if let (Some(permit_slot), Some(permit)) = (permit_slot, permit) {
+
+    // The middleware holds the slot, so the body stays charged until the handler returns.
+    if let Some(permit_slot) = permit_slot
+        && let Some(permit) = permit
+    {
         // This cannot fail, because a body is read only once.
         drop(permit_slot.0.set(permit));
     }
     Ok(bytes)
 }
 
-/// Grows `permit` to cover a body of `body_bytes`. Returns `None` if the budget is exhausted.
-fn reserve(
+/// Grows `permit` to cover a body of `body_bytes`. Returns `false` if the budget is exhausted.
+fn try_reserve(
     permit: &mut Option<OwnedSemaphorePermit>,
     budget: &BodyBudget,
     body_bytes: usize,
-) -> Option<()> {
-    let charged = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-    let bytes = u32::try_from(body_bytes.saturating_sub(budget.exempt_bytes + charged)).ok()?;
-    let added_permit = Arc::clone(&budget.permits).try_acquire_many_owned(bytes).ok()?;
+) -> bool {
+    let charged_bytes = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+    let uncharged_bytes = body_bytes.saturating_sub(budget.exempt_bytes + charged_bytes);
+    let Ok(count) = u32::try_from(uncharged_bytes) else {
+        return false;
+    };
+    let Ok(added_permit) = Arc::clone(&budget.permits).try_acquire_many_owned(count) else {
+        return false;
+    };
+
     match permit {
         Some(permit) => permit.merge(added_permit),
         None => *permit = Some(added_permit),
     }
-    Some(())
+    true
 }
 
 /// Builds the 413 error in Consul's wording. Terraform depends on it: when it sees `too large`, it
@@ -146,17 +157,18 @@ mod tests {
 
     #[test]
     fn small_body_is_accepted_while_large_ones_exhaust_the_budget() {
+        // With this budget, the first 100 bytes of each body are exempt.
         let max_bytes = 100 * MAX_CONNECTIONS;
         let budget = BodyBudget::new(max_bytes);
         let mut large = None;
-        assert!(reserve(&mut large, &budget, max_bytes / 2).is_some());
-        assert!(reserve(&mut large, &budget, max_bytes + 100).is_some());
+        assert!(try_reserve(&mut large, &budget, max_bytes / 2));
+        assert!(try_reserve(&mut large, &budget, max_bytes + 100));
 
         let mut small = None;
-        assert!(reserve(&mut small, &budget, 100).is_some());
-        assert!(reserve(&mut small, &budget, 101).is_none());
+        assert!(try_reserve(&mut small, &budget, 100));
+        assert!(!try_reserve(&mut small, &budget, 101));
 
         drop(large);
-        assert!(reserve(&mut small, &budget, 101).is_some());
+        assert!(try_reserve(&mut small, &budget, 101));
     }
 }

@@ -34,7 +34,7 @@ impl BodyBudget {
         let permits = max_bytes.min(Semaphore::MAX_PERMITS);
         Self {
             permits: Arc::new(Semaphore::new(permits)),
-            // The exempt bytes of one body on each connection add up to the budget once more.
+            // With one body on every connection, the exempt bytes total at most `max_bytes`.
             exempt_bytes: max_bytes / MAX_CONNECTIONS,
         }
     }

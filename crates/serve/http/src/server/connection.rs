@@ -280,9 +280,11 @@ impl<S> TimeoutStream<S> {
         };
         // Restart only when the phase changes, so that a trickling client cannot extend its time.
         let deadline = match self.read_deadline {
-            Some((set_in, deadline)) if set_in == phase => deadline,
-            _ => self.read_deadline.insert((phase, clock::now() + duration)).1,
+            Some((deadline_phase, deadline)) if deadline_phase == phase => deadline,
+            _ => clock::now() + duration,
         };
+        self.read_deadline = Some((phase, deadline));
+
         let timer =
             self.read_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
         if timer.deadline() > deadline {
@@ -293,6 +295,7 @@ impl<S> TimeoutStream<S> {
             if timer.deadline() == deadline {
                 return self.expire(limit);
             }
+            // The timer was still set for an earlier deadline.
             timer.as_mut().reset(deadline);
         }
     }
@@ -408,7 +411,7 @@ pub(crate) async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::duplex;
+    use tokio::io::{DuplexStream, duplex};
 
     use herald_runtime::metrics::Metrics;
 
@@ -420,18 +423,25 @@ mod tests {
         write: Duration::from_secs(30),
     };
 
-    /// Returns the server's and the client's end of an in-memory connection with a 64-byte buffer,
-    /// and the connection's phase.
-    fn connect() -> (TimeoutStream<tokio::io::DuplexStream>, tokio::io::DuplexStream, Arc<Phase>) {
-        let (server, client) = duplex(64);
+    /// The two ends of an in-memory connection, and its phase.
+    struct Connection {
+        server: TimeoutStream<DuplexStream>,
+        client: DuplexStream,
+        phase: Arc<Phase>,
+    }
+
+    /// Opens a connection with a 64-byte buffer.
+    fn connect() -> Connection {
+        let (stream, client) = duplex(64);
         let phase = Arc::new(Phase::new());
         let metrics = HttpMetrics::new(&Metrics::new());
-        (TimeoutStream::new(server, Arc::clone(&phase), TIMEOUTS, metrics), client, phase)
+        let server = TimeoutStream::new(stream, Arc::clone(&phase), TIMEOUTS, metrics);
+        Connection { server, client, phase }
     }
 
     #[tokio::test(start_paused = true)]
     async fn trickled_header_times_out() {
-        let (mut server, mut client, _phase) = connect();
+        let Connection { mut server, mut client, .. } = connect();
         let start = clock::now();
         let trickle = async {
             while client.write_all(b"a").await.is_ok() {
@@ -442,19 +452,22 @@ mod tests {
             let mut bytes = Vec::new();
             server.read_to_end(&mut bytes).await
         };
+
         let result = tokio::select! { result = read => result, () = trickle => Ok(0) };
+
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!(start.elapsed().as_secs(), 10);
     }
 
     #[tokio::test(start_paused = true)]
     async fn read_times_out_when_idle_but_not_while_serving() {
-        let (mut server, _client, phase) = connect();
+        let Connection { mut server, client: _client, phase } = connect();
         // While a request is in flight, the read outlasts all the timeouts.
         let guard = phase.start_request();
         let mut byte = [0];
         let waiting = tokio::time::timeout(Duration::from_secs(900), server.read(&mut byte));
         assert!(waiting.await.is_err());
+
         // Once the request has ended, the idle timeout applies.
         drop(guard);
         let start = clock::now();
@@ -466,7 +479,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn half_closed_client_is_served_until_timeout() {
         let mut byte = [0];
-        let (mut server, mut client, phase) = connect();
+        let Connection { mut server, mut client, phase } = connect();
         let receiving = phase.start_request();
         client.shutdown().await.unwrap();
         // A client that closes in the middle of its request gets no grace period.
@@ -474,7 +487,7 @@ mod tests {
         drop(receiving);
 
         // If the request is complete, the EOF is reported only after the response.
-        let (mut server, mut client, phase) = connect();
+        let Connection { mut server, mut client, phase } = connect();
         let guard = phase.start_request();
         phase.mark_received();
         client.shutdown().await.unwrap();
@@ -485,7 +498,7 @@ mod tests {
         assert_eq!(server.read(&mut byte).await.unwrap(), 0);
 
         // If serving takes too long, the EOF is reported after `HALF_CLOSE_TIMEOUT`.
-        let (mut server, mut client, phase) = connect();
+        let Connection { mut server, mut client, phase } = connect();
         let _serving = phase.start_request();
         phase.mark_received();
         client.shutdown().await.unwrap();
@@ -496,16 +509,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn header_timeout_sends_408() {
-        let (mut server, client, _phase) = connect();
+        let Connection { mut server, mut client, .. } = connect();
         assert!(server.read(&mut [0]).await.is_err());
-        let (mut reader, mut text) = (client, String::new());
-        let read = async { reader.read_to_string(&mut text).await };
+
+        let mut text = String::new();
+        let read = async { client.read_to_string(&mut text).await };
         let send = async {
             server.send_timeout_response().await;
             drop(server);
         };
-        let (read, ()) = tokio::join!(read, send);
-        read.unwrap();
+        let (read_result, ()) = tokio::join!(read, send);
+
+        read_result.unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("HTTP/1.1 408 "), "{head}");
         assert!(head.ends_with(&format!("Content-Length: {}", body.len())), "{text}");
@@ -513,7 +528,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn write_times_out_when_client_does_not_read() {
-        let (mut server, _client, _phase) = connect();
+        let Connection { mut server, client: _client, .. } = connect();
         let error = server.write_all(&[0; 1000]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }

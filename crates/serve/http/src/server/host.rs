@@ -31,6 +31,15 @@ const LOCAL_SUFFIXES: [&str; 6] = [
     ".minikube.internal",
 ];
 
+/// The host names that a request may use on a loopback address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AcceptedHosts {
+    /// Only names that are safe from DNS rebinding.
+    Trusted,
+    /// Any name. This is for requests that carry a valid token.
+    Any,
+}
+
 /// Decides which host names and origins clients may use with this agent.
 #[derive(Debug)]
 pub(crate) struct HostPolicy {
@@ -45,8 +54,7 @@ impl HostPolicy {
         Self { allowed, local_names: LocalHostnames::default() }
     }
 
-    /// Validates the host and origin of `request`, which arrived on the address `local`. Any
-    /// host is accepted if the request `has_token`.
+    /// Validates the host and origin of `request`, which arrived on the address `local`.
     ///
     /// # Errors
     /// 400: the `Host` header is missing where required, repeated or malformed (RFC 9112 §3.2).
@@ -56,13 +64,13 @@ impl HostPolicy {
         &self,
         request: &Request<B>,
         local: IpAddr,
-        has_token: bool,
+        accepted: AcceptedHosts,
     ) -> ApiResult<()> {
         let host = request_host(request)?;
         // Only loopback is protected: other addresses are legitimately reached under any DNS name.
         if let Some(host) = host.as_ref().map(Authority::host)
             && local.to_canonical().is_loopback()
-            && !has_token
+            && accepted == AcceptedHosts::Trusted
             && !self.is_trusted(host)
         {
             let text = format!(
@@ -78,10 +86,11 @@ impl HostPolicy {
     /// Returns whether `host` is safe from DNS rebinding.
     fn is_trusted(&self, host: &str) -> bool {
         // An IP literal involves no DNS lookup. IPv6 literals come in brackets.
-        let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-        if bare.unwrap_or(host).parse::<IpAddr>().is_ok() {
+        let in_brackets = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        if in_brackets.unwrap_or(host).parse::<IpAddr>().is_ok() {
             return true;
         }
+
         let name = normalize(host);
         name == "localhost"
             || LOCAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
@@ -107,6 +116,7 @@ impl HostPolicy {
             let text = "cross-site requests from web pages may only read";
             return Err(ApiError::new(StatusCode::FORBIDDEN, text));
         }
+
         // Without Fetch Metadata, fall back to the `Origin` header.
         let mut origins = headers.get_all(ORIGIN).iter();
         let Some(origin) = origins.find(|origin| !self.may_write(origin, host)) else {
@@ -121,10 +131,15 @@ impl HostPolicy {
 
     /// Returns whether a page from `origin` may write: it must match `host` or be an allowed host.
     fn may_write(&self, origin: &HeaderValue, host: Option<&Authority>) -> bool {
-        let origin = Uri::try_from(origin.as_bytes()).ok();
-        let origin = origin.as_ref().filter(|origin| origin.scheme().is_some());
-        let Some(page_authority) = origin.and_then(Uri::authority) else {
-            return false; // "null": an opaque origin.
+        let Ok(page) = Uri::try_from(origin.as_bytes()) else {
+            return false;
+        };
+        // An opaque origin, which is written as `null`, has no scheme.
+        if page.scheme().is_none() {
+            return false;
+        }
+        let Some(page_authority) = page.authority() else {
+            return false;
         };
         host == Some(page_authority) || self.allowed.contains(&normalize(page_authority.host()))
     }
@@ -142,19 +157,21 @@ fn normalize(host: &str) -> String {
 /// 400: the `Host` header is missing, repeated or malformed.
 fn request_host<B>(request: &Request<B>) -> ApiResult<Option<Authority>> {
     let mut fields = request.headers().get_all(HOST).iter();
-    let field = match (fields.next(), fields.next()) {
+    let Some(field) = fields.next() else {
         // `Host` is optional before HTTP/1.1.
-        (None, _) if request.version() < Version::HTTP_11 => return Ok(None),
+        if request.version() < Version::HTTP_11 {
+            return Ok(None);
+        }
         // HTTP/2 has the host in the `:authority` pseudo-header instead (RFC 9113 §8.3.1).
-        (None, _) if request.version() == Version::HTTP_2 && request.uri().host().is_some() => {
+        if request.version() == Version::HTTP_2 && request.uri().host().is_some() {
             return Ok(request.uri().authority().cloned());
         }
-        (None, _) => return Err(ApiError::bad_request("request has no Host header")),
-        (Some(field), None) => field,
-        (Some(_), Some(_)) => {
-            return Err(ApiError::bad_request("request has several Host headers"));
-        }
+        return Err(ApiError::bad_request("request has no Host header"));
     };
+    if fields.next().is_some() {
+        return Err(ApiError::bad_request("request has several Host headers"));
+    }
+
     // The host of an absolute-form target takes precedence (RFC 9112 §3.2.2). An empty `Host` names
     // no host.
     match request.uri().authority() {
@@ -172,7 +189,7 @@ mod tests {
 
     const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
 
-    fn hosts() -> HostPolicy {
+    fn policy() -> HostPolicy {
         HostPolicy::new(vec!["consul.example.com".to_owned()])
     }
 
@@ -187,8 +204,10 @@ mod tests {
     }
 
     fn check_status(request: &Request<()>, local: [u8; 4]) -> u16 {
-        let checked = hosts().check(request, local.into(), false);
-        checked.map_or_else(|error| error.status().as_u16(), |()| 200)
+        match policy().check(request, local.into(), AcceptedHosts::Trusted) {
+            Ok(()) => 200,
+            Err(error) => error.status().as_u16(),
+        }
     }
 
     /// Returns the status for a request to `10.0.0.1:8500` with these headers.
@@ -218,8 +237,9 @@ mod tests {
             assert_eq!(status(LOOPBACK, "/", &[host]), 403, "{host}");
             assert_eq!(status([10, 0, 0, 1], "/", &[host]), 200, "{host}");
         }
-        let request = Request::get("/").header(HOST, "evil.example");
-        let result = hosts().check(&request.body(()).unwrap(), LOOPBACK.into(), false);
+
+        let request = Request::get("/").header(HOST, "evil.example").body(()).unwrap();
+        let result = policy().check(&request, LOOPBACK.into(), AcceptedHosts::Trusted);
         let text = result.unwrap_err().text().to_owned();
         assert!(text.contains("http_config.allowed_hosts"), "{text}");
     }

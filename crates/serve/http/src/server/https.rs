@@ -1,6 +1,7 @@
 //! The HTTPS port: the TLS handshake, and HTTP/2 (RFC 9113) for clients that select it.
 
 use std::convert::Infallible;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ const RECEIVE_WINDOW_BYTES: u32 = 128 * 1024;
 /// Maximum bytes of a streamed response that are buffered until the client reads them.
 const SEND_BUFFER_BYTES: usize = 16 * 1024;
 
-/// The response to a client that does not use TLS. Its body is Go's, which people search for.
+/// The response to a client that does not use TLS. The text is the same as Go's, because users
+/// search for it.
 const PLAIN_HTTP_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\n\
     Connection: close\r\nContent-Length: 48\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
@@ -57,28 +59,34 @@ pub(super) async fn serve(
     local: IpAddr,
 ) {
     let handshake = async {
-        let mut first = [0];
+        let mut first_byte = [0];
         // TCP health checks and port scanners close without sending anything. That is no error.
-        if stream.peek(&mut first).await.unwrap_or(0) == 0 {
+        if stream.peek(&mut first_byte).await.unwrap_or(0) == 0 {
             return Ok(None);
         }
         // An HTTP request starts with its method, and a TLS handshake never starts with a letter.
-        if first[0].is_ascii_uppercase() {
+        if first_byte[0].is_ascii_uppercase() {
             stream.write_all(PLAIN_HTTP_RESPONSE).await?;
             linger(stream).await;
-            return Err(std::io::Error::other("the client sent plain HTTP"));
+            return Err(io::Error::other("the client sent plain HTTP"));
         }
         tls.accept(stream).await.map(Some)
     };
-    let handshake = timeout(server.config.handshake_timeout, handshake);
-    let Some(result) = server.stopping.run_until_cancelled(handshake).await else {
+    let timed_handshake = timeout(server.config.handshake_timeout, handshake);
+    let Some(result) = server.stopping.run_until_cancelled(timed_handshake).await else {
         return;
     };
+
     match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-        Ok(Some(stream)) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => {
-            Box::pin(serve_http2(server, stream, client, local)).await;
+        Ok(Some(stream)) => {
+            let (_, session) = stream.get_ref();
+            let is_http2 = session.alpn_protocol() == Some(b"h2");
+            if is_http2 {
+                Box::pin(serve_http2(server, stream, client, local)).await;
+            } else {
+                Box::pin(serve_http1(server, stream, client, local)).await;
+            }
         }
-        Ok(Some(stream)) => Box::pin(serve_http1(server, stream, client, local)).await,
         Ok(None) => {}
         Err(error) => {
             server.metrics.failed_handshakes.inc();
@@ -99,11 +107,13 @@ async fn serve_http2(
     let config = &server.config;
     let phase = Arc::new(Phase::multiplexed());
     let stream = TokioIo::new(server.with_timeouts(stream, &phase));
+
     // Each request in flight holds a receiver of this channel, and sends on it when it starts.
     let activity = watch::Sender::new(());
     let service = service_fn(|request: Request<Incoming>| {
         activity.send_replace(());
-        let (server, in_flight) = (Arc::clone(server), activity.subscribe());
+        let server = Arc::clone(server);
+        let in_flight = activity.subscribe();
         async move {
             let permit = server.http2_requests.try_acquire(client.ip()).ok();
             let response = if permit.is_some() {
@@ -117,9 +127,11 @@ async fn serve_http2(
                     ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too many requests at once");
                 error.with_retry_after().into_response()
             };
-            Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, (permit, in_flight))))
+            let guards = (permit, in_flight);
+            Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, guards)))
         }
     });
+
     let connection = http2::Builder::new(Executor(server.tasks.clone()))
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_STREAMS)
@@ -131,6 +143,7 @@ async fn serve_http2(
         .keep_alive_timeout(config.write_timeout)
         .serve_connection(stream, service);
     let mut connection = pin!(connection);
+
     let grace_period = tokio::select! {
         _ = connection.as_mut() => return,
         () = server.stopping.cancelled() => config.drain_timeout,
@@ -139,6 +152,7 @@ async fn serve_http2(
             config.write_timeout
         }
     };
+
     // GOAWAY tells the client which of its requests it can safely send again.
     connection.as_mut().graceful_shutdown();
     let closed = timeout(grace_period, connection);
@@ -156,6 +170,7 @@ async fn serve_http2(
 /// Waits until no request has been in flight for `idle_timeout`.
 async fn wait_until_idle(activity: &watch::Sender<()>, idle_timeout: Duration) {
     loop {
+        // The channel is closed while no request holds a receiver.
         activity.closed().await;
         let mut started = activity.subscribe();
         if timeout(idle_timeout, started.changed()).await.is_err() {
@@ -164,7 +179,7 @@ async fn wait_until_idle(activity: &watch::Sender<()>, idle_timeout: Duration) {
     }
 }
 
-/// Runs hyper's tasks among the agent's, so that a stop waits for the requests in flight.
+/// Spawns hyper's tasks as tasks of the agent, so that shutdown waits for the requests in flight.
 #[derive(Clone)]
 struct Executor(Tasks);
 

@@ -25,8 +25,13 @@ const CACHE_TTL: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct LocalHostnames {
     hosts_path: PathBuf,
-    /// The names, with the time at which they were loaded.
-    cache: Mutex<Option<(Instant, HashSet<String>)>>,
+    cache: Mutex<Option<CachedNames>>,
+}
+
+#[derive(Debug)]
+struct CachedNames {
+    names: HashSet<String>,
+    loaded_at: Instant,
 }
 
 impl Default for LocalHostnames {
@@ -37,21 +42,22 @@ impl Default for LocalHostnames {
 
 impl LocalHostnames {
     fn from_hosts_file(hosts_path: PathBuf) -> Self {
-        let cache = Mutex::default();
-        Self { hosts_path, cache }
+        Self { hosts_path, cache: Mutex::default() }
     }
 
     /// Returns whether `name`, which must be in lower case, belongs to this machine.
     pub(crate) fn contains(&self, name: &str) -> bool {
         let now = clock::now();
         let mut cache = self.cache.lock();
-        let (_, names) = match &mut *cache {
-            Some(cached) if now - cached.0 < CACHE_TTL => cached,
-            // Loading under the lock makes concurrent requests wait, rather than each read the
-            // file.
-            expired => expired.insert((now, self.load())),
-        };
-        names.contains(name)
+        if let Some(cached) = &*cache
+            && now - cached.loaded_at < CACHE_TTL
+        {
+            return cached.names.contains(name);
+        }
+
+        // Loading under the lock makes concurrent requests wait, rather than each read the file.
+        let reloaded = cache.insert(CachedNames { names: self.load(), loaded_at: now });
+        reloaded.names.contains(name)
     }
 
     fn load(&self) -> HashSet<String> {
@@ -70,26 +76,27 @@ impl LocalHostnames {
 }
 
 /// Returns the names that a hosts file maps to this machine's addresses.
-fn local_names(hosts_file: &str) -> impl Iterator<Item = String> {
-    // The most recent address, and whether it is local.
-    let mut last_checked = None;
-    hosts_file.lines().flat_map(move |line| {
-        let entry = line.split('#').next().unwrap_or_default();
-        let mut words = entry.split_whitespace();
-        let ip = words.next().and_then(|ip| ip.parse::<IpAddr>().ok());
-        // Long hosts files mostly repeat one address, so reuse the previous result.
-        let is_local = match (ip, last_checked) {
-            (None, _) => false,
-            (Some(ip), Some((cached, is_local))) if ip == cached => is_local,
-            (Some(ip), _) => {
-                let is_local = is_local_address(ip);
-                last_checked = Some((ip, is_local));
-                is_local
-            }
+fn local_names(hosts_file: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    let mut previous_ip = None;
+    let mut is_local = false;
+    for line in hosts_file.lines() {
+        let without_comment = line.split('#').next().unwrap_or_default();
+        let mut words = without_comment.split_whitespace();
+        let Some(ip) = words.next().and_then(|word| word.parse::<IpAddr>().ok()) else {
+            continue;
         };
-        let names = words.take_while(move |_| is_local);
-        names.map(str::to_ascii_lowercase)
-    })
+
+        // Long hosts files mostly repeat one address, so reuse the previous result.
+        if previous_ip != Some(ip) {
+            previous_ip = Some(ip);
+            is_local = is_local_address(ip);
+        }
+        if is_local {
+            names.extend(words.map(str::to_ascii_lowercase));
+        }
+    }
+    names
 }
 
 /// Returns whether `ip` belongs to this machine. The kernel only allows binding to local addresses.
@@ -107,8 +114,7 @@ mod tests {
     fn hosts_file_yields_only_names_of_local_addresses() {
         let hosts_file = "127.0.0.1 localhost\n# 127.0.0.1 old\n127.0.1.1\tBox.Example.com box # long\n\
             192.0.2.1 other.example\n0.0.0.0 blocked.example\n::1 six\nx y\n";
-        let names: Vec<_> = local_names(hosts_file).collect();
-        assert_eq!(names, ["localhost", "box.example.com", "box", "six"]);
+        assert_eq!(local_names(hosts_file), ["localhost", "box.example.com", "box", "six"]);
     }
 
     #[test]

@@ -105,13 +105,12 @@ metrics! {
 impl HttpMetrics {
     /// Records a response and its latency.
     pub(crate) fn record_response(&self, request: RequestTimer, status: u16) {
-        let (group, waits) = (request.group, request.waits);
-        let labels = RequestLabels { group, method: request.method, status };
-        self.requests.get_or_create(&labels).inc();
-        let time = clock::now() - request.started_at;
+        let RequestTimer { group, method, waits, started_at } = request;
+        self.requests.get_or_create(&RequestLabels { group, method, status }).inc();
+
+        let elapsed = clock::now() - started_at;
         let labels = DurationLabels { group, waits };
-        let durations = self.durations.get_or_create(&labels);
-        durations.observe(time.as_secs_f64());
+        self.durations.get_or_create(&labels).observe(elapsed.as_secs_f64());
     }
 
     /// Records that a limit was hit.
@@ -144,8 +143,7 @@ fn method_label(method: &Method) -> &'static str {
 
 /// Returns whether the query string has a parameter that makes a request a blocking query.
 fn may_block(query: &str) -> bool {
-    let mut pairs = query.split('&');
-    pairs.any(|pair| pair.starts_with("index=") || pair.starts_with("hash="))
+    query.split('&').any(|pair| pair.starts_with("index=") || pair.starts_with("hash="))
 }
 
 /// Returns the endpoint group that `path` belongs to.

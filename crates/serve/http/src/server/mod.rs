@@ -46,22 +46,64 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// immediately.
 const MAX_PENDING_REJECTIONS: usize = 256;
 
+/// The sockets on which the server accepts connections.
+pub(crate) struct Listeners {
+    pub(crate) http: Vec<BoundListener>,
+    pub(crate) https: Vec<BoundListener>,
+    unix: Vec<UnixListener>,
+}
+
+/// A TCP listener and its address.
+#[derive(Debug)]
+pub(crate) struct BoundListener {
+    /// The configured address, with the port that was actually bound.
+    pub(crate) address: SocketAddr,
+    listener: TcpListener,
+}
+
+impl Listeners {
+    /// Binds every address and Unix socket in `config`. The HTTPS addresses are bound only if there
+    /// is a certificate.
+    ///
+    /// # Errors
+    /// Fails at the first socket that cannot be bound, and releases the others.
+    pub(crate) async fn bind(config: &Config) -> Result<Self, StartError> {
+        let mut listeners = Self {
+            http: listen(&config.listen, &config.sockets)?,
+            https: Vec::new(),
+            unix: Vec::new(),
+        };
+        if config.tls.is_some() {
+            listeners.https = listen(&config.listen_tls, &config.sockets)?;
+        }
+        for path in &config.listen_unix {
+            let listener = unix::listen(path, &config.unix_sockets)
+                .await
+                .map_err(|source| StartError::ListenUnix { path: path.clone(), source })?;
+            listeners.unix.push(listener);
+        }
+        Ok(listeners)
+    }
+}
+
 /// Binds every address.
 ///
 /// # Errors
 /// Fails at the first address that cannot be bound, and releases the others.
-pub(crate) fn listen(
+fn listen(
     addresses: &[SocketAddr],
     sockets: &InheritedSockets,
-) -> Result<Vec<(SocketAddr, TcpListener)>, StartError> {
+) -> Result<Vec<BoundListener>, StartError> {
     let mut listeners = Vec::with_capacity(addresses.len());
     for &address in addresses {
         let listen_error = |source| StartError::Listen { address, source };
-        let listener = sockets.listen(address, addresses.iter().map(SocketAddr::ip));
-        let listener = listener.and_then(TcpListener::from_std).map_err(listen_error)?;
+        let listener = sockets
+            .listen(address, addresses.iter().map(SocketAddr::ip))
+            .and_then(TcpListener::from_std)
+            .map_err(listen_error)?;
         // The bound port differs from that of `address` if that is 0.
         let port = listener.local_addr().map_err(listen_error)?.port();
-        listeners.push((SocketAddr::new(address.ip(), port), listener));
+        listeners.push(BoundListener { address: SocketAddr::new(address.ip(), port), listener });
     }
     Ok(listeners)
 }
@@ -70,9 +112,9 @@ pub(crate) fn listen(
 /// address can be changed at run time.
 pub(crate) fn serve(
     config: Config,
-    listeners: Vec<(SocketAddr, TcpListener)>,
-    (tls_listeners, unix_listeners): (Vec<(SocketAddr, TcpListener)>, Vec<UnixListener>),
-    (router, app): (Router, SharedApp),
+    listeners: Listeners,
+    router: Router,
+    app: SharedApp,
     metrics: HttpMetrics,
     tasks: &Tasks,
 ) -> Arc<ConnectionLimiter> {
@@ -95,23 +137,25 @@ pub(crate) fn serve(
         host_policy: HostPolicy::new(config.allowed_hosts.clone()),
         config,
     });
-    for (listeners, tls) in [(listeners, None), (tls_listeners, server.config.tls.clone())] {
-        for (_, listener) in listeners {
-            let (server, tls) = (Arc::clone(&server), tls.clone());
-            tasks.spawn(async move { server.accept(&listener, tls.as_ref()).await });
-        }
+
+    for bound in listeners.http {
+        tasks.spawn(Arc::clone(&server).accept(bound.listener, None));
     }
-    for listener in unix_listeners {
+    for bound in listeners.https {
+        tasks.spawn(Arc::clone(&server).accept(bound.listener, server.config.tls.clone()));
+    }
+    for listener in listeners.unix {
         tasks.spawn(Arc::clone(&server).accept_unix(listener));
     }
     clients
 }
 
 impl Server {
-    async fn accept(self: &Arc<Self>, listener: &TcpListener, tls: Option<&Tls>) {
+    /// Accepts the connections of a TCP listener. With `tls`, they are served as HTTPS.
+    async fn accept(self: Arc<Self>, listener: TcpListener, tls: Option<Tls>) {
         loop {
             match listener.accept().await {
-                Ok((stream, client)) => self.admit(stream, canonical(client), tls),
+                Ok((stream, client)) => self.admit(stream, canonical(client), tls.as_ref()),
                 Err(error) => {
                     tracing::warn!("http cannot accept a connection: {error}");
                     // The error is likely to persist, and retrying immediately would spin.
@@ -121,7 +165,8 @@ impl Server {
         }
     }
 
-    /// Accepts the connections of a Unix socket. For the limits, they come from the loopback address.
+    /// Accepts the connections of a Unix socket. They count against the limits of the loopback
+    /// address.
     async fn accept_unix(self: Arc<Self>, listener: UnixListener) {
         let client = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         loop {
@@ -134,10 +179,12 @@ impl Server {
                 self.reject(None, client.ip(), Limit::ClientConnections);
                 continue;
             };
-            let (server, guards) =
-                (Arc::clone(&self), (GaugeGuard::new(&self.metrics.open_connections), permit));
+
+            let server = Arc::clone(&self);
+            let guards = (GaugeGuard::new(&self.metrics.open_connections), permit);
             self.tasks.spawn_draining(async move {
-                // No web page can reach the socket, so the `Host` header is not restricted as on loopback.
+                // No web page can reach the socket, so `Host` need not be restricted. The restriction
+                // applies only on loopback, so pass the unspecified address as the local one.
                 serve_http1(&server, stream, client, Ipv4Addr::UNSPECIFIED.into()).await;
                 drop(guards);
             });
@@ -156,17 +203,22 @@ impl Server {
                 };
                 // An HTTPS client could read the error only after a handshake, which is too
                 // expensive for a connection that is over the limit.
-                return self.reject(tls.is_none().then_some(stream), client.ip(), limit);
+                let plain_stream = if tls.is_some() { None } else { Some(stream) };
+                self.reject(plain_stream, client.ip(), limit);
+                return;
             }
         };
-        let Ok(local) = stream.local_addr() else {
+
+        let Ok(local_address) = stream.local_addr() else {
             return; // The client is gone.
         };
         // Disable Nagle's algorithm, so that a response does not wait for the client to acknowledge
         // the previous one.
         drop(stream.set_nodelay(true));
+
         let guards = (GaugeGuard::new(&self.metrics.open_connections), permit);
-        let (server, local) = (Arc::clone(self), local.ip().to_canonical());
+        let server = Arc::clone(self);
+        let local = local_address.ip().to_canonical();
         // The connection handles shutdown itself, so that a response in flight is still sent. There
         // are two kinds of task, so that a plain connection does not pay for the size of TLS state.
         match tls.cloned() {
@@ -184,26 +236,19 @@ impl Server {
     /// Counts and logs a connection that is over `limit`, and sends an error on `stream`, if given.
     fn reject(&self, stream: Option<TcpStream>, client: IpAddr, limit: Limit) {
         self.metrics.record_limit_hit(limit);
-        let (status, text, hint) = match limit {
-            Limit::ClientConnections => (
-                "429 Too Many Requests",
-                "too many connections from this address",
-                "raise limits.http_max_conns_per_client, and ulimit -n if that is low",
-            ),
-            _ => (
-                "503 Service Unavailable",
-                "too many connections",
-                "the limit is lower where ulimit -n is low",
-            ),
-        };
+        let Rejection { status, text, hint } = Rejection::for_limit(limit);
         if self.rejection_log.should_log(client) {
             tracing::warn!(%client, "rejected an HTTP connection: {text}; {hint}");
         }
-        // During a flood, close without a response rather than run out of file descriptors.
-        let permit = Arc::clone(&self.rejection_permits).try_acquire_owned();
-        let (Ok(permit), Some(mut stream)) = (permit, stream) else {
+
+        let Some(mut stream) = stream else {
             return;
         };
+        // During a flood, close without a response rather than run out of file descriptors.
+        let Ok(permit) = Arc::clone(&self.rejection_permits).try_acquire_owned() else {
+            return;
+        };
+
         // The response is formatted by hand, because this connection is never passed to hyper and
         // its request is never parsed.
         let raw_response = format!(
@@ -220,6 +265,33 @@ impl Server {
     }
 }
 
+/// The wording with which a connection over a limit is rejected.
+struct Rejection {
+    /// The status code and its reason phrase.
+    status: &'static str,
+    /// The body of the response, which is also logged.
+    text: &'static str,
+    /// Advice for the operator, which is only logged.
+    hint: &'static str,
+}
+
+impl Rejection {
+    fn for_limit(limit: Limit) -> Self {
+        match limit {
+            Limit::ClientConnections => Self {
+                status: "429 Too Many Requests",
+                text: "too many connections from this address",
+                hint: "raise limits.http_max_conns_per_client, and ulimit -n if that is low",
+            },
+            _ => Self {
+                status: "503 Service Unavailable",
+                text: "too many connections",
+                hint: "the limit is lower where ulimit -n is low",
+            },
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,8 +300,10 @@ mod tests {
     async fn listen_error_includes_the_address_that_is_in_use() {
         let free = SocketAddr::from(([127, 0, 0, 1], 0));
         let taken = listen(&[free], &InheritedSockets::default()).unwrap();
-        let address = taken.first().unwrap().0;
+        let address = taken[0].address;
+
         let error = listen(&[address], &InheritedSockets::default()).unwrap_err().to_string();
+
         assert!(error.contains(&address.to_string()), "{error}");
         assert!(error.contains("Address already in use"), "{error}");
     }

@@ -15,21 +15,25 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
         Some(segments) => (segments, true),
         None => (inner, false),
     };
-    let is_clean = |segment: &str| !segment.is_empty() && dot_count(segment) == 0;
+
+    let is_clean = |segment: &str| SegmentKind::of(segment) == SegmentKind::Name;
     // Fast path: almost every path is clean, and needs no allocation.
     if path == "/" || (path.starts_with('/') && segments.split('/').all(is_clean)) {
         return Cow::Borrowed(path);
     }
+
     let mut resolved: Vec<&str> = Vec::new();
     for segment in segments.split('/') {
-        match dot_count(segment) {
-            _ if segment.is_empty() => {}
-            0 => resolved.push(segment),
-            1 => {}
-            // At the root, `..` has nothing to remove and is dropped.
-            _ => drop(resolved.pop()),
+        match SegmentKind::of(segment) {
+            SegmentKind::Name => resolved.push(segment),
+            SegmentKind::Empty | SegmentKind::Current => {}
+            SegmentKind::Parent => {
+                // At the root, `..` has nothing to remove and is dropped.
+                resolved.pop();
+            }
         }
     }
+
     let mut cleaned = String::with_capacity(path.len());
     for segment in &resolved {
         cleaned.push('/');
@@ -41,23 +45,34 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
     Cow::Owned(cleaned)
 }
 
-/// Returns 1 for `.`, 2 for `..` (in any encoding), and 0 for any other segment.
-fn dot_count(segment: &str) -> usize {
-    let is_encoded =
-        |text: &str| text.get(..3).is_some_and(|head| head.eq_ignore_ascii_case("%2e"));
-    let mut rest = segment;
-    let mut count = 0;
-    while !rest.is_empty() {
-        let length = match rest {
-            _ if rest.starts_with('.') => 1,
-            _ if is_encoded(rest) => 3,
-            _ => return 0,
-        };
-        rest = rest.get(length..).unwrap_or_default();
-        count += 1;
+/// The meaning of one segment of a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SegmentKind {
+    Empty,
+    /// `.`, in any encoding.
+    Current,
+    /// `..`, in any encoding.
+    Parent,
+    /// Anything else, including `...`.
+    Name,
+}
+
+impl SegmentKind {
+    fn of(segment: &str) -> Self {
+        if segment.is_empty() {
+            return Self::Empty;
+        }
+        match strip_dot(segment) {
+            Some("") => Self::Current,
+            Some(rest) if strip_dot(rest) == Some("") => Self::Parent,
+            _ => Self::Name,
+        }
     }
-    // `...` is an ordinary name.
-    if count > 2 { 0 } else { count }
+}
+
+/// Returns `text` without its leading `.` or `%2e`, or `None` if it starts with neither.
+fn strip_dot(text: &str) -> Option<&str> {
+    text.strip_prefix('.').or_else(|| text.strip_prefix("%2e")).or_else(|| text.strip_prefix("%2E"))
 }
 
 /// Escapes `text` for use in HTML content or attributes.

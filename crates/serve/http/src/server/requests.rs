@@ -28,7 +28,7 @@ use herald_runtime::task::Tasks;
 use super::connection::{
     NeverTimer, Phase, RequestBody, ResponseBody, TimeoutStream, Timeouts, linger,
 };
-use super::host::HostPolicy;
+use super::host::{AcceptedHosts, HostPolicy};
 use super::metrics::{HttpMetrics, Limit};
 use super::path::{KV_PREFIX, clean, escape_html};
 use super::response_budget::{OverBudget, ResponseBudget};
@@ -45,6 +45,7 @@ const MIN_BUFFER_BYTES: usize = 8_192;
 /// hyper's default limit on the fields of a request header.
 const HYPER_MAX_HEADER_FIELDS: usize = 100;
 
+/// The state that all connections share.
 pub(super) struct Server {
     pub(super) config: Config,
     pub(super) host_policy: HostPolicy,
@@ -64,6 +65,26 @@ pub(super) struct Server {
 }
 
 impl Server {
+    /// Applies the client's rate limit to `request`, and validates its host and origin. `local` is
+    /// the address on which it arrived.
+    async fn check_request(
+        &self,
+        request: &Request<RequestBody<Incoming>>,
+        client: IpAddr,
+        local: IpAddr,
+    ) -> ApiResult<()> {
+        // Limit the rate first, because the Host check may have to resolve a token.
+        self.check_rate(client, request.method().is_safe())?;
+        if self.host_policy.check(request, local, AcceptedHosts::Trusted).is_ok() {
+            return Ok(());
+        }
+
+        // A web page that rebinds its name has no token, so a request with one may use any name.
+        let has_token = has_valid_token(&self.app.api, request.uri(), request.headers()).await;
+        let accepted = if has_token { AcceptedHosts::Any } else { AcceptedHosts::Trusted };
+        self.host_policy.check(request, local, accepted)
+    }
+
     /// Counts a request against the rate limit of `client`, and returns 429 if it exceeds that.
     fn check_rate(&self, client: IpAddr, is_read: bool) -> ApiResult<()> {
         let Some(limiter) = &self.config.request_limiter else {
@@ -128,10 +149,11 @@ pub(super) async fn serve_http1(
         })
     });
     let mut connection = server.builder().serve_connection(TokioIo::new(timed_stream), service);
+
+    // Each poll locks the cancellation token, so every connection gets a token of its own.
+    let stopping = server.stopping.child_token();
     // Poll the connection without letting hyper shut down the stream, so that the stream can be
     // taken back to send a 408 or to close it with `linger`.
-    // Each poll locks the token, so a connection has one of its own.
-    let stopping = server.stopping.child_token();
     let result = tokio::select! {
         result = poll_fn(|context| connection.poll_without_shutdown(context)) => result,
         () = stopping.cancelled() => {
@@ -144,6 +166,7 @@ pub(super) async fn serve_http1(
             }
         }
     };
+
     match result {
         // hyper has already sent the 431.
         Err(error) if error.is_parse_too_large() => {
@@ -169,15 +192,11 @@ pub(super) async fn handle_request(
 ) -> Response<Body> {
     let timer = metrics::RequestTimer::start(request.method(), request.uri());
     // Take a second handle to the body now, because the router consumes the request.
-    let (unread_body, is_read) = (request.body().share(), request.method().is_safe());
+    let unread_body = request.body().share();
+    let is_read = request.method().is_safe();
     let version = request.version();
-    // Limit the rate first, because the Host check may have to resolve a token.
-    let mut checked = server.check_rate(client.ip(), is_read);
-    if checked.is_ok() && server.host_policy.check(&request, local, false).is_err() {
-        // A web page that rebinds its name has no token, so a request with one may use any name.
-        let has_token = has_valid_token(&server.app.api, request.uri(), request.headers()).await;
-        checked = server.host_policy.check(&request, local, has_token);
-    }
+
+    let checked = server.check_request(&request, client.ip(), local).await;
     let mut response = if let Err(error) = checked {
         error.into_response()
     } else if let Some(response) = cached_response(&server.app, &request) {
@@ -189,21 +208,27 @@ pub(super) async fn handle_request(
         let Ok(response) = server.router.clone().oneshot(request).await;
         response
     };
+
     // A response to a read is charged to the memory budget for unsent responses. A response to a
     // write normally is not, because the write has already been applied and must not appear to have
     // failed. A handler can opt in with an `OverBudget` extension.
     if is_read || response.extensions().get::<OverBudget>().is_some() {
         let reserved = server.response_budget.reserve(response, client.ip(), version).await;
-        response = reserved.unwrap_or_else(|error| {
-            server.metrics.record_limit_hit(Limit::ResponseMemory);
-            error.into_response()
-        });
+        response = match reserved {
+            Ok(response) => response,
+            Err(error) => {
+                server.metrics.record_limit_hit(Limit::ResponseMemory);
+                error.into_response()
+            }
+        };
     }
+
     for (name, value) in &server.config.response_headers {
         response.headers_mut().insert(name, value.clone());
     }
     let status = response.status().as_u16();
     server.metrics.record_response(timer, status);
+
     // An HTTP/1.1 connection can be reused only if the rest of the request body is consumed.
     let is_reused = version < Version::HTTP_2 && !response.headers().contains_key(CONNECTION);
     if is_reused && !body::discard(unread_body).await {
@@ -247,13 +272,15 @@ pub(crate) fn moved_permanently(method: &Method, target: &str) -> Response<Body>
     let Ok(location) = HeaderValue::from_str(target) else {
         return ApiError::bad_request("request target is not a valid URL").into_response();
     };
-    let (status, location) = (StatusCode::MOVED_PERMANENTLY, [(LOCATION, location)]);
+    let status = StatusCode::MOVED_PERMANENTLY;
+    let location_header = [(LOCATION, location)];
     if *method != Method::GET {
-        return (status, location).into_response();
+        return (status, location_header).into_response();
     }
+
     // The same body as Go's `http.Redirect`.
     let target = escape_html(target);
     let link = format!("<a href=\"{target}\">Moved Permanently</a>.\n\n");
-    let html = [(CONTENT_TYPE, "text/html; charset=utf-8")];
-    (status, location, html, Body::from(link)).into_response()
+    let content_type = [(CONTENT_TYPE, "text/html; charset=utf-8")];
+    (status, location_header, content_type, Body::from(link)).into_response()
 }

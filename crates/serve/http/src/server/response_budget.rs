@@ -65,8 +65,8 @@ impl ResponseBudget {
         version: Version,
     ) -> ApiResult<Response> {
         // A stream has no known length and bounds its own buffer.
-        let length = response.body().size_hint().exact().unwrap_or(0);
-        let length = usize::try_from(length).unwrap_or(usize::MAX);
+        let known_length = response.body().size_hint().exact().unwrap_or(0);
+        let length = usize::try_from(known_length).unwrap_or(usize::MAX);
         let max_exempt = match version {
             Version::HTTP_2 => MAX_EXEMPT_HTTP2_BYTES,
             _ => MAX_EXEMPT_BYTES,
@@ -74,25 +74,32 @@ impl ResponseBudget {
         if length <= max_exempt {
             return Ok(response);
         }
+
         let charged = length.min(self.max_client_bytes);
         let quota = self.quotas.for_address(client);
-        let shared = response.extensions().get::<SharedBytes>();
-        let reservation = shared.cloned().unwrap_or_default().try_reserve(&quota, charged);
-        let reservation = reservation.ok_or_else(|| {
-            let reason = "too many large responses are waiting to be read";
-            if let Some(OverBudget(error)) = response.extensions().get::<OverBudget>() {
-                return error(reason);
-            }
-            let text = format!("{reason}, try again");
-            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text).with_retry_after()
-        })?;
+        // A body that is not shared gets a new `SharedBytes`, so it is always charged.
+        let shared = response.extensions().get::<SharedBytes>().cloned().unwrap_or_default();
+        let Some(reservation) = shared.try_reserve(&quota, charged) else {
+            return Err(exhausted_error(&response));
+        };
+
         // Tie the reservation to the bytes rather than the body, because hyper drops the body
         // before it has written them all.
         let (parts, body) = response.into_parts();
-        let collected = body.collect().await;
-        let collected = collected.map_err(|error| ApiError::internal(error.to_string()))?;
+        let collected =
+            body.collect().await.map_err(|error| ApiError::internal(error.to_string()))?;
         let reserved = ReservedBody { bytes: collected.to_bytes(), _reservation: reservation };
         let body = Body::from(Bytes::from_owner(reserved));
         Ok(Response::from_parts(parts, body))
     }
+}
+
+/// Builds the error that replaces `response` when the budget is exhausted.
+fn exhausted_error(response: &Response) -> ApiError {
+    let reason = "too many large responses are waiting to be read";
+    if let Some(OverBudget(build_error)) = response.extensions().get::<OverBudget>() {
+        return build_error(reason);
+    }
+    let text = format!("{reason}, try again");
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text).with_retry_after()
 }

@@ -19,45 +19,76 @@ keys! {
         /// Name or ID of their group. Default: the agent's.
         group: String => key("unix_sockets.group"),
         /// Their permissions as a string of octal digits, such as `"0660"`. Default: as the umask allows.
-        mode: Option<u32> => key_with("unix_sockets.mode", |it| it.non_empty()?.parse("a string", parse_mode).map(Some)),
+        mode: Option<u32> => key_with("unix_sockets.mode", |field| field.non_empty()?.parse("a string", parse_mode).map(Some)),
     }
 }
 
-fn parse_mode(text: &str) -> Result<u32, String> {
-    let mode = u32::from_str_radix(text, 8).ok().filter(|it| *it <= 0o777);
-    mode.ok_or_else(|| format!("{text:?} is not an octal mode from 0000 to 0777"))
+/// The largest value of `unix_sockets.mode`.
+const MAX_MODE: u32 = 0o777;
+/// Maximum number of connections that wait to be accepted.
+const BACKLOG: u32 = 1_024;
+
+/// The value of `unix_sockets.mode` is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is not an octal mode from 0000 to 0777")]
+struct InvalidMode(String);
+
+fn parse_mode(text: &str) -> Result<u32, InvalidMode> {
+    match u32::from_str_radix(text, 8) {
+        Ok(mode) if mode <= MAX_MODE => Ok(mode),
+        _ => Err(InvalidMode(text.to_owned())),
+    }
 }
 
 /// Listens at `path`, in place of a socket that a stopped agent has left behind.
 pub(crate) async fn listen(path: &Path, config: &Config) -> io::Result<UnixListener> {
-    let user = resolve(&config.user, |name| Ok(User::from_name(name)?.map(|it| it.uid.as_raw())))?;
-    let group =
-        resolve(&config.group, |name| Ok(Group::from_name(name)?.map(|it| it.gid.as_raw())))?;
-    let is_socket = fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket());
+    let user = resolve(&config.user, user_id)?;
+    let group = resolve(&config.group, group_id)?;
+
     // Any other file, or a socket that is in use, makes the bind fail.
-    if is_socket
-        && UnixStream::connect(path)
-            .await
-            .is_err_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
-    {
+    if is_abandoned_socket(path).await {
         fs::remove_file(path)?;
     }
-    // Nobody can connect before the permissions are set.
+
+    // Listen last, so that nobody can connect before the permissions are set.
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
     if let Some(mode) = config.mode {
         fs::set_permissions(path, Permissions::from_mode(mode))?;
     }
     chown(path, user, group)?;
-    socket.listen(1_024)
+    socket.listen(BACKLOG)
+}
+
+/// Returns whether `path` is a socket on which no process listens.
+async fn is_abandoned_socket(path: &Path) -> bool {
+    let is_socket =
+        fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+    if !is_socket {
+        return false;
+    }
+    let connected = UnixStream::connect(path).await;
+    connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Returns the ID of a user or group, or `None` for an empty name.
 fn resolve(name: &str, look_up: fn(&str) -> io::Result<Option<u32>>) -> io::Result<Option<u32>> {
-    if name.is_empty() || name.bytes().all(|it| it.is_ascii_digit()) {
+    if name.is_empty() {
+        return Ok(None);
+    }
+    if name.bytes().all(|byte| byte.is_ascii_digit()) {
         return Ok(name.parse().ok());
     }
-    look_up(name)?
-        .map(Some)
-        .ok_or_else(|| io::Error::other(format!("there is no user or group {name:?}")))
+    match look_up(name)? {
+        Some(id) => Ok(Some(id)),
+        None => Err(io::Error::other(format!("there is no user or group {name:?}"))),
+    }
+}
+
+fn user_id(name: &str) -> io::Result<Option<u32>> {
+    Ok(User::from_name(name)?.map(|user| user.uid.as_raw()))
+}
+
+fn group_id(name: &str) -> io::Result<Option<u32>> {
+    Ok(Group::from_name(name)?.map(|group| group.gid.as_raw()))
 }
