@@ -57,37 +57,42 @@ impl Call {
         self.authorize(&[self.node_permission()]).await.map(drop)
     }
 
-    /// Requires write permission on the local service `id`. Returns `false` if the caller is to be told
-    /// that there is none.
+    /// Requires write permission on the local service `id`. Returns `false` if the service is
+    /// missing or hidden from the caller.
     pub(crate) async fn authorize_service(&self, id: &ServiceId) -> ApiResult<bool> {
         let state = self.app.local.state();
         let needed = service_permission(&state, id);
         Ok(self.authorize_entry(needed, Access::Write).await?.is_some())
     }
 
-    /// Requires write permission on the owner of the local check `id`. Returns `false` if the caller is to
-    /// be told that there is no such check.
+    /// Requires write permission on the owner of the local check `id`. Returns `false` if the check
+    /// is missing or hidden from the caller.
     pub(crate) async fn authorize_check(&self, id: &CheckId) -> ApiResult<bool> {
         let state = self.app.local.state();
         let needed = self.check_permission(&state, id);
         Ok(self.authorize_entry(needed, Access::Write).await?.is_some())
     }
 
-    /// Requires write permission on the local service and checks that a registration would replace. A hidden
-    /// one cannot pass for a missing one here, but the refusal does not name its owner.
+    /// Requires write permission on the local service and checks that a registration would replace.
+    /// A hidden entry cannot be treated as missing here, but the error does not name its owner.
     pub(crate) async fn authorize_replacing(
         &self,
         service: Option<&ServiceId>,
         checks: &[CheckId],
     ) -> ApiResult<()> {
         let state = self.app.local.state();
-        let mut needed = Vec::from_iter(service.and_then(|id| service_permission(&state, id)));
-        needed.extend(checks.iter().filter_map(|id| self.check_permission(&state, id)));
+        let mut needed = Vec::new();
+        if let Some(id) = service {
+            needed.extend(service_permission(&state, id));
+        }
+        for id in checks {
+            needed.extend(self.check_permission(&state, id));
+        }
         self.authorize(&needed).await.map(drop)
     }
 
-    /// Authorizes `access` to a local service or check that the request names by its ID. That takes
-    /// `needed`, which is `None` if there is no such entry.
+    /// Authorizes `access` to a local service or check that the request names by its ID.
+    /// `needed` is the required permission, or `None` if there is no such entry.
     ///
     /// Returns `None` both for a missing entry and for one that the caller may not read.
     ///
@@ -103,13 +108,15 @@ impl Call {
                 Ok(permissions) => return Ok(Some(permissions)),
                 Err(refusal) => refusal,
             };
+            // The denial reveals that the entry exists, so only a caller that may read it gets it.
             let permissions = self.authorize(&[]).await?;
             if permissions.would_allow(needed.resource.read(needed.name)) {
                 return Err(refusal);
             }
         }
-        // Such a caller has most likely forgotten its token, and would take a 404 to mean that its
-        // service is gone.
+
+        // A caller that may read no entry at all gets 403. It has most likely forgotten its token,
+        // and would take a 404 to mean that its service is gone.
         let permissions = self.authorize(&[]).await?;
         let read_node = Resource::Node.read(self.app.local.node_name().as_str());
         if !permissions.reads_any(Resource::Service) && !permissions.would_allow(read_node) {
@@ -157,12 +164,18 @@ pub(crate) fn can_read_check(viewer: &Viewer, node: &str, check: &LocalCheck) ->
 /// Returns whether a request carries a token that exists. Neither the agent's default token nor the
 /// anonymous one counts, because a web page could use those.
 pub(crate) async fn has_valid_token(api: &Api, uri: &Uri, headers: &HeaderMap) -> bool {
-    let query = Query::parse(uri.query().unwrap_or_default()).ok();
-    let Some(token) = query.and_then(|query| own_token(headers, &query)) else {
+    let Ok(query) = Query::parse(uri.query().unwrap_or_default()) else {
         return false;
     };
-    let permissions = api.authorize(&RequestContext::with_token(Some(token)), &[]).await;
-    permissions.is_ok_and(|it| it.accessor.is_some() && !it.is_anonymous())
+    let Some(token) = own_token(headers, &query) else {
+        return false;
+    };
+
+    let context = RequestContext::with_token(Some(token));
+    let Ok(permissions) = api.authorize(&context, &[]).await else {
+        return false;
+    };
+    permissions.accessor.is_some() && !permissions.is_anonymous()
 }
 
 /// What the audit log records of a request before it is handled.
@@ -179,15 +192,21 @@ impl AuditedRequest {
         app: &'a App,
         request: &Request,
     ) -> Option<impl Future<Output = Self> + use<'a>> {
-        app.api.access().audit.as_ref().filter(|_| !request.method().is_safe())?;
+        if app.api.access().audit.is_none() || request.method().is_safe() {
+            return None;
+        }
+
         let query = Query::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
         let context = token_context(&app.api, request.headers(), &query);
-        let (method, path) = (request.method().to_string(), without_token_id(request.uri().path()));
+        let method = request.method().to_string();
+        let path = without_token_id(request.uri().path());
         let client = request.extensions().get().copied();
         Some(async move {
             // Resolve the token now, because the request may delete it.
-            let permissions = app.api.authorize(&context, &[]).await;
-            let accessor = permissions.ok().and_then(|it| it.accessor.clone());
+            let accessor = match app.api.authorize(&context, &[]).await {
+                Ok(permissions) => permissions.accessor.clone(),
+                Err(_) => None,
+            };
             Self { accessor, client, method, path }
         })
     }
@@ -199,7 +218,7 @@ impl AuditedRequest {
         };
         log.record(AuditEvent {
             accessor: self.accessor.as_deref(),
-            client: self.client.map(|it| it.0.ip().to_canonical()),
+            client: self.client.map(|ClientAddr(address)| address.ip().to_canonical()),
             operation: &self.method,
             subject: &self.path,
             status: Some(status.as_u16()),
@@ -212,8 +231,13 @@ impl AuditedRequest {
 /// Hides the ID in a path such as `/v1/acl/token/ID/clone`, because it could be a secret that was
 /// given by mistake. The server that executes the write records the accessor ID.
 fn without_token_id(path: &str) -> String {
+    /// The position of the ID. The empty segment before the first slash has position 0.
+    const ID_SEGMENT: usize = 4;
+
     let mut segments: Vec<_> = path.split('/').collect();
-    if let Some(id) = segments.get_mut(4).filter(|_| is_acl_path(path)) {
+    if is_acl_path(path)
+        && let Some(id) = segments.get_mut(ID_SEGMENT)
+    {
         *id = "{id}";
     }
     segments.join("/")
@@ -221,5 +245,6 @@ fn without_token_id(path: &str) -> String {
 
 /// Returns whether `path` needs ACLs to be enabled.
 pub(crate) fn is_acl_path(path: &str) -> bool {
-    ["/v1/acl/", "/v1/agent/token/", "/v1/internal/acl/"].iter().any(|it| path.starts_with(it))
+    const PREFIXES: [&str; 3] = ["/v1/acl/", "/v1/agent/token/", "/v1/internal/acl/"];
+    PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }

@@ -11,6 +11,5 @@ use crate::error::{ApiError, ApiResult};
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> ApiResult<T> {
-    let result = spawn_blocking(work).await;
-    result.map_err(|_| ApiError::stopping())
+    spawn_blocking(work).await.map_err(|_| ApiError::stopping())
 }

@@ -65,10 +65,7 @@ keys! {
         /// Maximum size of a request header, in bytes. Larger headers get 431. With 0 or -1, the
         /// default applies.
         max_header_bytes: usize = 65_536
-            => key_with("http_config.max_header_bytes", |field| {
-                let bytes = usize::try_from(field.get::<i64>()?).ok()?;
-                (bytes > 0).then_some(bytes)
-            }),
+            => key_with("http_config.max_header_bytes", positive_size),
         /// Maximum number of header fields. Requests with more get 431.
         max_header_fields: usize = 100,
         /// Time allowed for a whole request header to arrive. Slower requests get 408.
@@ -109,20 +106,37 @@ pub(crate) const MAX_CONNECTIONS: usize = 16_384;
 const TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(1)..=Duration::from_secs(86_400);
 
+/// Reads a size in bytes. Zero and negative values count as unset.
+fn positive_size(field: &mut Field<'_>) -> Option<usize> {
+    let bytes = usize::try_from(field.get::<i64>()?).ok()?;
+    (bytes > 0).then_some(bytes)
+}
+
+/// Reads `http_config.response_headers`, and rejects it at the first invalid header.
 fn response_headers(field: &mut Field<'_>) -> Option<Vec<(HeaderName, HeaderValue)>> {
-    let parse = |(name, value): (String, String)| {
-        let header = name.parse::<HeaderName>().ok().zip(value.parse().ok());
-        let framing = [
-            header::CONNECTION,
-            header::CONTENT_ENCODING,
-            header::CONTENT_LENGTH,
-            header::TRANSFER_ENCODING,
-        ];
-        let header = header.filter(|(name, _)| !framing.contains(name));
-        header.ok_or_else(|| {
-            format!("{name:?} is not a valid header, or one that only the server may set")
-        })
-    };
-    let pairs = field.map(<String as FromField>::from_field)?;
-    field.ok_or_reject(pairs.into_iter().map(parse).collect::<Result<_, _>>())
+    let mut headers = Vec::new();
+    for (name, value) in field.map(<String as FromField>::from_field)? {
+        let Some(header) = parse_response_header(&name, &value) else {
+            return field.reject(format!(
+                "{name:?} is not a valid header, or one that only the server may set"
+            ));
+        };
+        headers.push(header);
+    }
+    Some(headers)
+}
+
+/// Returns `None` if the header is malformed, or if it affects the framing of a response.
+fn parse_response_header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
+    let name: HeaderName = name.parse().ok()?;
+    let framing_headers = [
+        header::CONNECTION,
+        header::CONTENT_ENCODING,
+        header::CONTENT_LENGTH,
+        header::TRANSFER_ENCODING,
+    ];
+    if framing_headers.contains(&name) {
+        return None;
+    }
+    Some((name, value.parse().ok()?))
 }

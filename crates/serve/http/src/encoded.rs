@@ -17,17 +17,29 @@ use crate::query::Query;
 
 /// The parameters that decide when and for whom a read is answered, but not with which rows.
 const CALLER_PARAMETERS: [&str; 5] = ["index", "wait", "token", "stale", "consistent"];
+/// The capacity that a cache key reserves for the query parameters.
+const TYPICAL_QUERY_BYTES: usize = 64;
+/// Ends each part of a cache key. UTF-8 never contains this byte.
+const KEY_PART_END: u8 = 0xff;
 
 /// A finished response, except for the headers that differ among callers.
 #[derive(Debug)]
 pub(crate) struct EncodedResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
-    /// All headers of the first caller's response. Most callers get the same, and copying a whole map
-    /// takes a third of the time of building one.
-    pub(crate) usual_headers: OnceLock<((ReadMeta, Consistency), HeaderMap)>,
+    /// All headers of the first caller's response. Most callers get the same headers, and copying a
+    /// whole map takes a third of the time of building one.
+    pub(crate) first_headers: OnceLock<CallerHeaders>,
     pub(crate) body: SharedBytes,
     pub(crate) options: HeaderOptions,
+}
+
+/// All headers of one caller's response, with the values from which they were built.
+#[derive(Debug)]
+pub(crate) struct CallerHeaders {
+    pub(crate) meta: ReadMeta,
+    pub(crate) consistency: Consistency,
+    pub(crate) headers: HeaderMap,
 }
 
 /// Which of the optional headers of a read are sent.
@@ -48,15 +60,17 @@ impl EncodedResponse {
     ) -> Self {
         let (mut parts, body) = response.into_parts();
         let collected = body.collect().now_or_never().and_then(Result::ok);
-        let bytes = collected.expect("the body is in memory").to_bytes();
-        let bytes = presentation.transform(&mut parts.headers, bytes);
+        let original = collected.expect("the body is in memory").to_bytes();
+
+        let transformed = presentation.transform(&mut parts.headers, original);
         presentation.set_common_headers(&mut parts.headers);
-        // Give back the spare capacity, which the cache would not count.
-        let bytes = Bytes::from(Vec::from(bytes).into_boxed_slice());
+
+        // Release the spare capacity, which the cache would not count.
+        let bytes = Bytes::from(Vec::from(transformed).into_boxed_slice());
         Self {
             status: parts.status,
             headers: parts.headers,
-            usual_headers: OnceLock::new(),
+            first_headers: OnceLock::new(),
             body: SharedBytes::new(bytes),
             options,
         }
@@ -69,15 +83,21 @@ impl Cacheable for EncodedResponse {
     }
 }
 
-/// Returns what identifies the body of the response to a read.
-pub(crate) fn response_form(path: &str, query: &Query, presentation: Presentation) -> Vec<u8> {
-    let mut form = Vec::with_capacity(path.len() + 64);
-    form.push(presentation.accepts_gzip.into());
-    let pairs = query.pairs().filter(|(name, _)| !CALLER_PARAMETERS.contains(name));
-    for part in std::iter::once(path).chain(pairs.flat_map(<[_; 2]>::from)) {
-        form.extend_from_slice(part.as_bytes());
-        // UTF-8 never contains this byte.
-        form.push(0xff);
+/// Returns the cache key that identifies the body of the response to a read.
+pub(crate) fn response_key(path: &str, query: &Query, presentation: Presentation) -> Vec<u8> {
+    let mut key = Vec::with_capacity(path.len() + TYPICAL_QUERY_BYTES);
+    key.push(u8::from(presentation.accepts_gzip));
+    push_key_part(&mut key, path);
+    for (name, value) in query.pairs() {
+        if !CALLER_PARAMETERS.contains(&name) {
+            push_key_part(&mut key, name);
+            push_key_part(&mut key, value);
+        }
     }
-    form
+    key
+}
+
+fn push_key_part(key: &mut Vec<u8>, part: &str) {
+    key.extend_from_slice(part.as_bytes());
+    key.push(KEY_PART_END);
 }

@@ -17,12 +17,14 @@ use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 use super::SharedApp;
 use super::error::{ApiError, ApiResult};
-use super::extensions::PathTail;
+use super::extensions::{ClientAddr, PathTail};
 use super::presentation::Presentation;
 use super::query::{Query, quote_truncated};
 use super::request_body::{ApiBody, RawBody, decode_body_with_unknown};
 use crate::endpoints::agent::rejection_log::Caller;
 use crate::server::body;
+
+const CONSUL_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 
 /// Extractor for the parsed head of a request, together with the shared components (`app`) that
 /// handlers call.
@@ -84,8 +86,9 @@ impl FromRequestParts<SharedApp> for LocalCall {
 
     async fn from_request_parts(parts: &mut Parts, app: &SharedApp) -> ApiResult<Self> {
         let query = Query::from_request_parts(parts, app).await?;
-        let tail = parts.extensions.get::<PathTail>().cloned();
-        let tail = tail.ok_or_else(|| ApiError::internal("route has no variable part"))?;
+        let Some(PathTail(tail)) = parts.extensions.get::<PathTail>().cloned() else {
+            return Err(ApiError::internal("route has no variable part"));
+        };
         Ok(Self(Call {
             app: Arc::clone(app),
             context: token_context(&app.api, &parts.headers, &query),
@@ -94,7 +97,7 @@ impl FromRequestParts<SharedApp> for LocalCall {
             presentation: Presentation::new(app, &parts.headers, &query),
             reports_consistency: true,
             query,
-            tail: tail.0,
+            tail,
             caller: Caller(parts.extensions.get().copied()),
             cache_control: parts.headers.get(CACHE_CONTROL).cloned(),
         }))
@@ -109,7 +112,8 @@ impl FromRequestParts<SharedApp> for Call {
         parse_context(&mut call.context, &call.query)?;
         // A dual-stack listener sees IPv4 clients as `::ffff:a.b.c.d`; treat both forms as one
         // client.
-        call.context.source = call.caller.0.map(|client| client.0.ip().to_canonical());
+        let Caller(client) = call.caller;
+        call.context.source = client.map(|ClientAddr(address)| address.ip().to_canonical());
         Ok(call)
     }
 }
@@ -173,18 +177,26 @@ pub(super) fn token_context(api: &Api, headers: &HeaderMap, query: &Query) -> Re
 /// Returns the token that a request carries in `?token=`, `X-Consul-Token` or
 /// `Authorization: Bearer`, in that order.
 pub(super) fn own_token(headers: &HeaderMap, query: &Query) -> Option<TokenSecret> {
+    let token = query
+        .get_non_empty("token")
+        .or_else(|| token_header(headers, CONSUL_TOKEN))
+        .or_else(|| bearer_token(headers))?;
+    if token.is_empty() {
+        return None;
+    }
+    Some(token.into())
+}
+
+/// Returns the token in `Authorization: Bearer`.
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = token_header(headers, AUTHORIZATION)?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+}
+
+/// Returns the value of a header that carries a token.
+fn token_header(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     // A header that is not ASCII is a token that does not exist, not the absence of a token.
-    let header = |name: HeaderName| Some(headers.get(name)?.to_str().unwrap_or("?"));
-    let bearer = || {
-        let (scheme, token) = header(AUTHORIZATION)?.split_once(' ')?;
-        let is_bearer = scheme.eq_ignore_ascii_case("bearer");
-        is_bearer.then_some(token.trim())
-    };
-    let token = query.get_non_empty("token");
-    let token = token
-        .or_else(|| header(const { HeaderName::from_static("x-consul-token") }))
-        .or_else(bearer);
-    token.filter(|token| !token.is_empty()).map(Into::into)
+    Some(headers.get(name)?.to_str().unwrap_or("?"))
 }
 
 fn consistency(query: &Query) -> ApiResult<Consistency> {
@@ -235,18 +247,23 @@ fn wait(query: &Query) -> ApiResult<Option<Duration>> {
 mod tests {
     use super::*;
 
-    /// Parses the context of `request`. The error is the text of the response.
-    async fn context(request: axum::http::request::Builder) -> Result<RequestContext, String> {
+    /// Parses the context of `request`.
+    async fn context(request: axum::http::request::Builder) -> ApiResult<RequestContext> {
         let (mut parts, ()) = request.body(()).unwrap().into_parts();
         let query = Query::from_request_parts(&mut parts, &()).await.unwrap();
         let mut context = RequestContext::with_token(own_token(&parts.headers, &query));
-        parse_context(&mut context, &query).map_err(|error| error.text().to_owned())?;
+        parse_context(&mut context, &query)?;
         Ok(context)
     }
 
     /// Parses the context of a request with the query string `text`.
-    async fn query(text: &str) -> Result<RequestContext, String> {
+    async fn query(text: &str) -> ApiResult<RequestContext> {
         context(axum::http::Request::builder().uri(format!("/?{text}"))).await
+    }
+
+    /// Returns the text of the error response to a request with the query string `text`.
+    async fn rejection(text: &str) -> String {
+        query(text).await.unwrap_err().text().to_owned()
     }
 
     #[tokio::test]
@@ -254,8 +271,10 @@ mod tests {
         let context = query("index=42&wait=120000ms").await.unwrap();
         assert_eq!(context.index, Some(Index(42)));
         assert_eq!(context.wait, Some(Duration::from_secs(120)));
+
         let absent = query("index=&wait=").await.unwrap();
         assert_eq!((absent.index, absent.wait), (None, None));
+
         assert_eq!(query("wait=0s").await.unwrap().wait, Some(Duration::ZERO));
         let negative = query("wait=-1s").await.unwrap();
         assert_eq!(negative.wait, Some(Duration::from_nanos(1)));
@@ -265,10 +284,10 @@ mod tests {
     async fn invalid_index_and_wait_are_rejected() {
         // `%2B1` decodes to `+1`, and the last value is `u64::MAX + 1`.
         for text in ["abc", "-1", "1.5", "%2B1", "18446744073709551616"] {
-            assert_eq!(query(&format!("index={text}")).await.unwrap_err(), "Invalid index");
+            assert_eq!(rejection(&format!("index={text}")).await, "Invalid index");
         }
         for text in ["abc", "5", "s"] {
-            assert_eq!(query(&format!("wait={text}")).await.unwrap_err(), "Invalid wait time");
+            assert_eq!(rejection(&format!("wait={text}")).await, "Invalid wait time");
         }
     }
 
@@ -283,10 +302,10 @@ mod tests {
             assert_eq!(query(text).await.unwrap().consistency, expected, "{text}");
         }
         assert_eq!(
-            query("stale&consistent").await.unwrap_err(),
+            rejection("stale&consistent").await,
             "Cannot specify ?stale with ?consistent, conflicting semantics."
         );
-        assert_eq!(query("max_stale=zz").await.unwrap_err(), "Invalid max_stale value \"zz\"");
+        assert_eq!(rejection("max_stale=zz").await, "Invalid max_stale value \"zz\"");
     }
 
     #[tokio::test]
@@ -305,7 +324,7 @@ mod tests {
     async fn invalid_datacenter_name_is_reported_like_an_unknown_one() {
         assert_eq!(query("dc=DC1").await.unwrap().datacenter, "dc1".parse().ok());
         assert_eq!(query("dc=").await.unwrap().datacenter, None);
-        assert_eq!(query("dc=a.b").await.unwrap_err(), "No path to datacenter");
+        assert_eq!(rejection("dc=a.b").await, "No path to datacenter");
         // `datacenter` takes precedence over `dc`, in either order.
         for text in ["dc=a&datacenter=b", "datacenter=b&dc=a"] {
             assert_eq!(query(text).await.unwrap().datacenter, "b".parse().ok());

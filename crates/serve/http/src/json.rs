@@ -27,7 +27,9 @@ const INDENT: &[u8] = b"    ";
 /// Number of three-byte groups that are base64-encoded at a time.
 const BASE64_GROUPS: usize = 64;
 /// Size from which the buffer of a list is grown in one step.
-const LARGE_LIST_BYTES: usize = 64 << 10;
+const LARGE_LIST_BYTES: usize = 64 * 1024;
+/// Initial capacity of the buffer for a response.
+const INITIAL_BUFFER_BYTES: usize = 128;
 
 /// A JSON response with status 200. Middleware indents it for `?pretty` and in development mode.
 #[derive(Debug)]
@@ -35,7 +37,10 @@ pub(crate) struct Json<T>(pub(crate) T);
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        to_vec(&self.0).map(body_response).map_err(ApiError::from).into_response()
+        match to_vec(&self.0) {
+            Ok(body) => body_response(body),
+            Err(error) => ApiError::from(error).into_response(),
+        }
     }
 }
 
@@ -55,7 +60,7 @@ pub(crate) fn body_response(body: Vec<u8>) -> Response {
 /// # Errors
 /// Fails if a map key is not a string, or if the value's `Serialize` implementation fails.
 pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
-    let mut text = Vec::with_capacity(128);
+    let mut text = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     let mut serializer = Serializer::with_formatter(&mut text, HtmlSafeFormatter);
     value.serialize(&mut serializer)?;
     Ok(text)
@@ -66,7 +71,7 @@ pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec
 /// # Errors
 /// As [`to_vec`].
 pub(crate) fn list(items: impl Iterator<Item: Serialize>) -> serde_json::Result<Vec<u8>> {
-    let mut text = Vec::with_capacity(128);
+    let mut text = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     Serializer::with_formatter(&mut text, HtmlSafeFormatter).collect_seq(items)?;
     Ok(text)
 }
@@ -82,36 +87,45 @@ pub(crate) fn record_list(
     records: impl Iterator<Item: JsonRecord>,
     size_hint: &AtomicUsize,
 ) -> serde_json::Result<Vec<u8>> {
-    let (mut out, mut is_large) = (RecordWriter(b"[".to_vec()), false);
+    let mut writer = RecordWriter { text: b"[".to_vec() };
+    let mut is_large = false;
     for record in records {
-        let start = out.0.len();
-        // A buffer that grows by doubling copies each byte once more.
-        if !is_large && start > LARGE_LIST_BYTES {
+        let record_start = writer.text.len();
+        // Reserve the expected size at once, because growing by doubling copies each byte again.
+        if !is_large && record_start > LARGE_LIST_BYTES {
             is_large = true;
-            out.0.reserve(size_hint.load(Ordering::Relaxed));
+            writer.text.reserve(size_hint.load(Ordering::Relaxed));
         }
-        record.write_fields(&mut out)?;
-        // The first field has no predecessor to be separated from.
-        out.0[start] = b'{';
-        out.0.extend_from_slice(b"},");
+
+        record.write_fields(&mut writer)?;
+        // Each field starts with a comma. That of the first field becomes the opening brace.
+        writer.text[record_start] = b'{';
+        writer.text.extend_from_slice(b"},");
     }
-    out.0.pop_if(|last| *last == b',');
-    out.0.push(b']');
+
+    // Remove the comma after the last record, if there is a record.
+    let mut text = writer.text;
+    text.pop_if(|last| *last == b',');
+    text.push(b']');
+
     if is_large {
-        size_hint.store(out.0.len(), Ordering::Relaxed);
+        size_hint.store(text.len(), Ordering::Relaxed);
     }
-    Ok(out.0)
+    Ok(text)
 }
 
-struct RecordWriter(Vec<u8>);
+/// Appends the fields of records to a buffer.
+struct RecordWriter {
+    text: Vec<u8>,
+}
 
 impl FieldWriter for RecordWriter {
     type Error = serde_json::Error;
 
     #[inline]
     fn field(&mut self, prefix: &str, value: &impl Serialize) -> serde_json::Result<()> {
-        self.0.extend_from_slice(prefix.as_bytes());
-        value.serialize(&mut Serializer::with_formatter(&mut self.0, HtmlSafeFormatter))
+        self.text.extend_from_slice(prefix.as_bytes());
+        value.serialize(&mut Serializer::with_formatter(&mut self.text, HtmlSafeFormatter))
     }
 }
 
@@ -188,6 +202,7 @@ impl Formatter for HtmlSafeFormatter {
         if fragment.is_ascii() && memchr::memchr3(b'<', b'>', b'&', fragment.as_bytes()).is_none() {
             return writer.write_all(fragment.as_bytes());
         }
+
         let mut unwritten = fragment;
         while let Some(position) = unwritten.find(|character| escape(character).is_some()) {
             let (plain, special) = unwritten.split_at(position);

@@ -25,7 +25,7 @@ const MAX_INLINE_BYTES: usize = 64 * 1024;
 /// A body below this size fits in one packet either way, so it is not compressed.
 const MIN_GZIP_BYTES: usize = 1_400;
 
-/// What every response to a request gets: indentation, compression and the common headers.
+/// The indentation, compression and common headers of the response to one request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Presentation {
     pub(crate) is_pretty: bool,
@@ -65,9 +65,11 @@ impl Presentation {
         // Streams have no known length and pass through unchanged, as do empty bodies.
         let length = axum::body::HttpBody::size_hint(response.body()).exact().unwrap_or(0);
         let may_compress = self.accepts_gzip && length >= MIN_GZIP_BYTES as u64;
-        if length == 0 || !(self.is_pretty || may_compress) {
+        let may_change = self.is_pretty || may_compress;
+        if length == 0 || !may_change {
             return response;
         }
+
         let (mut parts, body) = response.into_parts();
         let Ok(collected) = body.collect().await else {
             return ApiError::internal("response body ended early").into_response();

@@ -17,13 +17,13 @@ impl Query {
     /// # Errors
     /// 400: an escape is malformed, or the result is not UTF-8.
     pub(crate) fn parse(text: &str) -> ApiResult<Self> {
+        let mut pairs = Vec::new();
         // Older versions of Go also split at `;`.
-        let pairs = text.split(['&', ';']).filter(|pair| !pair.is_empty());
-        let decoded = pairs.map(|pair| {
+        for pair in text.split(['&', ';']).filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((decode_form(name)?, decode_form(value)?))
-        });
-        decoded.collect::<Result<_, _>>().map(Self)
+            pairs.push((decode_form(name)?, decode_form(value)?));
+        }
+        Ok(Self(pairs))
     }
 
     /// Returns the first value of `name`, which is empty for a parameter without `=`.
@@ -44,7 +44,7 @@ impl Query {
 
     /// Iterates over the names and values.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(name, value)| (&**name, &**value))
+        self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
     /// Returns whether `name` is present, regardless of its value. For example, `?stale=false`
@@ -60,13 +60,16 @@ impl Query {
     pub(crate) fn number(&self, name: &str) -> ApiResult<u64> {
         let text = self.get(name).unwrap_or("0");
         // `u64::from_str` accepts a leading `+`, which is not valid here.
-        let number = text.parse().ok().filter(|_| !text.starts_with('+'));
-        number.ok_or_else(|| {
-            let (text, max) = (quote_truncated(text), u64::MAX);
-            ApiError::bad_request(format!(
-                "Invalid {name} {text}: expected a number from 0 to {max}"
-            ))
-        })
+        if !text.starts_with('+')
+            && let Ok(number) = text.parse()
+        {
+            return Ok(number);
+        }
+        Err(ApiError::bad_request(format!(
+            "Invalid {name} {}: expected a number from 0 to {}",
+            quote_truncated(text),
+            u64::MAX
+        )))
     }
 
     /// Parses a boolean parameter. It is false if it is absent, and true if it is present without a
@@ -107,14 +110,18 @@ fn decode_form(text: &str) -> ApiResult<String> {
 /// 400: `%` is not followed by two hex digits, or the result is not UTF-8.
 pub(crate) fn decode_percent(text: &str) -> ApiResult<String> {
     let mut bytes = Vec::with_capacity(text.len());
-    let invalid = || format!("invalid URL escape in {}", quote_truncated(text));
     let mut input = text.bytes();
     while let Some(byte) = input.next() {
-        bytes.push(match byte {
-            b'%' => decode_escape(&mut input).ok_or_else(|| ApiError::bad_request(invalid()))?,
-            _ => byte,
-        });
+        if byte != b'%' {
+            bytes.push(byte);
+        } else if let Some(decoded) = decode_escape(&mut input) {
+            bytes.push(decoded);
+        } else {
+            let message = format!("invalid URL escape in {}", quote_truncated(text));
+            return Err(ApiError::bad_request(message));
+        }
     }
+
     // Validate only at the end, because one character may span several escapes.
     String::from_utf8(bytes).map_err(|_| {
         ApiError::bad_request(format!("URL part {} is not UTF-8", quote_truncated(text)))
@@ -123,8 +130,9 @@ pub(crate) fn decode_percent(text: &str) -> ApiResult<String> {
 
 /// Consumes the two hex digits after a `%`, and returns the byte that they encode.
 fn decode_escape(bytes: &mut impl Iterator<Item = u8>) -> Option<u8> {
-    let mut digit = || char::from(bytes.next()?).to_digit(16);
-    u8::try_from(digit()? * 16 + digit()?).ok()
+    let high = char::from(bytes.next()?).to_digit(16)?;
+    let low = char::from(bytes.next()?).to_digit(16)?;
+    u8::try_from(high * 16 + low).ok()
 }
 
 #[cfg(test)]

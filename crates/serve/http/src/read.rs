@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::http::header::HeaderValue;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::TryFutureExt as _;
 use serde::Serialize;
@@ -18,7 +17,7 @@ use herald_api::{
 use herald_runtime::metrics::GaugeGuard;
 use herald_types::{CachePolicy, Consistency, Index};
 
-use super::encoded::{EncodedResponse, HeaderOptions, response_form};
+use super::encoded::{EncodedResponse, HeaderOptions, response_key};
 use super::error::{ApiError, ApiResult};
 use super::extract::{Call, LocalCall};
 use super::json::{self, Json};
@@ -46,13 +45,18 @@ impl Get {
             let text = "Cannot specify ?cached with ?consistent, conflicting semantics.";
             return Err(ApiError::bad_request(text));
         }
-        let header = self.cache_control.as_ref();
-        let header = header.map_or(Ok(""), HeaderValue::to_str);
-        let policy = header.ok().and_then(cache_policy);
-        let policy =
-            policy.ok_or_else(|| ApiError::bad_request("Invalid Cache-Control header."))?;
+
+        let policy = match &self.cache_control {
+            Some(header) => header.to_str().ok().and_then(cache_policy),
+            None => Some(CachePolicy::default()),
+        };
+        if policy.is_none() {
+            return Err(ApiError::bad_request("Invalid Cache-Control header."));
+        }
+
+        self.context.cache = policy;
         // A cached read must work without a leader, which makes it a stale read.
-        (self.context.cache, self.context.consistency) = (Some(policy), Consistency::Stale);
+        self.context.consistency = Consistency::Stale;
         Ok(self)
     }
 
@@ -65,9 +69,10 @@ impl Get {
     /// Returns the consistency level to report in the response. Although `?cached` makes the read
     /// stale, it does not change the reported level, as in Consul.
     pub(crate) fn reported_consistency(&self) -> Consistency {
-        match self.context.cache {
-            Some(_) if !self.query.has("stale") => Consistency::Default,
-            _ => self.context.consistency,
+        if self.context.cache.is_some() && !self.query.has("stale") {
+            Consistency::Default
+        } else {
+            self.context.consistency
         }
     }
 
@@ -147,7 +152,8 @@ impl Get {
         self.respond_any(result.into_any(), herald_api::encoder(encoder))
     }
 
-    // The next three functions are not generic, so that they are compiled once rather than for each method.
+    // The next three functions are not generic, so that they are compiled once rather than for each
+    // method.
 
     async fn serve_any(
         &self,
@@ -162,10 +168,13 @@ impl Get {
         &self,
         read: Result<PreparedRead<'_>, MethodError>,
     ) -> ApiResult<AnyResponse> {
-        let (app, context) = (&self.app, &self.context);
+        let app = &self.app;
+        let context = &self.context;
+
         // Index 0 never blocks, so it does not count as a blocking query.
         let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
         let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
+
         // Stop waiting when the agent stops. Otherwise a blocking query would hold up shutdown
         // and then be cut off without a response.
         let read = app.api.execute(context, read);
@@ -173,11 +182,12 @@ impl Get {
             let error = ApiError::stopping().with_connection_close();
             return Err(error.with_index_headers());
         };
-        let mut result = result.map_err(ApiError::from_read)?;
+
+        let mut response = result.map_err(ApiError::from_read)?;
         // Addresses are translated to WAN addresses only for reads of a remote datacenter.
-        result.translate_addresses =
+        response.translate_addresses =
             app.api.translates_wan_addresses() && app.api.is_remote(context);
-        Ok(result)
+        Ok(response)
     }
 
     fn respond_any(
@@ -185,18 +195,25 @@ impl Get {
         result: AnyResponse,
         encoder: Encoder<serde_json::Result<Response>>,
     ) -> impl Future<Output = ApiResult<Response>> + use<'_> {
-        let (app, presentation) = (&self.app, self.presentation);
+        let app = &self.app;
+        let presentation = self.presentation;
+        let has_filter = ["filter", "node-meta", "tag"].iter().any(|name| self.query.has(name));
         let options = HeaderOptions {
             consistency: self.reports_consistency,
-            // With a filter, the flag of a Consul server could reveal whether a hidden row matches it.
-            filtering: !["filter", "node-meta", "tag"].iter().any(|it| self.query.has(it)),
+            // With a filter, the flag of a Consul server could reveal whether a hidden row matches.
+            filtering: !has_filter,
         };
+
         let encode = Box::new(move |result: &AnyResponse| {
-            let response = encoder(result)?.unwrap_or_else(|it| ApiError::from(it).into_response());
+            let response = match encoder(result)? {
+                Ok(response) => response,
+                Err(error) => ApiError::from(error).into_response(),
+            };
             Ok(EncodedResponse::new(response, presentation, options))
         });
-        let form = response_form(self.uri.path(), &self.query, presentation);
-        let shared = result.encode_shared(&app.responses, &form, &app.encode_limiter, encode);
+        let key = response_key(self.uri.path(), &self.query, presentation);
+        let shared = result.encode_shared(&app.responses, &key, &app.encode_limiter, encode);
+
         async move {
             let (cached, meta) = shared.await.map_err(ApiError::from_read)?;
             let mut response = cached.to_response(app, meta, self.reported_consistency());
@@ -245,11 +262,6 @@ pub(crate) async fn lookup_local<M: Lookup>(
 /// Parses a `Cache-Control` header, ignoring unknown directives. Returns `None` if an age is not a
 /// number.
 fn cache_policy(header: &str) -> Option<CachePolicy> {
-    let parse_age = |text: &str| {
-        // A negative age counts as zero.
-        let seconds = text.parse::<i64>().ok()?.try_into().unwrap_or(0);
-        Some(Duration::from_secs(seconds))
-    };
     let mut policy = CachePolicy::default();
     for directive in header.to_ascii_lowercase().split(',').map(str::trim) {
         match directive.split_once('=') {
@@ -262,29 +274,38 @@ fn cache_policy(header: &str) -> Option<CachePolicy> {
     Some(policy)
 }
 
+/// Parses the seconds of a `Cache-Control` directive. A negative age counts as zero.
+fn parse_age(text: &str) -> Option<Duration> {
+    let seconds: i64 = text.parse().ok()?;
+    Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+}
+
 /// Parses `tag`, `node-meta`, `passing`, `filter` and `near`.
 fn parse_selectors<'a>(
     query: &'a Query,
     local_node: &'a str,
     datacenter: &'a str,
 ) -> ApiResult<ServiceRequest<'a>> {
-    let tags = query.get_all("tag").filter(|tag| !tag.is_empty());
-    let tags: Vec<_> = tags.map(Into::into).collect();
+    let tags: Vec<_> = query.get_all("tag").filter(|tag| !tag.is_empty()).map(Into::into).collect();
     let node_meta = query.get_all("node-meta").map(|text| {
         // Split at the first colon only, since values may contain colons.
         let (key, value) = text.split_once(':').unwrap_or((text, ""));
         (key.into(), value.into())
     });
-    let near = query.get("near").unwrap_or_default();
+    let near = match query.get("near").unwrap_or_default() {
+        LOCAL_NODE => local_node,
+        node => node,
+    };
     let passing = query.flag("passing")?;
     let health = if passing { HealthFilter::Passing } else { HealthFilter::All };
+
     Ok(ServiceRequest {
         tag_filter: !tags.is_empty(),
         service_tags: Some(tags),
         node_meta: Some(Map(node_meta.collect())),
         source: QuerySource {
             datacenter: datacenter.into(),
-            node: if near == LOCAL_NODE { local_node } else { near }.into(),
+            node: near.into(),
             ..QuerySource::default()
         },
         health_filter: health as i64,
@@ -299,7 +320,8 @@ fn parse_selectors<'a>(
     })
 }
 
-/// Responds with the rows that `viewer` has let through. Seeing all rows would take `needed`.
+/// Responds with `rows`, which the caller has already filtered for `viewer`. `needed` are the
+/// permissions that are required to see all rows.
 pub(crate) fn visible_rows(
     rows: impl Serialize,
     viewer: &Viewer,

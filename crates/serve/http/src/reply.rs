@@ -15,12 +15,15 @@ const CACHE: HeaderName = HeaderName::from_static("x-cache");
 
 /// Adds the cache headers for `?cached`: a hit with its `age`, or a miss if that is `None`.
 pub(crate) fn set_cache_headers(headers: &mut HeaderMap, age: Option<Duration>) {
-    let outcome = HeaderValue::from_static(age.map_or("MISS", |_| "HIT"));
-    headers.insert(CACHE, outcome);
-    headers.extend(age.map(|age| (AGE, HeaderValue::from(age.as_secs()))));
+    if let Some(age) = age {
+        headers.insert(CACHE, HeaderValue::from_static("HIT"));
+        headers.insert(AGE, HeaderValue::from(age.as_secs()));
+    } else {
+        headers.insert(CACHE, HeaderValue::from_static("MISS"));
+    }
 }
 
-/// Adds the header that says that the caller's token could hide rows, if it could.
+/// Adds `X-Consul-Results-Filtered-By-ACLs` if the rules of the caller's token could hide rows.
 pub(crate) fn set_filtered_header(headers: &mut HeaderMap, is_filtered: bool) {
     if is_filtered {
         headers.insert(FILTERED, HeaderValue::from_static("true"));
@@ -48,9 +51,9 @@ pub(crate) fn set_freshness_headers(
     last_contact: Duration,
 ) {
     let known = HeaderValue::from_static(if known_leader { "true" } else { "false" });
-    let contact = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
+    let contact_millis = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
     headers.insert(KNOWN_LEADER, known);
-    headers.insert(LAST_CONTACT, HeaderValue::from(contact));
+    headers.insert(LAST_CONTACT, HeaderValue::from(contact_millis));
 }
 
 /// Adds the headers of a failed read.

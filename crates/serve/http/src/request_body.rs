@@ -22,7 +22,8 @@ pub(crate) struct RawBody(pub(crate) Vec<u8>);
 /// # Errors
 /// As `decode_body`.
 pub(crate) fn decode_body_with_unknown<T: ApiBody>(bytes: &[u8]) -> ApiResult<(T, Option<String>)> {
-    Ok(read_body(document::json::parse_body(bytes)?)?)
+    let body = document::json::parse_body(bytes)?;
+    Ok(read_body(body)?)
 }
 
 /// Like [`decode_body_with_unknown`], for a body that is already parsed.

@@ -93,19 +93,17 @@ impl Routes {
     /// is the [`PathTail`].
     pub(crate) fn methods_prefix(self, prefix: &str, router: Methods, allow: &'static str) -> Self {
         // A wildcard does not match an empty tail, so the bare prefix needs its own route.
-        self.methods(prefix, router.clone(), allow).methods(
-            &format!("{prefix}{{*tail}}"),
-            router,
-            allow,
-        )
+        let wildcard = format!("{prefix}{{*tail}}");
+        self.methods(prefix, router.clone(), allow).methods(&wildcard, router, allow)
     }
 
     /// Builds the router from these routes and those of `groups`.
-    pub(crate) fn into_router(self, groups: &[RouteGroup], app: SharedApp) -> Router {
-        let routes = groups.iter().fold(self, |routes, add| add(routes));
+    pub(crate) fn into_router(mut self, groups: &[RouteGroup], app: SharedApp) -> Router {
+        for add_routes in groups {
+            self = add_routes(self);
+        }
         // A route layer runs only for matched paths.
-        routes
-            .router
+        self.router
             .route_layer(from_fn_with_state(app.clone(), common_middleware))
             .fallback(unsupported::fallback)
             .with_state(app)
@@ -122,29 +120,26 @@ fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
 /// runs, then indents and compresses the response and adds the common headers.
 async fn common_middleware(
     State(app): State<SharedApp>,
-    tail: Result<RawPathParams, RawPathParamsRejection>,
+    path_params: Result<RawPathParams, RawPathParamsRejection>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    // A route has at most one parameter: the wildcard tail.
-    let tail = match &tail {
-        Ok(parts) => Ok(parts.iter().next().map_or("", |(_, tail)| tail)),
-        Err(_) => Err(ApiError::bad_request("path is not UTF-8 once it is decoded")),
-    };
     // Decide this now, because the handler consumes the request.
     let mut presentation = Presentation::new(&app, request.headers(), &Query::default());
     let audited = match AuditedRequest::start(&app, &request) {
         Some(audited) => Some(Box::pin(audited).await),
         None => None,
     };
-    let checked = validate_head(&app, &request);
-    let checked = checked.and_then(|query| Ok((query, tail?.to_owned())));
-    let response = match checked {
-        Ok((query, tail)) => {
-            presentation.is_pretty |= query.has("pretty");
+
+    let head = validate_head(&app, &request, path_params.as_ref().ok());
+    let response = match head {
+        Ok(ParsedHead { query, tail }) => {
+            if query.has("pretty") {
+                presentation.is_pretty = true;
+            }
             // Pass on the parsed values, so that extractors need not parse them again.
             request.extensions_mut().insert(query);
-            request.extensions_mut().insert(PathTail(tail));
+            request.extensions_mut().insert(tail);
             // The permit keeps the request body charged to the memory budget until the handler
             // returns. A handler that waits, for example for a write, still has the body in memory.
             let _permit = BodyPermit::attach(&mut request);
@@ -152,6 +147,7 @@ async fn common_middleware(
         }
         Err(error) => error.into_response(),
     };
+
     if let Some(audited) = audited {
         Box::pin(audited.finish(&app, response.status())).await;
     }
@@ -163,9 +159,21 @@ async fn common_middleware(
     response
 }
 
-/// Checks the declared body size and the namespace, and returns the parsed query.
+/// The parts of a request's head that the middleware parses for the extractors.
+struct ParsedHead {
+    query: Query,
+    tail: PathTail,
+}
+
+/// Checks the declared body size and the namespace, and parses the query and the path.
+/// `path_params` is `None` if the router could not decode the path.
+///
 /// The body is not read, so a rejected request's body is never buffered.
-fn validate_head(app: &App, request: &Request) -> ApiResult<Query> {
+fn validate_head(
+    app: &App,
+    request: &Request,
+    path_params: Option<&RawPathParams>,
+) -> ApiResult<ParsedHead> {
     body::validate_length(request, app)?;
     let query = Query::parse(request.uri().query().unwrap_or_default())?;
     validate_namespace(&query, request.headers())?;
@@ -173,28 +181,41 @@ fn validate_head(app: &App, request: &Request) -> ApiResult<Query> {
     if !app.api.access().config.enabled && is_acl_path(request.uri().path()) {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "ACL support disabled"));
     }
-    Ok(query)
+
+    let Some(path_params) = path_params else {
+        return Err(ApiError::bad_request("path is not UTF-8 once it is decoded"));
+    };
+    // A route has at most one parameter: the wildcard tail.
+    let tail = path_params.iter().next().map_or("", |(_, tail)| tail);
+    Ok(ParsedHead { query, tail: PathTail(tail.to_owned()) })
 }
 
 /// Rejects a request that names a namespace other than `default` in its query, has an
 /// `X-Consul-Namespace` header, or names a partition.
 pub(super) fn validate_namespace(query: &Query, headers: &HeaderMap) -> ApiResult<()> {
-    let is_set = |key: &&str| query.get_non_empty(key).is_some();
-    let is_non_default = |key: &&str| is_set(key) && query.get(key) != Some("default");
-    // The wording is that of Consul's community edition.
-    let (source, what) = if let Some(key) = ["ns", "namespace"].into_iter().find(is_non_default) {
-        (format!("query parameter: \"{key}\""), "Namespaces")
-    } else if headers.contains_key(NAMESPACE) {
-        ("header: \"X-Consul-Namespace\"".to_owned(), "Namespaces")
-        // `ap` is short for admin partition.
-    } else if let Some(key) = ["partition", "ap"].into_iter().find(is_set) {
-        (format!("query parameter: \"{key}\""), "Partitions")
-    } else {
-        return Ok(());
-    };
-    Err(ApiError::bad_request(format!(
-        "Bad request: Invalid {source} - {what} are a Consul Enterprise feature"
-    )))
+    for key in ["ns", "namespace"] {
+        if query.get_non_empty(key).is_some_and(|namespace| namespace != "default") {
+            return Err(enterprise_only(&format!("query parameter: \"{key}\""), "Namespaces"));
+        }
+    }
+    if headers.contains_key(NAMESPACE) {
+        return Err(enterprise_only("header: \"X-Consul-Namespace\"", "Namespaces"));
+    }
+    // `ap` is short for admin partition.
+    for key in ["partition", "ap"] {
+        if query.get_non_empty(key).is_some() {
+            return Err(enterprise_only(&format!("query parameter: \"{key}\""), "Partitions"));
+        }
+    }
+    Ok(())
+}
+
+/// Builds the error for a request whose `source` asks for an unsupported `feature`. The wording is
+/// that of Consul's community edition.
+fn enterprise_only(source: &str, feature: &str) -> ApiError {
+    ApiError::bad_request(format!(
+        "Bad request: Invalid {source} - {feature} are a Consul Enterprise feature"
+    ))
 }
 
 impl Presentation {
@@ -211,17 +232,26 @@ impl Presentation {
 /// Returns whether `Accept-Encoding` (RFC 9110 §12.5.3) lists gzip with a weight above zero. No
 /// other coding is needed, since an uncompressed response is always considered acceptable.
 pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
-    let values = headers.get_all(ACCEPT_ENCODING).iter();
-    let values = values.filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|coding| {
-        let mut parts = coding.split(';').map(str::trim);
-        let name = parts.next().unwrap_or_default();
-        let has_zero_weight = parts.any(|part| {
-            let weight = part.strip_prefix("q=").or_else(|| part.strip_prefix("Q="));
-            weight.is_some_and(|weight| weight.parse::<f32>().is_ok_and(|weight| weight <= 0.0))
-        });
-        name.eq_ignore_ascii_case("gzip") && !has_zero_weight
-    })
+    headers
+        .get_all(ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .any(is_acceptable_gzip)
+}
+
+/// Returns whether a coding such as `gzip;q=0.5` is gzip with a weight above zero.
+fn is_acceptable_gzip(coding: &str) -> bool {
+    let mut parts = coding.split(';').map(str::trim);
+    let name = parts.next().unwrap_or_default();
+    name.eq_ignore_ascii_case("gzip") && !parts.any(is_zero_weight)
+}
+
+fn is_zero_weight(parameter: &str) -> bool {
+    let Some(("q" | "Q", text)) = parameter.split_once('=') else {
+        return false;
+    };
+    text.parse::<f32>().is_ok_and(|weight| weight <= 0.0)
 }
 
 #[cfg(test)]

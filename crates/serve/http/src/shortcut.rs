@@ -9,7 +9,7 @@ use herald_api::{Cacheable, ReadMeta};
 use herald_types::Consistency;
 
 use crate::app::App;
-use crate::encoded::{EncodedResponse, response_form};
+use crate::encoded::{CallerHeaders, EncodedResponse, response_key};
 use crate::extract::{parse_context, token_context};
 use crate::presentation::Presentation;
 use crate::query::Query;
@@ -30,10 +30,8 @@ impl EncodedResponse {
     ) -> Response {
         let mut response = Response::new(Body::from(self.body.bytes.clone()));
         *response.status_mut() = self.status;
-        let build = || self.read_headers(app, meta, consistency);
-        let (usual, headers) = self.usual_headers.get_or_init(|| ((meta, consistency), build()));
-        *response.headers_mut() =
-            if *usual == (meta, consistency) { headers.clone() } else { build() };
+        *response.headers_mut() = self.headers_for_caller(app, meta, consistency);
+
         // The budget charges all senders of these bytes once. Small responses are exempt from it.
         if self.size() > MAX_EXEMPT_HTTP2_BYTES {
             response.extensions_mut().insert(self.body.clone());
@@ -41,8 +39,24 @@ impl EncodedResponse {
         response
     }
 
-    fn read_headers(&self, app: &App, mut meta: ReadMeta, consistency: Consistency) -> HeaderMap {
-        meta.is_filtered &= self.options.filtering;
+    /// Copies the first caller's headers if they apply to this caller too. Otherwise, builds them.
+    fn headers_for_caller(&self, app: &App, meta: ReadMeta, consistency: Consistency) -> HeaderMap {
+        let first = self.first_headers.get_or_init(|| CallerHeaders {
+            meta,
+            consistency,
+            headers: self.build_headers(app, meta, consistency),
+        });
+        if first.meta == meta && first.consistency == consistency {
+            first.headers.clone()
+        } else {
+            self.build_headers(app, meta, consistency)
+        }
+    }
+
+    fn build_headers(&self, app: &App, mut meta: ReadMeta, consistency: Consistency) -> HeaderMap {
+        if !self.options.filtering {
+            meta.is_filtered = false;
+        }
         let consistency = self.options.consistency.then_some(consistency);
         let mut headers = self.headers.clone();
         set_read_headers(&mut headers, app, meta, consistency);
@@ -50,16 +64,18 @@ impl EncodedResponse {
     }
 }
 
-/// Answers a read whose response is cached and still current. This takes half the CPU time of the
-/// way through the router, which handles everything else, including every error.
+/// Answers a read whose response is cached and still current. This takes half the CPU time of a
+/// pass through the router, which handles everything else, including every error.
 pub(crate) fn cached_response(app: &App, request: &Request<impl HttpBody>) -> Option<Response> {
-    let (path, headers) = (request.uri().path(), request.headers());
+    let path = request.uri().path();
+    let headers = request.headers();
     let may_be_cached = request.method() == Method::GET
         && CACHED_PATHS.iter().any(|prefix| path.starts_with(prefix))
         && request.body().is_end_stream();
     if !may_be_cached {
         return None;
     }
+
     let query = Query::parse(request.uri().query().unwrap_or_default()).ok()?;
     // `?cached` has headers of its own, both in the request and in the response.
     if query.has("cached") || validate_namespace(&query, headers).is_err() {
@@ -67,7 +83,8 @@ pub(crate) fn cached_response(app: &App, request: &Request<impl HttpBody>) -> Op
     }
     let mut context = token_context(&app.api, headers, &query);
     parse_context(&mut context, &query).ok()?;
-    let form = response_form(path, &query, Presentation::new(app, headers, &query));
-    let (encoded, meta) = app.api.read_cached(&context, &app.responses, &form)?;
+
+    let key = response_key(path, &query, Presentation::new(app, headers, &query));
+    let (encoded, meta) = app.api.read_cached(&context, &app.responses, &key)?;
     Some(encoded.to_response(app, meta, context.consistency))
 }

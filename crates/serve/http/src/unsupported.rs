@@ -49,13 +49,15 @@ const UNSUPPORTED: &[(&str, &str)] = &[
 
 /// Returns why `path` is unsupported, or `None` if it is not listed.
 pub(crate) fn reason(path: &str) -> Option<&'static str> {
-    let covers = |listed: &str| {
-        let rest = path.strip_prefix(listed);
+    for &(prefix, reason) in UNSUPPORTED {
         // Match whole segments only: `/v1/config` must not cover `/v1/configuration`.
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    };
-    let entry = UNSUPPORTED.iter().find(|(listed, _)| covers(listed));
-    entry.map(|(_, reason)| *reason)
+        if let Some(rest) = path.strip_prefix(prefix)
+            && (rest.is_empty() || rest.starts_with('/'))
+        {
+            return Some(reason);
+        }
+    }
+    None
 }
 
 /// Handles a path without a route: 501 if it is listed as unsupported, otherwise 404.
