@@ -66,11 +66,14 @@ fn documented_operations_match_routes() {
         let path = path.replace("{*", "{");
         served.extend(methods.map(|method| format!("{method} {path}")));
     }
-    let documented = Operation::all().into_iter().map(|operation| {
-        let tail = operation.variable.map_or("", |_| "{tail}");
-        format!("{} {}{tail}{}", operation.method, operation.prefix, operation.suffix)
-    });
-    let documented: BTreeSet<_> = documented.collect();
+
+    let mut documented = BTreeSet::new();
+    for operation in Operation::all() {
+        let Operation { method, prefix, suffix, .. } = &operation;
+        let tail = if operation.variable.is_some() { "{tail}" } else { "" };
+        documented.insert(format!("{method} {prefix}{tail}{suffix}"));
+    }
+
     let mismatched = served.symmetric_difference(&documented).collect_vec();
     assert!(
         mismatched.is_empty(),
@@ -125,8 +128,9 @@ fn http_reference_is_current() {
 
 /// Returns the Markdown table of request limits.
 fn limits(config: &Config) -> String {
-    let (count, time) = (|count: usize| count.to_string(), duration::format);
-    let rows = [
+    let count = |count: usize| count.to_string();
+    let time = duration::format;
+    let limits = [
         ("request body size, in bytes", count(config.max_body_bytes), 413),
         (
             "bytes of all request bodies in memory, beyond the first 16 KiB of each",
@@ -150,7 +154,7 @@ fn limits(config: &Config) -> String {
         ),
         ("total connections", count(config.max_connections), 503),
     ];
-    let rows = rows.map(|(what, limit, status)| [what.into(), limit, status.to_string()]);
+    let rows = limits.map(|(what, limit, status)| [what.into(), limit, status.to_string()]);
     table(["what", "limit", "status when exceeded"], rows)
 }
 
@@ -180,21 +184,33 @@ fn describe(operation: &Operation, named: &NamedSchemas) -> Json {
 /// Returns the `OpenAPI` parameters of an operation: its path variable, its own query parameters
 /// and the shared ones.
 fn parameters(operation: &Operation) -> Vec<Json> {
-    let variable = operation.variable.iter().map(
-        |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
-    );
-    let specific = items(operation).filter(|(name, _)| !is_header(name));
-    let read_parameters = READ_PARAMETERS.into_iter().filter(|_| operation.reads_state);
-    let shared = operation.shared.iter().map(String::as_str).chain(read_parameters);
-    let is_json = operation.response.as_ref().is_some_and(|kind| kind != "text");
-    // Every JSON response supports `?pretty`.
-    let shared = shared.chain(is_json.then_some("pretty")).map(|name| {
+    let mut parameters = Vec::new();
+    if let Some(name) = &operation.variable {
+        let schema = json!({"type": "string"});
+        parameters.push(json!({"name": name, "in": "path", "required": true, "schema": schema}));
+    }
+    for (name, description) in items(operation).filter(|(name, _)| !is_header(name)) {
+        parameters.push(parameter(name, description));
+    }
+    for name in shared_parameter_names(operation) {
         let is_known = pairs(PARAMETERS).any(|(known, _)| known == name);
         assert!(is_known, "{name} is not among the shared parameters");
-        json!({"$ref": format!("#/components/parameters/{name}")})
-    });
-    let specific = specific.map(|(name, description)| parameter(name, description));
-    variable.chain(specific).chain(shared).collect()
+        parameters.push(json!({"$ref": format!("#/components/parameters/{name}")}));
+    }
+    parameters
+}
+
+/// Returns the names of the shared query parameters that an operation supports.
+fn shared_parameter_names(operation: &Operation) -> Vec<&str> {
+    let mut names = operation.shared.iter().map(String::as_str).collect_vec();
+    if operation.reads_state {
+        names.extend_from_slice(&READ_PARAMETERS);
+    }
+    // Every JSON response supports `?pretty`.
+    if operation.response.as_ref().is_some_and(|kind| kind != "text") {
+        names.push("pretty");
+    }
+    names
 }
 
 fn responses(operation: &Operation, named: &NamedSchemas) -> Json {

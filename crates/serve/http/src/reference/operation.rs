@@ -58,56 +58,60 @@ impl Operation {
         let mut lines = code.lines().map(str::trim).peekable();
         let mut all = Vec::new();
         while lines.peek().is_some() {
-            let comment = lines.peeking_take_while(|line| line.starts_with("//"));
-            let comment = comment.map(|line| line.trim_start_matches('/').trim()).join("\n");
+            let comment = lines
+                .peeking_take_while(|line| line.starts_with("//"))
+                .map(|line| line.trim_start_matches('/').trim())
+                .join("\n");
             // The line after the comment shows whether the handler has a parameter of type `Get`.
             let signature = lines.next().unwrap_or_default();
             all.extend(Self::parse(&comment, signature));
         }
-        all.sort_by_key(|it| (it.path(), it.method.clone()));
+        all.sort_by_key(|operation| (operation.path(), operation.method.clone()));
         all
     }
 
     /// Returns the path with its variable in braces.
     pub(super) fn path(&self) -> String {
-        let variable = self.variable.as_ref().map(|name| format!("{{{name}}}"));
-        self.prefix.clone() + &variable.unwrap_or_default() + &self.suffix
+        match &self.variable {
+            Some(variable) => format!("{}{{{variable}}}{}", self.prefix, self.suffix),
+            None => self.prefix.clone(),
+        }
     }
 
     /// Parses a comment whose slashes have been stripped. `signature` is the line of code after it.
     /// Returns `None` if the comment does not describe an operation.
     fn parse(comment: &str, signature: &str) -> Option<Self> {
         let (head, text) = comment.strip_prefix('`')?.split_once("`:")?;
+        let (method, target) = head.split_once(' ')?;
         // Only a comment that starts with a method and a `/v1` path describes an operation.
-        let (method, target) = head.split_once(' ').filter(|it| it.1.starts_with("/v1"))?;
-        let mut names = target.split(['?', '&']).map(str::to_owned);
-        let path = names.next()?;
-        let variable = path.split_once(':').map_or("", |(_, rest)| rest);
-        let (variable, suffix) = variable.split_at(variable.find('/').unwrap_or(variable.len()));
-        let (text, errors) = text.split_once("# Errors").unwrap_or((text, ""));
+        if !target.starts_with("/v1") {
+            return None;
+        }
+
+        // The target is the path, followed by the names of shared query parameters.
+        let mut target_parts = target.split(['?', '&']);
+        let path = target_parts.next()?;
+        let (prefix, rest) = path.split_once(':').unwrap_or((path, ""));
+        let (variable, suffix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+
+        let (description, errors) = text.split_once("# Errors").unwrap_or((text, ""));
+        let mut paragraphs = split_paragraphs(description).into_iter();
         let mut operation = Self {
             method: method.to_owned(),
-            prefix: path.split(':').next()?.to_owned(),
+            prefix: prefix.to_owned(),
             variable: (!variable.is_empty()).then(|| variable.to_owned()),
             suffix: suffix.to_owned(),
-            shared: names.collect(),
+            shared: target_parts.map(str::to_owned).collect(),
+            summary: paragraphs.next()?,
             errors: statuses(errors),
             reads_state: signature.contains("get: Get"),
             ..Self::default()
         };
-        // Insert a blank line before each list item, `Body:` and `Answer:`, so that each becomes a
-        // paragraph.
-        let starts = ["\n- ", "\nBody: ", "\nAnswer: "].iter();
-        let text = starts.fold(text.to_owned(), |text, it| text.replace(it, &format!("\n{it}")));
-        let paragraphs = text.split("\n\n").map(|it| it.split_whitespace().join(" "));
-        let mut paragraphs = paragraphs.filter(|it| !it.is_empty());
-        operation.summary = paragraphs.next()?;
         for paragraph in paragraphs {
-            let kind = |text: &str| Some(text.replace(['`', '.'], ""));
             match paragraph.split_once(' ') {
                 Some(("-", item)) => operation.items.push(item.to_owned()),
-                Some(("Body:", body)) => operation.body = kind(body),
-                Some(("Answer:", response)) => operation.response = kind(response),
+                Some(("Body:", body)) => operation.body = Some(type_description(body)),
+                Some(("Answer:", body)) => operation.response = Some(type_description(body)),
                 _ => operation.details.push(paragraph),
             }
         }
@@ -115,10 +119,31 @@ impl Operation {
     }
 }
 
+/// Splits `text` into paragraphs, each joined into one line. A list item, `Body:` and `Answer:`
+/// start a paragraph even without a blank line.
+fn split_paragraphs(text: &str) -> Vec<String> {
+    let mut separated = text.to_owned();
+    for start in ["\n- ", "\nBody: ", "\nAnswer: "] {
+        separated = separated.replace(start, &format!("\n{start}"));
+    }
+    separated
+        .split("\n\n")
+        .map(|paragraph| paragraph.split_whitespace().join(" "))
+        .filter(|paragraph| !paragraph.is_empty())
+        .collect()
+}
+
+/// Removes the backticks and the full stop from the text after `Body:` or `Answer:`.
+fn type_description(text: &str) -> String {
+    text.replace(['`', '.'], "")
+}
+
 /// Splits text such as `400: one reason. 404: another.` into pairs of status and description.
 fn statuses(text: &str) -> Vec<(String, String)> {
-    let is_status = |word: &str| word.strip_suffix(':').is_some_and(|it| it.parse::<u16>().is_ok());
+    let is_status =
+        |word: &str| word.strip_suffix(':').is_some_and(|code| code.parse::<u16>().is_ok());
     let words = text.split_whitespace().collect_vec();
+    // Each chunk is a status, followed by the words of its description.
     let errors = words.chunk_by(|_, next| !is_status(next));
     errors.map(|words| (words[0].replace(':', ""), words[1..].join(" "))).collect()
 }

@@ -48,6 +48,8 @@ pub(super) fn named_schemas() -> NamedSchemas {
         ("TxnOperationBody", body::<TxnBody>()["properties"]["Ops"]["items"].clone()),
         ("UpdateBody", body::<UpdateBody>()),
     ]);
+
+    // Each call adds the schema of a response type, and those of the records nested in it.
     acl::AuthMethod::schema(&mut named);
     acl::BindingRule::schema(&mut named);
     acl::Policy::schema(&mut named);
@@ -101,7 +103,8 @@ fn schema(kind: &str, named: &NamedSchemas) -> Json {
 
 /// Returns the schema of the request body `T`, inferred from the code that decodes it.
 fn body<T: ApiBody>() -> Json {
-    let mut schema = shape_schema(&Shape::infer(|it| document::read(it, T::DIALECT, T::READER)));
+    let shape = Shape::infer(|node| document::read(node, T::DIALECT, T::READER));
+    let mut schema = shape_schema(&shape);
     schema["description"] = json!(match T::DIALECT {
         Dialect::StrictBody => "Field names are case-insensitive. Unknown fields are rejected.",
         _ => "Field names are case-insensitive. Unknown fields are ignored.",

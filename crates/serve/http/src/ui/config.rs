@@ -27,12 +27,13 @@ keys! {
 /// Reads a path and normalises it to start and end with a slash.
 fn path(field: &mut Field<'_>) -> Option<String> {
     let text: String = field.non_empty()?.get()?;
-    let segments: Vec<_> = text.split('/').filter(|it| !it.is_empty()).collect();
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_/".contains(&byte);
+    if !text.bytes().all(is_allowed) {
+        return field.reject("the path may contain only letters, digits, '-', '_' and '/'");
+    }
+
+    let segments: Vec<_> = text.split('/').filter(|segment| !segment.is_empty()).collect();
     match segments.first() {
-        _ if !text.bytes().all(is_allowed) => {
-            field.reject("the path may contain only letters, digits, '-', '_' and '/'")
-        }
         // A console at `/` or under `/v1/` would collide with the API's routes.
         None | Some(&"v1") => field.reject("the path must not be / or under /v1/"),
         Some(_) => Some(format!("/{}/", segments.join("/"))),

@@ -59,6 +59,7 @@ fn read(root: &Path, name: &str) -> ApiResult<Response> {
         let text = format!("the file has more than {MAX_FILE_BYTES} bytes");
         return Err(ApiError::internal(text));
     }
+
     let bytes = fs::read(&path)
         .map_err(|error| ApiError::internal(format!("cannot read the file: {error}")))?;
     let headers = [
@@ -80,6 +81,7 @@ fn resolve(root: &Path, name: &str) -> Option<PathBuf> {
         }
         path.push(segment);
     }
+
     if path.is_dir() {
         path.push(INDEX);
     }
@@ -87,6 +89,8 @@ fn resolve(root: &Path, name: &str) -> Option<PathBuf> {
     if !path.exists() {
         path = root.join(INDEX);
     }
+
+    // A symbolic link may lead out of the directory.
     let real = path.canonicalize().ok()?;
     real.starts_with(&root).then_some(real)
 }

@@ -68,12 +68,14 @@ pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
             .read(without_slash, disabled)
             .read_prefix(path, disabled);
     }
+
     let redirect = |target: String| async move |method: Method| moved_permanently(&method, &target);
     // Redirect targets are relative, so `/a/ui` redirects to `ui/`.
     let last_segment = without_slash.rsplit('/').next().unwrap_or_default();
     let routes = routes
         .read("/", redirect(path.trim_start_matches('/').to_owned()))
         .read(without_slash, redirect(format!("{last_segment}/")));
+
     if let Some(root) = &config.directory {
         let directory = Arc::new(UiDirectory::new(root.clone(), config.path.clone()));
         let serve = async move |uri: Uri| directory.serve(uri).await;
@@ -101,13 +103,13 @@ struct Asset {
 
 impl Console {
     async fn serve(&self, app: &SharedApp, headers: &HeaderMap, uri: Uri) -> Response {
-        let name = uri.path().strip_prefix(&self.config.path);
-        let name = name.unwrap_or_default();
+        let name = uri.path().strip_prefix(&self.config.path).unwrap_or_default();
         let datacenter = app.api.datacenter().as_str();
         let files = self.files.get_or_init(|| self.load(datacenter));
         if let Some(file) = files.iter().find(|file| file.name == name) {
             return file.respond(headers);
         }
+
         let Some(route) = translate_consul_path(name, datacenter) else {
             return unsupported::fallback(uri).await.into_response();
         };
@@ -126,10 +128,13 @@ impl Console {
             "readOnly": self.config.read_only,
             "dashboard": self.config.dashboard,
         });
-        let index = include_str!("files/index.html");
-        let index = index.replace("SETTINGS", &escape_html(&settings.to_string()));
-        let files = FILES.iter().map(|&(name, text)| Asset::new(name, text.into()));
-        files.chain([Asset::new("", index.into())]).collect()
+        let template = include_str!("files/index.html");
+        let index = template.replace("SETTINGS", &escape_html(&settings.to_string()));
+
+        let mut assets: Vec<_> =
+            FILES.iter().map(|&(name, text)| Asset::new(name, text.into())).collect();
+        assets.push(Asset::new("", index.into()));
+        assets
     }
 }
 
@@ -159,7 +164,8 @@ impl Asset {
             (CACHE_CONTROL, "no-cache"),
             (ETAG, &self.etag),
         ];
-        let cached_tags = request.get(IF_NONE_MATCH).and_then(|it| it.to_str().ok());
+
+        let cached_tags = request.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok());
         // The header may list several tags.
         if cached_tags.is_some_and(|tags| tags.contains(&self.etag)) {
             (StatusCode::NOT_MODIFIED, headers).into_response()
@@ -219,11 +225,12 @@ mod tests {
         let files = console.load("dc1");
         let bytes: usize = files.iter().map(|file| file.gzipped.len()).sum();
         assert!(bytes <= 80_000, "{bytes} bytes");
-        let count = |folder| {
+
+        let count_files = |folder| {
             let path = format!("{}/src/ui/{folder}", env!("CARGO_MANIFEST_DIR"));
             let entries = std::fs::read_dir(path).unwrap();
-            entries.filter(|it| it.as_ref().unwrap().path().is_file()).count()
+            entries.filter(|entry| entry.as_ref().unwrap().path().is_file()).count()
         };
-        assert_eq!(count("files") + count("files/pages"), files.len());
+        assert_eq!(count_files("files") + count_files("files/pages"), files.len());
     }
 }
