@@ -1,4 +1,4 @@
-//! What DNS is asked and what it does: the live query log, the callers of services, and the guard.
+//! Reports about DNS: the live query log, the callers of services, and the guarded services.
 
 use std::collections::BTreeMap;
 
@@ -51,14 +51,16 @@ async fn queries(
     Extension(ClientAddr(peer)): Extension<ClientAddr>,
 ) -> ApiResult<Response> {
     call.authorize_agent(Access::Read).await?;
-    let [name, client, status] =
-        ["name", "client", "status"].map(|it| call.query.get(it).unwrap_or_default());
+    let name = call.query.get("name").unwrap_or_default();
+    let client = call.query.get("client").unwrap_or_default();
+    let status = call.query.get("status").unwrap_or_default();
     let filter = Filter::parse(name, client, status)
-        .map_err(|it| ApiError::bad_request(format!("query parameter {it}")))?;
-    let permit = monitor::acquire(&call.app, peer)?;
+        .map_err(|error| ApiError::bad_request(format!("query parameter {error}")))?;
+
+    let permit = monitor::acquire_permit(&call.app, peer)?;
     let mut tail = explainer(&call.app)?.tap().tail(filter);
     Ok(monitor::stream(call, permit, move |context| {
-        tail.poll_lines(context).map(|it| it.map(Into::into))
+        tail.poll_lines(context).map(|lines| lines.map(Into::into))
     }))
 }
 
@@ -73,14 +75,15 @@ async fn queries(
 /// 404: DNS is disabled on this agent.
 async fn guarded(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let viewer = call.viewer().await?;
-    let all = explainer(&call.app)?.guarded().into_iter();
-    // The reason counts the instances on all nodes.
-    let visible = all.filter(|(name, _)| {
-        viewer.allows(Resource::Service.read(name.as_str()))
+    let mut reasons = BTreeMap::new();
+    for (service, reason) in explainer(&call.app)?.guarded() {
+        // The reason counts the instances on all nodes, so the caller must be able to read those.
+        if viewer.allows(Resource::Service.read(service.as_str()))
             && viewer.allows(Resource::Node.read_all())
-    });
-    let reasons: BTreeMap<_, _> =
-        visible.map(|(name, reason)| (name.to_string(), reason.to_string())).collect();
+        {
+            reasons.insert(service.to_string(), reason.to_string());
+        }
+    }
     Ok(Json(reasons).into_response())
 }
 
@@ -97,9 +100,12 @@ async fn callers(call: Call) -> ApiResult<Response> {
     call.authorize_agent(Access::Read).await?;
     let service = call.query.get("service").unwrap_or_default().to_owned();
     let list = List { service, is_missing: call.query.flag("missing")? };
+
     if let Some(explainer) = &call.app.explainer {
-        // This agent's own counts are then current. The periodic report logs a failure.
+        // Report first, so that this agent's own counts are current. A failure is ignored here,
+        // because the periodic report logs it.
         drop(Box::pin(explainer.tap().report_callers()).await);
     }
-    Ok(Json(Box::pin(call.app.api.write(&call.context, list)).await?).into_response())
+    let callers = Box::pin(call.app.api.write(&call.context, list)).await?;
+    Ok(Json(callers).into_response())
 }

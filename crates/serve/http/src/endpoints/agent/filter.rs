@@ -10,8 +10,10 @@ use crate::query::Query;
 
 /// Parses `?filter=`. Returns `None` if it is missing or empty.
 pub(crate) fn parse_filter(query: &Query, rows: RowKind) -> Result<Option<Filter>, FilterError> {
-    let text = query.get_non_empty("filter");
-    text.map(|text| Filter::parse(text, rows)).transpose()
+    let Some(text) = query.get_non_empty("filter") else {
+        return Ok(None);
+    };
+    Ok(Some(Filter::parse(text, rows)?))
 }
 
 /// Builds a response by calling `write`, which runs on a separate thread if the filter is expensive

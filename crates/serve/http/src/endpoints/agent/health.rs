@@ -42,14 +42,18 @@ struct ServiceHealth<'a> {
 impl<'a> ServiceHealth<'a> {
     fn new(app: &'a App, state: &'a LocalState, service: &'a Service, viewer: &Viewer) -> Self {
         let node = app.local.node_name().as_str();
-        let checks = state.checks_affecting(&service.id).into_iter();
-        // The node's checks count towards the status, but their output is not the service's.
-        let checks = checks.filter(|check| can_read_check(viewer, node, check));
-        let converted = checks.map(|check| AgentCheck::new(node, check).into_health_form());
+        // The node's checks count towards the status, but permission to read the service does not
+        // cover their output.
+        let checks = state
+            .checks_affecting(&service.id)
+            .into_iter()
+            .filter(|check| can_read_check(viewer, node, check))
+            .map(|check| AgentCheck::new(node, check).into_health_form())
+            .collect();
         Self {
             aggregated_status: state.health(&service.id).as_str(),
             service: Some(AgentService::new(service, &app.control.description().datacenter)),
-            checks: Some(converted.collect()),
+            checks: Some(checks),
         }
     }
 }
@@ -66,29 +70,31 @@ impl<'a> ServiceHealth<'a> {
 /// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
 /// the service is in maintenance. These responses have the same body as a 200.
 async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Response> {
-    let (app, id) = (&call.app, &call.tail);
+    let app = &call.app;
+    let id = &call.tail;
     if id.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing serviceID"));
     }
     let as_text = wants_text(&call.query, &headers);
+
     let state = app.local.state();
-    let service = id.parse().ok().and_then(|id| state.service(&id).cloned());
-    let needed = service.as_ref().map(|it| Resource::Service.read(it.name.as_str()));
+    let registered = id.parse().ok().and_then(|id| state.service(&id).cloned());
+    let needed = registered.as_ref().map(|service| Resource::Service.read(service.name.as_str()));
     let permissions = call.authorize_entry(needed, Access::Read).await?;
-    let (Some(service), Some(permissions)) = (service, permissions) else {
-        // The 404 has the same JSON shape as any other response, so clients can always decode it.
-        let unknown = ServiceHealth {
-            aggregated_status: Health::Critical.as_str(),
-            service: None,
-            checks: None,
-        };
-        let (status, reason) = (StatusCode::NOT_FOUND, format!("ServiceId {id} not found"));
-        return Ok(health_response(status, reason, as_text, unknown));
-    };
-    let health = state.health(&service.id);
-    let body = ServiceHealth::new(app, &state, &service, &Viewer::new(permissions));
-    let (status, reason) = (status_code(health), health.as_str().to_owned());
-    Ok(health_response(status, reason, as_text, body))
+    if let Some(service) = &registered
+        && let Some(permissions) = permissions
+    {
+        let health = state.health(&service.id);
+        let reason = health.as_str().to_owned();
+        let body = ServiceHealth::new(app, &state, service, &Viewer::new(permissions));
+        return Ok(health_response(status_code(health), reason, as_text, body));
+    }
+
+    // The 404 has the same JSON shape as any other response, so clients can always decode it.
+    let body =
+        ServiceHealth { aggregated_status: Health::Critical.as_str(), service: None, checks: None };
+    let reason = format!("ServiceId {id} not found");
+    Ok(health_response(StatusCode::NOT_FOUND, reason, as_text, body))
 }
 
 /// `GET /v1/agent/health/service/name/:name`: Reports the worst health among a service's local
@@ -103,11 +109,13 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
 /// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
 /// the service is in maintenance. These responses have the same body as a 200.
 async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Response> {
-    let (app, name) = (&call.app, &call.tail);
+    let app = &call.app;
+    let name = &call.tail;
     if name.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing service Name"));
     }
     let as_text = wants_text(&call.query, &headers);
+
     let viewer = Viewer::new(call.authorize(&[Resource::Service.read(name)]).await?);
     let state = app.local.state();
     // The instances may spell the name differently from the request.
@@ -116,9 +124,9 @@ async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
         .filter(|service| service.name.as_str().eq_ignore_ascii_case(name))
         .filter(|service| viewer.allows(Resource::Service.read(service.name.as_str())))
         .collect();
+
     // `Health` is ordered from best to worst.
-    let healths = instances.iter().map(|service| state.health(&service.id));
-    let worst = healths.max();
+    let worst = instances.iter().map(|service| state.health(&service.id)).max();
     let status = worst.map_or(StatusCode::NOT_FOUND, status_code);
     let reason = match worst {
         Some(worst) => worst.as_str().to_owned(),

@@ -39,8 +39,9 @@ async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
     call.catch_up_for_change().await?;
     call.authorize_node().await?;
     let reason = maintenance_reason(&call.query)?;
-    // A change of node maintenance is never rejected; only writing it to disk can fail.
+
     let local = call.local_as_caller();
+    // A change of node maintenance is never rejected; only writing it to disk can fail.
     match local.set_node_maintenance(reason).await {
         Ok(()) => {}
         Err(ChangeError::Persist(error)) => return Err(error.into()),
@@ -79,24 +80,27 @@ async fn service_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
 /// 400: `enable` is missing or invalid, or `wait` is too long. 404: the agent has no such service.
 /// 500: the servers have refused the change; the agent retries it.
 async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
-    let (app, context) = (&call.app, &call.context);
+    let app = &call.app;
+    let context = &call.context;
     let id = call.required_tail("service ID")?;
     // A drain changes this agent's own service, so it cannot be forwarded.
     app.api.require_local(context)?;
     // Validate both parameters before anything changes.
     let enable = is_enabled(&call.query)?;
     let deadline = clock::now() + drain_wait(context)?;
+
     let reason = enable.then_some(DRAIN_REASON);
     let check = set_maintenance(&call, id, ServiceMaintenance::Drain, reason).await?;
     // Maintenance that an operator has enabled outlasts the drain.
     let is_present = enable || app.local.state().check(&check).is_some();
-    let node = app.local.node_name();
-    // Wait until each live server has applied the change, since any of them may answer DNS queries.
+
     // The caller may lack the permission to read the node, which the agent's own token has.
     let token = app.api.access().tokens.get(TokenKind::Agent).or_else(|| context.token.clone());
-    let context = &RequestContext::with_token(token);
-    let confirmation = app.api.confirm_check(context, node, &check, is_present, deadline);
-    let (confirmed, unconfirmed) = confirmation.await;
+    let read_context = RequestContext::with_token(token);
+    let node = app.local.node_name();
+    // Wait until each live server has applied the change, since any of them may answer DNS queries.
+    let (confirmed, unconfirmed) =
+        app.api.confirm_check(&read_context, node, &check, is_present, deadline).await;
     Ok(Json(DrainReport { confirmed, unconfirmed }))
 }
 
@@ -114,6 +118,7 @@ async fn set_maintenance(
     if !call.authorize_service(&requested).await? {
         return Err(unknown_service());
     }
+
     // The maintenance check's ID is built from the service ID as it was registered, not as it is
     // written in the request.
     let state = call.app.local.state();
@@ -127,6 +132,7 @@ async fn set_maintenance(
         }
         ChangeError::Persist(error) => error.into(),
     })?;
+
     let check =
         ServiceMaintenance::Manual.check_id(&service).expect("the check ID was just validated");
     local.ensure_check_not_refused(&check).await?;
@@ -136,23 +142,27 @@ async fn set_maintenance(
 /// Returns the (possibly empty) reason if the request enables maintenance, or `None` if it disables
 /// it.
 fn maintenance_reason(query: &Query) -> ApiResult<Option<&str>> {
-    Ok(is_enabled(query)?.then(|| query.get("reason").unwrap_or_default()))
+    if !is_enabled(query)? {
+        return Ok(None);
+    }
+    Ok(Some(query.get("reason").unwrap_or_default()))
 }
 
 fn is_enabled(query: &Query) -> ApiResult<bool> {
-    let enable = query.get("enable");
-    let enable = enable.ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
-    parse_bool(enable).ok_or_else(|| {
-        let enable = quote_truncated(enable);
-        ApiError::bad_request(format!("Invalid value for enable: {enable}"))
+    let Some(text) = query.get("enable") else {
+        return Err(ApiError::bad_request("Missing value for enable"));
+    };
+    parse_bool(text).ok_or_else(|| {
+        ApiError::bad_request(format!("Invalid value for enable: {}", quote_truncated(text)))
     })
 }
 
 fn drain_wait(context: &RequestContext) -> ApiResult<Duration> {
     let wait = context.wait.unwrap_or(DEFAULT_WAIT);
     if wait > MAX_WAIT {
-        let [wait, max] = [wait, MAX_WAIT].map(duration::format);
-        let text = format!("wait is {wait}, but at most {max} is allowed");
+        let requested = duration::format(wait);
+        let max = duration::format(MAX_WAIT);
+        let text = format!("wait is {requested}, but at most {max} is allowed");
         return Err(ApiError::bad_request(text));
     }
     Ok(wait)

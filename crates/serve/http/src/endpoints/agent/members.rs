@@ -45,7 +45,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: the request names a segment, or the filter is invalid.
 async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let viewer = call.viewer().await?;
-    let (app, query) = (call.app, call.query);
+    let Call { app, query, .. } = call;
     if let Some(segment) = query.get_non_empty("segment")
         && segment != "_all"
     {
@@ -53,6 +53,7 @@ async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
         let text = format!("Network segments are not supported: no segment is named {segment}");
         return Err(ApiError::bad_request(text));
     }
+
     let filter = parse_filter(&query, RowKind::Member)?;
     let members = app.control.members(is_wan(&query));
     respond_filtered(&app, filter, move |filter| {
@@ -63,7 +64,8 @@ async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
         let rows: Vec<_> = matching.map(AgentMember::new).collect();
         // A pool always contains this agent, so an empty list means that the agent is not in the
         // requested pool. The response is then `null`.
-        visible_rows((!members.is_empty()).then_some(rows), &viewer, &[Resource::Node.read_all()])
+        let body = if members.is_empty() { None } else { Some(rows) };
+        visible_rows(body, &viewer, &[Resource::Node.read_all()])
     })
     .await
 }
@@ -132,43 +134,54 @@ async fn leave(LocalCall(call): LocalCall) -> ApiResult<()> {
 /// 500: there is no such member, or the agent is stopping; nothing changed.
 async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
     call.authorize(&[Resource::Operator.write("")]).await?;
-    let (app, node) = (&call.app, &call.tail);
+    let app = &call.app;
+    let node = &call.tail;
     let prune = call.query.has("prune");
+    let targets_wan = is_wan(&call.query);
     let membership = app.membership()?;
-    let pool = if is_wan(&call.query) {
+    let pool = if targets_wan {
         let not_a_server = || ApiError::internal("Must be a server to change the WAN pool");
         membership.wan.as_ref().ok_or_else(not_a_server)?
     } else {
         &membership.lan
     };
-    // A member that has just died is still listed as alive, so ask the member itself.
-    let members = pool.members();
-    if let Some(member) =
-        members.iter().find(|it| it.name == *node && it.status == MemberStatus::Alive)
-        && pool.responds_to_ping(member).await
-    {
-        // Consul succeeds here too: the member refutes the news, and stays.
+
+    if is_responding(pool, node).await {
+        // Consul succeeds here too: the member refutes that it has left, and stays in the pool.
         let text = format!(
             "{node} is alive, so nothing was changed: run `herald leave` there, or stop it first"
         );
         return Ok(text.into_response());
     }
-    let is_known =
-        knows_member(pool, node) || !is_wan(&call.query) && has_agent_in_catalog(&call).await;
+    let is_known = knows_member(pool, node) || (!targets_wan && has_agent_in_catalog(&call).await);
     if !is_known {
         return Err(unknown_member(node));
     }
+
     let to_api_error = |error: PoolError| ApiError::internal(error.to_string());
     pool.force_leave(node, prune).await.map_err(to_api_error)?;
+
     // Members of the WAN pool are named `node.datacenter`.
     let wan_name = format!("{node}.{}", app.control.description().datacenter);
     if let Some(wan) = &membership.wan
-        && !is_wan(&call.query)
+        && !targets_wan
         && knows_member(wan, &wan_name)
     {
         wan.force_leave(&wan_name, prune).await.map_err(to_api_error)?;
     }
     Ok(().into_response())
+}
+
+/// Returns whether the member `name` is listed as alive and responds to a ping.
+async fn is_responding(pool: &Pool, name: &str) -> bool {
+    let members = pool.members();
+    let listed =
+        members.iter().find(|member| member.name == name && member.status == MemberStatus::Alive);
+    let Some(member) = listed else {
+        return false;
+    };
+    // A member that has just died is still listed as alive, so ping the member itself.
+    pool.responds_to_ping(member).await
 }
 
 /// Returns whether `name` is a member, or was one. An agent does not list the members that failed
@@ -192,7 +205,7 @@ async fn has_agent_in_catalog(call: &Call) -> bool {
             && let Some(entry) = state.catalog.node(&name)
         {
             let has_agent = entry.node_checks().any(|stored| stored.check.is_serf_health());
-            // Unlike the catalog, gossip tells spellings apart.
+            // Names are case-sensitive in gossip, unlike in the catalog.
             return has_agent && entry.node.name.as_str() == call.tail;
         }
     }
@@ -227,6 +240,7 @@ mod tests {
     fn join_failures_use_go_multierror_format() {
         let join = |reason: &str| JoinFailure::Join(reason.to_owned());
         let lookup = |reason: &str| JoinFailure::Lookup(reason.to_owned());
+
         let one =
             [("127.0.0.1".to_owned(), join("dial tcp 127.0.0.1:1: connect: connection refused"))];
         assert_eq!(
@@ -234,6 +248,7 @@ mod tests {
             "1 error occurred:\n\t* Failed to join 127.0.0.1: dial tcp 127.0.0.1:1: connect: \
              connection refused\n\n"
         );
+
         let two = [
             ("nope.invalid".to_owned(), lookup("lookup nope.invalid: no such host")),
             ("n2".to_owned(), join("Member 'n2' part of wrong datacenter 'dc2'")),

@@ -44,10 +44,11 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// (`telemetry.prometheus_retention_time` is 0).
 async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Response> {
     call.authorize_agent(herald_acl::Access::Read).await?;
-    let (app, query) = (&call.app, &call.query);
+    let app = &call.app;
+
     let wants_open_metrics = accepts_open_metrics(&headers);
     // Without `?format`, the `Accept` header of a Prometheus scrape selects the text format.
-    let as_text = match query.get_non_empty("format") {
+    let as_text = match call.query.get_non_empty("format") {
         None => wants_open_metrics,
         Some("prometheus") => true,
         Some(other) => {
@@ -60,6 +61,7 @@ async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
         let text = "Prometheus is not enabled since its retention time is not positive";
         return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
+
     // Some metrics are read from system files, so collect them on a blocking thread.
     let registry = app.metrics.clone();
     if !as_text {
@@ -79,13 +81,18 @@ async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
 
 /// Returns whether the `Accept` header requests `OpenMetrics`.
 fn accepts_open_metrics(headers: &HeaderMap) -> bool {
-    let values = headers.get_all(ACCEPT).iter();
-    let mut types =
-        values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
-    types.any(|media_type| {
-        let name = media_type.split(';').next().unwrap_or_default().trim();
-        name.eq_ignore_ascii_case("application/openmetrics-text")
-    })
+    headers
+        .get_all(ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .any(is_open_metrics)
+}
+
+/// Returns whether a media type, which may have parameters, is that of `OpenMetrics`.
+fn is_open_metrics(media_type: &str) -> bool {
+    let name = media_type.split(';').next().unwrap_or_default().trim();
+    name.eq_ignore_ascii_case("application/openmetrics-text")
 }
 
 /// The labels of one metric.
@@ -168,9 +175,9 @@ impl SampleSum {
     /// unknown.
     fn from_counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");
-        // Once there is an observation, the minimum, maximum and mean are all 1.
-        let event_value = f64::from(counts_events && sample.value > 0.0);
         let events = if counts_events { sample.value } else { 0.0 };
+        // Once there is an observation, the minimum, maximum and mean are all 1.
+        let event_value = if events > 0.0 { 1.0 } else { 0.0 };
         Self {
             name: family.name.clone(),
             count: to_count(events),
@@ -186,14 +193,16 @@ impl SampleSum {
 
     /// Summarises a histogram, with one entry per label set.
     fn from_histogram(family: &Family, seconds: f64) -> Vec<Self> {
-        let with_suffix =
-            |suffix: &'static str| family.samples.iter().filter(move |it| it.suffix == suffix);
-        let summarize = |sum: &Sample| {
-            let count = with_suffix("_count").find(|count| count.labels == sum.labels);
-            let count = count.map_or(0.0, |count| count.value);
-            let buckets = with_suffix("_bucket").filter(|bucket| is_bucket_of(bucket, &sum.labels));
-            let (min, max) = value_bounds(buckets, count, sum.value);
-            Self {
+        let mut summaries = Vec::new();
+        // Each label set has one `_sum`, one `_count` and several `_bucket` samples.
+        for sum in samples_with_suffix(family, "_sum") {
+            let count = samples_with_suffix(family, "_count")
+                .find(|sample| sample.labels == sum.labels)
+                .map_or(0.0, |sample| sample.value);
+            let buckets = samples_with_suffix(family, "_bucket")
+                .filter(|bucket| is_bucket_of(bucket, &sum.labels));
+            let Bounds { min, max } = value_bounds(buckets, count, sum.value);
+            summaries.push(Self {
                 name: family.name.clone(),
                 count: to_count(count),
                 rate: sum.value / seconds,
@@ -203,10 +212,17 @@ impl SampleSum {
                 mean: if count > 0.0 { sum.value / count } else { 0.0 },
                 stddev: 0.0,
                 labels: sum.labels.iter().cloned().collect(),
-            }
-        };
-        with_suffix("_sum").map(summarize).collect()
+            });
+        }
+        summaries
     }
+}
+
+fn samples_with_suffix<'a>(
+    family: &'a Family,
+    suffix: &'static str,
+) -> impl Iterator<Item = &'a Sample> {
+    family.samples.iter().filter(move |sample| sample.suffix == suffix)
 }
 
 /// Returns whether `bucket` belongs to the histogram with these labels, ignoring its extra `le`
@@ -216,17 +232,25 @@ fn is_bucket_of(bucket: &Sample, labels: &[(String, String)]) -> bool {
     other_labels.eq(labels)
 }
 
+/// A lower and an upper bound of the values in a histogram.
+struct Bounds {
+    min: f64,
+    max: f64,
+}
+
 /// Returns lower and upper bounds for `count` non-negative values that add up to `sum`. The buckets
 /// are cumulative.
-fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> (f64, f64) {
+fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> Bounds {
     // With at most one value, the sum is both the minimum and the maximum.
     if count <= 1.0 {
-        return (sum, sum);
+        return Bounds { min: sum, max: sum };
     }
-    let (mut min, mut max) = (0.0, sum);
+
+    let mut min = 0.0;
+    let mut max = sum;
     for bucket in buckets {
-        let bound = bucket.labels.iter().find(|(name, _)| name == "le");
-        let Some(bound) = bound.and_then(|(_, bound)| bound.parse::<f64>().ok()) else {
+        let label = bucket.labels.iter().find(|(name, _)| name == "le");
+        let Some(bound) = label.and_then(|(_, text)| text.parse::<f64>().ok()) else {
             continue;
         };
         // No value is at or below this bound.
@@ -240,7 +264,7 @@ fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: 
             break;
         }
     }
-    (min, max)
+    Bounds { min, max }
 }
 
 /// Converts a count that was exported as a float back to an integer.
@@ -274,9 +298,11 @@ mod tests {
         time.observe(4.5);
         metrics.register_standard_counter("process_cpu_seconds", "Time", || 8.0);
         metrics.register_gauge_family_fn("checks", "Checks", "status", || [("passing", 2.0)]);
+
         // The registry is two seconds old, so each rate is half of the sum.
         let summary = Summary::new(&metrics.families(), Duration::from_secs(2));
         let json = serde_json::to_value(&summary).unwrap();
+
         assert_eq!(
             json["Counters"],
             serde_json::json!([

@@ -43,13 +43,30 @@ use crate::extract::{Call, LocalCall};
 use crate::json::{self, Json};
 use crate::read::visible_rows;
 use crate::request_body::RawBody;
-use crate::routes::Routes;
+use crate::routes::{RouteGroup, Routes};
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
 
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
+/// The routes of the submodules.
+const SUBGROUPS: [RouteGroup; 7] = [
+    reports::routes,
+    health::routes,
+    about::routes,
+    maintenance::routes,
+    members::routes,
+    metrics::routes,
+    monitor::routes,
+];
+
 /// Adds this group's routes.
-pub(crate) fn routes(routes: Routes) -> Routes {
-    let routes = routes
+pub(crate) fn routes(mut routes: Routes) -> Routes {
+    for add_routes in SUBGROUPS {
+        routes = add_routes(routes);
+    }
+    routes
         .read("/v1/agent/self", agent_self)
         .read("/v1/agent/services", services)
         .read("/v1/agent/checks", checks)
@@ -58,10 +75,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write_prefix("/v1/agent/service/deregister/", deregister_service)
         .write("/v1/agent/reload", reload)
         .write("/v1/agent/check/register", register_check)
-        .write_prefix("/v1/agent/check/deregister/", deregister_check);
-    let routes = about::routes(health::routes(reports::routes(routes)));
-    let routes = members::routes(maintenance::routes(routes));
-    monitor::routes(metrics::routes(routes))
+        .write_prefix("/v1/agent/check/deregister/", deregister_check)
 }
 
 #[derive(Debug, Serialize)]
@@ -103,12 +117,14 @@ async fn agent_self(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let configuration = app.control.configuration();
     let pools = app.membership.as_ref();
     let coordinate = pools.map_or(Coordinate::ORIGIN, |pools| pools.lan.coordinate());
+
     let mut stats = app.control.statistics();
     // `Control` does not know the local services and checks, so their counts are added here.
     let agent_stats = stats.entry("agent".to_owned()).or_default();
     for (name, count) in local_stats(&app) {
         agent_stats.insert(name.to_owned(), count.to_string());
     }
+
     let response = SelfResponse {
         config: SelfConfig {
             datacenter: description.datacenter.as_str(),
@@ -127,6 +143,7 @@ async fn agent_self(LocalCall(call): LocalCall) -> ApiResult<Response> {
     Ok(Json(response).into_response())
 }
 
+/// Counts the local services and checks, under the names that they have in `Stats`.
 fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
     let state = app.local.state();
     let kinds = state.checks().map(|local| &local.definition.kind);
@@ -145,11 +162,14 @@ fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
 ///
 /// Answer: map of `AgentService`.
 async fn services(LocalCall(call): LocalCall) -> ApiResult<Response> {
-    let (app, viewer) = (&call.app, call.viewer().await?);
+    let app = &call.app;
+    let viewer = call.viewer().await?;
     let filter = parse_filter(&call.query, RowKind::Service)?;
+
     // The state is an immutable snapshot, so it can move to another thread if the filter is
     // expensive.
-    let (state, datacenter) = (app.local.state(), app.control.description().datacenter.clone());
+    let state = app.local.state();
+    let datacenter = app.control.description().datacenter.clone();
     respond_filtered(app, filter, move |filter| {
         let matching = state
             .services()
@@ -167,9 +187,12 @@ async fn services(LocalCall(call): LocalCall) -> ApiResult<Response> {
 ///
 /// Answer: map of object.
 async fn checks(LocalCall(call): LocalCall) -> ApiResult<Response> {
-    let (app, viewer) = (&call.app, call.viewer().await?);
+    let app = &call.app;
+    let viewer = call.viewer().await?;
     let filter = parse_filter(&call.query, RowKind::Check)?;
-    let (local, state) = (app.local.clone(), app.local.state());
+
+    let local = app.local.clone();
+    let state = app.local.state();
     respond_filtered(app, filter, move |filter| {
         let node = local.node_name().as_str();
         let matching = state.checks().filter(|entry| {
@@ -199,11 +222,15 @@ async fn checks(LocalCall(call): LocalCall) -> ApiResult<Response> {
 /// # Errors
 /// 404: the agent has no such service.
 async fn service(call: Call) -> ApiResult<Response> {
-    let (app, id) = (&call.app, &call.tail);
+    let app = &call.app;
+    let id = &call.tail;
+    let unknown = || ApiError::not_found(format!("unknown service ID: {id}"));
     let known_hash = call.query.get_non_empty("hash");
     // The deadline is computed only once, so that changes to other services do not extend the wait.
     let deadline = clock::now() + app.api.wait_time(&call.context);
-    let _blocked = known_hash.map(|_| GaugeGuard::new(&app.http_metrics.blocking_queries));
+    let _blocked =
+        known_hash.is_some().then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
+
     let mut changed = app.local.services_changed();
     loop {
         // Mark the watch channel as seen before reading the state, or a change between these two
@@ -215,10 +242,11 @@ async fn service(call: Call) -> ApiResult<Response> {
         let needed = registered
             .as_ref()
             .map(|service| Resource::Service.read(service.name.as_str()).stored());
-        let permissions = call.authorize_entry(needed, Access::Read).await?;
-        let (Some(service), Some(_)) = (&registered, permissions) else {
-            return Err(ApiError::not_found(format!("unknown service ID: {id}")));
-        };
+        if call.authorize_entry(needed, Access::Read).await?.is_none() {
+            return Err(unknown());
+        }
+        let service = registered.as_ref().ok_or_else(unknown)?;
+
         let mut response = AgentService::new(service, &app.control.description().datacenter);
         // Local services have no Raft index, so blocking queries compare a hash of the content.
         let hash = content_hash(&response)?;
@@ -235,6 +263,7 @@ async fn service(call: Call) -> ApiResult<Response> {
                 continue;
             }
         }
+
         let header = HeaderValue::from_str(&hash).expect("hex digits are a valid header value");
         response.content_hash = Some(hash);
         return Ok(([(CONTENT_HASH, header)], Json(response)).into_response());
@@ -243,11 +272,10 @@ async fn service(call: Call) -> ApiResult<Response> {
 
 /// Hashes the JSON response, without its hash field, with 64-bit FNV-1a. Returns 16 hex digits.
 fn content_hash(response: &AgentService<'_>) -> ApiResult<String> {
-    let text = json::to_vec(response)?;
-    // The constants are FNV's offset basis and prime.
-    let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    });
+    let mut hash = FNV_OFFSET_BASIS;
+    for byte in json::to_vec(response)? {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
+    }
     Ok(format!("{hash:016x}"))
 }
 
@@ -262,23 +290,26 @@ fn content_hash(response: &AgentService<'_>) -> ApiResult<String> {
 /// 400: the definition is invalid. 429: the agent has too many services or checks, or is busy. 500:
 /// script checks are disabled, or a disk write failed.
 async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) -> ApiResult<()> {
-    let (local, log) = (&call.app.local, &call.app.rejection_log);
-    // Existing checks are replaced only if the parameter is true or has no value.
-    let replace = call.query.flag("replace-existing-checks").unwrap_or(false);
-    let call = &call;
-    let register = |body: ServiceBody| async move {
-        let mut definition = body.validate()?;
-        call.catch_up_for_change().await?;
-        call.authorize(&[Resource::Service.write(definition.service.name.as_str())]).await?;
-        // The registration may replace another service, or take over the ID of another's check.
-        // The registration itself rejects an invalid ID.
-        let checks = definition.check_ids().unwrap_or_default();
-        call.authorize_replacing(Some(&definition.service.id), &checks).await?;
-        definition.token = call.own_token.clone();
-        local.register_service(definition, replace).await?;
-        ApiResult::Ok(())
-    };
+    let register = |body| apply_service_registration(&call, body);
+    let log = &call.app.rejection_log;
     log.run_registration("registration of service", call.caller, body, register).await
+}
+
+async fn apply_service_registration(call: &Call, body: ServiceBody) -> ApiResult<()> {
+    let mut definition = body.validate()?;
+
+    call.catch_up_for_change().await?;
+    call.authorize(&[Resource::Service.write(definition.service.name.as_str())]).await?;
+    // The registration may replace another service, or take over the ID of another's check.
+    // The registration itself rejects an invalid ID.
+    let checks = definition.check_ids().unwrap_or_default();
+    call.authorize_replacing(Some(&definition.service.id), &checks).await?;
+
+    // Existing checks are replaced only if the parameter is true or has no value.
+    let replace_checks = call.query.flag("replace-existing-checks").unwrap_or(false);
+    definition.token = call.own_token.clone();
+    call.app.local.register_service(definition, replace_checks).await?;
+    Ok(())
 }
 
 /// `PUT /v1/agent/service/deregister/:id`: Deregisters a service and its checks from this agent.
@@ -297,6 +328,7 @@ async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
     if !call.authorize_service(&service_id).await? {
         return Err(unknown().into());
     }
+
     let local = call.local_as_caller();
     local.deregister_service(&service_id).await?;
     Ok(local.ensure_service_not_refused(&service_id)?)
@@ -319,28 +351,31 @@ async fn reload(LocalCall(call): LocalCall) -> ApiResult<()> {
 /// 400: the definition is invalid or names an unknown service. 429: the agent has too many checks,
 /// or is busy. 500: script checks are disabled, or a disk write failed.
 async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) -> ApiResult<()> {
-    let local = &call.local_as_caller();
+    let register = |body| apply_check_registration(&call, body);
     let log = &call.app.rejection_log;
-    let call = &call;
-    let register = |body: CheckBody| async move {
-        let mut definition = body.validate()?;
-        call.catch_up_for_change().await?;
-        if let Some(id) = &definition.service_id {
-            if !call.authorize_service(id).await? {
-                return Err(RegisterError::UnknownService { id: id.to_string() }.into());
-            }
-        } else {
-            call.authorize_node().await?;
-        }
-        // The registration may replace a check that has another owner. The ID defaults to the name.
-        if let Some(id) = definition.id.clone().or_else(|| definition.name.parse().ok()) {
-            call.authorize_replacing(None, &[id]).await?;
-        }
-        definition.token = call.own_token.clone();
-        local.register_check(definition).await?;
-        ApiResult::Ok(())
-    };
     log.run_registration("registration of check", call.caller, body, register).await
+}
+
+async fn apply_check_registration(call: &Call, body: CheckBody) -> ApiResult<()> {
+    let mut definition = body.validate()?;
+
+    call.catch_up_for_change().await?;
+    if let Some(id) = &definition.service_id {
+        if !call.authorize_service(id).await? {
+            return Err(RegisterError::UnknownService { id: id.to_string() }.into());
+        }
+    } else {
+        call.authorize_node().await?;
+    }
+    // The registration may replace a check that has another owner. The ID defaults to the name.
+    if let Some(id) = definition.id.clone().or_else(|| definition.name.parse().ok()) {
+        call.authorize_replacing(None, &[id]).await?;
+    }
+
+    definition.token = call.own_token.clone();
+    let local = call.local_as_caller();
+    local.register_check(definition).await?;
+    Ok(())
 }
 
 /// `PUT /v1/agent/check/deregister/:id`: Deregisters a check from this agent.
@@ -358,6 +393,7 @@ async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
     if !call.authorize_check(&check_id).await? {
         return Err(unknown().into());
     }
+
     let local = call.local_as_caller();
     local.deregister_check(&check_id).await?;
     Ok(local.ensure_check_not_refused(&check_id).await?)
@@ -365,7 +401,7 @@ async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
 
 impl From<SyncRefused> for ApiError {
     fn from(error: SyncRefused) -> Self {
-        // Not 403, which would say that nothing has changed.
+        // The agent has applied the change, whereas a 403 would mean that nothing has changed.
         Self::internal(error.to_string())
     }
 }

@@ -25,7 +25,7 @@ use crate::routes::Routes;
 
 const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// Maximum concurrent log subscribers per client address: half of the overall limit.
+/// Maximum concurrent log subscribers per client address.
 pub(crate) const MAX_SUBSCRIBERS_PER_ADDRESS: usize = 8;
 /// The same for all addresses together. It includes the streams of DNS answers.
 pub(crate) const MAX_SUBSCRIBERS: usize = 32;
@@ -52,48 +52,55 @@ async fn monitor(
     Extension(ClientAddr(client)): Extension<ClientAddr>,
 ) -> ApiResult<Response> {
     call.authorize_agent(Access::Read).await?;
-    let (app, query) = (&call.app, &call.query);
+    let query = &call.query;
     let level = parse_level(query.get_non_empty("loglevel").unwrap_or("info"))?;
     let format = if query.has("logjson") { Format::Json } else { Format::Plain };
-    let permit = acquire(app, client)?;
-    let mut listener = app.control.monitor().listen(level, format).map_err(too_many)?;
-    Ok(stream(call, permit, move |context| listener.poll_lines(context).map(|it| Some(it.into()))))
+
+    let permit = acquire_permit(&call.app, client)?;
+    let mut listener = call.app.control.monitor().listen(level, format).map_err(too_many)?;
+    Ok(stream(call, permit, move |context| {
+        listener.poll_lines(context).map(|lines| Some(Bytes::from(lines)))
+    }))
 }
 
 fn too_many(reason: impl std::fmt::Display) -> ApiError {
     ApiError::new(StatusCode::TOO_MANY_REQUESTS, reason.to_string()).with_retry_after()
 }
 
-/// Counts a stream against the limit of its address, so that one client cannot take all subscriber slots.
-pub(crate) fn acquire(app: &App, client: SocketAddr) -> ApiResult<ConnectionPermit> {
-    let permit = app.log_subscribers.try_acquire(client.ip());
-    permit.map_err(|reached| {
-        too_many(match reached {
-            LimitReached::Client => format!(
-                "too many log streams from this address, the limit is {MAX_SUBSCRIBERS_PER_ADDRESS}"
-            ),
-            LimitReached::All => format!("too many log streams, the limit is {MAX_SUBSCRIBERS}"),
-        })
-    })
+/// Counts a stream against the limit of its address, so that one client cannot take all subscriber
+/// slots.
+pub(crate) fn acquire_permit(app: &App, client: SocketAddr) -> ApiResult<ConnectionPermit> {
+    match app.log_subscribers.try_acquire(client.ip()) {
+        Ok(permit) => Ok(permit),
+        Err(LimitReached::Client) => Err(too_many(format!(
+            "too many log streams from this address, the limit is {MAX_SUBSCRIBERS_PER_ADDRESS}"
+        ))),
+        Err(LimitReached::All) => {
+            Err(too_many(format!("too many log streams, the limit is {MAX_SUBSCRIBERS}")))
+        }
+    }
 }
 
-/// Responds with the `lines` of a log, for as long as the caller may read this agent's.
+/// Streams the `lines` of a log, for as long as the caller has permission to read this agent.
 pub(crate) fn stream(
     call: Call,
     permit: ConnectionPermit,
     lines: impl FnMut(&mut Context<'_>) -> Poll<Option<Bytes>> + Send + 'static,
 ) -> Response {
     // The body owns the permit, so the slot is freed when the client disconnects.
-    let lines = LogStream {
+    let body = LogStream {
         lines: Box::new(lines),
         _permit: permit,
-        stopping: Some(Box::pin(async move {
-            let needed = [Resource::Agent.read(call.app.local.node_name().as_str())];
-            let revoked = call.app.stopping.run_until_cancelled(call.revoked(&needed));
-            revoked.await.is_some()
-        })),
+        end: Some(Box::pin(wait_for_end(call))),
     };
-    ([(CONTENT_TYPE, MEDIA_TYPE)], Body::new(lines)).into_response()
+    ([(CONTENT_TYPE, MEDIA_TYPE)], Body::new(body)).into_response()
+}
+
+/// Waits until the agent stops, or until the caller loses the permission to read this agent.
+async fn wait_for_end(call: Call) -> StreamEnd {
+    let needed = [Resource::Agent.read(call.app.local.node_name().as_str())];
+    let refusal = call.app.stopping.run_until_cancelled(call.revoked(&needed)).await;
+    if refusal.is_some() { StreamEnd::TokenRevoked } else { StreamEnd::AgentStopping }
 }
 
 /// Parses a log level, ignoring case. `err` is Consul's name for the error level.
@@ -113,13 +120,20 @@ fn parse_level(name: &str) -> ApiResult<Level> {
 
 type PollLines = dyn FnMut(&mut Context<'_>) -> Poll<Option<Bytes>> + Send;
 
+/// The reason why a log stream ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StreamEnd {
+    TokenRevoked,
+    AgentStopping,
+}
+
 /// A response body that streams log lines until the agent stops or the token is revoked.
 struct LogStream {
     lines: Box<PollLines>,
     /// Counts this stream against the limit of its client address.
     _permit: ConnectionPermit,
-    /// Returns whether the token was revoked. `None` once it has finished.
-    stopping: Option<Pin<Box<dyn Future<Output = bool> + Send>>>,
+    /// Resolves when the stream must end. `None` once it has resolved.
+    end: Option<Pin<Box<dyn Future<Output = StreamEnd> + Send>>>,
 }
 
 impl HttpBody for LogStream {
@@ -131,18 +145,22 @@ impl HttpBody for LogStream {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         // Poll this first, or a reader who always has lines waiting would outlast its token.
-        let Some(stopping) = &mut self.stopping else {
+        let Some(end) = &mut self.end else {
             return Poll::Ready(None);
         };
-        let ended = stopping.as_mut().poll(context);
-        self.stopping.take_if(|_| ended.is_ready());
-        if ended == Poll::Ready(true) {
+        let ended = end.as_mut().poll(context);
+        if ended.is_ready() {
+            self.end = None;
+        }
+        if ended == Poll::Ready(StreamEnd::TokenRevoked) {
             return Poll::Ready(None);
         }
-        // The last lines explain why the agent is stopping, so they are still sent.
+
+        // If the agent is stopping, the last lines explain why, so they are still sent.
         match (self.lines)(context) {
-            Poll::Pending if ended.is_ready() => Poll::Ready(None),
-            lines => lines.map(|it| it.map(|it| Ok(Frame::data(it)))),
+            Poll::Ready(Some(lines)) => Poll::Ready(Some(Ok(Frame::data(lines)))),
+            Poll::Pending if ended.is_pending() => Poll::Pending,
+            Poll::Ready(None) | Poll::Pending => Poll::Ready(None),
         }
     }
 }

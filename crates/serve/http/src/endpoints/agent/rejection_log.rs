@@ -87,6 +87,7 @@ impl RejectionLog {
             // The body could not be read, so there is no ID to log.
             Err(error) => return self.log_if_rejected(what, "", caller, Err(error)),
         };
+
         let (result, unknown_field) = match decode_body_with_unknown(&bytes) {
             Ok((body, unknown_field)) => (register(body).await, unknown_field),
             Err(error) => (Err(error), None),
@@ -94,9 +95,11 @@ impl RejectionLog {
         if result.is_ok() && unknown_field.is_none() {
             return result;
         }
+
         // Parse the body a second time only when there is something to log.
         let id = registration_id(&bytes);
-        if let (Ok(_), Some(field)) = (&result, unknown_field)
+        if result.is_ok()
+            && let Some(field) = unknown_field
             && self.should_log_unknown_field(&escape_truncated(&id), &field)
         {
             let id = quote_truncated(&id);
@@ -127,8 +130,7 @@ impl RejectionLog {
 
     fn should_log_unknown_field(&self, id: &str, field: &str) -> bool {
         let elapsed = clock::now().saturating_duration_since(self.created_at);
-        let mut unknown = self.unknown_fields.lock();
-        unknown.should_log(elapsed, &format!("{field} {id}"))
+        self.unknown_fields.lock().should_log(elapsed, &format!("{field} {id}"))
     }
 }
 
@@ -136,12 +138,15 @@ impl RejectionLog {
 /// non-empty. Returns an empty string if there is none, or if the body is not valid JSON.
 fn registration_id(body: &[u8]) -> String {
     let body = json::parse_body(body).unwrap_or_default();
-    let text = |name| match &body.find(name)?.value {
-        Value::Text(text) if !text.is_empty() => Some(text.clone()),
-        _ => None,
-    };
-    let id = ["Node", "ID", "Name"].into_iter().find_map(text);
-    id.unwrap_or_default()
+    for name in ["Node", "ID", "Name"] {
+        if let Some(field) = body.find(name)
+            && let Value::Text(text) = &field.value
+            && !text.is_empty()
+        {
+            return text.clone();
+        }
+    }
+    String::new()
 }
 
 #[cfg(test)]
@@ -155,9 +160,11 @@ mod tests {
         let log = RejectionLog::new();
         assert!(log.should_log_unknown_field("web", "Bogus"));
         assert!(log.should_log_rejection("web"));
+
         tokio::time::advance(Duration::from_secs(3_599)).await;
         assert!(!log.should_log_unknown_field("web", "Bogus"));
         assert!(log.should_log_unknown_field("web", "Other"));
+
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(log.should_log_unknown_field("web", "Bogus"));
     }

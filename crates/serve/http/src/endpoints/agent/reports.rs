@@ -70,8 +70,6 @@ async fn update(LocalCall(call): LocalCall, ApiJson(body): ApiJson<UpdateBody>) 
 
 /// Updates the TTL check that the path names, and logs the update if it is rejected.
 async fn report(call: &Call, report: CheckResult) -> ApiResult<()> {
-    let local = call.local_as_caller();
-    let log = &call.app.rejection_log;
     let id = &call.tail;
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
@@ -80,17 +78,21 @@ async fn report(call: &Call, report: CheckResult) -> ApiResult<()> {
     if report.status != Status::Passing {
         call.catch_up_for_change().await?;
     }
-    let unknown = || UnknownCheck { id: id.clone() };
-    let result = match id.parse() {
-        Ok(parsed) => match call.authorize_check(&parsed).await {
-            Ok(true) => local.update_ttl(&parsed, report).await.map_err(Into::into),
-            Ok(false) => Err(unknown().into()),
-            Err(refusal) => Err(refusal),
-        },
-        // An invalid ID cannot be registered, so it is reported as unknown.
-        Err(_) => Err(unknown().into()),
-    };
-    log.log_if_rejected("update of check", id, call.caller, result)
+
+    let result = apply_report(call, report).await;
+    call.app.rejection_log.log_if_rejected("update of check", id, call.caller, result)
+}
+
+async fn apply_report(call: &Call, report: CheckResult) -> ApiResult<()> {
+    let unknown = || UnknownCheck { id: call.tail.clone() };
+    // An invalid ID cannot be registered, so it is reported as unknown.
+    let check_id = call.tail.parse().map_err(|_| unknown())?;
+    if !call.authorize_check(&check_id).await? {
+        return Err(unknown().into());
+    }
+
+    let local = call.local_as_caller();
+    Ok(local.update_ttl(&check_id, report).await?)
 }
 
 impl From<ReportError> for ApiError {

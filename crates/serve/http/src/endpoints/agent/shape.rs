@@ -33,7 +33,7 @@ pub(crate) struct AgentCheck<'a> {
     modify_index: u64,
 }
 
-/// Both are empty for a check that does not run.
+/// The interval and timeout of a check. Both are empty for a check that the agent does not run.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Schedule {
@@ -85,9 +85,9 @@ impl<'a> AgentCheck<'a> {
     /// Builds the response for the check `local`, which is registered on the node named `node`.
     pub(crate) fn new(node: &'a str, local: &'a LocalCheck) -> Self {
         let check = &local.check;
-        let schedule = local.definition.kind.schedule().map(|it| Schedule {
-            interval: duration::format(it.interval),
-            timeout: duration::format(it.timeout),
+        let schedule = local.definition.kind.schedule().map(|schedule| Schedule {
+            interval: duration::format(schedule.interval),
+            timeout: duration::format(schedule.timeout),
         });
         Self {
             node,
@@ -109,8 +109,8 @@ impl<'a> AgentCheck<'a> {
         }
     }
 
-    /// Converts to the form that `/v1/agent/health` returns: no type or schedule, `null` instead of empty tags,
-    /// and a definition whose fields are all empty.
+    /// Converts to the form that `/v1/agent/health` returns: no type or schedule, `null` instead of
+    /// empty tags, and a definition whose fields are all empty.
     pub(crate) fn into_health_form(self) -> Self {
         Self {
             service_tags: self.service_tags.filter(|tags| !tags.is_empty()),

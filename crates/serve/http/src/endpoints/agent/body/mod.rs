@@ -38,8 +38,9 @@ impl ServiceBody {
     /// 400: a value is invalid.
     pub(crate) fn validate(self) -> ApiResult<ServiceDefinition> {
         let definition = self.0.validate()?;
-        let mut checks = definition.checks.iter();
-        checks.try_for_each(CheckDefinition::validate_url)?;
+        for check in &definition.checks {
+            check.validate_url()?;
+        }
         Ok(definition)
     }
 }

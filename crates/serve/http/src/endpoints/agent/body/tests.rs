@@ -9,18 +9,20 @@ use super::*;
 use crate::arbitrary::body;
 use crate::extract::decode_body;
 
-/// Decodes and validates a service registration. An error is returned as `<status> <message>`.
-fn service(text: &str) -> Result<ServiceDefinition, String> {
-    let body: Result<ServiceBody, _> = decode_body(text.as_bytes());
-    body.and_then(ServiceBody::validate)
-        .map_err(|error| format!("{} {}", error.status().as_u16(), error.text()))
+/// Decodes and validates a service registration.
+fn service(text: &str) -> ApiResult<ServiceDefinition> {
+    decode_body::<ServiceBody>(text.as_bytes())?.validate()
 }
 
-/// Decodes and validates a check registration. An error is returned as `<status> <message>`.
-fn check(text: &str) -> Result<CheckDefinition, String> {
-    let body: Result<CheckBody, _> = decode_body(text.as_bytes());
-    body.and_then(CheckBody::validate)
-        .map_err(|error| format!("{} {}", error.status().as_u16(), error.text()))
+/// Decodes and validates a check registration.
+fn check(text: &str) -> ApiResult<CheckDefinition> {
+    decode_body::<CheckBody>(text.as_bytes())?.validate()
+}
+
+/// Returns the error of a rejected registration as `<status> <message>`.
+fn rejection<T: std::fmt::Debug>(result: ApiResult<T>) -> String {
+    let error = result.unwrap_err();
+    format!("{} {}", error.status().as_u16(), error.text())
 }
 
 fn seconds(count: u64) -> Duration {
@@ -100,13 +102,17 @@ fn every_check_field_is_accepted_in_every_spelling() {
         |name: &str| name.replace('_', "").to_uppercase(),
     ];
     for spell in spellings {
-        let fields = CHECK_FIELDS.iter();
-        let fields = fields.map(|(name, value)| format!("\"{}\":{value}", spell(name)));
-        let fields = fields.collect::<Vec<_>>().join(",");
+        let members: Vec<_> = CHECK_FIELDS
+            .iter()
+            .map(|(name, value)| format!("\"{}\":{value}", spell(name)))
+            .collect();
+        let fields = members.join(",");
+
         let standalone = check(&format!("{{{fields}}}")).unwrap();
-        let embedded = service(&format!(r#"{{"Name":"web","Check":{{{fields}}}}}"#)).unwrap();
-        let [embedded] = &embedded.checks[..] else {
-            panic!("{embedded:?}");
+        let web = service(&format!(r#"{{"Name":"web","Check":{{{fields}}}}}"#)).unwrap();
+
+        let [embedded] = &web.checks[..] else {
+            panic!("{web:?}");
         };
         let CheckKind::Http(_, http) = &embedded.kind else {
             panic!("{embedded:?}");
@@ -121,23 +127,23 @@ fn every_check_field_is_accepted_in_every_spelling() {
 
 #[test]
 fn service_accepts_fields_of_newer_consul_versions() {
-    let port = |fields: &str| {
-        let definition = service(&format!(r#"{{"Name":"web",{fields}}}"#))?;
-        Ok::<_, String>(definition.service.port)
-    };
+    let register = |fields: &str| service(&format!(r#"{{"Name":"web",{fields}}}"#));
+    let port = |fields: &str| register(fields).unwrap().service.port;
+
     // The service's port is the default entry of `Ports`, which `Port` may only repeat.
     let ports = r#""Ports":[{"Name":"a","Port":81},{"Name":"b","Port":82,"Default":true}]"#;
-    assert_eq!(port(ports), Ok(82));
-    assert_eq!(port(&format!(r#""Port":82,{ports}"#)), Ok(82));
+    assert_eq!(port(ports), 82);
+    assert_eq!(port(&format!(r#""Port":82,{ports}"#)), 82);
     let without_default = r#""ports":[{"name":"a","port":81}]"#;
     for invalid in [without_default, &format!(r#""Port":80,{ports}"#)] {
-        let error = port(invalid).unwrap_err();
+        let error = rejection(register(invalid));
         assert!(error.contains("Invalid Ports"), "{error}");
     }
-    let rest =
+
+    let other_fields =
         r#""Namespace":"default","Partition":"","SocketPath":"/x","Locality":{"Region":"r"}"#;
-    assert_eq!(port(rest), Ok(0));
-    let error = port(r#""Partition":"other""#).unwrap_err();
+    assert_eq!(port(other_fields), 0);
+    let error = rejection(register(r#""Partition":"other""#));
     assert!(error.starts_with("400 ") && error.contains("Partition"), "{error}");
 }
 
@@ -148,7 +154,7 @@ fn invalid_address_is_rejected_with_field_name() {
         r#""Address":"10.0.0.9:8080""#,
         r#""TaggedAddresses":{"lan_ipv4":{"Address":"${HOST_IP}","Port":1}}"#,
     ] {
-        let error = service(&format!(r#"{{"Name":"web",{fields}}}"#)).unwrap_err();
+        let error = rejection(service(&format!(r#"{{"Name":"web",{fields}}}"#)));
         assert!(error.starts_with("400 ") && error.contains("Address: "), "{error}");
     }
 }
@@ -166,6 +172,7 @@ fn snake_case_is_accepted_as_in_consul() {
     assert_eq!(tagged.get("lan").unwrap().port, 1);
     let after = definition.checks[0].deregister_critical_service_after;
     assert_eq!(after, Some(seconds(2)));
+
     let docker = check(
         r#"{"name":"a","script_args":["x"],"interval":"1s","docker_container_id":"c",
             "tls_skip_verify":true,"service_id":"s"}"#,
@@ -212,7 +219,7 @@ fn trailing_data_after_body_is_ignored() {
 fn assert_rejected(cases: &[(&str, &str)]) {
     for (body, expected) in cases {
         let expected = format!("400 {expected}");
-        assert_eq!(service(body).unwrap_err(), expected, "{body}");
+        assert_eq!(rejection(service(body)), expected, "{body}");
     }
 }
 
@@ -279,27 +286,29 @@ fn invalid_services_are_rejected() {
 #[test]
 fn metadata_limits_are_enforced() {
     // Each of these exceeds its limit by one.
-    let (key, value) = ("k".repeat(129), "v".repeat(513));
-    let many: Vec<_> = (0..65).map(|n| format!(r#""k{n}":"""#)).collect();
-    let many = many.join(",");
-    let pair = |key: &str, value: &str, reason: &str| {
+    let key = "k".repeat(129);
+    let value = "v".repeat(513);
+    let pairs: Vec<_> = (0..65).map(|number| format!(r#""k{number}":"""#)).collect();
+    let too_many_pairs = pairs.join(",");
+
+    let message = |key: &str, value: &str, reason: &str| {
         format!("Invalid Service Meta: Couldn't load metadata pair ('{key}', '{value}'): {reason}")
     };
     assert_rejected(&[
         (
             r#"{"Name":"a","Meta":{"a\tb":"x"}}"#,
-            &pair("a\tb", "x", "Key contains invalid characters"),
+            &message("a\tb", "x", "Key contains invalid characters"),
         ),
         (
             &format!(r#"{{"Name":"a","Meta":{{"{key}":""}}}}"#),
-            &pair(&key, "", "Key is too long (limit: 128 characters)"),
+            &message(&key, "", "Key is too long (limit: 128 characters)"),
         ),
         (
             &format!(r#"{{"Name":"a","Meta":{{"k":"{value}"}}}}"#),
-            &pair("k", &value, "Value is too long (limit: 512 characters)"),
+            &message("k", &value, "Value is too long (limit: 512 characters)"),
         ),
         (
-            &format!(r#"{{"Name":"a","Meta":{{{many}}}}}"#),
+            &format!(r#"{{"Name":"a","Meta":{{{too_many_pairs}}}}}"#),
             "Invalid Service Meta: Node metadata cannot contain more than 64 key/value pairs",
         ),
     ]);
@@ -360,7 +369,7 @@ fn invalid_checks_are_rejected_with_field_value_and_limit() {
             r#"Request decode failed: field TTL: duration "-1s" is below zero"#,
         ),
     ] {
-        assert_eq!(check(body).unwrap_err(), format!("400 {expected}"), "{body}");
+        assert_eq!(rejection(check(body)), format!("400 {expected}"), "{body}");
     }
 }
 
@@ -428,7 +437,11 @@ proptest! {
         let is_label = (1..=63).contains(&name.len()) && !name.contains('.');
         let is_port = (0..=65_535).contains(&port);
         // A valid name and port are always accepted, and an invalid port never is.
-        prop_assert!(service(&body).is_ok() || !(is_label && is_port));
-        prop_assert!(service(&body).is_err() || is_port);
+        if is_label && is_port {
+            prop_assert!(service(&body).is_ok());
+        }
+        if !is_port {
+            prop_assert!(service(&body).is_err());
+        }
     }
 }
