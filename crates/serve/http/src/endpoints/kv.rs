@@ -51,50 +51,77 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 404: there is no such key; the response still has an index.
 async fn read(get: Get) -> ApiResult<Response> {
     let get = get.without_consistency_header();
-    let (query, prefix) = (&get.query, get.tail.as_str());
-    let request = KeyRequest { key: prefix.into(), ..KeyRequest::default() };
-    if query.has("keys") {
-        // Consul also accepts this misspelling.
-        let separator = query.get("separator").or_else(|| query.get("seperator"));
-        let result = get.read::<kv::ListKeys>(&ListKeysRequest {
-            prefix: prefix.into(),
-            separator: separator.unwrap_or_default().into(),
-            ..ListKeysRequest::default()
-        });
-        // Listing the root of an empty store returns `[]` rather than 404.
-        let is_root = prefix.is_empty();
-        get.respond(result.await?, move |rows| list_response(rows, is_root, json::list)).await
-    } else if query.has("recurse") {
-        let result = get.read::<kv::List>(&request).await?;
-        let app = Arc::clone(&get.app);
-        get.respond(result, move |rows| {
-            list_response(rows, false, |rows| json::record_list(rows, &app.key_list_bytes))
-        })
-        .await
+    if get.query.has("keys") {
+        list_key_names(&get).await
+    } else if get.query.has("recurse") {
+        list_entries(&get).await
     } else {
-        get.required_tail("key name")?;
-        let (result, is_raw) = (get.read::<kv::Get>(&request).await?, query.has("raw"));
-        let encode = move |rows: RowIter<'_, _>| {
-            if is_raw {
-                Ok(raw_response(rows))
-            } else {
-                list_response(rows, false, |rows| json::record_list(rows, &AtomicUsize::new(0)))
-            }
-        };
-        get.respond(result, encode).await
+        read_entry(&get).await
     }
 }
 
-/// Responds with the rows as a JSON list. Without rows, the response is 404 unless `may_be_empty`
-/// is set.
-fn list_response<I: Iterator>(
+/// Responds with the names of the keys whose prefix is in the path.
+async fn list_key_names(get: &Get) -> ApiResult<Response> {
+    let prefix = get.tail.as_str();
+    // Consul also accepts this misspelling.
+    let separator = get.query.get("separator").or_else(|| get.query.get("seperator"));
+    let request = ListKeysRequest {
+        prefix: prefix.into(),
+        separator: separator.unwrap_or_default().into(),
+        ..ListKeysRequest::default()
+    };
+    let result = get.read::<kv::ListKeys>(&request).await?;
+
+    let is_root = prefix.is_empty();
+    let encode = move |rows: RowIter<'_, kv::ListKeys>| {
+        if is_root {
+            // Listing the root of an empty store returns `[]` rather than 404.
+            json::list(rows).map(json::body_response)
+        } else {
+            list_or_not_found(rows, json::list)
+        }
+    };
+    get.respond(result, encode).await
+}
+
+/// Responds with the entries whose prefix is in the path.
+async fn list_entries(get: &Get) -> ApiResult<Response> {
+    let request = KeyRequest { key: get.tail.as_str().into(), ..KeyRequest::default() };
+    let result = get.read::<kv::List>(&request).await?;
+
+    let app = Arc::clone(&get.app);
+    let encode = move |rows: RowIter<'_, kv::List>| {
+        list_or_not_found(rows, |rows| json::record_list(rows, &app.key_list_bytes))
+    };
+    get.respond(result, encode).await
+}
+
+/// Responds with the entry whose key is in the path, or with only its value for `?raw`.
+async fn read_entry(get: &Get) -> ApiResult<Response> {
+    let key = get.required_tail("key name")?;
+    let request = KeyRequest { key: key.into(), ..KeyRequest::default() };
+    let result = get.read::<kv::Get>(&request).await?;
+
+    let is_raw = get.query.has("raw");
+    let encode = move |rows: RowIter<'_, kv::Get>| {
+        if is_raw {
+            Ok(raw_response(rows))
+        } else {
+            let no_size_hint = AtomicUsize::new(0);
+            list_or_not_found(rows, |rows| json::record_list(rows, &no_size_hint))
+        }
+    };
+    get.respond(result, encode).await
+}
+
+/// Responds with the rows as a JSON list, or with 404 if there are none.
+fn list_or_not_found<I: Iterator>(
     rows: I,
-    may_be_empty: bool,
     encode: impl FnOnce(Peekable<I>) -> serde_json::Result<Vec<u8>>,
 ) -> serde_json::Result<Response> {
     let mut rows = rows.peekable();
     // Consul returns 404 rather than an empty list.
-    if rows.peek().is_none() && !may_be_empty {
+    if rows.peek().is_none() {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
     encode(rows).map(json::body_response)
@@ -128,7 +155,8 @@ fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {
 /// 400: the key or a parameter is invalid. 413: the value is too large. 429: the store is full.
 /// 500: the session of `acquire` does not exist, or there is no leader.
 async fn write(call: Call, RawBody(value): RawBody) -> ApiResult<Response> {
-    let (query, key) = (&call.query, &call.tail);
+    let query = &call.query;
+    let key = &call.tail;
     let conditions = [("acquire", Verb::Lock), ("cas", Verb::Cas), ("release", Verb::Unlock)];
     let verb = select_verb(query, &conditions)?.unwrap_or(Verb::Set);
     let session = query.get("acquire").or_else(|| query.get("release"));
@@ -141,6 +169,7 @@ async fn write(call: Call, RawBody(value): RawBody) -> ApiResult<Response> {
         ..KeyRecord::default()
     };
     let succeeded = apply(&call, verb, entry).await?;
+
     // A bare `false` does not say whether another session holds the lock or a lock-delay is in
     // effect. In the second case, the response gets a header with the remaining delay.
     if verb == Verb::Lock && !succeeded {
@@ -167,13 +196,16 @@ async fn write(call: Call, RawBody(value): RawBody) -> ApiResult<Response> {
 /// 400: the key or a parameter is invalid. 500: there is no leader.
 async fn delete(call: Call) -> ApiResult<Json<bool>> {
     let query = &call.query;
-    let conditions = [("cas", Verb::DeleteCas), ("recurse", Verb::DeleteTree)];
     // Other flags are true whenever they are present, but `?recurse=false` must not delete a whole
     // tree.
     let recurse_disabled = query.get("recurse").and_then(parse_bool) == Some(false);
-    // If `recurse` is disabled, only the first condition (`cas`) is considered.
-    let verb = select_verb(query, &conditions[..if recurse_disabled { 1 } else { 2 }])?;
-    let verb = verb.unwrap_or(Verb::Delete);
+    let choices: &[(&str, Verb)] = if recurse_disabled {
+        &[("cas", Verb::DeleteCas)]
+    } else {
+        &[("cas", Verb::DeleteCas), ("recurse", Verb::DeleteTree)]
+    };
+    let verb = select_verb(query, choices)?.unwrap_or(Verb::Delete);
+
     let entry = KeyRecord {
         key: call.tail.as_str().into(),
         modify_index: query.number("cas")?,
@@ -188,10 +220,12 @@ async fn apply(call: &Call, verb: Verb, entry: KeyRecord<'_>) -> ApiResult<bool>
     if entry.key.is_empty() && verb != Verb::DeleteTree {
         return Err(ApiError::bad_request("Missing key name"));
     }
-    let name = <&str>::from(verb).into();
-    let method = Apply::new(ApplyRequest { entry, verb: name })?;
+
+    let verb_name: &str = verb.into();
+    let method = Apply::new(ApplyRequest { entry, verb: verb_name.into() })?;
+    let condition_held = call.write(method).await?;
     // A write without a condition always reports `true`.
-    Ok(call.write(method).await? || !verb.has_condition())
+    Ok(condition_held || !verb.has_condition())
 }
 
 /// Returns the verb whose parameter is in the query. Fails if the query has more than one of the

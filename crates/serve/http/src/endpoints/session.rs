@@ -49,10 +49,16 @@ pub(crate) struct SessionBody {
 
 impl ApiBody for SessionBody {
     const DIALECT: Dialect = Dialect::LenientBody;
-    const READER: fn(&mut Fields<'_>) -> Self = |fields| {
+    const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
+}
+
+impl SessionBody {
+    fn from_fields(fields: &mut Fields<'_>) -> Self {
         discard_common_fields(fields);
-        // A session that was read has these. The response has the ID of the new one.
+        // A client may send back a session that it has read, which has these fields. The new
+        // session gets its own ID.
         fields.skip(&["ID", "ExpiresIn"]);
+
         let checks: Option<Vec<_>> = fields.get("Checks");
         // By default a session depends on `serfHealth`. An empty list in the legacy `Checks` field
         // turns that default off.
@@ -61,40 +67,44 @@ impl ApiBody for SessionBody {
         } else {
             vec![SERF_HEALTH.into()]
         };
-        let service_check = |field: &mut Field<'_>| {
-            field.object(|fields| {
-                discard_common_fields(fields);
-                ServiceCheck { id: fields.get("ID"), ..ServiceCheck::default() }
-            })
-        };
+
         let name = fields.get("Name");
-        let delay = fields.get_with("LockDelay", lock_delay);
+        let delay = fields.get_with("LockDelay", lock_delay).unwrap_or(DEFAULT_LOCK_DELAY);
         let session = SessionRecord {
             name,
-            lock_delay: nanoseconds(delay.or(Some(DEFAULT_LOCK_DELAY))),
+            lock_delay: nanoseconds(Some(delay)),
             behavior: fields.get("Behavior"),
             ttl: fields.get("TTL"),
             node_checks: fields.get::<Option<_>>("NodeChecks").or(Some(default_checks)),
             service_checks: fields
-                .get_with("ServiceChecks", |all| all.list(service_check).map(Some)),
+                .get_with("ServiceChecks", |field| field.list(service_check).map(Some)),
             checks,
             ..SessionRecord::default()
         };
         let node = fields.get("Node");
         Self { node, session }
-    };
+    }
+}
+
+/// Reads one item of `ServiceChecks`.
+fn service_check(field: &mut Field<'_>) -> Option<ServiceCheck<'static>> {
+    field.object(|fields| {
+        discard_common_fields(fields);
+        ServiceCheck { id: fields.get("ID"), ..ServiceCheck::default() }
+    })
 }
 
 #[expect(clippy::option_option, reason = "every field reader returns the outer Option")]
 fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
-    match &field.node.value {
-        // As in Consul, a small number means seconds, because a lock-delay of less than a
-        // microsecond would be useless.
-        Value::Number(number) if number.as_u64().is_some_and(|it| it < SECONDS_THRESHOLD) => {
-            Some(number.as_u64().map(Duration::from_secs))
-        }
-        _ => field.get(),
+    // As in Consul, a small number means seconds, because a lock-delay of less than a microsecond
+    // would be useless.
+    if let Value::Number(number) = &field.node.value
+        && let Some(seconds) = number.as_u64()
+        && seconds < SECONDS_THRESHOLD
+    {
+        return Some(Some(Duration::from_secs(seconds)));
     }
+    field.get()
 }
 
 /// Parses a session creation body. The body may be empty, and `null` for `Checks` or `NodeChecks`
@@ -102,15 +112,17 @@ fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
 fn read_session(call: &Call, bytes: &[u8]) -> ApiResult<SessionBody> {
     let is_empty = bytes.trim_ascii().is_empty();
     let mut body = document::json::parse_body(if is_empty { b"{}" } else { bytes })?;
+
     // `SessionBody::READER` treats `null` as a missing field, which would bring back the default
     // `serfHealth` check.
     if let Value::Object(entries) = &mut body.value {
-        for entry in entries.iter_mut().filter(|it| it.node.value == Value::Null) {
+        for entry in entries.iter_mut().filter(|entry| entry.node.value == Value::Null) {
             if matches!(&*entry.key.to_ascii_lowercase(), "checks" | "nodechecks") {
                 entry.node.value = Value::List(Vec::new());
             }
         }
     }
+
     let (session, ignored) = read_body(body)?;
     let log = &call.app.rejection_log;
     log.log_ignored_field(call.uri.path(), call.caller, ignored);
@@ -132,16 +144,18 @@ fn read_session(call: &Call, bytes: &[u8]) -> ApiResult<SessionBody> {
 /// 400: a field is invalid, the node or a check does not exist, or a check is critical. 429: there
 /// are too many sessions. 500: the `TTL` is out of range, or there is no leader.
 async fn create(call: Call, RawBody(body): RawBody) -> ApiResult<Json<serde_json::Value>> {
-    let (app, context) = (&call.app, &call.context);
+    let app = &call.app;
+    let context = &call.context;
     let SessionBody { node, mut session } = read_session(&call, &body)?;
     session.node = match node {
         Some(node) => node,
         None if app.api.is_remote(context) => healthy_server(app, context).await?.into(),
         None => app.local.node_name().to_string().into(),
     };
-    let verb = "create".into();
-    let method = Apply::new(ApplyRequest { verb, session })?;
-    Ok(Json(json!({"ID": call.write(method).await?})))
+
+    let method = Apply::new(ApplyRequest { verb: "create".into(), session })?;
+    let id = call.write(method).await?;
+    Ok(Json(json!({"ID": id})))
 }
 
 /// Returns the name of a healthy server in a remote datacenter, where this agent's node is unknown.
@@ -173,8 +187,7 @@ async fn healthy_server(app: &SharedApp, context: &RequestContext) -> ApiResult<
 async fn destroy(call: Call) -> ApiResult<Json<bool>> {
     let session =
         SessionRecord { id: call.required_tail("session")?.into(), ..SessionRecord::default() };
-    let verb = "destroy".into();
-    let method = Apply::new(ApplyRequest { verb, session })?;
+    let method = Apply::new(ApplyRequest { verb: "destroy".into(), session })?;
     call.write(method).await?;
     Ok(Json(true))
 }
@@ -188,13 +201,15 @@ async fn destroy(call: Call) -> ApiResult<Json<bool>> {
 async fn renew(call: Call) -> ApiResult<Response> {
     let id = call.required_tail("session")?;
     let method = Renew::new(SessionRequest::new(id))?;
-    let reply = call.write(method).await?;
-    let reply: RenewReply<'_> = reply.decode().map_err(MethodError::from)?;
+    let encoded = call.write(method).await?;
+    let reply: RenewReply<'_> = encoded.decode().map_err(MethodError::from)?;
+
     // An empty reply means the session is gone. Clients rely on the 404 to learn that.
-    let Some(sessions) = reply.sessions.filter(|it| !it.is_empty()) else {
+    let sessions = reply.sessions.unwrap_or_default();
+    if sessions.is_empty() {
         let text = format!("Session id '{}' not found", escape_truncated(id));
         return Err(ApiError::not_found(text));
-    };
+    }
     Ok(Json(sessions).into_response())
 }
 
@@ -226,14 +241,15 @@ async fn list(get: Get) -> ApiResult<Response> {
     let get = get.without_consistency_header();
     let request = SessionRequest::default();
     let result = get.read::<session::List>(&request).await?;
-    let mut time_left = HashMap::new();
-    if get.context.consistency != Consistency::Stale {
-        let api = &get.app.api;
+
+    let time_left = if get.context.consistency == Consistency::Stale {
+        HashMap::new()
+    } else {
         // With an empty string as the KV key, this returns the remaining TTL of each session, by
         // session ID.
-        let session_ttls = api.remaining_lock_delay_or_session_ttls(&get.context, "");
-        time_left = session_ttls.await;
-    }
+        get.app.api.remaining_lock_delay_or_session_ttls(&get.context, "").await
+    };
+
     let encode = move |rows: RowIter<'_, session::List>| {
         let rows = rows.map(|row| SessionRecord {
             expires_in: nanoseconds(time_left.get(&*row.id).copied()),

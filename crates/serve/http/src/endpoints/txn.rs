@@ -64,17 +64,20 @@ fn read_operations(call: &Call, bytes: &[u8]) -> Result<TxnBody, Problem> {
 /// 413: the body or a value is too large, or there are too many operations. 429: the store is full.
 /// 500: there is no leader.
 async fn transact(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
-    let (app, context) = (&call.app, &call.context);
+    let app = &call.app;
+    let context = &call.context;
     let TxnBody(operations) = read_operations(&call, &body).map_err(|problem| {
         let message = problem.to_http_message();
         ApiError::bad_request(format!("Failed to parse body: {message}"))
     })?;
+
     // The server also validates the value sizes. But a client agent could not distinguish the
     // server's rejection from other errors, and so could not respond with 413.
-    for operation in operations.iter().filter_map(|it| it.key.as_ref()) {
-        let entry = &operation.entry;
+    for key_operation in operations.iter().filter_map(|operation| operation.key.as_ref()) {
+        let entry = &key_operation.entry;
         validate_size(&entry.key, &entry.value.0, app.api.limits())?;
     }
+
     let writes = operations.iter().any(TxnOperation::writes);
     let mut request = TxnRequest { operations, ..TxnRequest::default() };
     // A read-only transaction is also sent with `call.write`, so its consistency level has to be
@@ -86,6 +89,7 @@ async fn transact(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
         request.options.require_consistent = context.consistency == Consistency::Consistent;
         call.write(ReadOnly::new(request)?).await?
     };
+
     // The reply is still encoded, so estimate its row count from its size.
     let rows = reply.0.len().div_ceil(TYPICAL_ROW_BYTES);
     // The transaction has already run. The encode limiter may reject the response if too many large
@@ -113,20 +117,12 @@ struct ReadReply<'a> {
 /// contains a write operation.
 fn respond(reply: &Encoded, writes: bool) -> ApiResult<Response> {
     let reply: TxnReply<'_> = reply.decode().map_err(MethodError::from)?;
-    let mut response;
-    if writes {
-        response = json::body_response(json::to_vec(&reply)?);
+    let mut response = if writes {
+        json::body_response(json::to_vec(&reply)?)
     } else {
-        response = json::body_response(json::to_vec(&ReadReply {
-            reply: &reply,
-            index: 1,
-            last_contact: reply.last_contact,
-            known_leader: reply.known_leader,
-            consistency_level: "",
-        })?);
-        let last_contact = Duration::from_nanos(reply.last_contact.unsigned_abs());
-        reply::set_freshness_headers(response.headers_mut(), reply.known_leader, last_contact);
-    }
+        read_only_response(&reply)?
+    };
+
     if reply.errors.is_some_and(|errors| !errors.is_empty()) {
         *response.status_mut() = StatusCode::CONFLICT;
     } else {
@@ -140,5 +136,20 @@ fn respond(reply: &Encoded, writes: bool) -> ApiResult<Response> {
             OverBudget(|reason| results_unavailable(false, reason).into())
         });
     }
+    Ok(response)
+}
+
+/// Builds the response to a read-only transaction, with the freshness in both body and headers.
+fn read_only_response(reply: &TxnReply<'_>) -> ApiResult<Response> {
+    let body = json::to_vec(&ReadReply {
+        reply,
+        index: 1,
+        last_contact: reply.last_contact,
+        known_leader: reply.known_leader,
+        consistency_level: "",
+    })?;
+    let mut response = json::body_response(body);
+    let last_contact = Duration::from_nanos(reply.last_contact.unsigned_abs());
+    reply::set_freshness_headers(response.headers_mut(), reply.known_leader, last_contact);
     Ok(response)
 }

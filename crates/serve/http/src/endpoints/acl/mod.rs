@@ -30,6 +30,8 @@ use crate::request_body::{ApiBody, RawBody};
 use crate::routes::Routes;
 
 const POST: &str = "OPTIONS,POST";
+/// Maximum number of items in a request to `/v1/internal/acl/authorize`.
+const MAX_AUTHORIZE_ITEMS: usize = 64;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -99,10 +101,14 @@ async fn bootstrap(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
         #[serde(flatten)]
         token: &'a Token,
     }
-    let body = (!body.trim_ascii().is_empty()).then(|| decode_body(&body)).transpose()?;
-    let secret = body.map(|BootstrapBody(secret)| secret).unwrap_or_default();
-    let token = &write(&call, Bootstrap(secret)).await?;
-    Ok(Json(WithId { id: &token.secret, token }).into_response())
+
+    let secret = if body.trim_ascii().is_empty() {
+        String::new()
+    } else {
+        decode_body::<BootstrapBody>(&body)?.0
+    };
+    let token = write(&call, Bootstrap(secret)).await?;
+    Ok(Json(WithId { id: &token.secret, token: &token }).into_response())
 }
 
 /// `POST /v1/acl/login?dc`: Exchanges a JWT for a token.
@@ -128,7 +134,7 @@ async fn login(
 /// # Errors
 /// 403: the token does not exist, or does not come from a login.
 async fn logout(mut call: Call) -> ApiResult<Json<bool>> {
-    // The agent's default token is not the caller's to delete.
+    // The caller must not be able to delete the agent's default token.
     call.context.token = call.own_token.clone();
     write(&call, Logout).await.map(|_| Json(true))
 }
@@ -155,10 +161,10 @@ async fn replication(call: Call) -> ApiResult<Json<ReplicationStatus>> {
 async fn explain(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let text = call.query.get("permission").unwrap_or_default();
     let (resource, access) = text.split_once(':').unwrap_or((text, ""));
-    let permission = Permission {
-        is_tree: call.query.has("prefix"),
-        ..parse_permission(resource, access, call.query.get("name").unwrap_or_default())?
-    };
+    let name = call.query.get("name").unwrap_or_default();
+    let mut permission = parse_permission(resource, access, name)?;
+    permission.is_tree = call.query.has("prefix");
+
     let permissions = call.authorize(&[]).await?;
     let rule = permissions.deciding_rule(permission);
     let explanation = json!({
@@ -182,26 +188,53 @@ async fn explain(LocalCall(call): LocalCall) -> ApiResult<Response> {
 /// # Errors
 /// 400: an item is invalid, or there are too many. 403: the token does not exist.
 async fn authorize(LocalCall(call): LocalCall, RawBody(body): RawBody) -> ApiResult<Response> {
-    const MAX_ITEMS: usize = 64;
-    let node = document::json::parse_body(&body)?.nest_under("Items");
-    let item = |fields: &mut Fields<'_>| {
-        ["Resource", "Access", "Segment"].map(|it| fields.get::<String>(it))
-    };
-    let read = document::read(node, Dialect::LenientBody, |it| {
-        it.get_with("Items", |all| all.list(|it| it.object(item)))
-    });
-    let (items, _) = read.map_err(|mut problems| problems.remove(0))?;
-    if items.len() > MAX_ITEMS {
+    let items = decode_authorize_items(&body)?;
+    if items.len() > MAX_AUTHORIZE_ITEMS {
         return Err(ApiError::bad_request(format!(
-            "Refusing to process more than {MAX_ITEMS} authorizations at once"
+            "Refusing to process more than {MAX_AUTHORIZE_ITEMS} authorizations at once"
         )));
     }
+
     let permissions = call.authorize(&[]).await?;
-    let answers = items.iter().map(|[resource, access, name]| {
-        let is_allowed = permissions.would_allow(parse_permission(resource, access, name)?);
-        Ok(json!({"Resource": resource, "Segment": name, "Access": access, "Allow": is_allowed}))
+    let mut results = Vec::new();
+    for item in &items {
+        let permission = parse_permission(&item.resource, &item.access, &item.name)?;
+        results.push(json!({
+            "Resource": item.resource,
+            "Segment": item.name,
+            "Access": item.access,
+            "Allow": permissions.would_allow(permission),
+        }));
+    }
+    Ok(Json(results).into_response())
+}
+
+/// One permission in the body of a request to `/v1/internal/acl/authorize`, not yet validated.
+struct AuthorizeItem {
+    resource: String,
+    access: String,
+    name: String,
+}
+
+impl AuthorizeItem {
+    fn from_fields(fields: &mut Fields<'_>) -> Self {
+        Self {
+            resource: fields.get("Resource"),
+            access: fields.get("Access"),
+            name: fields.get("Segment"),
+        }
+    }
+}
+
+fn decode_authorize_items(body: &[u8]) -> ApiResult<Vec<AuthorizeItem>> {
+    // The body is a list, but `document::read` can only read an object.
+    let node = document::json::parse_body(body)?.nest_under("Items");
+    let decoded = document::read(node, Dialect::LenientBody, |fields| {
+        fields.get_with("Items", |items| items.list(|item| item.object(AuthorizeItem::from_fields)))
     });
-    Ok(Json(answers.collect::<ApiResult<Vec<_>>>()?).into_response())
+    // Only the first error is reported.
+    let (items, _) = decoded.map_err(|mut problems| problems.remove(0))?;
+    Ok(items)
 }
 
 fn parse_permission<'a>(resource: &str, access: &str, name: &'a str) -> ApiResult<Permission<'a>> {
@@ -234,8 +267,9 @@ async fn reset_findings(call: Call) -> ApiResult<Json<bool>> {
 /// Answer: map of object.
 async fn templates(LocalCall(call): LocalCall) -> ApiResult<Response> {
     call.authorize(&[Resource::Acl.read("")]).await?;
-    let all: BTreeMap<_, _> = template::ALL.iter().map(|it| (it.name, describe(it))).collect();
-    Ok(Json(all).into_response())
+    let by_name: BTreeMap<_, _> =
+        template::ALL.iter().map(|template| (template.name, describe(template))).collect();
+    Ok(Json(by_name).into_response())
 }
 
 /// `GET /v1/acl/templated-policy/name/:name`: Returns one templated policy.
@@ -263,10 +297,11 @@ async fn preview(
 ) -> ApiResult<Json<Policy>> {
     call.authorize(&[Resource::Acl.read("")]).await?;
     let template = Template::find(&call.tail).map_err(ApiError::bad_request)?;
+    let rules = template.render(&variables.name).map_err(ApiError::bad_request)?;
     Ok(Json(Policy {
         name: template.name.to_owned(),
         description: template.description.to_owned(),
-        rules: Some(template.render(&variables.name).map_err(ApiError::bad_request)?),
+        rules: Some(rules),
         ..Policy::default()
     }))
 }
@@ -296,11 +331,15 @@ async fn set_agent_token(
     ApiJson(body): ApiJson<AgentTokenBody>,
 ) -> ApiResult<()> {
     call.authorize_agent(Access::Write).await?;
-    let unknown =
-        |_| ApiError::not_found(format!("Token {} is unknown", quote_truncated(&call.tail)));
-    let kind: TokenKind = call.tail.parse().map_err(unknown)?;
+    let Ok(kind) = call.tail.parse::<TokenKind>() else {
+        let text = format!("Token {} is unknown", quote_truncated(&call.tail));
+        return Err(ApiError::not_found(text));
+    };
+
+    let AgentTokenBody(token) = body;
     let access = call.app.api.access().clone();
-    let stored = run_blocking(move || access.tokens.set(kind, body.0)).await?;
+    // Setting a token may write it to disk.
+    let stored = run_blocking(move || access.tokens.set(kind, token)).await?;
     stored.map_err(|error| ApiError::internal(error.to_string()))?;
     tracing::info!("the agent's {kind} token was changed");
     Ok(())

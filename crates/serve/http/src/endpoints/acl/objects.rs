@@ -24,7 +24,7 @@ use crate::routes::Routes;
 
 /// Adds this group's routes.
 pub(super) fn routes(routes: Routes) -> Routes {
-    const ONE: &str = "OPTIONS,GET,PUT,DELETE";
+    const OBJECT_METHODS: &str = "OPTIONS,GET,PUT,DELETE";
     routes
         .read("/v1/acl/tokens", tokens)
         .write("/v1/acl/token", set::<Token>)
@@ -32,7 +32,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .methods_prefix(
             "/v1/acl/token/",
             get(token).put(set_or_clone_token).delete(delete::<Token>),
-            ONE,
+            OBJECT_METHODS,
         )
         .read("/v1/acl/policies", policies)
         .write("/v1/acl/policy", set::<Policy>)
@@ -40,25 +40,29 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .methods_prefix(
             "/v1/acl/policy/",
             get(policy).put(set::<Policy>).delete(delete::<Policy>),
-            ONE,
+            OBJECT_METHODS,
         )
         .read("/v1/acl/roles", roles)
         .write("/v1/acl/role", set::<Role>)
         .read_prefix("/v1/acl/role/name/", role_by_name)
-        .methods_prefix("/v1/acl/role/", get(role).put(set::<Role>).delete(delete::<Role>), ONE)
+        .methods_prefix(
+            "/v1/acl/role/",
+            get(role).put(set::<Role>).delete(delete::<Role>),
+            OBJECT_METHODS,
+        )
         .read("/v1/acl/auth-methods", auth_methods)
         .write("/v1/acl/auth-method", set::<AuthMethod>)
         .methods_prefix(
             "/v1/acl/auth-method/",
             get(auth_method).put(set::<AuthMethod>).delete(delete::<AuthMethod>),
-            ONE,
+            OBJECT_METHODS,
         )
         .read("/v1/acl/binding-rules", binding_rules)
         .write("/v1/acl/binding-rule", set::<BindingRule>)
         .methods_prefix(
             "/v1/acl/binding-rule/",
             get(binding_rule).put(set::<BindingRule>).delete(delete::<BindingRule>),
-            ONE,
+            OBJECT_METHODS,
         )
 }
 
@@ -83,15 +87,15 @@ impl<T: Object> ApiBody for ObjectBody<T> {
 /// 400: more than one of these parameters is set.
 async fn tokens(get: Get) -> ApiResult<Response> {
     let filters = ["policy", "role", "authmethod", "servicename"];
-    let is_set = |name: &&'static str| !get.query.get(name).unwrap_or_default().is_empty();
-    if filters.into_iter().filter(is_set).count() > 1 {
+    let filter_count = filters.iter().filter_map(|name| get.query.get_non_empty(name)).count();
+    if filter_count > 1 {
         // Clients match on the start of this message.
         return Err(ApiError::bad_request(format!(
             "can only filter by one of {}",
             filters.join(", ")
         )));
     }
-    list::<Token>(&get).await
+    serve_list::<Token>(&get).await
 }
 
 /// `GET /v1/acl/token/self`: Returns the caller's own token, which needs no permission.
@@ -103,7 +107,7 @@ async fn tokens(get: Get) -> ApiResult<Response> {
 async fn own_token(get: Get) -> ApiResult<Response> {
     // The agent's default token must not be handed to every caller.
     let secret = get.own_token.as_ref().ok_or(MethodError::from(AccessDenied::NoSuchToken))?;
-    one::<Token>(&get, &ObjectRequest::for_secret(secret)).await
+    serve_one::<Token>(&get, &ObjectRequest::for_secret(secret)).await
 }
 
 /// `GET /v1/acl/token/:id`: Returns a token by its accessor ID.
@@ -114,21 +118,26 @@ async fn own_token(get: Get) -> ApiResult<Response> {
 ///
 /// # Errors
 /// 403: the token does not exist.
-async fn token(get: Get) -> ApiResult<Response> {
+async fn token(mut get: Get) -> ApiResult<Response> {
     let request = ObjectRequest::for_id(Kind::Token, get.required_tail("token accessor ID")?);
     if !get.query.flag("expanded")? {
-        return one::<Token>(&get, &request).await;
+        return serve_one::<Token>(&get, &request).await;
     }
-    let (token, meta) = find::<Token>(&get, &request).await?;
+
+    let (token, meta) = read_one::<Token>(&get, &request).await?;
     // Only the first read may block.
-    let mut get = get;
     get.context.index = None;
-    let roles = batch::<Role>(&get, token.roles.iter().map(|it| it.id.clone()).collect()).await?;
-    let policies = batch::<Policy>(&get, token.policy_ids(&roles)).await?;
-    let (api, mut expanded) = (&get.app.api, serde_json::to_value(&token)?);
+    let role_ids = token.roles.iter().map(|link| link.id.clone()).collect();
+    let roles = read_batch::<Role>(&get, role_ids).await?;
+    let linked_policies = read_batch::<Policy>(&get, token.policy_ids(&roles)).await?;
+
+    let api = &get.app.api;
+    let mut expanded = serde_json::to_value(&token)?;
     let datacenter = get.context.datacenter.as_ref().unwrap_or(api.datacenter());
-    let policies = token.effective_policies(&roles, &policies, datacenter.as_str());
-    expanded["ExpandedPolicies"] = json!(policies.map_err(ApiError::internal)?);
+    let policies = token
+        .effective_policies(&roles, &linked_policies, datacenter.as_str())
+        .map_err(ApiError::internal)?;
+    expanded["ExpandedPolicies"] = json!(policies);
     expanded["ExpandedRoles"] = json!(roles);
     expanded["AgentACLDefaultPolicy"] = api.access().config.default_policy.to_string().into();
     expanded["AgentACLDownPolicy"] = api.access().config.down_policy.to_string().into();
@@ -152,7 +161,7 @@ async fn set_or_clone_token(
     let Some(accessor) = call.tail.strip_suffix("/clone").map(str::to_owned) else {
         return set(call, body).await;
     };
-    let Token { name, description, .. } = body.0.0;
+    let ApiJson(ObjectBody(Token { name, description, .. })) = body;
     write(&call, CloneToken { accessor, name, description }).await.map(Json)
 }
 
@@ -160,7 +169,7 @@ async fn set_or_clone_token(
 ///
 /// Answer: list of `Policy`.
 async fn policies(get: Get) -> ApiResult<Response> {
-    list::<Policy>(&get).await
+    serve_list::<Policy>(&get).await
 }
 
 /// `GET /v1/acl/policy/:id`: Returns a policy.
@@ -170,7 +179,7 @@ async fn policies(get: Get) -> ApiResult<Response> {
 /// # Errors
 /// 404: the policy does not exist.
 async fn policy(get: Get) -> ApiResult<Response> {
-    by_id::<Policy>(&get).await
+    serve_by_id::<Policy>(&get).await
 }
 
 /// `GET /v1/acl/policy/name/:name`: Returns a policy by its name.
@@ -181,7 +190,7 @@ async fn policy(get: Get) -> ApiResult<Response> {
 /// 404: the policy does not exist.
 async fn policy_by_name(get: Get) -> ApiResult<Response> {
     let policy_name = get.required_tail("policy name")?.to_owned();
-    one::<Policy>(&get, &ObjectRequest { policy_name, ..ObjectRequest::default() }).await
+    serve_one::<Policy>(&get, &ObjectRequest { policy_name, ..ObjectRequest::default() }).await
 }
 
 /// `GET /v1/acl/roles`: Lists the roles.
@@ -190,7 +199,7 @@ async fn policy_by_name(get: Get) -> ApiResult<Response> {
 ///
 /// Answer: list of `Role`.
 async fn roles(get: Get) -> ApiResult<Response> {
-    list::<Role>(&get).await
+    serve_list::<Role>(&get).await
 }
 
 /// `GET /v1/acl/role/:id`: Returns a role.
@@ -200,7 +209,7 @@ async fn roles(get: Get) -> ApiResult<Response> {
 /// # Errors
 /// 404: the role does not exist.
 async fn role(get: Get) -> ApiResult<Response> {
-    by_id::<Role>(&get).await
+    serve_by_id::<Role>(&get).await
 }
 
 /// `GET /v1/acl/role/name/:name`: Returns a role by its name.
@@ -211,14 +220,14 @@ async fn role(get: Get) -> ApiResult<Response> {
 /// 404: the role does not exist.
 async fn role_by_name(get: Get) -> ApiResult<Response> {
     let role_name = get.required_tail("role name")?.to_owned();
-    one::<Role>(&get, &ObjectRequest { role_name, ..ObjectRequest::default() }).await
+    serve_one::<Role>(&get, &ObjectRequest { role_name, ..ObjectRequest::default() }).await
 }
 
 /// `GET /v1/acl/auth-methods`: Lists the auth methods, without their configuration.
 ///
 /// Answer: list of `AuthMethod`.
 async fn auth_methods(get: Get) -> ApiResult<Response> {
-    list::<AuthMethod>(&get).await
+    serve_list::<AuthMethod>(&get).await
 }
 
 /// `GET /v1/acl/auth-method/:name`: Returns an auth method.
@@ -228,7 +237,7 @@ async fn auth_methods(get: Get) -> ApiResult<Response> {
 /// # Errors
 /// 404: the auth method does not exist.
 async fn auth_method(get: Get) -> ApiResult<Response> {
-    by_id::<AuthMethod>(&get).await
+    serve_by_id::<AuthMethod>(&get).await
 }
 
 /// `GET /v1/acl/binding-rules`: Lists the binding rules.
@@ -237,7 +246,7 @@ async fn auth_method(get: Get) -> ApiResult<Response> {
 ///
 /// Answer: list of `BindingRule`.
 async fn binding_rules(get: Get) -> ApiResult<Response> {
-    list::<BindingRule>(&get).await
+    serve_list::<BindingRule>(&get).await
 }
 
 /// `GET /v1/acl/binding-rule/:id`: Returns a binding rule.
@@ -247,7 +256,7 @@ async fn binding_rules(get: Get) -> ApiResult<Response> {
 /// # Errors
 /// 404: the binding rule does not exist.
 async fn binding_rule(get: Get) -> ApiResult<Response> {
-    by_id::<BindingRule>(&get).await
+    serve_by_id::<BindingRule>(&get).await
 }
 
 // `PUT /v1/acl/token?dc`: Creates a token.
@@ -291,20 +300,25 @@ async fn set<T: Methods>(
     call: Call,
     ApiJson(ObjectBody(mut object)): ApiJson<ObjectBody<T>>,
 ) -> ApiResult<Json<T>> {
-    let (kind, is_new) = (T::KIND, call.tail.is_empty());
-    // A token may bring its own accessor ID, and an auth method's ID is its name.
-    if is_new && !object.id().is_empty() && !matches!(kind, Kind::Token | Kind::AuthMethod) {
-        return Err(ApiError::bad_request(format!(
-            "Invalid {kind:?}: Cannot specify the ID when creating"
-        )));
-    } else if !is_new && object.id().is_empty() {
+    let kind = T::KIND;
+    let is_creation = call.tail.is_empty();
+    if is_creation {
+        // A token may bring its own accessor ID, and an auth method's ID is its name.
+        let may_have_id = matches!(kind, Kind::Token | Kind::AuthMethod);
+        if !object.id().is_empty() && !may_have_id {
+            return Err(ApiError::bad_request(format!(
+                "Invalid {kind:?}: Cannot specify the ID when creating"
+            )));
+        }
+    } else if object.id().is_empty() {
         object.set_id(call.tail.clone());
-    } else if !is_new && !object.id().eq_ignore_ascii_case(&call.tail) {
+    } else if !object.id().eq_ignore_ascii_case(&call.tail) {
         return Err(ApiError::bad_request(format!(
             "Invalid {kind:?}: the IDs in the path and in the body differ"
         )));
     }
-    let is_new = is_new && kind == Kind::Token;
+
+    let is_new = is_creation && kind == Kind::Token;
     write(&call, Set { object, is_new }).await.map(Json)
 }
 
@@ -329,7 +343,7 @@ async fn delete<T: Methods>(call: Call) -> ApiResult<Json<bool>> {
     write(&call, Delete::<T>::new(request)?).await.map(|_| Json(true))
 }
 
-async fn list<T: Methods>(get: &Get) -> ApiResult<Response> {
+async fn serve_list<T: Methods>(get: &Get) -> ApiResult<Response> {
     let parameter = |name| get.query.get(name).unwrap_or_default().to_owned();
     let request = ObjectRequest {
         linked_policy: parameter("policy"),
@@ -343,30 +357,38 @@ async fn list<T: Methods>(get: &Get) -> ApiResult<Response> {
     get.serve::<List<T>>(&request).await
 }
 
-async fn by_id<T: Methods>(get: &Get) -> ApiResult<Response> {
-    one::<T>(get, &ObjectRequest::for_id(T::KIND, get.required_tail("ID")?)).await
+async fn serve_by_id<T: Methods>(get: &Get) -> ApiResult<Response> {
+    let request = ObjectRequest::for_id(T::KIND, get.required_tail("ID")?);
+    serve_one::<T>(get, &request).await
 }
 
-async fn one<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<Response> {
-    let (object, meta) = find::<T>(get, request).await?;
+async fn serve_one<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<Response> {
+    let (object, meta) = read_one::<T>(get, request).await?;
     Ok(get.with_read_headers(Json(object).into_response(), meta))
 }
 
-/// Reads one object. A missing one gets the status and text that it gets from Consul 1.16.
-async fn find<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<(T, ReadMeta)> {
+/// Reads one object, and fails if it does not exist.
+async fn read_one<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<(T, ReadMeta)> {
     let result = get.read::<acl::Get<T>>(request).await?;
     let meta = result.meta;
     let object = result.encode(&get.app.encode_limiter, |mut rows| rows.next()).await?;
-    let missing = || match T::KIND {
+    match object {
+        Some(object) => Ok((object, meta)),
+        None => Err(missing_object_error(T::KIND).with_index_headers()),
+    }
+}
+
+/// Returns the error for a missing object, with the status and text that Consul 1.16 returns.
+fn missing_object_error(kind: Kind) -> ApiError {
+    match kind {
         Kind::Token => ApiError::new(StatusCode::FORBIDDEN, AccessDenied::NoSuchToken.to_string()),
         Kind::Policy => ApiError::not_found("Requested policy does not exist: ACL not found"),
         Kind::Role => ApiError::not_found("Requested role does not exist: ACL not found"),
         _ => ApiError::not_found(""),
-    };
-    Ok((object.ok_or_else(|| missing().with_index_headers())?, meta))
+    }
 }
 
-async fn batch<T: Methods>(get: &Get, ids: Vec<String>) -> ApiResult<Vec<T>> {
+async fn read_batch<T: Methods>(get: &Get, ids: Vec<String>) -> ApiResult<Vec<T>> {
     let result = get.read::<ReadBatch<T, false>>(&ObjectRequest::for_ids(T::KIND, ids)).await?;
     let collect = |rows: RowIter<'_, ReadBatch<T, false>>| rows.collect();
     Ok(result.encode(&get.app.encode_limiter, collect).await?)

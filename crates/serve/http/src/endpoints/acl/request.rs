@@ -5,7 +5,7 @@ use herald_api::Write;
 use crate::error::ApiResult;
 use crate::extract::Call;
 
-/// Executes a write, whose invalid input gets 400 on a client agent too.
+/// Executes a write. Invalid input gets 400 even if a client agent has forwarded the write.
 pub(super) async fn write<M: Write>(call: &Call, method: M) -> ApiResult<M::Reply> {
     let result = call.app.api.write(&call.context, method).await;
     Ok(result.map_err(herald_api::MethodError::restore_invalid)?)
