@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use herald_api::methods::operator::{
     AutopilotChange, AutopilotConfig, GetAutopilot, GetHealth, SetAutopilot,
 };
-use herald_document::{Dialect, Field, Fields};
+use herald_document::{Dialect, Fields};
 
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, decode_body};
@@ -20,9 +20,9 @@ use crate::routes::Routes;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
-    let both = get(configuration).put(set_configuration);
+    let methods = get(configuration).put(set_configuration);
     routes
-        .methods("/v1/operator/autopilot/configuration", both, "OPTIONS,GET,PUT")
+        .methods("/v1/operator/autopilot/configuration", methods, "OPTIONS,GET,PUT")
         .read("/v1/operator/autopilot/health", health)
         .read("/v1/operator/autopilot/state", state)
 }
@@ -80,26 +80,34 @@ async fn health(call: Call) -> ApiResult<Response> {
 /// 500: there is no leader.
 async fn state(call: Call) -> ApiResult<Json<Value>> {
     let health = call.app.api.on_leader(&call.context, GetHealth::default()).await?;
+
     let mut servers = Map::new();
     for server in &health.servers {
+        let role = if server.is_leader {
+            "leader"
+        } else if server.is_voter {
+            "voter"
+        } else {
+            "non-voter"
+        };
         let mut row = json!(server);
         row["NodeStatus"] = row["SerfStatus"].clone();
-        row["Status"] = json!(match (server.is_leader, server.is_voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "non-voter",
-        });
-        (row["NodeType"], row["ReadReplica"], row["Meta"]) =
-            (json!("voter"), json!(false), json!({}));
+        row["Status"] = json!(role);
+        row["NodeType"] = json!("voter");
+        row["ReadReplica"] = json!(false);
+        row["Meta"] = json!({});
         servers.insert(server.id.clone(), row);
     }
-    let voters: Vec<_> = health.servers.iter().filter(|it| it.is_voter).map(|it| &it.id).collect();
+
+    let leader = health.servers.iter().find(|server| server.is_leader);
+    let voters: Vec<_> =
+        health.servers.iter().filter(|server| server.is_voter).map(|server| &server.id).collect();
     Ok(Json(json!({
         "Healthy": health.is_healthy,
         "FailureTolerance": health.failure_tolerance,
         "OptimisticFailureTolerance": health.failure_tolerance,
         "Servers": servers,
-        "Leader": health.servers.iter().find(|it| it.is_leader).map(|it| &it.id),
+        "Leader": leader.map(|server| &server.id),
         "Voters": voters,
     })))
 }
@@ -107,18 +115,14 @@ async fn state(call: Call) -> ApiResult<Json<Value>> {
 impl ApiBody for AutopilotChange {
     const DIALECT: Dialect = Dialect::StrictBody;
     const READER: fn(&mut Fields<'_>) -> Self = |fields| {
-        // Clients send back all that they have read.
+        // Clients send back every field that they have read, including these.
         fields.skip(&["CreateIndex", "ModifyIndex"]);
         Self {
             cleanup_dead_servers: fields.get("CleanupDeadServers"),
-            last_contact_threshold: fields
-                .take("LastContactThreshold")
-                .and_then(|mut field| nanoseconds(&mut field)),
+            last_contact_threshold: nanoseconds(fields, "LastContactThreshold"),
             max_trailing_logs: fields.get("MaxTrailingLogs"),
             min_quorum: fields.get("MinQuorum"),
-            stabilization_time: fields
-                .take("ServerStabilizationTime")
-                .and_then(|mut field| nanoseconds(&mut field)),
+            stabilization_time: nanoseconds(fields, "ServerStabilizationTime"),
             redundancy_zone_tag: fields.get("RedundancyZoneTag"),
             disable_upgrade_migration: fields.get("DisableUpgradeMigration"),
             upgrade_version_tag: fields.get("UpgradeVersionTag"),
@@ -127,6 +131,8 @@ impl ApiBody for AutopilotChange {
     };
 }
 
-fn nanoseconds(field: &mut Field<'_>) -> Option<u64> {
-    field.get::<Duration>()?.as_nanos().try_into().ok()
+/// Reads the duration in the field `name` as a number of nanoseconds.
+fn nanoseconds(fields: &mut Fields<'_>, name: &'static str) -> Option<u64> {
+    let duration = fields.take(name)?.get::<Duration>()?;
+    duration.as_nanos().try_into().ok()
 }

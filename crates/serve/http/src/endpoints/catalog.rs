@@ -70,6 +70,7 @@ async fn apply_registration(
         Failover::from_meta(&service.meta)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
     }
+
     // For this endpoint the datacenter comes from the body, not from `?dc`.
     context.datacenter = datacenter;
     let method = Register::from(registration);
@@ -95,10 +96,12 @@ async fn deregister(
 ) -> ApiResult<Response> {
     let (datacenter, deregistration) = body.validate()?;
     call.context.datacenter = datacenter;
+
     // Look up the owner first, while the entry still exists.
     let owner = live_owner(&call, &deregistration).await;
     let method = Deregister::with_owner(None, deregistration);
     call.write(method).await?;
+
     let mut response = Json(true).into_response();
     if let Some(owner) = owner.and_then(|name| HeaderValue::from_str(name.as_str()).ok()) {
         response.headers_mut().insert(OWNER, owner);
@@ -137,14 +140,20 @@ async fn live_owner(call: &Call, deregistration: &Deregistration) -> Option<Node
     let subset = CatalogSubset::Node(name);
     let state = call.app.api.fetch_catalog(&context, subset).await.ok()?;
     let entry = state.catalog.node(name)?;
+
     let exists = match deregistration {
         Deregistration::Node(_) => true,
         Deregistration::Service(_, id) => entry.instance(id).is_some(),
         Deregistration::Check(_, id) => entry.check(id).is_some(),
     };
+    if !exists {
+        return None;
+    }
+
     // External nodes have no `serfHealth` check, and no agent that could restore the entry.
-    let is_agent_alive = entry.check(&SERF_HEALTH.parse().ok()?)?.check.status == Status::Passing;
-    (exists && is_agent_alive).then(|| entry.node.name.clone())
+    let serf_health = entry.check(&SERF_HEALTH.parse().ok()?)?;
+    let is_agent_alive = serf_health.check.status == Status::Passing;
+    is_agent_alive.then(|| entry.node.name.clone())
 }
 
 /// `GET /v1/catalog/nodes?filter&near&node-meta`: Lists all nodes.
@@ -271,7 +280,9 @@ mod tests {
         let body = r#"{"node":"n","address":"10.0.0.1","datacenter":null,
             "service":{"service":"web","weights":{"passing":3}},
             "check":{"name":"c","serviceid":"web","definition":{"tcp":"x:1","interval":""}}}"#;
+
         let registration = parse_registration(body).unwrap();
+
         let service = registration.service.unwrap();
         assert_eq!(service.id.as_str(), "web");
         assert_eq!(service.weights, Weights { passing: 3, warning: 0 });
@@ -285,11 +296,14 @@ mod tests {
     fn misspelt_field_is_reported_as_unknown_but_unused_consul_fields_are_not() {
         // Returns the unknown field that decoding ignored, if any.
         let skipped = |body: &str| {
-            let decoded = decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes());
-            decoded.unwrap().1
+            let (_, unknown_field) =
+                decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes()).unwrap();
+            unknown_field
         };
+
         let misspelt = r#"{"Node":"n","Service":{"Service":"web","Prot":80}}"#;
         assert_eq!(skipped(misspelt).as_deref(), Some("Service.Prot (did you mean Port?)"));
+
         let consul_fields = r#"{"Node":"n","Partition":"","Service":{"Service":"web","Proxy":{"Mode":""},
             "Connect":{},"CreateIndex":7},"Checks":[{"Name":"c","ServiceTags":[],"Type":"http",
             "Definition":{"HTTP":"http://a/","Body":""}}]}"#;
@@ -299,8 +313,8 @@ mod tests {
     #[test]
     fn service_id_takes_precedence_over_check_id() {
         let body = r#"{"Node":"n","ServiceID":"s","CheckID":"c"}"#;
-        let body = decode_body::<DeregisterRequest<'_>>(body.as_bytes()).unwrap();
-        let (_, deregistration) = body.validate().unwrap();
+        let request = decode_body::<DeregisterRequest<'_>>(body.as_bytes()).unwrap();
+        let (_, deregistration) = request.validate().unwrap();
         assert!(matches!(deregistration, Deregistration::Service(_, _)));
     }
 

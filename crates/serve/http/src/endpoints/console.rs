@@ -90,48 +90,57 @@ async fn catalog_overview(get: Get) -> ApiResult<Response> {
 ///
 /// Answer: `Overview`.
 async fn overview(get: Get) -> ApiResult<Response> {
-    let (app, context) = (&get.app, &get.context);
+    let app = &get.app;
+    let context = &get.context;
     let datacenter = context.datacenter.as_ref().unwrap_or(app.api.datacenter());
     // The argument selects the WAN pool, which is the only pool that contains the servers of a
     // remote datacenter.
-    let members = || app.control.members(app.api.is_remote(context));
-    let respond = |overview: &Overview<'_>, meta| {
-        Ok(get.with_read_headers(json::body_response(json::to_vec(overview)?), meta))
-    };
-    if context.consistency == Consistency::Stale {
-        // Before bootstrap there is no state, not even a stale one, and a read would wait for a
-        // leader.
-        let peers = app.api.lookup::<Peers>(context).await;
-        if peers.map_err(ApiError::from_read)?.is_empty() {
-            // No token can exist yet, so only the default policy can allow this.
-            let acl = &app.api.access().config;
-            if acl.enabled && acl.default_policy == herald_acl::DefaultPolicy::Deny {
-                get.authorize(&[herald_acl::Resource::Operator.read("")]).await?;
-            }
-            let overview = Overview::before_bootstrap(datacenter, &members());
-            return respond(&overview, ReadMeta::NEVER_CONTACTED);
+    let pool_members = || app.control.members(app.api.is_remote(context));
+
+    // Before bootstrap there is no state, not even a stale one, and a read would wait for a leader.
+    if context.consistency == Consistency::Stale && !has_bootstrapped(&get).await? {
+        // No token can exist yet, so only the default policy can allow this.
+        let acl = &app.api.access().config;
+        if acl.enabled && acl.default_policy == herald_acl::DefaultPolicy::Deny {
+            get.authorize(&[herald_acl::Resource::Operator.read("")]).await?;
         }
+        let overview = Overview::before_bootstrap(datacenter, &pool_members());
+        return overview_response(&get, &overview, ReadMeta::NEVER_CONTACTED);
     }
+
     let request = DatacenterRequest::default();
     let result = get.read::<GetOverview>(&request).await?;
     // The result has a single row, the overview. That row borrows from the replicated state, which
     // must not be held during the calls to other servers below. Encoding and decoding the row makes
     // an independent copy.
     let meta = result.meta;
-    let row =
+    let encoding =
         result.encode(&app.encode_limiter, |mut rows| encode(&rows.next().unwrap_or_default()));
-    let row = row.await.map_err(ApiError::from_read)?;
+    let row = encoding.await.map_err(ApiError::from_read)?;
     let mut overview: Overview<'_> = decode(&row).map_err(MethodError::from)?;
+
     // Failover targets and voters are not part of the replicated state, so they are added here.
     app.api.resolve_failover_targets(context, &mut overview.failing_over).await;
-    let members = members();
+    let members = pool_members();
     let voters = console::voters(&app.api, context, &members).await?;
     let failed_members = members.iter().filter(|member| {
         // The WAN pool also contains the servers of other datacenters.
         let tag = member.tags.get("dc");
         tag.is_some_and(|tag| tag == datacenter.as_str()) && member.status == MemberStatus::Failed
     });
-    respond(&overview.with_voters(voters, failed_members.count() as u64), meta)
+    let completed = overview.with_voters(voters, failed_members.count() as u64);
+    overview_response(&get, &completed, meta)
+}
+
+/// Returns whether the requested datacenter has any Raft peers.
+async fn has_bootstrapped(get: &Get) -> ApiResult<bool> {
+    let peers = get.app.api.lookup::<Peers>(&get.context).await.map_err(ApiError::from_read)?;
+    Ok(!peers.is_empty())
+}
+
+fn overview_response(get: &Get, overview: &Overview<'_>, meta: ReadMeta) -> ApiResult<Response> {
+    let body = json::to_vec(overview)?;
+    Ok(get.with_read_headers(json::body_response(body), meta))
 }
 
 /// `GET /v1/internal/ui/overview/services`: Lists each service with the number of its instances

@@ -44,13 +44,12 @@ async fn datacenters(call: LocalCall) -> ApiResult<Json<Vec<DatacenterRecord>>> 
 /// Answer: list of `LocationRecord`.
 async fn nodes(get: Get) -> ApiResult<Response> {
     let get = get.without_consistency_header();
-    let response = if has_segment(&get.query)? {
+    if has_segment(&get.query)? {
         // Run the read anyway, so that the response has an index and blocking queries work.
-        get.serve_with::<ListNodes>(&get.datacenter_request()?, |_| Ok(EMPTY_LIST.into())).await?
+        get.serve_with::<ListNodes>(&get.datacenter_request()?, |_| Ok(EMPTY_LIST.into())).await
     } else {
-        get.serve::<ListNodes>(&get.datacenter_request()?).await?
-    };
-    Ok(response)
+        get.serve::<ListNodes>(&get.datacenter_request()?).await
+    }
 }
 
 /// `GET /v1/coordinate/node/:node`: Returns the network coordinate of a node.
@@ -64,7 +63,9 @@ async fn nodes(get: Get) -> ApiResult<Response> {
 /// 404: the node has no known coordinate.
 async fn node(get: Get) -> ApiResult<Response> {
     let get = get.without_consistency_header();
-    let (request, names_segment) = (get.node_request()?, has_segment(&get.query)?);
+    let request = get.node_request()?;
+    let names_segment = has_segment(&get.query)?;
+
     let result = get.read::<GetNode>(&request).await?;
     let encode = |rows: RowIter<'_, GetNode>| {
         let mut rows = rows.peekable();
@@ -74,6 +75,7 @@ async fn node(get: Get) -> ApiResult<Response> {
         json::list(rows).map(json::body_response)
     };
     let response = get.respond(result, encode).await?;
+
     // As in Consul, this 404 has no index.
     if names_segment || response.status() == StatusCode::NOT_FOUND {
         return Ok(StatusCode::NOT_FOUND.into_response());
@@ -141,18 +143,19 @@ mod tests {
     use herald_store::coordinate::NodeCoordinate;
     use herald_types::Coordinate;
 
-    /// Decodes and validates an update body. The error is the response's status and text.
-    fn parse_update(text: &str) -> Result<NodeCoordinate, (u16, String)> {
-        let to_pair = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
-        let body: CoordinateUpdate<'static> = decode_body(text.as_bytes()).map_err(to_pair)?;
-        let checked = body.validate().map_err(ApiError::from).map_err(to_pair)?;
-        Ok(checked.1)
+    /// Decodes and validates an update body.
+    fn parse_update(text: &str) -> ApiResult<NodeCoordinate> {
+        let body: CoordinateUpdate<'static> = decode_body(text.as_bytes())?;
+        let (_, location) = body.validate()?;
+        Ok(location)
     }
 
     #[test]
     fn accepts_integers_and_requires_only_the_vector() {
-        let location = parse_update(r#"{"node":"N1","Coord":{"Vec":[1,0.5,0,0,0,0,0,-2e-3]}}"#);
-        let location = location.unwrap();
+        let body = r#"{"node":"N1","Coord":{"Vec":[1,0.5,0,0,0,0,0,-2e-3]}}"#;
+
+        let location = parse_update(body).unwrap();
+
         assert_eq!(location.node.as_str(), "N1");
         let vector = [1.0, 0.5, 0.0, 0.0, 0.0, 0.0, 0.0, -0.002];
         // The error, adjustment and height default to zero.
@@ -174,8 +177,9 @@ mod tests {
             (r#"{"Node":"a","Segment":"x","Coord":{}}"#, 400, "Segment"),
             (r#"{"Node":"a","Datacenter":"a.b"}"#, 400, "No path to datacenter"),
         ] {
-            let (found, message) = parse_update(text).unwrap_err();
-            assert_eq!(found, status, "{text}: {message}");
+            let error = parse_update(text).unwrap_err();
+            let message = error.text();
+            assert_eq!(error.status().as_u16(), status, "{text}: {message}");
             assert!(message.contains(part), "{text}: {message}");
         }
     }

@@ -79,12 +79,11 @@ impl<'a> EventResponse<'a> {
 /// stopping; nothing was sent.
 async fn fire(call: Call, RawBody(payload): RawBody) -> ApiResult<Response> {
     let filter = |name| call.query.get(name).unwrap_or_default();
-    let [node, service, tag] = ["node", "service", "tag"].map(filter);
-    let event = Event::new(&call.tail, &payload, node, service, tag)?;
+    let event = Event::new(&call.tail, &payload, filter("node"), filter("service"), filter("tag"))?;
+
     // This agent is not in a remote datacenter's LAN pool, so a server there broadcasts the event.
     if call.app.api.is_remote(&call.context) {
-        let (name, payload) = (call.tail.clone(), event.encode());
-        call.write(EventFire { name, payload }).await?;
+        call.write(EventFire { name: call.tail.clone(), payload: event.encode() }).await?;
     } else {
         let needed = [Resource::Event.write(&call.tail)];
         call.app.api.authorize_change(&call.context, &needed).await?;
@@ -106,25 +105,28 @@ async fn fire(call: Call, RawBody(payload): RawBody) -> ApiResult<Response> {
 /// # Errors
 /// 500: the agent is stopping.
 async fn list(call: Call) -> ApiResult<Response> {
-    let (app, context) = (&call.app, &call.context);
+    let app = &call.app;
+    let context = &call.context;
     let name_filter = call.query.get_non_empty("name");
     // The deadline is computed only once, so that events with other names do not extend the wait.
     let deadline = clock::now() + app.api.wait_time(context);
     let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
     let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
+
     let mut recent = app.events.recent();
     let mut timed_out = false;
     loop {
         let viewer = call.viewer().await?;
         // Clone the list, so that the channel's lock is not held across the wait.
         let events = recent.borrow_and_update().clone();
-        let matching = events
+        let matching: Vec<&Arc<Event>> = events
             .iter()
             .filter(|event| name_filter.is_none_or(|name| event.name == name))
-            .filter(|event| viewer.allows(Resource::Event.read(&event.name)));
-        let matching: Vec<&Arc<Event>> = matching.collect();
+            .filter(|event| viewer.allows(Resource::Event.read(&event.name)))
+            .collect();
         let last_event = matching.last();
         let index = Index(last_event.map_or(EMPTY_LIST_INDEX, |event| event.index()));
+
         // The index is not monotonic, so only equality means that nothing is new.
         if context.index == Some(index) && !timed_out {
             let change = async {
@@ -144,10 +146,13 @@ async fn list(call: Call) -> ApiResult<Response> {
             // list.
             continue;
         }
-        let rows = matching.into_iter().map(|event| EventResponse::new(event));
-        let needed =
-            name_filter.map_or(Resource::Event.read_all(), |name| Resource::Event.read(name));
-        let mut response = visible_rows(rows.collect::<Vec<_>>(), &viewer, &[needed]);
+
+        let rows: Vec<_> = matching.into_iter().map(|event| EventResponse::new(event)).collect();
+        let needed = match name_filter {
+            Some(name) => Resource::Event.read(name),
+            None => Resource::Event.read_all(),
+        };
+        let mut response = visible_rows(rows, &viewer, &[needed]);
         reply::set_index_header(response.headers_mut(), index);
         return Ok(response);
     }

@@ -17,8 +17,10 @@ use crate::App;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::Call;
 use crate::json::Json;
+use crate::query::Query;
 use crate::routes::Routes;
 
+/// Maximum number of notes about skipped containers and Kubernetes Services.
 const MAX_SKIPPED_NOTES: usize = 10;
 /// How long an agent waits for each optional read from a server.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,9 +43,40 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 async fn explain(call: Call) -> ApiResult<Response> {
     // An explanation may name any instance, node or similar name.
     call.authorize(&[Resource::Service.read_all(), Resource::Node.read_all()]).await?;
-    let (app, context, query) = (call.app, call.context, call.query);
+    let Call { app, context, query, .. } = call;
     // The explanation is about this agent's own DNS server, so it cannot be forwarded.
     app.api.require_local(&context)?;
+    let question = parse_question(&query)?;
+    let Some(explainer) = app.explainer.clone() else {
+        let text = "this agent does not answer DNS (ports.dns), so there is nothing to explain";
+        return Err(ApiError::not_found(text));
+    };
+
+    // Explaining examines every instance of the service, which can be expensive. So it runs on
+    // another thread, under the limit on how many large responses are encoded at once.
+    let job = app.encode_limiter.run(move || {
+        let runtime = tokio::runtime::Handle::current();
+        runtime.block_on(explainer.explain(&question))
+    });
+    let mut explanation = job.await?;
+
+    // Ignore the caller's `?index` and consistency: the remaining reads must neither block nor need
+    // a leader.
+    let context = RequestContext { consistency: Consistency::Stale, index: None, ..context };
+    let skipped = add_skipped_notes(&app, &context, &mut explanation);
+    drop(tokio::time::timeout(OPTIONAL_READ_TIMEOUT, skipped).await);
+    // `known_servers` is `Some` only on a client agent. On a server, the explanation already has
+    // the timestamps from the catalog.
+    if app.api.known_servers().is_some() {
+        // The timestamps are optional: explaining must also work while no server responds.
+        let annotate = add_check_times(&app, &context, &mut explanation);
+        drop(tokio::time::timeout(OPTIONAL_READ_TIMEOUT, annotate).await);
+    }
+    Ok(Json(explanation).into_response())
+}
+
+/// Parses `?name`, `?type` and `?client`.
+fn parse_question(query: &Query) -> ApiResult<Question> {
     let name = query.get("name").unwrap_or_default();
     let record_type = query.get_non_empty("type").unwrap_or("A");
     let mut question = Question::parse(name, record_type)
@@ -52,86 +85,91 @@ async fn explain(call: Call) -> ApiResult<Response> {
         let invalid = |_| ApiError::bad_request("query parameter client is not an IP address");
         question.client.set_ip(client.parse().map_err(invalid)?);
     }
-    let no_dns = "this agent does not answer DNS (ports.dns), so there is nothing to explain";
-    let explainer = app.explainer.clone();
-    let explainer = explainer.ok_or_else(|| ApiError::not_found(no_dns))?;
-    // Explaining examines every instance of the service, which can be expensive. So it runs on
-    // another thread, under the limit on how many large responses are encoded at once.
-    let job = app.encode_limiter.run(move || {
-        let runtime = tokio::runtime::Handle::current();
-        runtime.block_on(explainer.explain(&question))
-    });
-    let mut explanation = job.await?;
-    let skipped = add_skipped(&app, context.clone(), &mut explanation);
-    drop(tokio::time::timeout(OPTIONAL_READ_TIMEOUT, skipped).await);
-    // `known_servers` is `Some` only on a client agent. On a server, the explanation already has
-    // the timestamps from the catalog.
-    if app.api.known_servers().is_some() {
-        // The timestamps are optional: explaining must also work while no server responds.
-        let annotate = add_check_times(&app, context, &mut explanation);
-        drop(tokio::time::timeout(OPTIONAL_READ_TIMEOUT, annotate).await);
-    }
-    Ok(Json(explanation).into_response())
+    Ok(question)
 }
 
-/// Adds a note for each container or Kubernetes Service that should have had a label of the name as its
-/// service, but was skipped.
-async fn add_skipped(
-    app: &App,
-    context: RequestContext,
-    explanation: &mut Explanation,
-) -> Option<()> {
+/// Adds a note for each container or Kubernetes Service that was skipped, and whose service would
+/// have been a label of the explained name. Adds nothing if the read fails.
+async fn add_skipped_notes(app: &App, context: &RequestContext, explanation: &mut Explanation) {
     let request =
         ServiceRequest { service_name: SKIPPED_SERVICE.into(), ..ServiceRequest::default() };
-    let context = RequestContext { consistency: Consistency::Stale, index: None, ..context };
+    let Ok(result) = app.api.read::<ServiceNodes>(context, &request).await else {
+        return;
+    };
+
     let name = explanation.name.clone();
-    let result = app.api.read::<ServiceNodes>(&context, &request).await;
-    let notes = result.ok()?.encode(&app.encode_limiter, move |rows| {
-        let is_label = |tag: &str| {
-            name.split('.').any(|it| it.trim_start_matches('_').eq_ignore_ascii_case(tag))
-        };
-        let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
-        let checks = checks.filter(|it| it.service_tags.iter().flatten().any(|it| is_label(it)));
-        checks
+    let encoding = result.encode(&app.encode_limiter, move |rows| {
+        rows.flat_map(|row| row.checks.into_iter().flatten())
+            .filter(|check| check.service_tags.iter().flatten().any(|tag| has_label(&name, tag)))
             .take(MAX_SKIPPED_NOTES)
-            .map(|it| format!("skipped on {}: {}", it.node, it.output))
+            .map(|check| format!("skipped on {}: {}", check.node, check.output))
             .collect::<Vec<_>>()
     });
-    explanation.notes.extend(notes.await.ok()?);
-    Some(())
+    if let Ok(notes) = encoding.await {
+        explanation.notes.extend(notes);
+    }
+}
+
+/// Returns whether `wanted` is a label of the DNS name `name`, ignoring case and the label's
+/// leading underscores.
+fn has_label(name: &str, wanted: &str) -> bool {
+    name.split('.').any(|label| label.trim_start_matches('_').eq_ignore_ascii_case(wanted))
 }
 
 /// Adds to each failing check the time at which it started to fail. The times are fetched from a
-/// server, because the DNS cache of a client agent does not have them. The return value has no
-/// meaning; it only allows early exits with `?`.
-async fn add_check_times(
-    app: &App,
-    context: RequestContext,
-    explanation: &mut Explanation,
-) -> Option<()> {
-    let instances = &mut explanation.instances.as_mut()?.shown;
+/// server, because the DNS cache of a client agent does not have them.
+async fn add_check_times(app: &App, context: &RequestContext, explanation: &mut Explanation) {
+    let Some(instances) = &mut explanation.instances else {
+        return;
+    };
     // Skip the call if no instance has a check to annotate.
-    instances.iter().find(|instance| instance.check.is_some())?;
+    if instances.shown.iter().all(|instance| instance.check.is_none()) {
+        return;
+    }
+    let Some(service) = explanation.service.as_deref() else {
+        return;
+    };
+    let Some(times) = fetch_check_times(app, context, service).await else {
+        return;
+    };
+
+    for instance in &mut instances.shown {
+        if let Some(check) = &mut instance.check {
+            let key = CheckKey { node: instance.node.clone(), id: check.id.clone() };
+            check.since = times.get(&key).cloned();
+        }
+    }
+}
+
+/// Identifies a check. A check ID alone is only unique within a node.
+#[derive(PartialEq, Eq, Hash)]
+struct CheckKey {
+    node: String,
+    id: String,
+}
+
+/// Returns when each check of the instances of `service` entered its status, as far as the servers
+/// know. Returns `None` if the read fails.
+async fn fetch_check_times(
+    app: &App,
+    context: &RequestContext,
+    service: &str,
+) -> Option<HashMap<CheckKey, String>> {
     let request = ServiceRequest {
-        service_name: explanation.service.as_deref()?.into(),
+        service_name: service.into(),
         include_unreachable: true,
         ..ServiceRequest::default()
     };
-    // Ignore the caller's `?index` and consistency: this read must neither block nor need a leader.
-    let context = RequestContext { consistency: Consistency::Stale, index: None, ..context };
-    let result = app.api.read::<ServiceNodes>(&context, &request).await;
-    let times = result.ok()?.encode(&app.encode_limiter, |rows| {
-        let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
-        // Check IDs are only unique within a node.
-        let times = checks.map(|it| ((it.node.into(), it.id.into()), time(&it.since)));
-        times.filter(|(_, time)| time.is_some()).collect()
-    });
-    let times: HashMap<(String, String), _> = times.await.ok()?;
-    for instance in instances {
-        if let Some(check) = &mut instance.check {
-            let key = (instance.node.clone(), check.id.clone());
-            check.since = times.get(&key).cloned().flatten();
+    let result = app.api.read::<ServiceNodes>(context, &request).await.ok()?;
+
+    let encoding = result.encode(&app.encode_limiter, |rows| {
+        let mut times = HashMap::new();
+        for check in rows.flat_map(|row| row.checks.into_iter().flatten()) {
+            if let Some(since) = time(&check.since) {
+                times.insert(CheckKey { node: check.node.into(), id: check.id.into() }, since);
+            }
         }
-    }
-    Some(())
+        times
+    });
+    encoding.await.ok()
 }

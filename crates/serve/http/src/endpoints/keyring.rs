@@ -49,9 +49,8 @@ struct PoolResponse<'a> {
 
 impl<'a> PoolResponse<'a> {
     fn new(result: &'a PoolKeys) -> Self {
-        let primary_keys = result.primary_keys.iter();
         // A member that reports no primary key is counted under the empty string.
-        let named = primary_keys.filter(|(key, _)| !key.is_empty());
+        let named = result.primary_keys.iter().filter(|(key, _)| !key.is_empty());
         Self {
             wan: result.wan,
             datacenter: result.datacenter.as_str(),
@@ -93,9 +92,7 @@ impl KeyBody {
 /// # Errors
 /// 400: the relay factor is not a number from 0 to 5, or `local-only` is not a boolean.
 fn query_options(query: &Query) -> ApiResult<KeyQueryOptions> {
-    let text = query.get_non_empty("relay-factor");
-    let relay_factor = text.map_or(Ok(0), relay_factor)?;
-    KeyQueryOptions::new(relay_factor, local_only(query)?).map_err(out_of_range)
+    KeyQueryOptions::new(relay_factor(query)?, local_only(query)?).map_err(out_of_range)
 }
 
 /// Parses the options for a key change, which must apply to both pools.
@@ -121,7 +118,10 @@ fn local_only(query: &Query) -> ApiResult<bool> {
     })
 }
 
-fn relay_factor(text: &str) -> ApiResult<u8> {
+fn relay_factor(query: &Query) -> ApiResult<u8> {
+    let Some(text) = query.get_non_empty("relay-factor") else {
+        return Ok(0);
+    };
     let number: i64 = text.parse().map_err(|_| {
         ApiError::bad_request(format!(
             // Imitates Consul, which passes on the error text of Go's `strconv`.
@@ -151,11 +151,15 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
 async fn list(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let options = query_options(&call.query)?;
     let results = query_keyring(&call, &KeyOperation::List, options).await?;
+
     // Only failures in the local datacenter, whose pools come first in `results`, fail the request.
     // Failures in remote datacenters are reported in `Error`.
     let local_dc = call.app.api.datacenter();
     let local_count = results.partition_point(|pool| pool.datacenter == *local_dc);
-    require_success(&results[..local_count], false)?;
+    if let Some(message) = failure_message(&results[..local_count]) {
+        return Err(ApiError::internal(message));
+    }
+
     let pools: Vec<_> = results.iter().map(PoolResponse::new).collect();
     Ok(Json(pools).into_response())
 }
@@ -199,11 +203,22 @@ async fn remove(LocalCall(call): LocalCall, ApiJson(body): ApiJson<KeyBody>) -> 
 
 /// Applies a key change in all pools, and fails if any pool reports an error.
 async fn change_keyring(call: &Call, operation: &KeyOperation) -> ApiResult<()> {
-    let results = query_keyring(call, operation, change_options(&call.query)?).await?;
+    let options = change_options(&call.query)?;
+    let results = query_keyring(call, operation, options).await?;
+    let Some(failures) = failure_message(&results) else {
+        return Ok(());
+    };
+
     // Across datacenters, the operator needs to know where a failed change did take effect.
     let local_dc = call.app.api.datacenter();
     let has_remote = results.iter().any(|pool| pool.datacenter != *local_dc);
-    require_success(&results, has_remote)
+    let succeeded: Vec<_> =
+        results.iter().filter(|pool| pool.error.is_none()).map(PoolKeys::pool_name).collect();
+    if has_remote && !succeeded.is_empty() {
+        let pools = succeeded.join(", ");
+        return Err(ApiError::internal(format!("{failures}The change was applied in: {pools}\n")));
+    }
+    Err(ApiError::internal(failures))
 }
 
 /// Runs a keyring operation on the members of all pools.
@@ -218,26 +233,17 @@ async fn query_keyring(
         let text = "keyring operations must run against a server node";
         return Err(ApiError::internal(text));
     }
-    let (api, membership) = (&call.app.api, call.app.membership()?);
-    let results = api.query_keyring(&call.context, membership, operation, options);
-    Ok(results.await)
+    let membership = call.app.membership()?;
+    Ok(call.app.api.query_keyring(&call.context, membership, operation, options).await)
 }
 
-/// Fails if any pool reported an error, with one line per error. If `list_successes` is set, a
-/// final line names the pools that succeeded.
-fn require_success(results: &[PoolKeys], list_successes: bool) -> ApiResult<()> {
+/// Returns a message with one line per error that the pools reported, or `None` if there is none.
+fn failure_message(results: &[PoolKeys]) -> Option<String> {
     let lines = keyring_errors(results);
     if lines.is_empty() {
-        return Ok(());
+        return None;
     }
-    let mut text = multi_error(&lines);
-    let succeeded = results.iter().filter(|pool| pool.error.is_none());
-    let succeeded: Vec<_> = succeeded.map(PoolKeys::pool_name).collect();
-    if list_successes && !succeeded.is_empty() {
-        let pools = succeeded.join(", ");
-        text = format!("{text}The change was applied in: {pools}\n");
-    }
-    Err(ApiError::internal(text))
+    Some(multi_error(&lines))
 }
 
 #[cfg(test)]
@@ -246,8 +252,7 @@ mod tests {
     use crate::json;
 
     fn counts(pairs: &[(&str, usize)]) -> BTreeMap<String, usize> {
-        let pairs = pairs.iter();
-        pairs.map(|(key, count)| ((*key).to_owned(), *count)).collect()
+        pairs.iter().map(|(key, count)| ((*key).to_owned(), *count)).collect()
     }
 
     fn to_json(results: &[PoolKeys]) -> String {
@@ -255,11 +260,11 @@ mod tests {
         String::from_utf8(json::to_vec(&pools).unwrap()).unwrap()
     }
 
-    /// Returns the result for the WAN or LAN pool of `dc1`, in which all members have the same
-    /// single key, `YQ==`.
-    fn pool_keys(wan: bool, members: usize) -> PoolKeys {
+    /// Returns the result for the LAN pool of `dc1`, in which all members have the same single key,
+    /// `YQ==`.
+    fn lan_keys(members: usize) -> PoolKeys {
         PoolKeys {
-            wan,
+            wan: false,
             datacenter: "dc1".parse().unwrap(),
             messages: BTreeMap::new(),
             keys: counts(&[("YQ==", members)]),
@@ -271,10 +276,11 @@ mod tests {
 
     #[test]
     fn key_list_json_matches_consul() {
-        let mut lan = pool_keys(false, 2);
+        let wan = PoolKeys { wan: true, ..lan_keys(1) };
+        let mut lan = lan_keys(2);
         lan.keys.insert("Yg==".to_owned(), 1);
         assert_eq!(
-            to_json(&[pool_keys(true, 1), lan]),
+            to_json(&[wan, lan]),
             "[{\"WAN\":true,\"Datacenter\":\"dc1\",\"Segment\":\"\",\"Keys\":{\"YQ==\":1},\
              \"PrimaryKeys\":{\"YQ==\":1},\"NumNodes\":1},{\"WAN\":false,\"Datacenter\":\"dc1\",\
              \"Segment\":\"\",\"Keys\":{\"YQ==\":2,\"Yg==\":1},\"PrimaryKeys\":{\"YQ==\":2},\
@@ -284,11 +290,13 @@ mod tests {
 
     #[test]
     fn key_list_includes_messages_and_omits_empty_primary_key() {
-        let mut lan = pool_keys(false, 1);
-        let text = "truncated key list response, showing first 2 of 9 keys";
-        lan.messages.insert("n1".to_owned(), text.to_owned());
+        let mut lan = lan_keys(1);
+        let message = "truncated key list response, showing first 2 of 9 keys";
+        lan.messages.insert("n1".to_owned(), message.to_owned());
         lan.primary_keys = counts(&[("", 1)]);
+
         let text = to_json(&[lan]);
+
         let part =
             "\"Messages\":{\"n1\":\"truncated key list response, showing first 2 of 9 keys\"}";
         assert!(text.contains(part), "{text}");

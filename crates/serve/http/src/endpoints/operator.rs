@@ -65,7 +65,9 @@ async fn configuration(call: Call) -> ApiResult<Json<RaftServers>> {
 /// server is alive, the others would have no quorum, or there is no leader.
 async fn remove_peer(call: Call) -> ApiResult<()> {
     call.authorize(&[Resource::Operator.write("")]).await?;
-    let (api, force) = (&call.app.api, call.query.flag("force")?);
+    let api = &call.app.api;
+    let force = call.query.flag("force")?;
+
     let parameter = |name| call.query.get_non_empty(name).map(str::to_owned);
     match (parameter("id"), parameter("address")) {
         (Some(id), None) => Ok(api.on_leader(&call.context, RemovePeerById { id, force }).await?),
@@ -137,18 +139,24 @@ async fn finalize(call: Call) -> ApiResult<Json<Upgrade>> {
 /// # Errors
 /// 500: the servers of a datacenter do not respond.
 async fn usage(call: Call) -> ApiResult<Json<Value>> {
-    let (api, mut context) = (&call.app.api, call.context.clone());
-    let own = api.lookup::<GetUsage>(&context).await?;
-    let has_leader = !api.lookup::<Leader>(&context).await?.is_empty();
+    let api = &call.app.api;
+    let mut context = call.context.clone();
+    let requested = api.lookup::<GetUsage>(&context).await?;
+    let leader = api.lookup::<Leader>(&context).await?;
+
     let datacenter = context.datacenter.as_ref().unwrap_or(api.datacenter()).to_string();
-    let mut all = Map::from_iter([(datacenter, json!(own))]);
+    let mut by_datacenter = Map::new();
+    by_datacenter.insert(datacenter, json!(requested));
     if call.query.flag("global")? {
         for name in api.lookup::<ListDatacenters>(&context).await? {
             context.datacenter = name.parse().ok();
-            all.insert(name, json!(api.lookup::<GetUsage>(&context).await?));
+            let usage = api.lookup::<GetUsage>(&context).await?;
+            by_datacenter.insert(name, json!(usage));
         }
     }
-    Ok(Json(json!({"Usage": all, "Index": own.index, "KnownLeader": has_leader})))
+
+    let has_leader = !leader.is_empty();
+    Ok(Json(json!({"Usage": by_datacenter, "Index": requested.index, "KnownLeader": has_leader})))
 }
 
 /// `GET /v1/operator/catalog/digest`: Returns a checksum of this server's catalog.
@@ -162,7 +170,8 @@ async fn usage(call: Call) -> ApiResult<Json<Value>> {
 /// 500: this is a client agent, or the agent is stopping. 503: too many large responses are being
 /// encoded.
 async fn digest(call: Call) -> ApiResult<Response> {
-    // The error of a client agent names servers, and the checksum would confirm a guess of any object.
+    // The caller must be able to read everything: the error of a client agent names servers, and
+    // the checksum would confirm a guess about any object.
     let needed = [
         Resource::Operator.read(""),
         Resource::Key.read_all(),
@@ -172,12 +181,14 @@ async fn digest(call: Call) -> ApiResult<Response> {
         Resource::Session.read_all(),
     ];
     call.authorize(&needed).await?;
+
     let Call { app, context, .. } = call;
     app.api.require_local(&context)?;
     if !app.control.description().server {
         // `members(false)` lists the LAN pool.
         return Err(ApiError::internal(not_a_server_message(&app.control.members(false))));
     }
+
     let state = app.api.local_state(&context).await?;
     // Hashing the whole catalog is slow. So it runs on another thread, under the limit on how many
     // large responses are encoded at once.
@@ -190,10 +201,13 @@ async fn digest(call: Call) -> ApiResult<Response> {
 
 /// Builds a client agent's error message, which suggests servers that can handle the request.
 fn not_a_server_message(members: &[Member]) -> String {
-    let servers = members.iter().filter_map(tags::Server::from_member);
-    let alive = servers.filter(|server| server.status == MemberStatus::Alive);
-    let suggested = alive.map(|server| format!("{} ({})", server.name, server.address.ip()));
-    let suggested: Vec<_> = suggested.take(MAX_SUGGESTED_SERVERS).collect();
+    let suggested: Vec<_> = members
+        .iter()
+        .filter_map(tags::Server::from_member)
+        .filter(|server| server.status == MemberStatus::Alive)
+        .take(MAX_SUGGESTED_SERVERS)
+        .map(|server| format!("{} ({})", server.name, server.address.ip()))
+        .collect();
     let message = "this agent is a client: send the request to a server";
     match suggested.as_slice() {
         [] => message.to_owned(),

@@ -1,5 +1,7 @@
 //! `/v1/query`: prepared queries, which select instances by a stored definition.
 
+use std::net::IpAddr;
+
 use axum::http::HeaderMap;
 use axum::response::Response;
 use axum::routing;
@@ -113,31 +115,10 @@ async fn delete(call: Call) -> ApiResult<()> {
 /// 400: a parameter is invalid, or the ID belongs to a template. 404: no query has this name or ID.
 async fn execute(get: Get, headers: HeaderMap) -> ApiResult<Response> {
     let get = get.cacheable()?;
-    let (app, context) = (&get.app, &get.context);
-    // For `?near=_ip`. The first entry is the original client; the others are proxies.
-    let forwarded = headers
-        .get("x-forwarded-for")
-        .and_then(|all| all.to_str().ok()?.split(',').next()?.trim().parse().ok());
-    let client = forwarded.or(context.source).map(|ip| ip.to_string());
-    let limit = get.query.get_non_empty("limit").unwrap_or("0");
-    let near = get.query.get("near").unwrap_or_default();
-    let query_source = |node: Text<'static>, ip: Option<String>| QuerySource {
-        datacenter: app.api.datacenter().as_str().into(),
-        ip: ip.unwrap_or_default().into(),
-        node,
-        ..QuerySource::default()
-    };
-    let request = ExecuteRequest {
-        name: get.required_tail("query name")?.into(),
-        limit: limit.parse().map_err(|_| {
-            let limit = quote_truncated(limit);
-            ApiError::bad_request(format!("Bad limit: {limit} is not an integer"))
-        })?,
-        connect: get.query.flag("connect")?,
-        source: query_source(near.to_owned().into(), client),
-        agent: query_source(app.local.node_name().to_string().into(), None),
-        ..ExecuteRequest::default()
-    };
+    let app = &get.app;
+    let context = &get.context;
+    let request = execute_request(&get, &headers)?;
+
     let consistency = get.reported_consistency();
     // `local_dc` is `Some` only if WAN addresses are translated. It is cloned because the closure
     // that encodes the result may run on another thread and cannot borrow `app`.
@@ -153,6 +134,50 @@ async fn execute(get: Get, headers: HeaderMap) -> ApiResult<Response> {
         });
     let (body, meta) = outcome.await.map_err(ApiError::from_read)?;
     Ok(get.with_read_headers(json::body_response(body?), meta))
+}
+
+/// Builds the request to execute the query that the path names.
+fn execute_request<'a>(get: &'a Get, headers: &HeaderMap) -> ApiResult<ExecuteRequest<'a>> {
+    let name = get.required_tail("query name")?;
+    let limit_text = get.query.get_non_empty("limit").unwrap_or("0");
+    let limit = limit_text.parse().map_err(|_| {
+        let quoted = quote_truncated(limit_text);
+        ApiError::bad_request(format!("Bad limit: {quoted} is not an integer"))
+    })?;
+    let connect = get.query.flag("connect")?;
+
+    // The client's address is needed for `?near=_ip`.
+    let client_ip = match forwarded_client(headers).or(get.context.source) {
+        Some(ip) => Text::from(ip.to_string()),
+        None => Text::default(),
+    };
+    let datacenter = get.app.api.datacenter().as_str();
+    let source = QuerySource {
+        datacenter: datacenter.into(),
+        node: get.query.get("near").unwrap_or_default().into(),
+        ip: client_ip,
+        ..QuerySource::default()
+    };
+    let agent = QuerySource {
+        datacenter: datacenter.into(),
+        node: get.app.local.node_name().as_str().into(),
+        ..QuerySource::default()
+    };
+    Ok(ExecuteRequest {
+        name: name.into(),
+        limit,
+        connect,
+        source,
+        agent,
+        ..ExecuteRequest::default()
+    })
+}
+
+/// Returns the address of the original client in `X-Forwarded-For`.
+fn forwarded_client(headers: &HeaderMap) -> Option<IpAddr> {
+    let addresses = headers.get("x-forwarded-for")?.to_str().ok()?;
+    // The first entry is the original client; the others are proxies.
+    addresses.split(',').next()?.trim().parse().ok()
 }
 
 record! {
@@ -176,7 +201,9 @@ async fn explain(get: Get) -> ApiResult<Response> {
         ..ExecuteRequest::default()
     };
     let outcome = get.read::<query::Explain>(&request).await?;
-    let (meta, consistency) = (outcome.meta, get.context.consistency);
+
+    let meta = outcome.meta;
+    let consistency = get.context.consistency;
     let response = get.respond(outcome, move |mut rows| {
         with_meta(Explanation { query: rows.next() }, meta, consistency).map(json::body_response)
     });

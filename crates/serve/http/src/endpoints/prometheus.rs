@@ -62,6 +62,7 @@ impl<'a> TargetGroup<'a> {
         let health = health(&row);
         let node = row.node.unwrap_or_default();
         let service = row.service.unwrap_or_default();
+
         // An instance without its own address is reached at its node's address.
         let host = if service.address.is_empty() { &node.address } else { &service.address };
         // An IPv6 address needs brackets before the port.
@@ -70,6 +71,7 @@ impl<'a> TargetGroup<'a> {
         } else {
             format!("{host}:{}", service.port)
         };
+
         // With commas at both ends, the pattern `.*,tag,.*` matches a tag in any position.
         let tags = format!(",{},", service.tags.unwrap_or_default().join(","));
         let fixed_labels = [
@@ -100,13 +102,12 @@ impl<'a> TargetGroup<'a> {
 
 /// Returns the health label as Prometheus computes it.
 fn health(row: &CheckServiceNode<'_>) -> &'static str {
-    let mut checks = row.checks.iter().flatten();
-    if checks.any(|check| check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE))
-    {
-        Health::Maintenance.as_str()
-    } else {
-        row.status().as_str()
-    }
+    let is_in_maintenance = row
+        .checks
+        .iter()
+        .flatten()
+        .any(|check| check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE));
+    if is_in_maintenance { Health::Maintenance.as_str() } else { row.status().as_str() }
 }
 
 /// Builds a sanitised label name. Prometheus rejects the whole response if one name has invalid

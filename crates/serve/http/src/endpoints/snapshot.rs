@@ -14,6 +14,9 @@ use crate::extract::Call;
 use crate::read_headers::set_read_headers;
 use crate::routes::Routes;
 
+/// Size of the chunks in which a backup is sent.
+const CHUNK_BYTES: usize = 64 * 1024;
+
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes.methods("/v1/snapshot", get(save).put(restore), "OPTIONS,GET,PUT")
@@ -32,7 +35,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 async fn save(call: Call) -> ApiResult<Response> {
     let (meta, archive) =
         call.app.api.save_snapshot(&call.context).await.map_err(ApiError::from_read)?;
-    let body = Body::from_stream(ReaderStream::with_capacity(archive, 64 << 10));
+    let body = Body::from_stream(ReaderStream::with_capacity(archive, CHUNK_BYTES));
     let mut response = ([(CONTENT_TYPE, "application/x-gzip")], body).into_response();
     let consistency = Some(call.context.consistency);
     set_read_headers(response.headers_mut(), &call.app, meta, consistency);
