@@ -17,12 +17,28 @@ use crate::Config;
 use crate::engine::Container;
 
 const PREFIX: &str = "SERVICE_";
+/// The port of a setting that applies to all ports, such as `SERVICE_TAGS`.
+const ALL_PORTS: &str = "";
 /// Maximum number of instances of one container. An image may expose a whole range of ports.
 const MAX_INSTANCES: usize = 256;
 /// Maximum number of named ports of one instance, so that a range of ports does not repeat in each.
 const MAX_NAMED_PORTS: usize = 16;
+/// Maximum length of the service name in the tag of a skipped container's marker.
+const MAX_MARKER_TAG_CHARS: usize = 63;
+/// The value of the metadata that marks the instances of containers.
 pub(crate) const SOURCE: &str = "docker";
-const DEFAULT_INTERVAL: &str = "10s";
+const DEFAULT_CHECK_INTERVAL: &str = "10s";
+/// The `SERVICE_CHECK_` settings that do not define a check of their own.
+const CHECK_OPTIONS: [&str; 8] = [
+    "interval",
+    "timeout",
+    "initial_status",
+    "http_method",
+    "https_method",
+    "tls_skip_verify",
+    "grpc_use_tls",
+    "deregister_after",
+];
 
 /// The node on which containers run.
 #[derive(Clone, Debug)]
@@ -43,8 +59,16 @@ pub(crate) struct Skip {
 struct Port<'a> {
     number: &'a str,
     is_udp: bool,
-    /// Where clients reach it, or why they cannot. Without an address, it is at the node's.
-    reached: Result<(Option<IpAddr>, u16), String>,
+    /// Where clients reach the port, or why they cannot.
+    endpoint: Result<Endpoint, String>,
+}
+
+/// Where clients reach a port.
+#[derive(Clone, Copy)]
+struct Endpoint {
+    /// `None` stands for the node's address.
+    address: Option<IpAddr>,
+    port: u16,
 }
 
 impl Port<'_> {
@@ -55,24 +79,65 @@ impl Port<'_> {
     }
 }
 
-/// The `SERVICE_` settings of one port by their names in lower case, each with whether it is a label.
-struct Settings<'a>(BTreeMap<String, (&'a str, bool)>);
+/// A label or an environment variable of the form `SERVICE_KEY` or `SERVICE_PORT_KEY`.
+struct Setting<'a> {
+    /// The port that the setting applies to, or [`ALL_PORTS`].
+    port: &'a str,
+    /// In lower case.
+    key: String,
+    value: &'a str,
+    is_label: bool,
+}
+
+impl<'a> Setting<'a> {
+    /// Parses a label or a variable. Returns `None` if its name does not start with [`PREFIX`].
+    fn parse(name: &'a str, value: &'a str, is_label: bool) -> Option<Self> {
+        let rest = name.strip_prefix(PREFIX)?;
+        let (port, key) = match rest.split_once('_') {
+            Some((port, key)) if port.parse::<u16>().is_ok() => (port, key),
+            _ => (ALL_PORTS, rest),
+        };
+        Some(Self { port, key: key.to_ascii_lowercase(), value, is_label })
+    }
+}
+
+/// The settings that apply to one port, by their keys.
+struct Settings<'a>(BTreeMap<String, Setting<'a>>);
 
 impl<'a> Settings<'a> {
     fn of(container: &'a Container, port: &str) -> Self {
         // Later ones win: labels over variables, and those of the port over the general ones.
-        let (own, others): (Vec<_>, Vec<_>) = entries(container).partition(|it| it.0 == port);
-        let general = others.into_iter().filter(|it| it.0.is_empty());
-        Self(general.chain(own).map(|(_, key, value)| (key, value)).collect())
+        let general = all_settings(container).filter(|setting| setting.port == ALL_PORTS);
+        let own = all_settings(container).filter(|setting| setting.port == port);
+        Self(general.chain(own).map(|setting| (setting.key.clone(), setting)).collect())
     }
 
+    /// Returns the value of `key`, unless it is missing or empty.
     fn get(&self, key: &str) -> Option<&'a str> {
-        self.0.get(key).map(|(value, _)| *value).filter(|it| !it.is_empty())
+        let value = self.0.get(key)?.value;
+        if value.is_empty() { None } else { Some(value) }
     }
 
+    /// Returns whether the flag `key` is on.
     fn is_set(&self, key: &str) -> bool {
-        self.get(key).is_some_and(|it| !matches!(it, "false" | "0"))
+        self.get(key).is_some_and(|value| !matches!(value, "false" | "0"))
     }
+}
+
+/// Returns the settings from the container's variables, and then those from its labels.
+fn all_settings(container: &Container) -> impl Iterator<Item = Setting<'_>> {
+    let config = &container.config;
+    let variables = config.variables.iter().filter_map(|variable| {
+        let (name, value) = variable.split_once('=')?;
+        Setting::parse(name, value, false)
+    });
+    let labels = config.labels.iter().filter_map(|(name, value)| Setting::parse(name, value, true));
+    variables.chain(labels)
+}
+
+/// Returns the settings that name a service.
+fn name_settings(container: &Container) -> impl Iterator<Item = Setting<'_>> {
+    all_settings(container).filter(|setting| setting.key == "name" && !setting.value.is_empty())
 }
 
 /// Returns the instances of a running container, which has none unless it asks for that.
@@ -81,52 +146,52 @@ pub(crate) fn instances(
     config: &Config,
     host: &Host,
 ) -> Result<Vec<ServiceDefinition>, Skip> {
-    // `compose run` inherits the labels of its service.
-    let is_one_off =
-        container.config.labels.get("com.docker.compose.oneoff").is_some_and(|it| it == "True");
-    let general = Settings::of(container, "");
-    if is_one_off || general.is_set("ignore") {
+    let general = Settings::of(container, ALL_PORTS);
+    if is_one_off(container) || general.is_set("ignore") {
         return Ok(Vec::new());
     }
-    let image =
-        container.config.image.rsplit('/').next().and_then(|it| it.split([':', '@']).next());
-    let common_name = general.get("name").or(image.filter(|_| config.all));
+    let common_name = match general.get("name") {
+        None if config.all => Some(image_name(container)),
+        stated => stated,
+    };
+
     let ports = ports(container, config);
-    let reachable = ports.iter().filter(|it| it.reached.is_ok()).count();
     require_named_ports(container, &ports)?;
+    let reachable = ports.iter().filter(|port| port.endpoint.is_ok()).count();
+    // Images expose ports that nobody means to publish. An unreachable port is an error only if it
+    // has its own name, or if the container has a name and no reachable port.
+    let lacks_port = reachable == 0 && general.get("name").is_some();
+
     let mut definitions = Vec::<ServiceDefinition>::new();
     for port in &ports {
         let settings = Settings::of(container, port.number);
-        let own_name = settings
-            .get("name")
-            .filter(|_| stated_names(container).any(|(it, _)| it == port.number));
+        if settings.is_set("ignore") {
+            continue;
+        }
+
+        let has_own_name = name_settings(container).any(|setting| setting.port == port.number);
+        let own_name = if has_own_name { settings.get("name") } else { None };
         let name = match (own_name, common_name) {
-            _ if settings.is_set("ignore") => continue,
             (None, None) => continue,
             (None, Some(name)) if reachable > 1 => format!("{name}-{}", port.number),
             (Some(name), _) | (None, Some(name)) => name.to_owned(),
         };
         let skip = |reason| Skip { service: name.clone(), reason };
-        let (address, number) = match port.reached.clone() {
-            Ok(reached) => reached,
-            // Images expose ports that nobody means to publish.
-            Err(_) if own_name.is_none() && (reachable > 0 || general.get("name").is_none()) => {
-                continue;
-            }
-            Err(reason) => return Err(skip(reason)),
+
+        let endpoint = match &port.endpoint {
+            Ok(endpoint) => *endpoint,
+            Err(reason) if own_name.is_some() || lacks_port => return Err(skip(reason.clone())),
+            Err(_) => continue,
         };
-        let definition = definition(
-            (container, host),
-            &settings,
-            &name,
-            (port, address, number),
-            &named_ports(container, port, &ports),
-        )
-        .map_err(skip)?;
-        if definitions.iter().any(|it| it.service.id == definition.service.id) {
+        let named_ports = named_ports(container, port, &ports);
+        let instance = Instance { name: &name, port, endpoint, settings, named_ports };
+        let definition = instance.definition(container, host).map_err(skip)?;
+
+        let id = &definition.service.id;
+        if definitions.iter().any(|other| other.service.id == *id) {
             return Err(skip(format!(
                 "two ports have the ID {}: use {PREFIX}{}_ID",
-                quote_truncated(definition.service.id.as_str()),
+                quote_truncated(id.as_str()),
                 port.number
             )));
         }
@@ -140,205 +205,261 @@ pub(crate) fn instances(
     Ok(definitions)
 }
 
-/// Returns the `Ports` of the instance of `own`, as in a request body: that port as the default, and
-/// the container's other ports that clients reach at the same address.
+/// Returns whether `compose run` has created the container, which then inherits the labels of its
+/// service.
+fn is_one_off(container: &Container) -> bool {
+    container.config.labels.get("com.docker.compose.oneoff").is_some_and(|value| value == "True")
+}
+
+/// Returns the last part of the image's name, such as `api` for `docker.example/shop/api:2`.
+fn image_name(container: &Container) -> &str {
+    let last_part = container.config.image.rsplit('/').next().unwrap_or_default();
+    last_part.split([':', '@']).next().unwrap_or_default()
+}
+
+/// Returns the `Ports` of the instance of `own`, as in a request body: that port as the default,
+/// and the container's other ports that clients reach at the same address.
 fn named_ports(container: &Container, own: &Port<'_>, all: &[Port<'_>]) -> Vec<Value> {
-    let Ok((own_address, 1..)) = own.reached else {
-        return Vec::new();
+    let own_address = match &own.endpoint {
+        Ok(endpoint) if endpoint.port != 0 => endpoint.address,
+        _ => return Vec::new(),
     };
     let others = all
         .iter()
-        .filter(|port| port.reached.is_ok())
+        .filter(|port| port.endpoint.is_ok())
         .filter(|port| !Settings::of(container, port.number).is_set("ignore"));
-    std::iter::once(own)
-        .chain(others)
-        .unique_by(|port| port.name())
-        .filter_map(|port| match port.reached {
-            Ok((address, number @ 1..)) if address == own_address => {
-                let name = port.name();
-                let is_default = name == own.name();
-                Some(json!({"Name": name, "Port": number, "Default": is_default}))
-            }
-            _ => None,
-        })
-        .take(MAX_NAMED_PORTS)
-        .collect()
+    let candidates = std::iter::once(own).chain(others).unique_by(|port| port.name());
+
+    let mut named = Vec::new();
+    for port in candidates {
+        if let Ok(endpoint) = &port.endpoint
+            && endpoint.port != 0
+            && endpoint.address == own_address
+        {
+            let name = port.name();
+            let is_default = name == own.name();
+            named.push(json!({"Name": name, "Port": endpoint.port, "Default": is_default}));
+        }
+        if named.len() == MAX_NAMED_PORTS {
+            break;
+        }
+    }
+    named
 }
 
-/// Returns the instance of a port that clients reach at `address` and `number`.
-fn definition(
-    (container, host): (&Container, &Host),
-    settings: &Settings<'_>,
-    name: &str,
-    (port, address, number): (&Port<'_>, Option<IpAddr>, u16),
-    named_ports: &[Value],
-) -> Result<ServiceDefinition, String> {
-    let suffix = if port.is_udp { ":udp" } else { "" };
-    let id = settings.get("id").map_or_else(
-        || format!("{}:{}:{}{suffix}", host.name, container.name(), port.number),
-        str::to_owned,
-    );
-    let mut tags = source::split_tags(settings.get("tags").unwrap_or_default());
-    tags.extend(port.is_udp.then(|| "udp".to_owned()));
-    let checks = checks(settings, SocketAddr::new(address.unwrap_or(host.ip), number))?;
-    let body = json!({"ID": id, "Name": name, "Address": address, "Port": number, "Ports": named_ports, "Tags": tags, "Meta": meta(settings), "Checks": checks});
-    validate(&body)
+/// A port that is to be registered.
+struct Instance<'a> {
+    /// The name of the service.
+    name: &'a str,
+    port: &'a Port<'a>,
+    endpoint: Endpoint,
+    settings: Settings<'a>,
+    named_ports: Vec<Value>,
 }
 
-/// Returns the instance that tells operators why `container` is not registered.
+impl Instance<'_> {
+    /// Returns the registration, or why the settings do not make a valid one.
+    fn definition(&self, container: &Container, host: &Host) -> Result<ServiceDefinition, String> {
+        let suffix = if self.port.is_udp { ":udp" } else { "" };
+        let id = match self.settings.get("id") {
+            Some(id) => id.to_owned(),
+            None => format!("{}:{}:{}{suffix}", host.name, container.name(), self.port.number),
+        };
+
+        let mut tags = source::split_tags(self.settings.get("tags").unwrap_or_default());
+        if self.port.is_udp {
+            tags.push("udp".to_owned());
+        }
+
+        let Endpoint { address, port } = self.endpoint;
+        let checks = checks(&self.settings, SocketAddr::new(address.unwrap_or(host.ip), port))?;
+        validate(&json!({
+            "ID": id,
+            "Name": self.name,
+            "Address": address,
+            "Port": port,
+            "Ports": self.named_ports,
+            "Tags": tags,
+            "Meta": meta(&self.settings),
+            "Checks": checks,
+        }))
+    }
+}
+
+/// Returns the marker: the instance that tells operators why `container` is not registered.
 pub(crate) fn skipped(
     container: &Container,
     skip: &Skip,
     host: &Host,
 ) -> Result<ServiceDefinition, String> {
-    let tag: String = skip.service.chars().take(63).collect();
+    let tag: String = skip.service.chars().take(MAX_MARKER_TAG_CHARS).collect();
     let id = format!("{}:{}:skipped", host.name, container.name());
-    validate(
-        &json!({"ID": id, "Name": source::SKIPPED_SERVICE, "Tags": [tag], "Meta": {source::META_KEY: SOURCE}}),
-    )
-}
-
-/// Returns the container's `SERVICE_` variables and then its labels. Each has its port, which is empty for all
-/// ports, the rest of its key in lower case, and its value with whether it is a label.
-fn entries(container: &Container) -> impl Iterator<Item = (&str, String, (&str, bool))> {
-    let config = &container.config;
-    let variables = config.variables.iter().filter_map(|it| it.split_once('='));
-    let variables = variables.map(|(key, value)| (key, (value, false)));
-    let labels = config.labels.iter();
-    let labels = labels.map(|(key, value)| (key.as_str(), (value.as_str(), true)));
-    variables.chain(labels).filter_map(|(key, value)| {
-        let key = key.strip_prefix(PREFIX)?;
-        let (port, key) = key
-            .split_once('_')
-            .filter(|(number, _)| number.parse::<u16>().is_ok())
-            .unwrap_or(("", key));
-        Some((port, key.to_ascii_lowercase(), value))
-    })
-}
-
-/// Returns the names of services that the container states, each with its port, which is empty for all ports.
-fn stated_names(container: &Container) -> impl Iterator<Item = (&str, &str)> {
-    entries(container)
-        .filter(|(_, key, (name, _))| key == "name" && !name.is_empty())
-        .map(|(port, _, (name, _))| (port, name))
+    validate(&json!({
+        "ID": id,
+        "Name": source::SKIPPED_SERVICE,
+        "Tags": [tag],
+        "Meta": {source::META_KEY: SOURCE},
+    }))
 }
 
 /// Fails if the container names a service for a port that it does not have.
 fn require_named_ports(container: &Container, ports: &[Port<'_>]) -> Result<(), Skip> {
-    let exists = |port: &str| ports.iter().any(|it| port.is_empty() || it.number == port);
-    stated_names(container).find(|(port, _)| !exists(port)).map_or(Ok(()), |(port, name)| {
-        Err(Skip {
-            service: name.to_owned(),
-            reason: format!("it exposes no port {port}").trim_end().to_owned(),
-        })
-    })
-}
-
-fn ports<'a>(container: &'a Container, config: &Config) -> Vec<Port<'a>> {
-    let keys = container.config.exposed_ports.keys().merge(container.network.ports.keys()).dedup();
-    let ports = keys.map(|key| {
-        let (number, protocol) = key.split_once('/').unwrap_or((key, "tcp"));
-        let own = || number.parse().map_err(|_| format!("{} is not a port", quote_truncated(key)));
-        let reached = match &config.network {
-            _ if container.host.network_mode == "host" => own().map(|it| (None, it)),
-            Some(network) => {
-                network_address(container, network).and_then(|it| Ok((Some(it), own()?)))
-            }
-            None => published(container, key),
-        };
-        Port { number, is_udp: protocol == "udp", reached }
-    });
-    ports.collect()
-}
-
-fn network_address(container: &Container, name: &str) -> Result<IpAddr, String> {
-    let network = container.network.networks.get(name);
-    let address = network.and_then(|it| it.ipv4.parse().or_else(|_| it.ipv6.parse()).ok());
-    address.ok_or_else(|| format!("it has no address in the network {name} (docker.network)"))
-}
-
-fn published(container: &Container, key: &str) -> Result<(Option<IpAddr>, u16), String> {
-    let bindings = container.network.ports.get(key).into_iter().flatten().flatten();
-    let bindings = bindings.filter_map(|it| {
-        Some((
-            it.ip.parse::<IpAddr>().ok().filter(|it| !it.is_unspecified()),
-            it.port.parse().ok()?,
-        ))
-    });
-    let (local, others): (Vec<_>, Vec<_>) =
-        bindings.partition(|(ip, _)| ip.is_some_and(|it| it.is_loopback()));
-    others.first().copied().ok_or_else(|| {
-        if local.is_empty() {
-            format!("its port {key} is not published: use -p, or set docker.network")
-        } else {
-            format!(
-                "its port {key} is published only on loopback, which other machines cannot reach"
-            )
+    for setting in name_settings(container) {
+        let is_general = setting.port == ALL_PORTS;
+        if ports.iter().any(|port| is_general || port.number == setting.port) {
+            continue;
         }
+        let reason = if is_general {
+            "it exposes no port".to_owned()
+        } else {
+            format!("it exposes no port {}", setting.port)
+        };
+        return Err(Skip { service: setting.value.to_owned(), reason });
+    }
+    Ok(())
+}
+
+/// Returns the ports that the container exposes or publishes.
+fn ports<'a>(container: &'a Container, config: &Config) -> Vec<Port<'a>> {
+    // Both maps are sorted, and have keys such as `80/tcp`.
+    let keys = container.config.exposed_ports.keys().merge(container.network.ports.keys()).dedup();
+    keys.map(|key| {
+        let (number, protocol) = key.split_once('/').unwrap_or((key, "tcp"));
+        let endpoint = find_endpoint(container, config, key, number);
+        Port { number, is_udp: protocol == "udp", endpoint }
+    })
+    .collect()
+}
+
+/// Returns where clients reach the port `key`, which has `number` inside the container.
+fn find_endpoint(
+    container: &Container,
+    config: &Config,
+    key: &str,
+    number: &str,
+) -> Result<Endpoint, String> {
+    let address = if container.host.network_mode == "host" {
+        None
+    } else if let Some(network) = &config.network {
+        Some(network_address(container, network)?)
+    } else {
+        return published_endpoint(container, key);
+    };
+    let port = number.parse().map_err(|_| format!("{} is not a port", quote_truncated(key)))?;
+    Ok(Endpoint { address, port })
+}
+
+/// Returns the container's address in the network `name`, preferably IPv4.
+fn network_address(container: &Container, name: &str) -> Result<IpAddr, String> {
+    if let Some(network) = container.network.networks.get(name)
+        && let Ok(address) = network.ipv4.parse::<IpAddr>().or_else(|_| network.ipv6.parse())
+    {
+        return Ok(address);
+    }
+    Err(format!("it has no address in the network {name} (docker.network)"))
+}
+
+/// Returns the first binding of the port `key` that other machines can reach.
+fn published_endpoint(container: &Container, key: &str) -> Result<Endpoint, String> {
+    let bindings = container.network.ports.get(key).and_then(Option::as_deref).unwrap_or_default();
+    let mut is_on_loopback = false;
+    for binding in bindings {
+        let Ok(port) = binding.port.parse() else {
+            continue;
+        };
+        match binding.ip.parse::<IpAddr>() {
+            Ok(ip) if ip.is_loopback() => is_on_loopback = true,
+            Ok(ip) if !ip.is_unspecified() => return Ok(Endpoint { address: Some(ip), port }),
+            // The port is published on all of the node's addresses.
+            _ => return Ok(Endpoint { address: None, port }),
+        }
+    }
+
+    Err(if is_on_loopback {
+        format!("its port {key} is published only on loopback, which other machines cannot reach")
+    } else {
+        format!("its port {key} is not published: use -p, or set docker.network")
     })
 }
 
+/// Returns the instance's metadata: its source, and the labels that have no other meaning.
 fn meta<'a>(settings: &'a Settings<'_>) -> BTreeMap<&'a str, &'a str> {
-    let is_field =
-        |key: &str| matches!(key, "name" | "id" | "tags" | "ignore") || key.starts_with("check_");
-    let labels = settings.0.iter().filter(|(key, (_, is_label))| *is_label && !is_field(key));
-    labels
-        .map(|(key, (value, _))| (key.as_str(), *value))
-        .chain([(source::META_KEY, SOURCE)])
-        .collect()
+    let mut meta = BTreeMap::new();
+    for setting in settings.0.values() {
+        let key = setting.key.as_str();
+        let is_field =
+            matches!(key, "name" | "id" | "tags" | "ignore") || key.starts_with("check_");
+        if setting.is_label && !is_field {
+            meta.insert(key, setting.value);
+        }
+    }
+    // This comes last, so that no label can replace it.
+    meta.insert(source::META_KEY, SOURCE);
+    meta
 }
 
 /// Returns the checks that the settings ask for, as in a request body.
 fn checks(settings: &Settings<'_>, target: SocketAddr) -> Result<Vec<Value>, String> {
     let mut checks = Vec::new();
-    for key in settings.0.keys().filter_map(|it| it.strip_prefix("check_")) {
-        let (value, label) = (
-            settings.get(&format!("check_{key}")),
-            format!("{PREFIX}CHECK_{}", key.to_ascii_uppercase()),
-        );
-        let is_set = |key| settings.is_set(&format!("check_{key}"));
-        let mut check = match (key, value) {
-            (_, None)
-            | (
-                "interval" | "timeout" | "initial_status" | "http_method" | "https_method"
-                | "tls_skip_verify" | "grpc_use_tls" | "deregister_after",
-                _,
-            ) => continue,
-            ("tcp" | "grpc", _) if !is_set(key) => continue,
-            ("http" | "https", Some(path)) if path.starts_with('/') => {
-                json!({"HTTP": format!("{key}://{target}{path}"), "Method": settings.get(&format!("check_{key}_method"))})
-            }
-            ("http" | "https", _) => {
-                return Err(format!("{label} must be a path, such as /health"));
-            }
-            ("tcp", _) => json!({"TCP": target}),
-            ("grpc", _) => json!({"GRPC": target, "GRPCUseTLS": is_set("grpc_use_tls")}),
-            ("ttl", ttl) => json!({"TTL": ttl}),
-            ("script" | "cmd", _) => {
-                return Err(format!(
-                    "{label} is refused, because an image could bring it: use HEALTHCHECK"
-                ));
-            }
-            _ => return Err(format!("{} is not known", quote_truncated(&label))),
+    for key in settings.0.keys() {
+        let Some(kind) = key.strip_prefix("check_") else {
+            continue;
         };
+        let Some(value) = settings.get(key) else {
+            continue;
+        };
+        let is_switched_off = matches!(kind, "tcp" | "grpc") && !settings.is_set(key);
+        if is_switched_off || CHECK_OPTIONS.contains(&kind) {
+            continue;
+        }
+
+        let mut check = check_of_kind(kind, value, settings, target)?;
         check["Status"] = json!(settings.get("check_initial_status"));
-        if key != "ttl" {
-            check["Interval"] = settings.get("check_interval").unwrap_or(DEFAULT_INTERVAL).into();
+        if kind != "ttl" {
+            let interval = settings.get("check_interval").unwrap_or(DEFAULT_CHECK_INTERVAL);
+            check["Interval"] = json!(interval);
             check["Timeout"] = json!(settings.get("check_timeout"));
-            check["TLSSkipVerify"] = is_set("tls_skip_verify").into();
+            check["TLSSkipVerify"] = json!(settings.is_set("check_tls_skip_verify"));
         }
         checks.push(check);
     }
     Ok(checks)
 }
 
+/// Returns the fields that are specific to the check `SERVICE_CHECK_KIND=value`.
+fn check_of_kind(
+    kind: &str,
+    value: &str,
+    settings: &Settings<'_>,
+    target: SocketAddr,
+) -> Result<Value, String> {
+    let label = format!("{PREFIX}CHECK_{}", kind.to_ascii_uppercase());
+    match kind {
+        // Anything but a path could change the address in the URL.
+        "http" | "https" if !value.starts_with('/') => {
+            Err(format!("{label} must be a path, such as /health"))
+        }
+        "http" | "https" => Ok(json!({
+            "HTTP": format!("{kind}://{target}{value}"),
+            "Method": settings.get(&format!("check_{kind}_method")),
+        })),
+        "tcp" => Ok(json!({"TCP": target})),
+        "grpc" => Ok(json!({"GRPC": target, "GRPCUseTLS": settings.is_set("check_grpc_use_tls")})),
+        "ttl" => Ok(json!({"TTL": value})),
+        "script" | "cmd" => {
+            Err(format!("{label} is refused, because an image could bring it: use HEALTHCHECK"))
+        }
+        _ => Err(format!("{} is not known", quote_truncated(&label))),
+    }
+}
+
 /// Applies the rules for a registration over HTTP.
 fn validate(body: &Value) -> Result<ServiceDefinition, String> {
-    let tree =
-        document::json::parse_body(body.to_string().as_bytes()).map_err(|it| it.to_string())?;
+    let text = body.to_string();
+    let tree = document::json::parse_body(text.as_bytes()).map_err(|error| error.to_string())?;
     let (raw, _) = document::read(tree, Dialect::StrictBody, RawService::from_fields)
-        .map_err(|it| it.iter().join("; "))?;
-    raw.validate().map_err(|it| it.to_string())
+        .map_err(|errors| errors.iter().join("; "))?;
+    raw.validate().map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

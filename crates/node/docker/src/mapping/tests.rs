@@ -9,49 +9,68 @@ fn map_with(
 ) -> Result<Vec<ServiceDefinition>, Skip> {
     let mut container = json!({
         "Name": "/c",
-        "Config": {"Image": "docker.example/shop/api:2", "Labels": labels, "Env": null, "ExposedPorts": {"80/tcp": {}, "9/tcp": {}}},
+        "Config": {
+            "Image": "docker.example/shop/api:2",
+            "Labels": labels,
+            "Env": null,
+            "ExposedPorts": {"80/tcp": {}, "9/tcp": {}},
+        },
         "HostConfig": {"NetworkMode": "default"},
-        "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": "", "HostPort": "8080"}], "9/tcp": null}, "Networks": {"back": {"IPAddress": "172.18.0.2"}}},
+        "NetworkSettings": {
+            "Ports": {"80/tcp": [{"HostIp": "", "HostPort": "8080"}], "9/tcp": null},
+            "Networks": {"back": {"IPAddress": "172.18.0.2"}},
+        },
     });
     for (pointer, value) in changes {
         *container.pointer_mut(pointer).unwrap() = value.clone();
     }
-    instances(
-        &serde_json::from_value(container).unwrap(),
-        config,
-        &Host { name: "n1".into(), ip: [10, 0, 0, 1].into() },
-    )
+    instances(&serde_json::from_value(container).unwrap(), config, &node())
+}
+
+/// Returns the node `n1` at 10.0.0.1.
+fn node() -> Host {
+    Host { name: "n1".into(), ip: [10, 0, 0, 1].into() }
 }
 
 fn map(labels: &Value, changes: &[(&str, Value)]) -> Result<Vec<ServiceDefinition>, Skip> {
     map_with(&Config::default(), labels, changes)
 }
 
+/// Describes each instance as `NAME ID ADDRESS:PORT TAG+TAG`.
 fn describe(definitions: Result<Vec<ServiceDefinition>, Skip>) -> Vec<String> {
-    let services = definitions.unwrap().into_iter().map(|it| it.service);
-    services
-        .map(|it| format!("{} {} {}:{} {}", it.name, it.id, it.address, it.port, it.tags.join("+")))
-        .collect()
+    let mut lines = Vec::new();
+    for ServiceDefinition { service, .. } in definitions.unwrap() {
+        let target = format!("{}:{}", service.address, service.port);
+        let tags = service.tags.join("+");
+        lines.push(format!("{} {} {target} {tags}", service.name, service.id));
+    }
+    lines
 }
 
 #[test]
 fn only_containers_that_ask_are_taken() {
     let all = Config { all: true, ..Config::default() };
-    assert_eq!(describe(map(&json!({}), &[])), [""; 0]);
+    assert_eq!(map(&json!({}), &[]), Ok(Vec::new()));
     assert_eq!(describe(map_with(&all, &json!({}), &[])), ["api n1:c:80 :8080 "]);
     for key in ["SERVICE_IGNORE", "SERVICE_80_IGNORE", "com.docker.compose.oneoff"] {
-        assert_eq!(
-            describe(map(&json!({"SERVICE_NAME": "web", key: "True"}), &[])),
-            [""; 0],
-            "{key}"
-        );
+        let labels = json!({"SERVICE_NAME": "web", key: "True"});
+        assert_eq!(map(&labels, &[]), Ok(Vec::new()), "{key}");
     }
 }
 
 #[test]
 fn each_port_is_an_instance() {
-    let ports = json!({"53/udp": [{"HostIp": "10.0.0.9", "HostPort": "5353"}], "80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}]});
-    let labels = json!({"SERVICE_NAME": "web", "SERVICE_TAGS": r"a,b\,c", "SERVICE_80_NAME": "ui", "SERVICE_80_ID": "ui-1", "SERVICE_80_TAGS": "d"});
+    let ports = json!({
+        "53/udp": [{"HostIp": "10.0.0.9", "HostPort": "5353"}],
+        "80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}],
+    });
+    let labels = json!({
+        "SERVICE_NAME": "web",
+        "SERVICE_TAGS": r"a,b\,c",
+        "SERVICE_80_NAME": "ui",
+        "SERVICE_80_ID": "ui-1",
+        "SERVICE_80_TAGS": "d",
+    });
 
     let found = describe(map(&labels, &[("/NetworkSettings/Ports", ports)]));
 
@@ -62,18 +81,20 @@ fn each_port_is_an_instance() {
 fn instance_names_the_ports_at_its_address() {
     let binding = |ip: &str, port: &str| json!([{"HostIp": ip, "HostPort": port}]);
     let ports = json!({
-        "53/udp": binding("", "5353"), "80/tcp": binding("", "8080"),
-        "81/tcp": binding("10.0.0.9", "8081"), "82/tcp": binding("", "8082"),
+        "53/udp": binding("", "5353"),
+        "80/tcp": binding("", "8080"),
+        "81/tcp": binding("10.0.0.9", "8081"),
+        "82/tcp": binding("", "8082"),
     });
     let labels = json!({"SERVICE_80_NAME": "web", "SERVICE_82_IGNORE": "true"});
 
     let found = map(&labels, &[("/NetworkSettings/Ports", ports)]).unwrap();
 
-    let expected = json!({
+    let registration = json!({
         "Name": "web",
         "Ports": [{"Name": "80", "Port": 8080, "Default": true}, {"Name": "53-udp", "Port": 5353}],
     });
-    let expected = validate(&expected).unwrap().service;
+    let expected = validate(&registration).unwrap().service;
     assert_eq!(found[0].service.port, 8080);
     assert!(expected.passthrough.is_some());
     assert_eq!(found[0].service.passthrough, expected.passthrough);
@@ -88,11 +109,11 @@ fn name_of_a_port_may_be_in_lower_case() {
 
 #[test]
 fn address_depends_on_the_network() {
-    let (labels, back) = (
-        json!({"SERVICE_80_NAME": "web"}),
-        Config { network: Some("back".into()), ..Config::default() },
-    );
+    let labels = json!({"SERVICE_80_NAME": "web"});
+
+    let back = Config { network: Some("back".into()), ..Config::default() };
     assert_eq!(describe(map_with(&back, &labels, &[])), ["web n1:c:80 172.18.0.2:80 "]);
+
     let host = [("/HostConfig/NetworkMode", json!("host")), ("/NetworkSettings/Ports", json!({}))];
     assert_eq!(describe(map(&labels, &host)), ["web n1:c:80 :80 "]);
 }
@@ -112,17 +133,20 @@ fn labels_win_and_variables_never_become_metadata() {
 
 #[test]
 fn checks_go_to_the_address_that_clients_use() {
-    let labels = json!({"SERVICE_NAME": "web", "SERVICE_CHECK_HTTP": "/up", "SERVICE_CHECK_TCP": "true", "SERVICE_CHECK_TTL": "9s", "SERVICE_CHECK_GRPC": "false"});
+    let labels = json!({
+        "SERVICE_NAME": "web",
+        "SERVICE_CHECK_HTTP": "/up",
+        "SERVICE_CHECK_TCP": "true",
+        "SERVICE_CHECK_TTL": "9s",
+        "SERVICE_CHECK_GRPC": "false",
+    });
 
     let checks = map(&labels, &[]).unwrap().remove(0).checks;
 
     let text = format!("{checks:?}");
-    assert!(
-        checks.len() == 3
-            && text.contains("\"http://10.0.0.1:8080/up\"")
-            && text.contains("\"10.0.0.1:8080\""),
-        "{text}"
-    );
+    assert_eq!(checks.len(), 3, "{text}");
+    assert!(text.contains("\"http://10.0.0.1:8080/up\""), "{text}");
+    assert!(text.contains("\"10.0.0.1:8080\""), "{text}");
 }
 
 #[test]
@@ -137,20 +161,19 @@ fn bad_setting_skips_the_container_with_a_reason() {
         ("SERVICE_9_NAME", "web", "9/tcp is not published"),
     ] {
         let skip = map(&json!({"SERVICE_NAME": "web", key: value}), &[]).unwrap_err();
-        assert!(skip.service == "web" && skip.reason.contains(reason), "{skip:?}");
+        assert_eq!(skip.service, "web");
+        assert!(skip.reason.contains(reason), "{skip:?}");
     }
-    let local = [("/NetworkSettings/Ports/80~1tcp/0/HostIp", json!("127.0.0.1"))];
-    assert!(
-        map(&json!({"SERVICE_NAME": "web"}), &local)
-            .unwrap_err()
-            .reason
-            .contains("only on loopback")
-    );
+
+    // `~1` is the slash of `80/tcp` in a JSON pointer.
+    let loopback = [("/NetworkSettings/Ports/80~1tcp/0/HostIp", json!("127.0.0.1"))];
+    let skip = map(&json!({"SERVICE_NAME": "web"}), &loopback).unwrap_err();
+    assert!(skip.reason.contains("only on loopback"), "{skip:?}");
 }
 
 #[test]
 fn stop_signal_is_a_name_or_a_number() {
-    for (own, stops) in [
+    for (configured, number) in [
         (json!(null), "15"),
         (json!("SIGQUIT"), "3"),
         (json!("winch"), "28"),
@@ -158,11 +181,10 @@ fn stop_signal_is_a_name_or_a_number() {
         (json!("SIGRTMIN+3"), "37"),
     ] {
         let container: Container =
-            serde_json::from_value(json!({"Config": {"StopSignal": own}})).unwrap();
-        assert!(
-            container.stops_on(stops) && container.stops_on("9") && !container.stops_on("1"),
-            "{own}"
-        );
+            serde_json::from_value(json!({"Config": {"StopSignal": configured}})).unwrap();
+        assert!(container.stops_on(number), "{configured}");
+        assert!(container.stops_on("9"), "{configured}");
+        assert!(!container.stops_on("1"), "{configured}");
     }
 }
 
@@ -183,19 +205,31 @@ fn map_range(count: usize) -> Result<Vec<ServiceDefinition>, Skip> {
 #[test]
 fn settings_of_checks_reach_the_check() {
     let labels = json!({
-        "SERVICE_CHECK_HTTPS": "/up", "SERVICE_CHECK_HTTPS_METHOD": "HEAD", "SERVICE_CHECK_INTERVAL": "3s",
-        "SERVICE_CHECK_TIMEOUT": "1s", "SERVICE_CHECK_INITIAL_STATUS": "passing", "SERVICE_CHECK_TLS_SKIP_VERIFY": "true",
+        "SERVICE_CHECK_HTTPS": "/up",
+        "SERVICE_CHECK_HTTPS_METHOD": "HEAD",
+        "SERVICE_CHECK_INTERVAL": "3s",
+        "SERVICE_CHECK_TIMEOUT": "1s",
+        "SERVICE_CHECK_INITIAL_STATUS": "passing",
+        "SERVICE_CHECK_TLS_SKIP_VERIFY": "true",
     });
     let expected = json!({
-        "HTTP": "https://10.0.0.1:8080/up", "Method": "HEAD", "Interval": "3s", "Timeout": "1s",
-        "Status": "passing", "TLSSkipVerify": true,
+        "HTTP": "https://10.0.0.1:8080/up",
+        "Method": "HEAD",
+        "Interval": "3s",
+        "Timeout": "1s",
+        "Status": "passing",
+        "TLSSkipVerify": true,
     });
     assert_eq!(checks_of(&labels), [expected]);
 }
 
 #[test]
 fn check_runs_every_ten_seconds_unless_it_has_a_ttl() {
-    let labels = json!({"SERVICE_CHECK_GRPC": "true", "SERVICE_CHECK_GRPC_USE_TLS": "1", "SERVICE_CHECK_TTL": "9s"});
+    let labels = json!({
+        "SERVICE_CHECK_GRPC": "true",
+        "SERVICE_CHECK_GRPC_USE_TLS": "1",
+        "SERVICE_CHECK_TTL": "9s",
+    });
     let found = checks_of(&labels);
     assert_eq!(found[0]["GRPC"], "10.0.0.1:8080");
     assert_eq!(found[0]["GRPCUseTLS"], true);
@@ -227,10 +261,13 @@ fn container_has_at_most_256_instances() {
 
 #[test]
 fn instance_has_at_most_16_named_ports() {
-    let port = |number| Port { number, is_udp: false, reached: Ok((None, 8080)) };
+    let endpoint = Endpoint { address: None, port: 8080 };
+    let port = |number| Port { number, is_udp: false, endpoint: Ok(endpoint) };
     let numbers = (1..=17).map(|number: u16| number.to_string()).collect_vec();
     let all = numbers.iter().map(String::as_str).map(port).collect_vec();
+
     let named = named_ports(&Container::default(), &all[16], &all);
+
     assert_eq!(named.len(), 16);
     assert_eq!(named[0], json!({"Name": "17", "Port": 8080, "Default": true}));
 }
@@ -246,7 +283,10 @@ fn container_without_a_published_port_is_skipped_only_if_it_has_a_name() {
 
 #[test]
 fn network_gives_its_ipv6_address_if_it_has_no_other() {
-    let networks = json!({"both": {"IPAddress": "172.18.0.2", "GlobalIPv6Address": "fd00::2"}, "six": {"GlobalIPv6Address": "fd00::3"}});
+    let networks = json!({
+        "both": {"IPAddress": "172.18.0.2", "GlobalIPv6Address": "fd00::2"},
+        "six": {"GlobalIPv6Address": "fd00::3"},
+    });
     let container: Container =
         serde_json::from_value(json!({"NetworkSettings": {"Networks": networks}})).unwrap();
     assert_eq!(network_address(&container, "both").unwrap().to_string(), "172.18.0.2");
@@ -257,8 +297,7 @@ fn network_gives_its_ipv6_address_if_it_has_no_other() {
 #[test]
 fn marker_has_the_first_63_characters_of_the_service_as_its_tag() {
     let skip = Skip { service: "a".repeat(64), reason: String::new() };
-    let host = Host { name: "n1".into(), ip: [10, 0, 0, 1].into() };
-    let marker = skipped(&crate::fixture::container("running"), &skip, &host).unwrap().service;
+    let marker = skipped(&crate::fixture::container("running"), &skip, &node()).unwrap().service;
     assert_eq!(marker.name.as_str(), "herald-skipped");
     assert_eq!(marker.tags.join("+"), "a".repeat(63));
 }
