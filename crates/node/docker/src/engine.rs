@@ -9,17 +9,43 @@ use serde_json::Value;
 use herald_http_client::responses;
 use herald_types::Status;
 
-/// The signals from 1 on. Containers have Linux's numbers, also if the agent runs on another system.
-const SIGNALS: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP \
-    TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+use crate::health::Health;
+
+/// The names of the signals from 1 on. Containers use Linux's numbers, even if the agent runs on
+/// another system.
+const SIGNALS: [&str; 31] = [
+    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
+    "PIPE", "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG",
+    "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
+];
+/// The number of the first real-time signal.
+const SIGRTMIN: usize = 34;
+/// Signal numbers as events have them.
+const SIGKILL: &str = "9";
+const SIGTERM: &str = "15";
 
 responses! {
     /// A line of `GET /events`.
-    Event { "Type" kind: String, "Action" action: String, "Actor" actor: Actor, }
-    Actor { "ID" id: String, "Attributes" attributes: Attributes, }
-    Attributes { "container" container: String, "signal" signal: String, }
+    Event {
+        "Type" kind: String,
+        "Action" action: String,
+        "Actor" actor: Actor,
+    }
+    Actor {
+        "ID" id: String,
+        "Attributes" attributes: Attributes,
+    }
+    Attributes {
+        "container" container: String,
+        "signal" signal: String,
+    }
+
     /// An item of `GET /containers/json`.
-    Summary { "Id" id: String, "State" state: String, }
+    Summary {
+        "Id" id: String,
+        "State" state: String,
+    }
+
     /// The response to `GET /containers/ID/json`.
     Container {
         "Name" name: String,
@@ -28,8 +54,15 @@ responses! {
         "HostConfig" host: HostConfig,
         "NetworkSettings" network: NetworkSettings,
     }
-    State { "Status" status: String, "StartedAt" started_at: String, "Health" health: Health, }
-    Health { "Status" status: String, }
+    State {
+        "Status" status: String,
+        "StartedAt" started_at: String,
+        "Health" health: HealthCheck,
+    }
+    /// The state of the container's own `HEALTHCHECK`.
+    HealthCheck {
+        "Status" status: String,
+    }
     ContainerConfig {
         "Image" image: String,
         "Labels" labels: BTreeMap<String, String>,
@@ -38,19 +71,32 @@ responses! {
         "StopSignal" stop_signal: Value,
         "StopTimeout" stop_timeout: i64,
     }
-    HostConfig { "NetworkMode" network_mode: String, }
-    NetworkSettings { "Ports" ports: BTreeMap<String, Option<Vec<Binding>>>, "Networks" networks: BTreeMap<String, Network>, }
-    Binding { "HostIp" ip: String, "HostPort" port: String, }
-    Network { "IPAddress" ipv4: String, "GlobalIPv6Address" ipv6: String, }
+    HostConfig {
+        "NetworkMode" network_mode: String,
+    }
+    NetworkSettings {
+        "Ports" ports: BTreeMap<String, Option<Vec<Binding>>>,
+        "Networks" networks: BTreeMap<String, Network>,
+    }
+    /// Where a port is published on the host.
+    Binding {
+        "HostIp" ip: String,
+        "HostPort" port: String,
+    }
+    Network {
+        "IPAddress" ipv4: String,
+        "GlobalIPv6Address" ipv6: String,
+    }
 }
 
 /// What a container's state means for its instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// It has its addresses.
+    /// The container runs or is paused, and has its addresses.
     Running,
-    /// It is stopping or restarting, so its ports mean nothing.
+    /// The container is stopping or restarting, so its ports mean nothing.
     Changing,
+    /// The container has exited, was never started, or is gone.
     Ended,
 }
 
@@ -69,38 +115,52 @@ impl Container {
         self.name.trim_start_matches('/')
     }
 
-    /// Returns its health, and the word that explains it.
-    pub(crate) fn health(&self) -> (crate::health::Health, &str) {
-        use crate::health::Health::{Down, Running};
-        match (&*self.state.status, &*self.state.health.status) {
-            ("running", "" | "none") => (Running(Status::Passing), "running"),
-            ("running", "healthy") => (Running(Status::Passing), "healthy"),
-            ("running", other) => (Running(Status::Critical), other),
-            (other, _) => (Down, other),
+    /// Returns the container's health, and the word that explains it in the check's output.
+    pub(crate) fn health(&self) -> (Health, &str) {
+        if self.state.status != "running" {
+            return (Health::Down, self.state.status.as_str());
+        }
+        match self.state.health.status.as_str() {
+            // The container has no health check.
+            "" | "none" => (Health::Running(Status::Passing), "running"),
+            "healthy" => (Health::Running(Status::Passing), "healthy"),
+            other => (Health::Running(Status::Critical), other),
         }
     }
 
     /// Returns whether `signal`, a number, asks the container to stop.
     pub(crate) fn stops_on(&self, signal: &str) -> bool {
-        let own = match &self.config.stop_signal {
-            Value::String(it) if !it.is_empty() => it.to_ascii_uppercase(),
-            Value::Number(it) => it.to_string(),
-            _ => "15".to_owned(),
-        };
-        let name = own.trim_start_matches("SIG");
-        let real_time =
-            || Some(34 + name.strip_prefix("RTMIN+")?.parse::<u8>().map(usize::from).ok()?);
-        let number =
-            SIGNALS.split(' ').position(|it| it == name).map(|it| it + 1).or_else(real_time);
-        signal == "9" || signal == number.map_or(own, |it| it.to_string())
+        signal == SIGKILL || signal == self.stop_signal()
     }
+
+    /// Returns the number of the container's stop signal, which may be configured by name.
+    fn stop_signal(&self) -> String {
+        let configured = match &self.config.stop_signal {
+            Value::String(text) if !text.is_empty() => text.to_ascii_uppercase(),
+            Value::Number(number) => return number.to_string(),
+            _ => return SIGTERM.to_owned(),
+        };
+        match signal_number(configured.trim_start_matches("SIG")) {
+            Some(number) => number.to_string(),
+            None => configured,
+        }
+    }
+}
+
+/// Returns the number of a signal, given a name such as `TERM` or `RTMIN+3`.
+fn signal_number(name: &str) -> Option<usize> {
+    if let Some(position) = SIGNALS.iter().position(|known| *known == name) {
+        return Some(position + 1);
+    }
+    let offset: u8 = name.strip_prefix("RTMIN+")?.parse().ok()?;
+    Some(SIGRTMIN + usize::from(offset))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fixture::container;
-    use crate::registry::Health::{Down, Running};
+    use crate::health::Health::{Down, Running};
 
     #[test]
     fn every_state_of_docker_and_podman_has_its_phase() {
@@ -117,6 +177,7 @@ mod tests {
 
     #[test]
     fn container_passes_while_it_runs_and_its_health_check_is_absent_or_healthy() {
+        // Columns: the container's status, that of its health check, and the expected health and word.
         for (status, own_health, expected, word) in [
             ("running", "", Running(Status::Passing), "running"),
             ("running", "none", Running(Status::Passing), "running"),
@@ -136,6 +197,7 @@ mod tests {
         let mut inspected = container("running");
         inspected.config.stop_signal = "".into();
         assert!(inspected.stops_on("15"));
+
         for (name, number) in [("SIGHUP", "1"), ("SIGTTIN", "21"), ("SIGSYS", "31"), ("2", "2")] {
             inspected.config.stop_signal = name.into();
             assert!(inspected.stops_on(number), "{name}");

@@ -1,4 +1,4 @@
-//! Test fixtures: an agent that knows no servers, a container, and an engine that the test plays.
+//! Test fixtures: an agent that knows no servers, a container, and a fake engine.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -53,14 +53,17 @@ impl Agent {
         let tasks = Tasks::new();
         let metrics = Metrics::new();
         let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
         let api_config = herald_api::Config::new("dc1".parse().unwrap(), SocketAddr::new(ip, 8300));
         let servers = Servers::new(&PoolConfig::default(), &metrics, &tasks);
         let api = Api::for_client(api_config, servers);
+
         let node = Node::new("n1".parse().unwrap(), Address::from_text("127.0.0.1"));
         let mut local_config = herald_local::Config::new(node, false, None);
         // There is no catalog to wait for.
         local_config.sync.ack_timeout = Duration::ZERO;
         let local = herald_local::start(local_config, api, &metrics, &tasks).unwrap();
+
         let Containers(mut shared) = Containers::restore(Config::default(), local, ip).await;
         let (sender, connections) = mpsc::channel(1);
         shared.engine = HttpClient::in_process(sender, REQUEST_TIMEOUT);
@@ -112,6 +115,7 @@ impl Engine {
         while !request.ends_with("\r\n\r\n") {
             request.push(connection.read_u8().await.unwrap().into());
         }
+
         let mut body = String::new();
         for line in lines {
             body.push_str(&line.to_string());
@@ -120,6 +124,8 @@ impl Engine {
         let response =
             format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         connection.write_all(response.as_bytes()).await.unwrap();
+
+        // The request line is `METHOD PATH VERSION`.
         request.split(' ').nth(1).unwrap().to_owned()
     }
 }

@@ -5,10 +5,10 @@ use herald_types::Status;
 /// What is known about a container's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// It runs, and its check has this status.
+    /// The container runs, and its check has this status.
     Running(Status),
-    /// It is stopping, paused or gone. Its instances are also drained, or the guard (`dns-min-healthy`) would take
-    /// this for a failure of the check and keep them in DNS.
+    /// The container is stopping, paused or gone. Its instances are also drained, or the guard
+    /// (`dns-min-healthy`) would take this for a failure of the check and keep them in DNS.
     Down,
 }
 

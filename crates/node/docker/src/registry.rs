@@ -22,7 +22,8 @@ const CHECK_NAME: &str = "container";
 /// The check changes only when its container does, so it must never expire.
 const TTL: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// The reason of the drain of a container that is down. It tells that drain from an operator's.
+/// The reason of the drain of a container that is down. It distinguishes that drain from an
+/// operator's.
 const DRAIN_REASON: &str = "The container is stopping or not running";
 
 /// Registers and removes instances on behalf of containers.
@@ -30,33 +31,50 @@ const DRAIN_REASON: &str = "The container is stopping or not running";
 pub(crate) struct Registry {
     pub(crate) local: Local,
     token: Option<TokenSecret>,
+    /// Identifies the current boot of this machine.
     boot: String,
-    /// The container that has each ID. An ID is claimed before it is registered.
+    /// The container that owns each ID. An ID is claimed before it is registered.
     owners: Mutex<HashMap<ServiceId, String>>,
     /// Changes when an ID becomes free.
     pub(crate) freed: watch::Sender<()>,
 }
 
+/// Where an instance comes from, according to its check `container`.
+struct Origin<'a> {
+    instance: &'a ServiceId,
+    container: &'a str,
+    /// The boot of this machine in which the instance was registered.
+    boot: &'a str,
+}
+
+/// Returns the ID of the check `container` of an instance, or `None` if it would be too long.
 fn check_id(id: &ServiceId) -> Option<CheckId> {
     format!("{CHECK_NAME}:{id}").parse().ok()
 }
 
-/// Returns the instance, the container and the boot, if `local` is the check of a container.
-fn origin(local: &LocalCheck) -> Option<(&ServiceId, &str, &str)> {
-    let (check, id) = (&local.check, local.check.service_id.as_ref()?);
+/// Returns the origin of an instance, if `local` is the check of a container.
+fn origin(local: &LocalCheck) -> Option<Origin<'_>> {
+    let check = &local.check;
+    let instance = check.service_id.as_ref()?;
     let (container, boot) = check.notes.strip_prefix("Container ")?.split_once(", boot ")?;
-    (check_id(id)? == check.id).then_some((id, container, boot))
+    // Any other check could have such notes.
+    if check_id(instance)? != check.id {
+        return None;
+    }
+    Some(Origin { instance, container, boot })
 }
 
 impl Registry {
+    /// Creates a registry that knows the instances which the agent has restored.
     pub(crate) fn new(local: Local, token: Option<TokenSecret>) -> Self {
         let state = local.state();
         let owners = state
             .checks()
-            .filter_map(|it| origin(it))
-            .map(|(id, container, _)| (id.clone(), container.to_owned()));
+            .filter_map(|check| origin(check))
+            .map(|origin| (origin.instance.clone(), origin.container.to_owned()))
+            .collect();
         Self {
-            owners: Mutex::new(owners.collect()),
+            owners: Mutex::new(owners),
             local,
             token,
             boot: herald_local::boot_id(),
@@ -73,7 +91,7 @@ impl Registry {
         self.owners
             .lock()
             .iter()
-            .filter(|(_, it)| *it == container)
+            .filter(|(_, owner)| *owner == container)
             .map(|(id, _)| id.clone())
             .collect()
     }
@@ -81,26 +99,32 @@ impl Registry {
     /// Returns the passing instances.
     pub(crate) fn passing(&self) -> Vec<ServiceId> {
         let state = self.local.state();
-        let passing = state
+        state
             .checks()
             .filter(|local| local.check.status == Status::Passing)
-            .filter_map(|local| origin(local));
-        passing.map(|(id, ..)| id.clone()).collect()
+            .filter_map(|local| origin(local))
+            .map(|origin| origin.instance.clone())
+            .collect()
     }
 
     /// Returns the instances that were registered before this machine last booted.
     pub(crate) fn of_earlier_boots(&self) -> Vec<ServiceId> {
         let state = self.local.state();
-        let origins = state.checks().filter_map(|local| origin(local));
-        origins.filter(|(.., boot)| *boot != self.boot).map(|(id, ..)| id.clone()).collect()
+        state
+            .checks()
+            .filter_map(|local| origin(local))
+            .filter(|origin| origin.boot != self.boot)
+            .map(|origin| origin.instance.clone())
+            .collect()
     }
 
-    /// Returns whether the agent has the instance `id`, and nobody has replaced it with a service of their own.
-    fn has(&self, id: &ServiceId) -> bool {
+    /// Returns whether the agent has the instance `id`, and nobody has replaced it with a service
+    /// of their own.
+    fn is_container_instance(&self, id: &ServiceId) -> bool {
         self.local
             .state()
             .service(id)
-            .is_some_and(|it| it.meta.get(source::META_KEY) == Some(SOURCE))
+            .is_some_and(|service| service.meta.get(source::META_KEY) == Some(SOURCE))
     }
 
     /// Completes the definition of an instance of `container`. A new one starts with `status`.
@@ -113,11 +137,16 @@ impl Registry {
         mut definition: ServiceDefinition,
         status: Status,
     ) -> Result<ServiceDefinition, String> {
-        // The other checks get the IDs that they would have without this one, which TTL clients rely on.
-        let ids = definition.check_ids().map_err(|it| it.to_string())?;
-        definition.checks.iter_mut().zip(ids).for_each(|(check, id)| check.id = Some(id));
+        // Assign the IDs of the other checks first, so that they are the same as without the check
+        // `container`. Clients of TTL checks rely on them.
+        let ids = definition.check_ids().map_err(|error| error.to_string())?;
+        for (check, id) in definition.checks.iter_mut().zip(ids) {
+            check.id = Some(id);
+        }
+
+        let id = check_id(&definition.service.id).ok_or("the ID is too long")?;
         definition.checks.push(CheckDefinition {
-            id: Some(check_id(&definition.service.id).ok_or("the ID is too long")?),
+            id: Some(id),
             name: CHECK_NAME.into(),
             notes: format!("Container {container}, boot {}", self.boot).into(),
             status: Some(status),
@@ -130,29 +159,40 @@ impl Registry {
 
     /// Returns whether the IDs of an instance and of its checks belong to nothing but `container`.
     pub(crate) fn is_free_for(&self, definition: &ServiceDefinition, container: &str) -> bool {
-        let (id, state) = (&definition.service.id, self.local.state());
-        let mut checks = definition.checks.iter().filter_map(|it| state.check(it.id.as_ref()?));
-        let is_free = match self.owners.lock().get(id) {
-            Some(owner) => owner == container && (self.has(id) || state.service(id).is_none()),
-            None => state.service(id).is_none(),
+        let id = &definition.service.id;
+        let state = self.local.state();
+        let is_unused = state.service(id).is_none();
+        let is_service_free = match self.owners.lock().get(id) {
+            Some(owner) => owner == container && (is_unused || self.is_container_instance(id)),
+            None => is_unused,
         };
-        is_free && checks.all(|it| it.check.service_id.as_ref() == Some(id))
+        let are_checks_free = definition
+            .checks
+            .iter()
+            .filter_map(|wanted| state.check(wanted.id.as_ref()?))
+            .all(|existing| existing.check.service_id.as_ref() == Some(id));
+        is_service_free && are_checks_free
     }
 
-    /// Returns whether the agent has this instance already. Registering it again would end its drain.
+    /// Returns whether the agent already has this instance with these checks.
     fn is_current(&self, definition: &ServiceDefinition) -> bool {
         let state = self.local.state();
-        let has_check = |wanted: &CheckDefinition| {
-            let found = wanted.id.as_ref().and_then(|it| state.check(it)).map(|it| &it.definition);
-            found.is_some_and(|it| {
-                (&it.kind, &it.notes, &it.token) == (&wanted.kind, &wanted.notes, &wanted.token)
-            })
+        let Some(existing) = state.service(&definition.service.id) else {
+            return false;
         };
         // The agent adds tagged addresses of its own.
-        let service = state
-            .service(&definition.service.id)
-            .map(|it| Service { tagged_addresses: None, ..Service::clone(it) });
-        service.as_ref() == Some(&definition.service) && definition.checks.iter().all(has_check)
+        let comparable = Service { tagged_addresses: None, ..Service::clone(existing) };
+        if comparable != definition.service {
+            return false;
+        }
+
+        definition.checks.iter().all(|wanted| {
+            let Some(local) = wanted.id.as_ref().and_then(|id| state.check(id)) else {
+                return false;
+            };
+            let found = &local.definition;
+            found.kind == wanted.kind && found.notes == wanted.notes && found.token == wanted.token
+        })
     }
 
     /// Adds or replaces an instance of `container`, for which it must be free.
@@ -164,13 +204,16 @@ impl Registry {
         container: &str,
         definition: &ServiceDefinition,
     ) -> Result<(), ChangeError<RegisterError>> {
-        let id = &definition.service.id;
+        // Registering the instance again would end its drain.
         if self.is_current(definition) {
             return Ok(());
         }
-        let is_new = self.owners.lock().insert(id.clone(), container.to_owned()).is_none();
-        let registered = self.local.register_service(definition.clone(), true).await;
-        if is_new && registered.is_err() {
+
+        let id = &definition.service.id;
+        let previous_owner = self.owners.lock().insert(id.clone(), container.to_owned());
+        let replace_checks = true;
+        let registered = self.local.register_service(definition.clone(), replace_checks).await;
+        if previous_owner.is_none() && registered.is_err() {
             self.owners.lock().remove(id);
         }
         registered
@@ -178,7 +221,7 @@ impl Registry {
 
     /// Updates the check and the drain of an instance.
     pub(crate) async fn report(&self, id: &ServiceId, health: Health, output: &str) {
-        if !self.has(id) {
+        if !self.is_container_instance(id) {
             return;
         }
         // The check goes first, because a drain waits for the disk.
@@ -208,11 +251,13 @@ impl Registry {
         };
         let current_reason =
             self.local.state().check(&drain_id).map(|drain| drain.check.notes.to_string());
+        // Setting no reason ends the drain.
         let reason = match current_reason.as_deref() {
             None if is_down => Some(DRAIN_REASON),
             Some(DRAIN_REASON) if !is_down => None,
             _ => return,
         };
+
         let changed = self.local.set_service_maintenance(id, ServiceMaintenance::Drain, reason);
         if let Err(error) = changed.await {
             tracing::warn!("cannot change the drain of the instance {id} of a container: {error}");
@@ -221,13 +266,12 @@ impl Registry {
 
     /// Removes an instance. If that cannot be persisted, the ID stays claimed, so it is retried.
     pub(crate) async fn remove(&self, id: &ServiceId) {
-        if self.has(id)
+        if self.is_container_instance(id)
             && let Err(error) = self.local.deregister_service(id).await
         {
             tracing::warn!("cannot remove the instance {id} of a container: {error}");
-            return self
-                .report(id, Health::Down, "The container no longer has this instance")
-                .await;
+            self.report(id, Health::Down, "The container no longer has this instance").await;
+            return;
         }
         self.owners.lock().remove(id);
         self.freed.send_replace(());

@@ -29,7 +29,9 @@ async fn checks_from_labels_keep_their_usual_ids_and_all_have_the_token() {
 async fn owners_are_recovered_from_the_checks() {
     let agent = Agent::start().await;
     agent.register(&container("running")).await;
+
     let restarted = Registry::new(agent.shared.registry.local.clone(), None);
+
     assert_eq!(restarted.containers(), ["c1"]);
     assert_eq!(restarted.instances_of("c1"), [instance_id()]);
     assert!(restarted.instances_of("c2").is_empty());
@@ -43,7 +45,10 @@ async fn check_that_only_has_the_notes_of_a_container_is_not_claimed() {
     let mut definition = registry.define("c1", mapped, Status::Passing).unwrap();
     definition.checks[0].id = Some("own".parse().unwrap());
     registry.local.register_service(definition, true).await.unwrap();
-    assert!(Registry::new(registry.local.clone(), None).containers().is_empty());
+
+    let restarted = Registry::new(registry.local.clone(), None);
+
+    assert!(restarted.containers().is_empty());
 }
 
 #[tokio::test]
@@ -51,6 +56,7 @@ async fn instance_is_outdated_only_after_a_reboot() {
     let mut agent = Agent::start().await;
     agent.register(&container("running")).await;
     assert!(agent.shared.registry.of_earlier_boots().is_empty());
+
     agent.shared.registry.boot = "another".to_owned();
     assert_eq!(agent.shared.registry.of_earlier_boots(), [instance_id()]);
 }
@@ -63,6 +69,7 @@ async fn id_belongs_to_one_container_until_it_is_removed() {
     let definition = agent.register(&container("running")).await;
     assert!(registry.is_free_for(&definition, "c1"));
     assert!(!registry.is_free_for(&definition, "c2"));
+
     registry.remove(&instance_id()).await;
     assert!(registry.is_free_for(&definition, "c2"));
     assert!(freed.has_changed().unwrap());
@@ -99,8 +106,10 @@ async fn only_a_container_that_is_down_is_drained() {
     let registry = &agent.shared.registry;
     agent.register(&container("running")).await;
     assert_eq!(registry.passing(), [instance_id()]);
+
     registry.report(&instance_id(), Health::Down, "paused").await;
     assert_eq!(agent.instances(), ["n1:c:80 critical drained: paused"]);
+
     registry.report(&instance_id(), Health::Running(Status::Critical), "unhealthy").await;
     assert_eq!(agent.instances(), ["n1:c:80 critical: unhealthy"]);
     assert!(registry.passing().is_empty());
@@ -128,6 +137,7 @@ async fn instance_with_another_tag_or_check_is_not_current() {
     let registry = &agent.shared.registry;
     let registered = agent.register(&container("running")).await;
     assert!(registry.is_current(&registered));
+
     for (key, value) in [("SERVICE_TAGS", "new"), ("SERVICE_CHECK_TTL", "9s")] {
         let changed = registry.define("c1", agent.map(&labelled(key, value)), Status::Passing);
         assert!(!registry.is_current(&changed.unwrap()), "{key}");
