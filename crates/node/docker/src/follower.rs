@@ -1,9 +1,11 @@
 //! Keeps the instances of one container current.
 //!
-//! An event only means "inspect the container again". The exception is the signal that asks it to stop: the
-//! engine calls it healthy until it has exited, but it must get no more clients.
+//! An event only means "inspect the container again". The exception is the signal that asks the
+//! container to stop: the engine reports it as healthy until it has exited, but it must get no more
+//! clients.
 //!
-//! An inspection can hang, so an event that announces a failure also takes effect until the next one has succeeded.
+//! An inspection can hang, so an event that announces a failure also takes effect at once, and
+//! until the next inspection has succeeded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,31 +21,48 @@ use herald_types::{ServiceId, Status};
 use crate::engine::{Container, Phase};
 use crate::health::Health;
 use crate::mapping::{self, Skip};
-use crate::shared::{Failure, Mailbox, Shared};
+use crate::shared::{Failure, Mail, Mailbox, Shared};
 
-/// A container that still runs this long after its stop signal, and after its own timeout, has ignored it.
+/// A container that still runs this long after its stop signal has ignored the signal, unless its
+/// own stop timeout is longer.
 const STOP_TIME: Duration = Duration::from_secs(120);
+/// Upper limit on a container's own stop timeout.
+const MAX_STOP_TIMEOUT_SECONDS: i64 = 24 * 3_600;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The task of one container.
 pub(crate) struct Follower<'a> {
     shared: &'a Shared,
+    /// The container's ID.
     id: String,
-    /// The result of the last inspection.
+    /// The result of the last inspection. A container that is gone has only default values.
     container: Option<Container>,
     /// Signals that have not yet been compared with the stop signal.
     signals: Vec<String>,
     /// Until when the container counts as stopping.
-    stopping: Option<Instant>,
+    stopping_until: Option<Instant>,
     /// A failure that an event has announced since the last inspection.
     failure: Option<Failure>,
-    /// Its instances, or the one that says why it is skipped.
+    /// The container's instances, or the marker that says why it is skipped.
     registered: Vec<ServiceId>,
+    /// Why the container is skipped, if it is.
     skip: Option<Skip>,
-    /// Whether it is skipped because one of its IDs is in use.
+    /// Whether the container is skipped because one of its IDs is in use.
     has_conflict: bool,
-    /// The instances that the agent has rejected, and why.
-    rejected: Option<(Vec<ServiceDefinition>, Skip)>,
+    /// The last registration that the agent has rejected.
+    rejected: Option<Rejection>,
+}
+
+/// Instances of which the agent has rejected at least one.
+struct Rejection {
+    definitions: Vec<ServiceDefinition>,
+    skip: Skip,
+}
+
+/// The result of an attempt to register a container's instances.
+enum Outcome {
+    Registered(Vec<ServiceId>),
+    Skipped(Skip),
 }
 
 impl<'a> Follower<'a> {
@@ -53,7 +72,7 @@ impl<'a> Follower<'a> {
             id,
             container: None,
             signals: Vec::new(),
-            stopping: None,
+            stopping_until: None,
             failure: None,
             registered: Vec::new(),
             skip: None,
@@ -64,21 +83,15 @@ impl<'a> Follower<'a> {
 
     /// Runs until the container has no instance, and returns its ID.
     pub(crate) async fn run(mut self, mailbox: Arc<Mailbox>) -> String {
-        let (mut freed, path) = (
-            self.shared.registry.freed.subscribe(),
-            format!("/containers/{}/json", encode(&self.id)),
-        );
+        let mut freed = self.shared.registry.freed.subscribe();
+        let path = format!("/containers/{}/json", encode(&self.id));
         loop {
+            // Subscribe before taking the mail, or an urgent notice between the two would be missed.
             let urgent = mailbox.urgent.notified();
             let mail = mailbox.mail.lock().take().unwrap_or_default();
-            if mail.has_died {
-                (self.stopping, self.failure, self.signals) = (None, None, Vec::new());
-            }
-            self.signals.extend(mail.signals);
-            self.failure = mail.failure.or(self.failure);
-            if self.note_signals() || mail.failure.is_some() {
-                self.report().await;
-            }
+            let is_missing = mail.is_missing;
+            self.apply_mail(mail).await;
+
             let inspected = tokio::select! {
                 inspected = self.shared.inspect(&path) => inspected,
                 () = urgent => continue,
@@ -90,46 +103,73 @@ impl<'a> Follower<'a> {
                 }
                 Err(error) => {
                     tracing::debug!("cannot inspect a container: {error}");
-                    if mail.is_missing {
+                    // The instances fail, but stay until the engine confirms that it is gone.
+                    if is_missing {
                         self.container = Some(Container::default());
                         self.report().await;
                     }
                     Some(clock::now() + RETRY_DELAY)
                 }
             };
+
             if wake_at.is_none() && self.shared.registry.instances_of(&self.id).is_empty() {
                 return self.id;
             }
             tokio::select! {
                 () = mailbox.arrived.notified() => {}
                 () = sleep_until(wake_at.unwrap_or_else(clock::now)), if wake_at.is_some() => {}
-                // Its ID may have belonged to the container that it replaces.
+                // The ID in use may have belonged to the container that this one replaces.
                 _ = freed.changed(), if self.has_conflict => {}
             }
         }
     }
 
-    /// Returns whether one of the signals has asked the container to stop.
-    fn note_signals(&mut self) -> bool {
+    /// Records what events have announced. A stop signal or a failure is reported at once.
+    async fn apply_mail(&mut self, mail: Mail) {
+        if mail.has_died {
+            self.stopping_until = None;
+            self.failure = None;
+            self.signals.clear();
+        }
+        self.signals.extend(mail.signals);
+        self.failure = mail.failure.or(self.failure);
+
+        let has_stop_signal = self.process_signals();
+        if has_stop_signal || mail.failure.is_some() {
+            self.report().await;
+        }
+    }
+
+    /// Consumes the pending signals. If one is the stop signal, marks the container as stopping and
+    /// returns `true`.
+    fn process_signals(&mut self) -> bool {
+        // The stop signal is unknown before the first inspection, so the signals stay pending.
         let Some(container) = &self.container else {
             return false;
         };
-        let is_stop = self.signals.drain(..).any(|it| container.stops_on(&it));
-        if is_stop {
-            let own_timeout =
-                Duration::from_secs(container.config.stop_timeout.clamp(0, 86_400).cast_unsigned());
-            self.stopping = Some(clock::now() + STOP_TIME.max(own_timeout));
+        let signals = std::mem::take(&mut self.signals);
+        if !signals.iter().any(|signal| container.stops_on(signal)) {
+            return false;
         }
-        is_stop
+
+        let seconds = container.config.stop_timeout.clamp(0, MAX_STOP_TIMEOUT_SECONDS);
+        let own_timeout = Duration::from_secs(seconds.cast_unsigned());
+        self.stopping_until = Some(clock::now() + STOP_TIME.max(own_timeout));
+        true
     }
 
     /// Applies the result of an inspection. Returns when the next one is due without an event.
     async fn update(&mut self, container: Container) -> Option<Instant> {
-        let is_same_run = self
+        let has_restarted = self
             .container
             .as_ref()
-            .is_none_or(|it| it.state.started_at == container.state.started_at);
-        self.stopping.take_if(|until| !is_same_run || *until <= clock::now());
+            .is_some_and(|known| known.state.started_at != container.state.started_at);
+        let has_ignored_stop = self.stopping_until.is_some_and(|until| until <= clock::now());
+        if has_restarted || has_ignored_stop {
+            self.stopping_until = None;
+        }
+
+        // `None` leaves the registrations as they are.
         let mapped = match Phase::of(&container.state.status) {
             Phase::Running => {
                 Some(mapping::instances(&container, &self.shared.config, &self.shared.host))
@@ -137,23 +177,25 @@ impl<'a> Follower<'a> {
             Phase::Changing => None,
             Phase::Ended => Some(Ok(Vec::new())),
         };
-        (self.container, self.failure) = (Some(container), None);
-        self.note_signals();
-        // An old address must not turn passing, nor a new one inherit that status.
+        self.container = Some(container);
+        self.failure = None;
+        self.process_signals();
+
+        // A failure is reported before the addresses change, and a recovery after that. An old
+        // address must not turn passing, nor a new one inherit that status.
         if self.status() != Status::Passing {
             self.report().await;
         }
-        let applied = match mapped {
-            Some(mapped) => self.apply(mapped).await,
-            None => Ok(()),
-        };
-        if let Err(error) = applied {
+        if let Some(mapped) = mapped
+            && let Err(error) = self.apply(mapped).await
+        {
             // The instances may have old addresses, so they do not turn passing.
             tracing::warn!("cannot register a container, will retry: {error}");
             return Some(clock::now() + RETRY_DELAY);
         }
         self.report().await;
-        self.stopping.filter(|_| !self.registered.is_empty())
+
+        if self.registered.is_empty() { None } else { self.stopping_until }
     }
 
     /// Makes `mapped` the container's instances.
@@ -165,104 +207,154 @@ impl<'a> Follower<'a> {
         mapped: Result<Vec<ServiceDefinition>, Skip>,
     ) -> Result<(), PersistError> {
         self.has_conflict = false;
-        let mut registered = match mapped {
+        let outcome = match mapped {
             Ok(wanted) => self.register(wanted, self.status()).await?,
-            Err(skip) => Err(skip),
+            Err(skip) => Outcome::Skipped(skip),
         };
-        let (skip, known) = (registered.as_ref().err().cloned(), self.skip.take());
-        if let (Some(skip), Some(container)) = (&skip, &self.container) {
-            if known.as_ref() != Some(skip) {
-                tracing::warn!("container {} is not registered: {}", container.name(), skip.reason);
+
+        let previous_skip = self.skip.take();
+        match outcome {
+            Outcome::Registered(ids) => self.registered = ids,
+            Outcome::Skipped(skip) => {
+                self.registered = self.register_marker(&skip, previous_skip.as_ref()).await?;
+                self.skip = Some(skip);
             }
-            let marker = Vec::from_iter(mapping::skipped(container, skip, &self.shared.host));
-            registered = self.register(marker, Status::Warning).await?;
         }
-        (self.registered, self.skip) = (registered.unwrap_or_default(), skip);
+
         let mut stale = self.shared.registry.instances_of(&self.id);
-        stale.retain(|it| !self.registered.contains(it));
-        join_all(stale.iter().map(|it| self.shared.registry.remove(it))).await;
+        stale.retain(|id| !self.registered.contains(id));
+        join_all(stale.iter().map(|id| self.shared.registry.remove(id))).await;
         Ok(())
     }
 
-    /// Registers all of `wanted` and returns their IDs, or says why the container must be skipped.
+    /// Registers the instance that tells operators why the container is skipped, and logs the
+    /// reason if it is new. Returns no ID if the marker cannot be registered either.
+    async fn register_marker(
+        &mut self,
+        skip: &Skip,
+        previous_skip: Option<&Skip>,
+    ) -> Result<Vec<ServiceId>, PersistError> {
+        let Some(container) = &self.container else {
+            return Ok(Vec::new());
+        };
+        if previous_skip != Some(skip) {
+            tracing::warn!("container {} is not registered: {}", container.name(), skip.reason);
+        }
+
+        let wanted = match mapping::skipped(container, skip, &self.shared.host) {
+            Ok(marker) => vec![marker],
+            Err(_) => Vec::new(),
+        };
+        match self.register(wanted, Status::Warning).await? {
+            Outcome::Registered(ids) => Ok(ids),
+            Outcome::Skipped(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// Registers all of `wanted`. Those that are new start with `status`.
     async fn register(
         &mut self,
         wanted: Vec<ServiceDefinition>,
         status: Status,
-    ) -> Result<Result<Vec<ServiceId>, Skip>, PersistError> {
-        let (registry, container) = (&self.shared.registry, &self.id);
-        let skip = |definition: &ServiceDefinition, reason| Skip {
-            service: definition.service.name.to_string(),
-            reason,
-        };
-        // Another attempt would put the acceptable ones into DNS for a moment.
-        if let Some((_, skip)) = self.rejected.as_ref().filter(|(rejected, _)| *rejected == wanted)
+    ) -> Result<Outcome, PersistError> {
+        // Another attempt would put the acceptable instances into DNS for a moment.
+        if let Some(rejection) = &self.rejected
+            && rejection.definitions == wanted
         {
-            return Ok(Err(skip.clone()));
+            return Ok(Outcome::Skipped(rejection.skip.clone()));
         }
-        let complete = wanted.iter().map(|it| {
-            registry.define(container, it.clone(), status).map_err(|reason| skip(it, reason))
-        });
-        let complete: Vec<_> = match complete.collect() {
-            Ok(complete) => complete,
-            Err(skip) => return Ok(Err(skip)),
-        };
-        if let Some(taken) = complete.iter().find(|it| !registry.is_free_for(it, container)) {
-            self.has_conflict = true;
-            return Ok(Err(skip(taken, format!("the ID {} is in use", taken.service.id))));
+
+        let registry = &self.shared.registry;
+        let container = &self.id;
+        let mut definitions = Vec::new();
+        for mapped in &wanted {
+            match registry.define(container, mapped.clone(), status) {
+                Ok(definition) => definitions.push(definition),
+                Err(reason) => return Ok(Outcome::Skipped(skip_for(mapped, reason))),
+            }
         }
-        let results = join_all(complete.iter().map(|it| registry.register(container, it))).await;
-        for (definition, result) in complete.iter().zip(results) {
+
+        for definition in &definitions {
+            if !registry.is_free_for(definition, container) {
+                self.has_conflict = true;
+                let reason = format!("the ID {} is in use", definition.service.id);
+                return Ok(Outcome::Skipped(skip_for(definition, reason)));
+            }
+        }
+
+        let registrations =
+            definitions.iter().map(|definition| registry.register(container, definition));
+        let results = join_all(registrations).await;
+        for (definition, result) in definitions.iter().zip(results) {
             match result {
                 Ok(()) => {}
                 Err(ChangeError::Persist(error)) => return Err(error),
                 Err(ChangeError::Rejected(error)) => {
-                    let skip = skip(definition, error.to_string());
-                    self.rejected = Some((wanted, skip.clone()));
-                    return Ok(Err(skip));
+                    let skip = skip_for(definition, error.to_string());
+                    self.rejected = Some(Rejection { definitions: wanted, skip: skip.clone() });
+                    return Ok(Outcome::Skipped(skip));
                 }
             }
         }
-        Ok(Ok(complete.into_iter().map(|it| it.service.id).collect()))
+        let ids = definitions.into_iter().map(|definition| definition.service.id).collect();
+        Ok(Outcome::Registered(ids))
     }
 
+    /// Returns the status of the check `container`.
     fn status(&self) -> Status {
-        let (health, _) = self.result();
+        let (health, _) = self.check_result();
         health.status()
     }
 
     /// Returns the container's health, and the output of the check `container`.
-    fn result(&self) -> (Health, String) {
+    fn check_result(&self) -> (Health, String) {
         let Some(container) = &self.container else {
             // Only an event has announced a failure so far.
             let health = self.failure.map_or(Health::Down, Failure::health);
             return (health, String::new());
         };
-        let (health, word) = match self.failure {
-            _ if self.stopping.is_some() => (Health::Down, "stopping"),
-            Some(failure) => (failure.health(), failure.word()),
-            None => container.health(),
+
+        let (health, word) = if self.stopping_until.is_some() {
+            (Health::Down, "stopping")
+        } else if let Some(failure) = self.failure {
+            (failure.health(), failure.word())
+        } else {
+            container.health()
         };
-        match word {
-            "" => (health, "The container is gone".to_owned()),
-            word => (health, format!("Container {} is {word}", container.name())),
-        }
+        let output = if word.is_empty() {
+            "The container is gone".to_owned()
+        } else {
+            format!("Container {} is {word}", container.name())
+        };
+        (health, output)
     }
 
+    /// Updates the checks and drains of all of the container's instances.
     async fn report(&self) {
-        let (registry, ids) = (&self.shared.registry, self.shared.registry.instances_of(&self.id));
-        let reports = ids.iter().map(async |id| {
-            let (health, output) = match (&self.skip, &self.container) {
-                (Some(skip), Some(container)) if self.registered.contains(id) => (
-                    Health::Running(Status::Warning),
-                    format!("Container {} is not registered: {}", container.name(), skip.reason),
-                ),
-                _ => self.result(),
-            };
-            registry.report(id, health, &output).await;
-        });
-        join_all(reports).await;
+        let ids = self.shared.registry.instances_of(&self.id);
+        join_all(ids.iter().map(|id| self.report_instance(id))).await;
     }
+
+    async fn report_instance(&self, id: &ServiceId) {
+        let registry = &self.shared.registry;
+        // The only registered instance of a skipped container is its marker.
+        if let Some(skip) = &self.skip
+            && let Some(container) = &self.container
+            && self.registered.contains(id)
+        {
+            let output =
+                format!("Container {} is not registered: {}", container.name(), skip.reason);
+            registry.report(id, Health::Running(Status::Warning), &output).await;
+        } else {
+            let (health, output) = self.check_result();
+            registry.report(id, health, &output).await;
+        }
+    }
+}
+
+/// Returns the [`Skip`] of a container whose instance `definition` cannot be registered.
+fn skip_for(definition: &ServiceDefinition, reason: String) -> Skip {
+    Skip { service: definition.service.name.to_string(), reason }
 }
 
 #[cfg(test)]

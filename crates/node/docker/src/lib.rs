@@ -1,8 +1,9 @@
 //! Registers the containers of a Docker or Podman engine as services of this agent.
 //!
-//! One task follows the engine's events, and lists the containers after each reconnect and periodically,
-//! because events get lost. Either only wakes the container's `follower`. That inspects it, turns it into
-//! registrations (`mapping`), and writes them through the `registry`.
+//! One task follows the engine's events. Because events get lost, it also lists the containers
+//! after each reconnect and periodically. An event or a list only wakes the container's `follower`,
+//! which inspects the container, turns it into registrations (`mapping`), and writes them through
+//! the `registry`.
 //!
 //! # Invariants
 //!
@@ -32,7 +33,7 @@ use futures_util::stream::FuturesUnordered;
 use itertools::Itertools as _;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use herald_http_client::{HttpAddress, HttpClient, Lines, RequestError};
@@ -46,17 +47,18 @@ use self::follower::Follower;
 use self::health::Health;
 use self::mapping::Host;
 use self::registry::Registry;
-use self::shared::{MISSING, Shared};
+use self::shared::{Notice, Shared};
 
 pub use self::config::Config;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often all containers are inspected.
-const FULL_INTERVAL: Duration = Duration::from_secs(30);
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// How often Podman is listed. It has no event for a container that begins to stop.
 const PODMAN_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the agent tries to reach an engine that is away, and how often it probes the instances meanwhile.
+/// The delay between two attempts to connect to the engine.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+/// How often the ports of instances are probed while the engine is unreachable.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of inspections in flight.
 const MAX_INSPECTIONS: usize = 64;
@@ -78,10 +80,12 @@ impl Containers {
             registry: Registry::new(local, config.token.clone()),
             inspections: Semaphore::new(MAX_INSPECTIONS),
             mailboxes: Mutex::default(),
-            unfollowed: Default::default(),
+            unfollowed: Mutex::default(),
+            follower_needed: Notify::new(),
             config,
         };
-        // After a reboot, their ports may belong to other containers.
+
+        // After a reboot, the ports of restored instances may belong to other containers.
         let output = "The machine has restarted, and the container engine has not answered yet";
         let registry = &shared.registry;
         let outdated = registry.of_earlier_boots();
@@ -90,178 +94,237 @@ impl Containers {
         Self(shared)
     }
 
-    /// Starts to follow the engine. If the feature is off, removes the instances that it has left behind.
+    /// Starts to follow the engine. If the feature is off, instead removes the instances that were
+    /// registered while it was on.
     pub fn start(self, tasks: &Tasks) {
         let shared = self.0;
         tasks.spawn(async move {
             if shared.config.enabled {
                 tokio::join!(shared.follow_engine(), shared.run_followers());
+            } else {
+                shared.remove_all_instances().await;
             }
-            let registry = &shared.registry;
-            let ids: Vec<_> = registry
-                .containers()
-                .iter()
-                .flat_map(|it| registry.instances_of(it))
-                .unique()
-                .collect();
-            join_all(ids.iter().map(|it| registry.remove(it))).await;
         });
     }
 }
 
+/// The engines differ in which events they send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum EngineKind {
+    Docker,
+    Podman,
+}
+
+/// An open stream of events.
+struct Connection {
+    events: Lines,
+    kind: EngineKind,
+}
+
+/// The state of each container in the last list, by container ID.
+type ListedStates = Mutex<HashMap<String, String>>;
+
 impl Shared {
-    /// Has a container inspected.
-    fn post(&self, id: &str, action: &str, signal: &str) {
-        let mut mailboxes = self.mailboxes.lock();
-        let mailbox = mailboxes.entry(id.to_owned()).or_insert_with(|| {
-            self.unfollowed.0.lock().push(id.to_owned());
-            self.unfollowed.1.notify_one();
-            Arc::default()
-        });
-        mailbox.post(action, signal);
+    async fn remove_all_instances(&self) {
+        let ids: Vec<_> = self
+            .registry
+            .containers()
+            .iter()
+            .flat_map(|container| self.registry.instances_of(container))
+            .unique()
+            .collect();
+        join_all(ids.iter().map(|id| self.registry.remove(id))).await;
     }
 
+    /// Posts `notice` to the follower of the container `id`, and requests a follower if it has none.
+    fn post(&self, id: &str, notice: Notice<'_>) {
+        let mut mailboxes = self.mailboxes.lock();
+        if !mailboxes.contains_key(id) {
+            self.unfollowed.lock().push(id.to_owned());
+            self.follower_needed.notify_one();
+        }
+        mailboxes.entry(id.to_owned()).or_default().post(notice);
+    }
+
+    /// Runs a follower for each container that has a mailbox. Never returns.
     async fn run_followers(&self) {
         let mut running = FuturesUnordered::new();
         loop {
+            // These containers have no follower: they are new, or theirs has just ended.
             let ids = tokio::select! {
-                () = self.unfollowed.1.notified() => std::mem::take(&mut *self.unfollowed.0.lock()),
+                () = self.follower_needed.notified() => std::mem::take(&mut *self.unfollowed.lock()),
                 Some(id) = running.next() => vec![id],
             };
+
             let mut mailboxes = self.mailboxes.lock();
             for id in ids {
                 // Mail may have arrived while a follower was ending.
-                match mailboxes.get(&id).filter(|it| it.has_mail()) {
-                    Some(mailbox) => running.push(Follower::new(self, id).run(Arc::clone(mailbox))),
-                    None => drop(mailboxes.remove(&id)),
+                if let Some(mailbox) = mailboxes.get(&id)
+                    && mailbox.has_mail()
+                {
+                    running.push(Follower::new(self, id).run(Arc::clone(mailbox)));
+                } else {
+                    mailboxes.remove(&id);
                 }
             }
         }
     }
 
+    /// Follows the engine, and reconnects after each failure. Never returns.
     async fn follow_engine(&self) {
         let socket = self.config.socket.display();
-        let mut connection = self.connect().await;
+        let mut connected = self.connect().await;
         loop {
-            let error = match connection {
-                Ok((events, is_podman)) => {
+            let error = match connected {
+                Ok(connection) => {
                     tracing::info!("registering the containers of the engine at {socket}");
-                    let Err(error) = self.follow(events, is_podman).await;
+                    let Err(error) = self.follow(connection).await;
                     error
                 }
                 Err(error) => error.to_string(),
             };
             tracing::warn!("cannot follow the container engine at {socket}, will retry: {error}");
-            let reconnect = async {
-                loop {
-                    sleep(RECONNECT_DELAY).await;
-                    if let Ok(connection) = self.connect().await {
-                        return connection;
-                    }
-                }
-            };
-            connection = tokio::select! {
-                connection = reconnect => Ok(connection),
+
+            connected = tokio::select! {
+                connection = self.reconnect() => Ok(connection),
                 never = self.probe_instances() => match never {},
             };
         }
     }
 
     /// Opens the stream of events, and finds out whether the engine is Podman.
-    async fn connect(&self) -> Result<(Lines, bool), RequestError> {
+    async fn connect(&self) -> Result<Connection, RequestError> {
         let version: serde_json::Value = self.engine.get("/version").await?;
-        // A replay with `since` would be incomplete without saying so.
-        Ok((self.engine.lines("/events").await?, version.to_string().contains("Podman")))
+        let is_podman = version.to_string().contains("Podman");
+        let kind = if is_podman { EngineKind::Podman } else { EngineKind::Docker };
+
+        // Missed events are not requested with `since`, because that replay can be incomplete
+        // without saying so.
+        let events = self.engine.lines("/events").await?;
+        Ok(Connection { events, kind })
     }
 
-    /// Wakes followers until the engine goes away. The events are open before the first list, so nothing falls
-    /// between the two.
-    async fn follow(&self, mut events: Lines, is_podman: bool) -> Result<Infallible, String> {
-        // The states in the last list. Removing a container from it has the next list wake its follower.
-        let states = Mutex::new(HashMap::new());
-        let read_events = async {
-            while let Some(Event { kind, action, actor }) =
-                events.next().await.map_err(|it| it.to_string())?
-            {
-                let id = match &*kind {
-                    "container" => &actor.id,
-                    "network" => &actor.attributes.container,
-                    _ => continue,
-                };
-                // Each run of a health check makes three events about its exec.
-                if !id.is_empty() && !action.starts_with("exec") {
-                    self.post(id, &action, &actor.attributes.signal);
-                    // Podman sends `health_status` before the status has changed.
-                    states.lock().remove(id);
-                }
+    /// Tries to connect until that succeeds.
+    async fn reconnect(&self) -> Connection {
+        loop {
+            sleep(RECONNECT_DELAY).await;
+            if let Ok(connection) = self.connect().await {
+                return connection;
             }
-            Err("it has closed the connection".to_owned())
-        };
-        tokio::select! {
-            ended = read_events => ended,
-            ended = self.list_periodically(&states, is_podman) => ended.map_err(|it| it.to_string()),
         }
     }
 
+    /// Wakes followers until the connection to the engine fails. The stream of events is open
+    /// before the first list, so no change between the two is missed.
+    async fn follow(&self, connection: Connection) -> Result<Infallible, String> {
+        let states = ListedStates::default();
+        let error = tokio::select! {
+            ended = self.read_events(connection.events, &states) => match ended {
+                Ok(()) => "it has closed the connection".to_owned(),
+                Err(error) => error.to_string(),
+            },
+            Err(error) = self.list_periodically(&states, connection.kind) => error.to_string(),
+        };
+        Err(error)
+    }
+
+    /// Wakes the follower of each container that an event is about, until the stream ends.
+    async fn read_events(
+        &self,
+        mut events: Lines,
+        states: &ListedStates,
+    ) -> Result<(), RequestError> {
+        while let Some(Event { kind, action, actor }) = events.next().await? {
+            let id = match kind.as_str() {
+                "container" => &actor.id,
+                "network" => &actor.attributes.container,
+                _ => continue,
+            };
+            // Each run of a health check causes three events about its exec.
+            if id.is_empty() || action.starts_with("exec") {
+                continue;
+            }
+
+            self.post(id, Notice::from_event(&action, &actor.attributes.signal));
+            // Podman sends `health_status` before the status has changed. Forgetting the state
+            // makes the next list wake the follower once more.
+            states.lock().remove(id);
+        }
+        Ok(())
+    }
+
+    /// Lists the containers at an interval, and wakes the followers of those that have changed or
+    /// are missing. A full scan wakes all.
     async fn list_periodically(
         &self,
-        states: &Mutex<HashMap<String, String>>,
-        is_podman: bool,
+        states: &ListedStates,
+        kind: EngineKind,
     ) -> Result<Infallible, RequestError> {
-        let (path, interval) = if is_podman {
-            ("/containers/json?all=1", PODMAN_INTERVAL)
-        } else {
-            ("/containers/json", FULL_INTERVAL)
+        let (path, interval) = match kind {
+            EngineKind::Docker => ("/containers/json", FULL_SCAN_INTERVAL),
+            EngineKind::Podman => ("/containers/json?all=1", PODMAN_INTERVAL),
         };
-        let mut full_at = clock::now();
+        let mut next_full_scan = clock::now();
         loop {
             let listed: Vec<Summary> = self.engine.get(path).await?;
-            let living = listed.into_iter().filter(|it| Phase::of(&it.state) != Phase::Ended);
-            let new: HashMap<_, _> = living.map(|it| (it.id, it.state)).collect();
-            let old = std::mem::replace(&mut *states.lock(), new.clone());
-            let is_full = full_at <= clock::now();
-            if is_full {
-                full_at = clock::now() + FULL_INTERVAL;
+            let current: HashMap<_, _> = listed
+                .into_iter()
+                .filter(|container| Phase::of(&container.state) != Phase::Ended)
+                .map(|container| (container.id, container.state))
+                .collect();
+            let previous = std::mem::replace(&mut *states.lock(), current.clone());
+
+            let is_full_scan = next_full_scan <= clock::now();
+            if is_full_scan {
+                next_full_scan = clock::now() + FULL_SCAN_INTERVAL;
             }
-            let changed = new
-                .iter()
-                .filter(|(id, state)| is_full || old.get(*id) != Some(state))
-                .map(|(id, _)| id.clone());
-            let missing = self.registry.containers().into_iter().filter(|it| !new.contains_key(it));
-            changed.for_each(|id| self.post(&id, "", ""));
-            missing.for_each(|id| self.post(&id, MISSING, ""));
+
+            let registered = self.registry.containers();
+            for (id, state) in &current {
+                if is_full_scan || previous.get(id) != Some(state) {
+                    self.post(id, Notice::Other);
+                }
+            }
+            for id in registered {
+                if !current.contains_key(&id) {
+                    self.post(&id, Notice::Missing);
+                }
+            }
             sleep(interval).await;
         }
     }
 
-    /// Stands in for the engine: with `live-restore`, containers go on serving without it. A connection says
-    /// nothing about a container that was not passing, so those stay as they are.
+    /// Checks the ports of instances while the engine is unreachable: with `live-restore`,
+    /// containers go on serving without it. An open port says nothing about a container that was
+    /// not passing, so those stay as they are.
     async fn probe_instances(&self) -> Infallible {
         let ids = self.registry.passing();
         loop {
-            join_all(ids.iter().map(|it| self.probe(it))).await;
+            join_all(ids.iter().map(|id| self.probe(id))).await;
             sleep(PROBE_INTERVAL).await;
         }
     }
 
+    /// Sets the check of an instance according to whether its TCP port accepts connections.
     async fn probe(&self, id: &ServiceId) {
-        let Some(service) =
-            self.registry.local.state().service(id).filter(|it| !it.has_tag("udp")).cloned()
-        else {
+        let Some(service) = self.registry.local.state().service(id).cloned() else {
             return;
         };
+        if service.has_tag("udp") {
+            return;
+        }
+
         let target = SocketAddr::new(service.address.ip().unwrap_or(self.host.ip), service.port);
         let mut is_open = accepts_connections(target).await;
         if !is_open {
-            // An engine that starts closes the published ports for a moment, while it sets them up again.
+            // An engine that starts closes the published ports for a moment, while it sets them up
+            // again.
             sleep(PROBE_INTERVAL / 2).await;
             is_open = accepts_connections(target).await;
         }
-        let (status, verb) = if is_open {
-            (Status::Passing, "accepts")
-        } else {
-            (Status::Critical, "does not accept")
-        };
+
+        let status = if is_open { Status::Passing } else { Status::Critical };
+        let verb = if is_open { "accepts" } else { "does not accept" };
         let output = format!("The container engine is away, and {target} {verb} connections");
         self.registry.report(id, Health::Running(status), &output).await;
     }

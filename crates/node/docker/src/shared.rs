@@ -15,27 +15,63 @@ use crate::health::Health;
 use crate::mapping::Host;
 use crate::registry::Registry;
 
-/// The action for a container that has instances, but is not in a list.
-pub(crate) const MISSING: &str = "missing";
+/// Why a container must be inspected again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Notice<'a> {
+    /// Its process has exited.
+    Died,
+    /// It was sent the signal with this number.
+    Signal(&'a str),
+    Failed(Failure),
+    /// It has instances, but the engine does not list it.
+    Missing,
+    /// Any other event, or a periodic inspection.
+    Other,
+}
 
-/// What has happened to a container since its follower last looked.
+impl<'a> Notice<'a> {
+    /// Classifies an event of the engine. `signal` matters only if `action` is `kill`.
+    pub(crate) fn from_event(action: &str, signal: &'a str) -> Self {
+        match action {
+            "die" => Self::Died,
+            "kill" => Self::Signal(signal),
+            "pause" => Self::Failed(Failure::Paused),
+            "health_status: unhealthy" => Self::Failed(Failure::Unhealthy),
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Passes notices about a container to its follower.
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
+    /// `None` if nothing was posted since the follower last took the mail.
     pub(crate) mail: Mutex<Option<Mail>>,
+    /// Wakes a follower that is idle.
     pub(crate) arrived: Notify,
     /// Interrupts an inspection.
     pub(crate) urgent: Notify,
 }
 
+/// The notices that a follower has not yet taken, merged into one.
 #[derive(Debug, Default)]
 pub(crate) struct Mail {
     pub(crate) has_died: bool,
-    /// Whether it has died or was not listed. It then counts as critical if it cannot be inspected.
+    /// Whether the container has died or was not listed. It then counts as critical if it cannot
+    /// be inspected.
     pub(crate) is_missing: bool,
-    /// The signals since it last died.
+    /// The signals since the container last died.
     pub(crate) signals: Vec<String>,
     /// The last failure that an event has announced.
     pub(crate) failure: Option<Failure>,
+}
+
+impl Mail {
+    fn add_signal(&mut self, signal: &str) {
+        if !self.signals.iter().any(|known| known == signal) {
+            self.signals.push(signal.to_owned());
+        }
+    }
 }
 
 /// A failure that an event announces.
@@ -63,22 +99,19 @@ impl Failure {
 }
 
 impl Mailbox {
-    /// Has the container inspected, because of an event with this action and signal, or of none.
-    pub(crate) fn post(&self, action: &str, signal: &str) {
-        let mut mail = self.mail.lock();
-        let mail = mail.get_or_insert_default();
-        match action {
-            "die" => {
-                *mail = Mail { has_died: true, is_missing: true, ..Mail::default() };
-            }
-            "kill" if !mail.signals.iter().any(|it| it == signal) => {
-                mail.signals.push(signal.to_owned());
-            }
-            "pause" => mail.failure = Some(Failure::Paused),
-            "health_status: unhealthy" => mail.failure = Some(Failure::Unhealthy),
-            MISSING => mail.is_missing = true,
-            _ => {}
+    /// Merges `notice` into the mail, and wakes the follower.
+    pub(crate) fn post(&self, notice: Notice<'_>) {
+        let mut pending = self.mail.lock();
+        let mail = pending.get_or_insert_default();
+        match notice {
+            // Earlier signals and failures belong to the run that has ended.
+            Notice::Died => *mail = Mail { has_died: true, is_missing: true, ..Mail::default() },
+            Notice::Signal(signal) => mail.add_signal(signal),
+            Notice::Failed(failure) => mail.failure = Some(failure),
+            Notice::Missing => mail.is_missing = true,
+            Notice::Other => {}
         }
+
         if mail.failure.is_some() || !mail.signals.is_empty() {
             self.urgent.notify_waiters();
         }
@@ -90,20 +123,24 @@ impl Mailbox {
     }
 }
 
-/// What the followers share.
+/// The state that the event loop and the followers share.
 pub(crate) struct Shared {
     pub(crate) config: Config,
     pub(crate) host: Host,
     pub(crate) engine: HttpClient,
     pub(crate) registry: Registry,
+    /// Limits the number of inspections in flight.
     pub(crate) inspections: Semaphore,
-    /// Those of the containers that have a follower, or are about to get one.
+    /// By container ID, for each container that has a follower or is about to get one.
     pub(crate) mailboxes: Mutex<HashMap<String, Arc<Mailbox>>>,
-    /// The containers that need a follower, and the notification that there are some.
-    pub(crate) unfollowed: (Mutex<Vec<String>>, Notify),
+    /// The IDs of the containers that need a follower.
+    pub(crate) unfollowed: Mutex<Vec<String>>,
+    /// Notified when a container is added to `unfollowed`.
+    pub(crate) follower_needed: Notify,
 }
 
 impl Shared {
+    /// Requests the details of a container from the engine.
     pub(crate) async fn inspect(&self, path: &str) -> Result<Container, RequestError> {
         let _permit = self.inspections.acquire().await;
         self.engine.get(path).await

@@ -4,6 +4,7 @@ use tokio::time::{advance, timeout};
 
 use super::*;
 use crate::fixture::{Agent, container, labelled};
+use crate::shared::Notice;
 
 const RUNNING: &str = "n1:c:80 passing: Container c is running";
 const STOPPING: &str = "n1:c:80 critical drained: Container c is stopping";
@@ -17,9 +18,9 @@ async fn follower(shared: &Shared) -> Follower<'_> {
     follower
 }
 
-fn mailbox_with(action: &str, signal: &str) -> Arc<Mailbox> {
+fn mailbox_with(notice: Notice<'_>) -> Arc<Mailbox> {
     let mailbox = Arc::new(Mailbox::default());
-    mailbox.post(action, signal);
+    mailbox.post(notice);
     mailbox
 }
 
@@ -31,18 +32,20 @@ async fn run_briefly(follower: Follower<'_>, mailbox: Arc<Mailbox>) {
 #[test]
 fn mailbox_keeps_each_signal_once() {
     assert!(!Mailbox::default().has_mail());
-    let mailbox = mailbox_with("kill", "1");
-    mailbox.post("kill", "15");
-    mailbox.post("kill", "1");
+    let mailbox = mailbox_with(Notice::from_event("kill", "1"));
+    mailbox.post(Notice::from_event("kill", "15"));
+    mailbox.post(Notice::from_event("kill", "1"));
+
     assert!(mailbox.has_mail());
     assert_eq!(mailbox.mail.lock().take().unwrap().signals, ["1", "15"]);
 }
 
 #[test]
 fn death_discards_the_mail_of_the_run_that_has_ended() {
-    let mailbox = mailbox_with("kill", "15");
-    mailbox.post("pause", "");
-    mailbox.post("die", "");
+    let mailbox = mailbox_with(Notice::from_event("kill", "15"));
+    mailbox.post(Notice::from_event("pause", ""));
+    mailbox.post(Notice::from_event("die", ""));
+
     let mail = mailbox.mail.lock().take().unwrap();
     assert!(mail.has_died && mail.is_missing);
     assert!(mail.signals.is_empty() && mail.failure.is_none());
@@ -59,7 +62,7 @@ fn only_signals_and_failures_interrupt_an_inspection() {
     ] {
         let mailbox = Mailbox::default();
         let interruption = mailbox.urgent.notified();
-        mailbox.post(action, "15");
+        mailbox.post(Notice::from_event(action, "15"));
         assert_eq!(interruption.now_or_never().is_some(), is_urgent, "{action}");
     }
 }
@@ -69,10 +72,13 @@ async fn instance_stays_while_its_container_restarts_and_goes_when_it_exits() {
     let agent = Agent::start().await;
     let mut follower = follower(&agent.shared).await;
     assert_eq!(agent.instances(), [RUNNING]);
+
     follower.update(container("restarting")).await;
     assert_eq!(agent.instances(), ["n1:c:80 critical drained: Container c is restarting"]);
+
     follower.update(container("running")).await;
     assert_eq!(agent.instances(), [RUNNING]);
+
     follower.update(container("exited")).await;
     assert!(agent.instances().is_empty());
 }
@@ -82,11 +88,13 @@ async fn container_that_ignores_its_stop_signal_returns_after_two_minutes() {
     let agent = Agent::start().await;
     let mut follower = follower(&agent.shared).await;
     follower.signals.push("15".to_owned());
-    assert!(follower.note_signals());
+    assert!(follower.process_signals());
     let deadline = clock::now() + Duration::from_secs(120);
+
     advance(Duration::from_secs(119)).await;
     assert_eq!(follower.update(container("running")).await, Some(deadline));
     assert_eq!(agent.instances(), [STOPPING]);
+
     advance(deadline - clock::now()).await;
     assert_eq!(follower.update(container("running")).await, None);
     assert_eq!(agent.instances(), [RUNNING]);
@@ -96,11 +104,11 @@ async fn container_that_ignores_its_stop_signal_returns_after_two_minutes() {
 async fn longer_stop_timeout_of_the_container_counts_up_to_a_day() {
     let agent = Agent::start().await;
     let mut follower = follower(&agent.shared).await;
-    for (own, seconds) in [(-1, 120), (121, 121), (86_401, 86_400)] {
-        follower.container.as_mut().unwrap().config.stop_timeout = own;
+    for (own_timeout, seconds) in [(-1, 120), (121, 121), (86_401, 86_400)] {
+        follower.container.as_mut().unwrap().config.stop_timeout = own_timeout;
         follower.signals.push("15".to_owned());
-        follower.note_signals();
-        assert_eq!(follower.stopping, Some(clock::now() + Duration::from_secs(seconds)));
+        follower.process_signals();
+        assert_eq!(follower.stopping_until, Some(clock::now() + Duration::from_secs(seconds)));
     }
 }
 
@@ -118,7 +126,7 @@ async fn stop_signal_before_the_first_inspection_counts_until_the_next_run() {
     let agent = Agent::start().await;
     let mut follower = Follower::new(&agent.shared, "c1".to_owned());
     follower.signals.push("15".to_owned());
-    assert!(!follower.note_signals());
+    assert!(!follower.process_signals());
     follower.update(container("running")).await;
     assert_eq!(agent.instances(), [STOPPING]);
 
@@ -135,6 +143,7 @@ async fn skipped_container_has_only_a_marker_with_the_reason() {
     follower.update(labelled("SERVICE_81_NAME", "ui")).await;
     let marker = "n1:c:skipped warning: Container c is not registered: it exposes no port 81";
     assert_eq!(agent.instances(), [marker]);
+
     follower.update(container("running")).await;
     assert_eq!(agent.instances(), [RUNNING]);
 }
@@ -165,7 +174,9 @@ async fn event_takes_effect_while_the_inspection_hangs() {
         ("start", RUNNING),
     ] {
         let agent = Agent::start().await;
-        run_briefly(follower(&agent.shared).await, mailbox_with(action, "15")).await;
+        let mailbox = mailbox_with(Notice::from_event(action, "15"));
+        // The engine never answers.
+        run_briefly(follower(&agent.shared).await, mailbox).await;
         assert_eq!(agent.instances(), [expected]);
     }
 }
@@ -173,20 +184,25 @@ async fn event_takes_effect_while_the_inspection_hangs() {
 #[tokio::test(start_paused = true)]
 async fn failed_inspection_removes_nothing_and_fails_only_a_missing_container() {
     let gone = "n1:c:80 critical drained: The container is gone";
-    for (action, expected) in [("", RUNNING), (MISSING, gone), ("die", gone)] {
+    for (notice, expected) in
+        [(Notice::Other, RUNNING), (Notice::Missing, gone), (Notice::from_event("die", ""), gone)]
+    {
         let mut agent = Agent::start().await;
-        let run = run_briefly(follower(&agent.shared).await, mailbox_with(action, ""));
+        let run = run_briefly(follower(&agent.shared).await, mailbox_with(notice));
         tokio::join!(run, agent.engine.answer(500, &[]));
-        assert_eq!(agent.instances(), [expected], "{action}");
+        assert_eq!(agent.instances(), [expected], "{notice:?}");
     }
 }
 
 #[tokio::test]
 async fn follower_ends_once_the_engine_does_not_know_its_container() {
     let mut agent = Agent::start().await;
-    let run = Box::pin(follower(&agent.shared).await.run(mailbox_with("destroy", "")));
+    let mailbox = mailbox_with(Notice::from_event("destroy", ""));
+    let run = Box::pin(follower(&agent.shared).await.run(mailbox));
     let body = [json!({"message": "No such container: c1"})];
+
     let (id, path) = tokio::join!(run, agent.engine.answer(404, &body));
+
     assert_eq!(id, "c1");
     assert_eq!(path, "/containers/c1/json");
     assert!(agent.instances().is_empty());
