@@ -10,6 +10,7 @@ use herald_types::{Meta, MetaError, NameError, ServiceName, Weights, source};
 
 use crate::objects::{PREFIX, Port, Service};
 
+/// The value of the metadata that marks what the sync has registered.
 pub(crate) const SOURCE: &str = "kubernetes";
 
 /// What all instances of a Service have in common.
@@ -19,6 +20,15 @@ pub(crate) struct Template {
     pub(crate) tags: Vec<String>,
     pub(crate) meta: BTreeMap<String, String>,
     pub(crate) weight: u16,
+}
+
+/// What decides whether a Service is synced if it has no valid `sync` annotation.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SyncContext {
+    /// Whether Services are synced without asking for it.
+    pub(crate) sync_all: bool,
+    /// Whether the catalog has this Service.
+    pub(crate) is_registered: bool,
 }
 
 /// How a Service is to be registered.
@@ -66,16 +76,15 @@ enum Reason {
 }
 
 impl<'a> Settings<'a> {
-    /// Reads the annotations of `service`. `takes_all` says whether Services are synced without asking
-    /// for it, and `is_registered` whether the catalog has this one.
-    pub(crate) fn read(service: &'a Service, takes_all: bool, is_registered: bool) -> Self {
+    /// Reads the annotations of `service`.
+    pub(crate) fn read(service: &'a Service, context: SyncContext) -> Self {
         let metadata = &service.metadata;
         let annotations = &metadata.annotations.0;
-        let by_default = takes_all && metadata.namespace != "kube-system";
-        let mut is_synced = by_default || (is_registered && annotations.contains_key("sync"));
-        let first_port = service.spec.ports.first();
-        let mut port = first_port.map_or(DefaultPort::None, DefaultPort::Declared);
-        let mut template = Template {
+
+        // A valid `sync` annotation overrides this below. An invalid one must not remove a Service.
+        let is_synced = (context.sync_all && metadata.namespace != "kube-system")
+            || (context.is_registered && annotations.contains_key("sync"));
+        let template = Template {
             name: default_name(service),
             tags: vec!["k8s".to_owned()],
             meta: BTreeMap::from([
@@ -84,43 +93,52 @@ impl<'a> Settings<'a> {
             ]),
             weight: 1,
         };
-        let mut ignored = Vec::new();
+        let port = service.spec.ports.first().map_or(DefaultPort::None, DefaultPort::Declared);
+        let mut settings =
+            Self { is_synced, template: Arc::new(template), port, ignored: Vec::new() };
+
         for (key, text) in annotations {
-            let result = match key.as_str() {
-                "sync" => parse_bool(text).map(|value| is_synced = value),
-                "port" => parse_port(service, text).map(|value| port = value),
-                "name" => parse_name(text).map(|value| template.name = value),
-                "weight" => parse_weight(text).map(|value| template.weight = value),
-                "tags" => {
-                    template.tags.extend(source::split_tags(text));
-                    Ok(())
-                }
-                other => match other.strip_prefix("meta-") {
-                    Some(meta_key) => add_meta(&mut template.meta, meta_key, text),
-                    None => Ok(()),
-                },
-            };
-            if let Err(reason) = result {
-                ignored.push(InvalidAnnotation {
-                    key: key.clone(),
-                    value: quote_truncated(text),
-                    reason,
-                });
+            if let Err(reason) = settings.apply(service, key, text) {
+                let value = quote_truncated(text);
+                settings.ignored.push(InvalidAnnotation { key: key.clone(), value, reason });
             }
         }
+
         // The other annotations of such a Service have no effect anyway.
-        if !is_synced {
-            ignored.retain(|annotation| annotation.key == "sync");
+        if !settings.is_synced {
+            settings.ignored.retain(|annotation| annotation.key == "sync");
         }
-        Self { is_synced, template: Arc::new(template), port, ignored }
+        settings
+    }
+
+    /// Applies one annotation of `service`. After an error, the settings are unchanged.
+    fn apply(&mut self, service: &'a Service, key: &str, text: &str) -> Result<(), Reason> {
+        // The template is not shared yet, so this copies nothing.
+        let template = Arc::make_mut(&mut self.template);
+        match key {
+            "sync" => self.is_synced = parse_bool(text)?,
+            "port" => self.port = parse_port(service, text)?,
+            "name" => template.name = parse_name(text)?,
+            "weight" => template.weight = parse_weight(text)?,
+            "tags" => template.tags.extend(source::split_tags(text)),
+            other => {
+                if let Some(meta_key) = other.strip_prefix("meta-") {
+                    add_meta(&mut template.meta, meta_key, text)?;
+                }
+            }
+        }
+        Ok(())
     }
 }
 
 /// Returns the name under which `service` is registered.
 pub(crate) fn service_name(service: &Service) -> String {
-    let stated = service.metadata.annotations.0.get("name");
-    let valid = stated.and_then(|text| parse_name(text).ok());
-    valid.unwrap_or_else(|| default_name(service))
+    if let Some(text) = service.metadata.annotations.0.get("name")
+        && let Ok(name) = parse_name(text)
+    {
+        return name;
+    }
+    default_name(service)
 }
 
 fn default_name(service: &Service) -> String {
@@ -149,10 +167,11 @@ fn parse_weight(text: &str) -> Result<u16, Reason> {
     Ok(weights.passing)
 }
 
+/// Finds the port that `text` gives by its name or its number.
 fn parse_port<'a>(service: &'a Service, text: &str) -> Result<DefaultPort<'a>, Reason> {
     let number = parse_go_integer(text);
-    let mut ports = service.spec.ports.iter();
-    let declared = ports.find(|port| port.name == text || Some(port.number.0) == number);
+    let declared =
+        service.spec.ports.iter().find(|port| port.name == text || Some(port.number.0) == number);
     match (declared, number) {
         (Some(port), _) => Ok(DefaultPort::Declared(port)),
         (None, Some(number @ 1..)) => Ok(DefaultPort::Fixed(number)),
@@ -171,7 +190,7 @@ fn parse_go_integer(text: &str) -> Option<u16> {
     text.parse().ok()
 }
 
-/// Adds a pair, unless the sync sets its key. After an error, `meta` is unchanged.
+/// Adds an entry, unless the sync sets its key. After an error, `meta` is unchanged.
 fn add_meta(meta: &mut BTreeMap<String, String>, key: &str, value: &str) -> Result<(), Reason> {
     let mut extended = meta.clone();
     extended.entry(key.to_owned()).or_insert_with(|| value.to_owned());

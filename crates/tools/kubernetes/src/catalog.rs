@@ -12,15 +12,26 @@ use herald_http_client::{HttpClient, Method, RequestError, encode, responses};
 use herald_types::{SERVICE_DRAIN, Status, source};
 
 use crate::annotations::{SOURCE, Template};
-use crate::mapping::{Instance, Instances, Locality, NamedPort, TERMINATING, key_of};
+use crate::mapping::{Health, Instance, Instances, Locality, NamedPort, TERMINATING, key_of};
 use crate::objects::Key;
 
-/// The changes in one transaction. Each takes three of its 128 operations, and the lock and the node one each.
+/// Maximum number of changes in one transaction. Each takes three of its 128 operations, and the
+/// lock and the node take one each.
 pub(crate) const MAX_CHANGES: usize = 42;
+/// The `wait` of a blocking query.
 const WAIT: Duration = Duration::from_secs(60);
 
-/// An instance to write, or to remove if it is `None`, by its ID.
+/// The ID of an instance, and the instance to write, or `None` to remove it.
 pub(crate) type Change = (String, Option<Instance>);
+
+/// Whether the catalog has the sync's node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum NodeState {
+    /// The next write must create it.
+    #[default]
+    Missing,
+    Exists,
+}
 
 responses! {
     ServiceRow {
@@ -33,13 +44,27 @@ responses! {
         "Ports" ports: Vec<NamedPort>,
         "Locality" locality: Option<Locality>,
     }
-    WeightsRow { "Passing" passing: u16, }
-    CheckRow { "CheckID" id: String, "Status" status: String, "Output" output: String, }
-    Failure { "Errors" errors: Vec<FailedOperation>, }
-    FailedOperation { "OpIndex" index: usize, "What" what: String, }
+    WeightsRow {
+        "Passing" passing: u16,
+    }
+    CheckRow {
+        "CheckID" id: String,
+        "Status" status: String,
+        "Output" output: String,
+    }
+
+    /// The response to a transaction that was rolled back.
+    Failure {
+        "Errors" errors: Vec<FailedOperation>,
+    }
+    FailedOperation {
+        "OpIndex" index: usize,
+        "What" what: String,
+    }
 }
 
-/// The rows are parsed one at a time, since all their maps together would double the memory of the sync.
+/// The instances of a node. They are parsed one at a time, since all their maps together would
+/// double the memory of the sync.
 #[derive(serde::Deserialize)]
 struct NodeServices {
     #[serde(rename = "Services", default, deserialize_with = "or_default")]
@@ -73,47 +98,53 @@ impl Catalog {
     /// Returns the node's instances by their Service, or `None` if there is no such node.
     pub(crate) async fn read(&self) -> Result<Option<BTreeMap<Key, Instances>>, RequestError> {
         let node = encode(&self.node);
-        let checks: Vec<CheckRow> = self.client.get(&format!("/v1/health/node/{node}")).await?;
-        let mut checks: HashMap<_, _> =
-            checks.into_iter().map(|it| (it.id, (it.status, it.output))).collect();
-        let Some(NodeServices { services }) =
-            self.client.get(&format!("/v1/catalog/node/{node}")).await?
-        else {
+        let check_rows: Vec<CheckRow> = self.client.get(&format!("/v1/health/node/{node}")).await?;
+        let mut health_by_id = HashMap::new();
+        for check in check_rows {
+            let status = check.status.parse().unwrap_or(Status::Critical);
+            health_by_id.insert(check.id, Health { status, output: check.output.into() });
+        }
+
+        let found: Option<NodeServices> =
+            self.client.get(&format!("/v1/catalog/node/{node}")).await?;
+        let Some(NodeServices { services }) = found else {
             return Ok(None);
         };
-        let (mut all, mut previous) =
-            (BTreeMap::<Key, Instances>::new(), Arc::<Template>::default());
+
+        let mut by_service = BTreeMap::<Key, Instances>::new();
+        let mut shared_template = Arc::<Template>::default();
         for (id, row) in services {
-            // A row that cannot be read differs from every wanted one, so it is replaced.
+            // A row that cannot be read differs from every wanted instance, so it is replaced.
             let ServiceRow { name, tags, meta, weights, address, port, ports, locality } =
                 serde_json::from_slice(row.get().as_bytes()).unwrap_or_default();
+            // So does an instance without a check, since no wanted one has an empty output.
+            let health = health_by_id.remove(&id).unwrap_or(Health::new(Status::Critical, ""));
+
             // Instances of one Service are adjacent, and share their template.
             let template = Template { name, tags, meta, weight: weights.passing };
-            if template != *previous {
-                previous = Arc::new(template);
+            if template != *shared_template {
+                shared_template = Arc::new(template);
             }
-            // An instance without a check then differs from every wanted one.
-            let (status, output) = checks.remove(&id).unwrap_or_default();
-            let health = (status.parse().unwrap_or(Status::Critical), output.into());
-            all.entry(key_of(&id)).or_default().insert(
-                id,
-                Instance {
-                    template: Arc::clone(&previous),
-                    address,
-                    port,
-                    ports,
-                    locality,
-                    health,
-                },
-            );
+
+            let instance = Instance {
+                template: Arc::clone(&shared_template),
+                address,
+                port,
+                ports,
+                locality,
+                health,
+            };
+            by_service.entry(key_of(&id)).or_default().insert(id, instance);
         }
-        Ok(Some(all))
+        Ok(Some(by_service))
     }
 
     /// Returns the index of the node's checks once it differs from `index`, or after a minute.
     pub(crate) async fn wait_for_change(&self, index: u64) -> Result<u64, RequestError> {
+        // The request must not time out while the server blocks.
         let mut client = self.client.clone();
         client.timeout += 2 * WAIT;
+
         // The filter selects nothing, since only the index matters.
         let path = format!(
             "/v1/health/node/{}?index={index}&wait={}s&filter={}",
@@ -122,82 +153,117 @@ impl Catalog {
             encode("CheckID == ``")
         );
         let (headers, _): (_, Value) = client.send_and_decode(Method::GET, &path, "").await?;
-        Ok(headers.get("X-Consul-Index").and_then(|it| it.to_str().ok()?.parse().ok()).unwrap_or(0))
+        let header = headers.get("X-Consul-Index").and_then(|value| value.to_str().ok());
+        Ok(header.and_then(|text| text.parse().ok()).unwrap_or(0))
     }
 
-    /// Applies at most [`MAX_CHANGES`] atomically, if the session still has the lock. `creates_node` says that the
-    /// node does not exist yet.
+    /// Applies at most [`MAX_CHANGES`] atomically, if the session still has the lock.
     pub(crate) async fn write(
         &self,
         changes: &[Change],
-        creates_node: bool,
+        node_state: NodeState,
     ) -> Result<(), WriteError> {
         let node = &self.node;
-        let mut operations = vec![
-            json!({"KV": {"Verb": "check-session", "Key": self.lock, "Session": self.session}}),
-        ];
-        if creates_node {
+        let check_lock =
+            json!({"KV": {"Verb": "check-session", "Key": self.lock, "Session": self.session}});
+        let mut operations = vec![check_lock];
+        if node_state == NodeState::Missing {
             let entry =
                 json!({"Node": node, "Address": "127.0.0.1", "Meta": {source::META_KEY: SOURCE}});
             operations.push(json!({"Node": {"Verb": "set", "Node": entry}}));
         }
-        for (id, instance) in changes {
-            let Some(Instance {
-                template,
-                address,
-                port,
-                ports,
-                locality,
-                health: health @ (status, output),
-            }) = instance
-            else {
-                operations.push(
-                    json!({"Service": {"Verb": "delete", "Node": node, "Service": {"ID": id}}}),
-                );
-                continue;
-            };
-            let ports = ports.iter().map(|named| json!({"Name": named.name, "Port": named.port, "Default": named.is_default}));
-            let locality =
-                locality.as_ref().map(|place| json!({"Region": place.region, "Zone": place.zone}));
-            let service = json!({
-                "ID": id, "Service": template.name, "Address": address, "Port": port, "Tags": template.tags, "Meta": template.meta,
-                "Weights": {"Passing": template.weight, "Warning": 1}, "Ports": ports.collect::<Vec<_>>(), "Locality": locality,
-            });
-            let check = json!({"Node": node, "CheckID": id, "Name": SOURCE, "ServiceID": id, "Status": status.as_str(), "Output": output});
-            operations.push(json!({"Service": {"Verb": "set", "Node": node, "Service": service}}));
-            operations.push(json!({"Check": {"Verb": "set", "Check": check}}));
-            operations.push(drain_operation(node, id, *health == TERMINATING));
+        for (id, change) in changes {
+            match change {
+                Some(instance) => operations.extend([
+                    service_operation(node, id, instance),
+                    check_operation(node, id, &instance.health),
+                    drain_operation(node, id, &instance.health),
+                ]),
+                None => operations.push(delete_operation(node, id)),
+            }
         }
+
         match self.client.put("/v1/txn", &operations.into()).await {
             Ok(_) => Ok(()),
+            // Only these statuses prove that nothing was written.
             Err(RequestError::Status { status, text })
                 if matches!(status.as_u16(), 400 | 403 | 409 | 413) =>
             {
-                Err(
-                    match serde_json::from_slice::<Failure>(text.as_bytes())
-                        .unwrap_or_default()
-                        .errors
-                        .into_iter()
-                        .next()
-                    {
-                        Some(FailedOperation { index: 0, what }) => WriteError::LockLost(what),
-                        failed => WriteError::Rejected(failed.map_or(text, |it| it.what)),
-                    },
-                )
+                Err(parse_refusal(text))
             }
             Err(error) => Err(WriteError::Unknown(error)),
         }
     }
 }
 
-/// Returns the operation that starts or ends the drain of the instance `id`. Without a drain, the guard
-/// (`dns-min-healthy`) would take a pod's termination for a failure of its check, and keep it in DNS.
-fn drain_operation(node: &str, id: &str, is_drained: bool) -> Value {
-    let verb = if is_drained { "set" } else { "delete" };
-    let (status, reason) = TERMINATING;
+/// Converts the body of the response to a refused transaction.
+fn parse_refusal(body: String) -> WriteError {
+    let failure: Failure = serde_json::from_slice(body.as_bytes()).unwrap_or_default();
+    match failure.errors.into_iter().next() {
+        // The first operation checks the lock.
+        Some(FailedOperation { index: 0, what }) => WriteError::LockLost(what),
+        Some(FailedOperation { what, .. }) => WriteError::Rejected(what),
+        None => WriteError::Rejected(body),
+    }
+}
+
+/// Returns the operation that removes the instance `id`.
+fn delete_operation(node: &str, id: &str) -> Value {
+    json!({"Service": {"Verb": "delete", "Node": node, "Service": {"ID": id}}})
+}
+
+/// Returns the operation that adds or replaces the instance `id`.
+fn service_operation(node: &str, id: &str, instance: &Instance) -> Value {
+    let template = &instance.template;
+    let ports: Vec<_> = instance
+        .ports
+        .iter()
+        .map(|named| json!({"Name": named.name, "Port": named.port, "Default": named.is_default}))
+        .collect();
+    let locality = instance
+        .locality
+        .as_ref()
+        .map(|locality| json!({"Region": locality.region, "Zone": locality.zone}));
+    let service = json!({
+        "ID": id,
+        "Service": template.name,
+        "Address": instance.address,
+        "Port": instance.port,
+        "Tags": template.tags,
+        "Meta": template.meta,
+        "Weights": {"Passing": template.weight, "Warning": 1},
+        "Ports": ports,
+        "Locality": locality,
+    });
+    json!({"Service": {"Verb": "set", "Node": node, "Service": service}})
+}
+
+/// Returns the operation that sets the check of the instance `id`. The check has the same ID.
+fn check_operation(node: &str, id: &str, health: &Health) -> Value {
     let check = json!({
-        "Node": node, "CheckID": format!("{SERVICE_DRAIN}{id}"), "Name": "Service Drain", "ServiceID": id,
-        "Status": status.as_str(), "Notes": reason,
+        "Node": node,
+        "CheckID": id,
+        "Name": SOURCE,
+        "ServiceID": id,
+        "Status": health.status.as_str(),
+        "Output": health.output,
+    });
+    json!({"Check": {"Verb": "set", "Check": check}})
+}
+
+/// Returns the operation that drains the instance `id` if its pod is terminating, and otherwise
+/// ends the drain. Without a drain, the guard (`dns-min-healthy`) would take a pod's termination
+/// for a failure of its check, and keep it in DNS.
+fn drain_operation(node: &str, id: &str, health: &Health) -> Value {
+    let verb = if *health == TERMINATING { "set" } else { "delete" };
+    let Health { status, output: reason } = TERMINATING;
+    let check = json!({
+        "Node": node,
+        "CheckID": format!("{SERVICE_DRAIN}{id}"),
+        "Name": "Service Drain",
+        "ServiceID": id,
+        "Status": status.as_str(),
+        "Notes": reason,
     });
     json!({"Check": {"Verb": verb, "Check": check}})
 }

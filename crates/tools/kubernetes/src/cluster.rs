@@ -24,11 +24,13 @@ const LIST_INTERVAL: Duration = Duration::from_secs(300);
 const WATCH_TIME: Duration = Duration::from_secs(60);
 const WATCH_GRACE: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a wait checks whether the copy is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Objects in one response, which bounds the memory of a list.
+/// Maximum number of objects in one response, which bounds the memory of a list.
 const PAGE_LENGTH: usize = 250;
 
-pub(crate) const KINDS: [&str; 3] = [Service::PATH, Slice::PATH, Node::PATH];
+/// The kinds of objects, each identified by its path.
+const KINDS: [&str; 3] = [Service::PATH, Slice::PATH, Node::PATH];
 
 /// A Kubernetes API server.
 #[derive(Clone, Debug)]
@@ -51,7 +53,7 @@ enum ReadError {
     Watch(String),
 }
 
-/// The objects, and which Services they have changed.
+/// The cluster's objects, and the Services that their changes have affected.
 #[derive(Debug, Default)]
 pub(crate) struct Objects {
     pub(crate) services: BTreeMap<Key, Service>,
@@ -63,15 +65,35 @@ pub(crate) struct Objects {
     /// The Services whose instances may have changed.
     pub(crate) dirty: BTreeSet<Key>,
     /// When each kind was last listed.
-    pub(crate) listed: BTreeMap<&'static str, Instant>,
-    /// The kinds whose list or watch has not failed since.
+    listed: BTreeMap<&'static str, Instant>,
+    /// The kinds that have been listed, and have had no failure or refresh since then.
     current: BTreeSet<&'static str>,
 }
 
 impl Objects {
     /// Returns whether all kinds are being followed, so that a missing object is known not to exist.
     pub(crate) fn is_complete(&self) -> bool {
-        KINDS.iter().all(|it| self.current.contains(it))
+        KINDS.iter().all(|kind| self.current.contains(kind))
+    }
+
+    /// Returns the time of the oldest of the kinds' last lists, or `None` until all have been listed.
+    pub(crate) fn oldest_list(&self) -> Option<Instant> {
+        if self.listed.len() < KINDS.len() {
+            return None;
+        }
+        self.listed.values().min().copied()
+    }
+
+    /// Stores or removes the slice `name` of `service`, and marks that as dirty if it has changed.
+    fn replace_slice(&mut self, service: Key, name: String, slice: Option<Slice>) {
+        let slices = self.slices.entry(service.clone()).or_default();
+        let has_changed = replace(slices, name, slice);
+        if slices.is_empty() {
+            self.slices.remove(&service);
+        }
+        if has_changed {
+            self.dirty.insert(service);
+        }
     }
 }
 
@@ -79,7 +101,9 @@ impl Objects {
 #[derive(Debug, Default)]
 pub(crate) struct Cluster {
     pub(crate) objects: Mutex<Objects>,
+    /// Wakes the writer.
     pub(crate) changed: Notify,
+    /// Interrupts all watches, so that each kind is listed again.
     outdated: Notify,
 }
 
@@ -88,8 +112,9 @@ trait Kind: DeserializeOwned {
     const PATH: &'static str;
 
     fn metadata(&self) -> &Metadata;
+    /// Returns the keys of the stored objects of this kind.
     fn keys(objects: &Objects) -> Vec<Key>;
-    /// Stores an object, or removes it with `None`.
+    /// Stores an object, or removes it with `None`. Marks the Services that this affects as dirty.
     fn put(objects: &mut Objects, key: Key, object: Option<Self>);
 }
 
@@ -115,7 +140,10 @@ impl Kind for Service {
     }
 
     fn put(objects: &mut Objects, key: Key, object: Option<Self>) {
-        objects.dirty.extend(replace(&mut objects.services, key.clone(), object).then_some(key));
+        let has_changed = replace(&mut objects.services, key.clone(), object);
+        if has_changed {
+            objects.dirty.insert(key);
+        }
     }
 }
 
@@ -131,17 +159,19 @@ impl Kind for Slice {
     }
 
     fn put(objects: &mut Objects, key: Key, object: Option<Self>) {
-        let owner = object.as_ref().map(|it| (key.0.clone(), it.metadata.labels.service.clone()));
-        let former = objects.owners.get(&key).filter(|it| Some(*it) != owner.as_ref()).cloned();
+        let owner =
+            object.as_ref().map(|slice| Key::new(&key.namespace, &slice.metadata.labels.service));
+        let former_owner = objects.owners.get(&key).cloned();
         replace(&mut objects.owners, key.clone(), owner.clone());
-        for (service, slice) in [(former, None), (owner, object)] {
-            let Some(service) = service else { continue };
-            let slices = objects.slices.entry(service.clone()).or_default();
-            let has_changed = replace(slices, key.1.clone(), slice);
-            if slices.is_empty() {
-                objects.slices.remove(&service);
-            }
-            objects.dirty.extend(has_changed.then_some(service));
+
+        // The slice was deleted, or its label now names another Service.
+        if former_owner != owner
+            && let Some(service) = former_owner
+        {
+            objects.replace_slice(service, key.name.clone(), None);
+        }
+        if let Some(service) = owner {
+            objects.replace_slice(service, key.name, object);
         }
     }
 }
@@ -158,27 +188,39 @@ impl Kind for Node {
     }
 
     fn put(objects: &mut Objects, key: Key, object: Option<Self>) {
-        // The endpoints of any Service take their region from their node.
         let known_region =
             objects.nodes.get(&key).map_or("", |node| node.metadata.labels.region.as_str());
         let has_new_region =
             object.as_ref().is_some_and(|node| node.metadata.labels.region != known_region);
-        if replace(&mut objects.nodes, key, object) {
-            let affected = objects
-                .services
-                .iter()
-                .filter(|(_, service)| has_new_region || service.spec.kind == "NodePort");
-            objects.dirty.extend(affected.map(|(key, _)| key.clone()));
+        let has_changed = replace(&mut objects.nodes, key, object);
+        if !has_changed {
+            return;
+        }
+
+        // The endpoints of any Service take their region from their node. Only a node port also
+        // takes its address.
+        for (service_key, service) in &objects.services {
+            if has_new_region || service.spec.kind == "NodePort" {
+                objects.dirty.insert(service_key.clone());
+            }
         }
     }
 }
 
 responses! {
-    /// The position in the history of a kind, as a list or an object has it.
-    Versioned { "metadata" metadata: Position, "message" message: String, }
-    Position { "resourceVersion" version: String, "continue" next_page: String, }
+    /// The object of any event. Only an error has a message.
+    Versioned {
+        "metadata" metadata: Position,
+        "message" message: String,
+    }
+    /// A position in the history of a kind, and in a list with several pages.
+    Position {
+        "resourceVersion" version: String,
+        "continue" next_page: String,
+    }
 }
 
+/// One response to a list request.
 #[derive(Deserialize)]
 #[serde(bound = "K: DeserializeOwned")]
 struct Page<K> {
@@ -187,6 +229,7 @@ struct Page<K> {
     items: Vec<K>,
 }
 
+/// One line of the response to a watch request.
 #[derive(Deserialize)]
 struct Event {
     #[serde(rename = "type")]
@@ -195,9 +238,10 @@ struct Event {
 }
 
 impl ApiServer {
+    /// Returns a client with the current token.
     fn authorized(&self) -> Result<HttpClient, ReadError> {
         let token = std::fs::read_to_string(&self.token_file)
-            .map_err(|it| ReadError::Token(self.token_file.clone(), it))?;
+            .map_err(|error| ReadError::Token(self.token_file.clone(), error))?;
         let mut client = self.client.clone();
         client.bearer = Some(token.trim().to_owned());
         Ok(client)
@@ -205,14 +249,13 @@ impl ApiServer {
 }
 
 impl Cluster {
-    /// Keeps the objects current. While the server is away, they stay as they are.
+    /// Keeps the objects current. While the server is unreachable, they stay as they are.
     pub(crate) async fn follow(&self, api: &ApiServer) -> Infallible {
-        tokio::join!(
-            self.follow_kind::<Service>(api),
-            self.follow_kind::<Slice>(api),
-            self.follow_kind::<Node>(api)
-        )
-        .0
+        tokio::select! {
+            never = self.follow_kind::<Service>(api) => never,
+            never = self.follow_kind::<Slice>(api) => never,
+            never = self.follow_kind::<Node>(api) => never,
+        }
     }
 
     /// Lists everything again. A watch that has silently lost its connection still looks current.
@@ -221,11 +264,22 @@ impl Cluster {
         self.outdated.notify_waiters();
     }
 
+    /// Waits until all kinds are being followed.
+    pub(crate) async fn wait_until_complete(&self) {
+        self.wait_until_complete_is(true, Duration::ZERO).await;
+    }
+
+    /// Waits until the copy has been incomplete for `time` without a break.
+    pub(crate) async fn wait_until_incomplete_for(&self, time: Duration) {
+        self.wait_until_complete_is(false, time).await;
+    }
+
     /// Waits until [`Objects::is_complete`] has been `expected` for `time`.
-    pub(crate) async fn wait_until_complete_is(&self, expected: bool, time: Duration) {
+    async fn wait_until_complete_is(&self, expected: bool, time: Duration) {
         let mut since = clock::now();
         loop {
             if self.objects.lock().is_complete() != expected {
+                // The time counts from the next poll, the first that can see the expected state.
                 since = clock::now() + POLL_INTERVAL;
             } else if since.elapsed() >= time {
                 return;
@@ -235,29 +289,24 @@ impl Cluster {
     }
 
     async fn follow_kind<K: Kind>(&self, api: &ApiServer) -> Infallible {
-        let mut is_logged = false;
+        let mut is_failure_logged = false;
         loop {
-            let result = async {
-                let (mut version, listed_at) = (self.list::<K>(api).await?, clock::now());
-                is_logged = false;
-                while listed_at.elapsed() < LIST_INTERVAL {
-                    let watch =
-                        timeout(WATCH_TIME + WATCH_GRACE, self.watch::<K>(api, &mut version));
-                    // The pause keeps a server that ends each watch at once from causing a busy loop.
-                    let (watched, ()) = tokio::join!(watch, sleep(RETRY_DELAY));
-                    watched.map_err(|_| ReadError::Watch("the server is silent".to_owned()))??;
-                }
-                Ok::<_, ReadError>(())
+            let list_and_watch = async {
+                let version = self.list::<K>(api).await?;
+                is_failure_logged = false;
+                self.watch_until_next_list::<K>(api, version).await
             };
             let result = tokio::select! {
-            biased;
-            () = self.outdated.notified() => continue,
-            result = result => result,
+                biased;
+                () = self.outdated.notified() => continue,
+                result = list_and_watch => result,
             };
+
             if let Err(error) = result {
                 self.objects.lock().current.remove(K::PATH);
-                if !std::mem::replace(&mut is_logged, true) {
+                if !is_failure_logged {
                     tracing::warn!("cannot follow {}, will list again: {error}", K::PATH);
+                    is_failure_logged = true;
                 }
                 sleep(RETRY_DELAY).await;
             }
@@ -266,21 +315,26 @@ impl Cluster {
 
     /// Replaces all objects of a kind at once, and returns the version from which to watch.
     async fn list<K: Kind>(&self, api: &ApiServer) -> Result<String, ReadError> {
-        let (mut listed, mut next_page) = (BTreeMap::new(), String::new());
+        // The new value of each object, which is `None` if it no longer exists.
+        let mut updates = BTreeMap::new();
+        let mut next_page = String::new();
         let version = loop {
             let path = format!("{}?limit={PAGE_LENGTH}&continue={}", K::PATH, encode(&next_page));
             let page: Page<K> = api.authorized()?.get(&path).await?;
-            listed.extend(page.items.into_iter().map(|it| (it.metadata().key(), Some(it))));
+            for object in page.items {
+                updates.insert(object.metadata().key(), Some(object));
+            }
             next_page = page.metadata.next_page;
             if next_page.is_empty() {
                 break page.metadata.version;
             }
         };
+
         let mut objects = self.objects.lock();
         for key in K::keys(&objects) {
-            listed.entry(key).or_insert(None);
+            updates.entry(key).or_insert(None);
         }
-        for (key, object) in listed {
+        for (key, object) in updates {
             K::put(&mut objects, key, object);
         }
         objects.listed.insert(K::PATH, clock::now());
@@ -289,26 +343,47 @@ impl Cluster {
         Ok(version)
     }
 
+    /// Runs one watch after another, starting at `version`, until the next list is due.
+    async fn watch_until_next_list<K: Kind>(
+        &self,
+        api: &ApiServer,
+        mut version: String,
+    ) -> Result<(), ReadError> {
+        let listed_at = clock::now();
+        while listed_at.elapsed() < LIST_INTERVAL {
+            let watch = timeout(WATCH_TIME + WATCH_GRACE, self.watch::<K>(api, &mut version));
+            // The pause keeps a server that ends each watch at once from causing a busy loop.
+            let (ended, ()) = tokio::join!(watch, sleep(RETRY_DELAY));
+            let Ok(result) = ended else {
+                return Err(ReadError::Watch("the server is silent".to_owned()));
+            };
+            result?;
+        }
+        Ok(())
+    }
+
+    /// Applies the events after `version`, and advances it, until the server ends the watch.
     async fn watch<K: Kind>(&self, api: &ApiServer, version: &mut String) -> Result<(), ReadError> {
-        let (seconds, from) = (WATCH_TIME.as_secs(), encode(version));
         let path = format!(
-            "{}?watch=1&allowWatchBookmarks=true&timeoutSeconds={seconds}&resourceVersion={from}",
-            K::PATH
+            "{}?watch=1&allowWatchBookmarks=true&timeoutSeconds={}&resourceVersion={}",
+            K::PATH,
+            WATCH_TIME.as_secs(),
+            encode(version)
         );
         let mut events = api.authorized()?.lines(&path).await?;
         while let Some(Event { kind, object }) = events.next().await? {
-            let versioned: Versioned = serde_json::from_slice(object.get().as_bytes())?;
-            match &*kind {
-                // A version that is too old gets status 200, and then this.
+            let json = object.get().as_bytes();
+            let versioned: Versioned = serde_json::from_slice(json)?;
+            match kind.as_str() {
+                // A watch from a version that is too old gets status 200, and then this event.
                 "ERROR" => return Err(ReadError::Watch(versioned.message)),
+                // A bookmark only advances the version.
                 "BOOKMARK" => {}
                 _ => {
-                    let object: K = serde_json::from_slice(object.get().as_bytes())?;
-                    K::put(
-                        &mut self.objects.lock(),
-                        object.metadata().key(),
-                        (kind != "DELETED").then_some(object),
-                    );
+                    let parsed: K = serde_json::from_slice(json)?;
+                    let key = parsed.metadata().key();
+                    let update = if kind == "DELETED" { None } else { Some(parsed) };
+                    K::put(&mut self.objects.lock(), key, update);
                     self.changed.notify_one();
                 }
             }

@@ -27,7 +27,7 @@ pub(crate) const INDEX: u64 = 7;
 
 /// Returns the key of the object `name` in the namespace `shop`.
 pub(crate) fn key(name: &str) -> Key {
-    ("shop".to_owned(), name.to_owned())
+    Key::new("shop", name)
 }
 
 /// Returns a Service in `shop` with the ports `http` (80) and `admin` (81).
@@ -53,6 +53,7 @@ pub(crate) fn slice(owner: &str, addresses: &[&str]) -> Slice {
     serde_json::from_value(slice).unwrap()
 }
 
+/// A prepared response of the [`FakeServer`].
 #[derive(Clone)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
@@ -71,6 +72,7 @@ impl Reply {
     }
 }
 
+/// A request that the [`FakeServer`] has received.
 #[derive(Clone)]
 pub(crate) struct Received {
     /// With the query.
@@ -140,6 +142,7 @@ async fn respond(
         authorization: authorization.map(|value| value.to_str().unwrap().to_owned()),
         body: serde_json::from_slice(&bytes).unwrap_or_default(),
     });
+
     let response = Response::builder().status(reply.status).header("x-consul-index", INDEX);
     Ok(response.body(Full::new(Bytes::from(reply.body))).unwrap())
 }

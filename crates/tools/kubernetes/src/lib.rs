@@ -1,13 +1,14 @@
 //! Syncs the Services of a Kubernetes cluster into the catalog, for `herald sync kubernetes`.
 //!
-//! Replicas compete for a lock. Its holder keeps a copy of the `cluster`, turns each Service into instances
-//! (`annotations`, `mapping`), and has the `writer` send the difference to the `catalog`.
+//! Each replica keeps a copy of the `cluster`, and competes for a lock. In the holder of the lock,
+//! the `writer` turns each Service into instances (`annotations`, `mapping`), and sends the
+//! difference to the `catalog`.
 //!
 //! # Invariants
 //!
 //! - The sync owns one node, which is named after its cluster, and touches no other.
 //! - Each write checks the lock, so a replica that has lost it changes nothing.
-//! - While Kubernetes or herald is away, nothing is removed.
+//! - While Kubernetes or herald is unreachable, nothing is removed.
 
 mod annotations;
 mod catalog;
@@ -47,17 +48,22 @@ use self::writer::Writer;
 /// The TTL of the lock's session. Another replica takes over from a killed one after at most twice this.
 const TTL: Duration = Duration::from_secs(10);
 /// How long a replica that cannot read Kubernetes keeps the lock.
-const MAX_BLIND_TIME: Duration = Duration::from_secs(20);
+const MAX_OUTAGE: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long one scrape of the metrics may take.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One replica of the sync of one cluster.
 #[derive(Debug)]
 pub struct Replica {
     herald: HttpClient,
     node: NodeName,
+    /// The KV key of the lock.
     lock: String,
     cluster: Arc<Cluster>,
+    /// Whether this replica has the lock.
     is_active: Arc<AtomicBool>,
+    /// The ID of the session with which this replica holds the lock or waits for it.
     session: Mutex<Option<String>>,
 }
 
@@ -80,25 +86,13 @@ impl Replica {
         })
     }
 
-    /// Syncs whenever this replica has the lock. With `takes_all`, Services need no annotation. Errors are logged
+    /// Syncs whenever this replica has the lock. With `sync_all`, Services need no annotation. Errors are logged
     /// and retried.
-    pub async fn run(&self, api: &ApiServer, takes_all: bool) -> Infallible {
-        // A standby follows the cluster too, so that it is ready and its metrics tell of trouble.
-        let lead = async {
-            let mut logged = String::new();
-            loop {
-                let Err(error) = Box::pin(self.lead(takes_all)).await;
-                if self.is_active.swap(false, Ordering::Relaxed) || logged != error {
-                    tracing::warn!("not syncing, will retry: {error}");
-                }
-                logged = error;
-                self.release().await;
-                sleep(RETRY_DELAY).await;
-            }
-        };
+    pub async fn run(&self, api: &ApiServer, sync_all: bool) -> Infallible {
+        // A standby follows the cluster too, so that it is ready and its metrics reveal problems.
         tokio::select! {
             never = self.cluster.follow(api) => never,
-            never = lead => never,
+            never = self.lead_repeatedly(sync_all) => never,
         }
     }
 
@@ -117,34 +111,17 @@ impl Replica {
     /// # Errors
     /// [`RequestError`].
     pub async fn purge(&self) -> Result<(), RequestError> {
-        self.herald
-            .put("/v1/catalog/deregister", &json!({"Node": self.node.as_str()}))
-            .await
-            .map(drop)
+        let body = json!({"Node": self.node.as_str()});
+        self.herald.put("/v1/catalog/deregister", &body).await?;
+        Ok(())
     }
 
     /// Serves the metrics in Prometheus's format, at any path.
     pub async fn serve_metrics(&self, listener: TcpListener) -> Infallible {
-        let (metrics, started) = (Metrics::new(), clock::now());
-        let (cluster, is_active) = (Arc::clone(&self.cluster), Arc::clone(&self.is_active));
-        let help = "Time since the oldest of the lists of Services, slices and nodes, which are repeated every five minutes";
-        metrics.register_gauge_fn("sync_list_age_seconds", help, move || {
-            let objects = cluster.objects.lock();
-            objects
-                .listed
-                .values()
-                .min()
-                .filter(|_| objects.listed.len() == cluster::KINDS.len())
-                .unwrap_or(&started)
-                .elapsed()
-                .as_secs_f64()
-        });
-        metrics.register_gauge_fn("sync_active", "1 if this replica has the lock", move || {
-            is_active.load(Ordering::Relaxed).into()
-        });
+        let metrics = self.register_metrics();
         let respond = |_| std::future::ready(Ok::<_, Infallible>(metrics_response(&metrics)));
+        // Scrapes are rare, so they are served one at a time. The client retries a failed one.
         loop {
-            // Scrapes are rare, so they take turns, and a failed one is the client's to repeat.
             let Ok((stream, _)) = listener.accept().await else {
                 sleep(RETRY_DELAY).await;
                 continue;
@@ -152,58 +129,113 @@ impl Replica {
             let connection = hyper::server::conn::http1::Builder::new()
                 .keep_alive(false)
                 .serve_connection(TokioIo::new(stream), service_fn(respond));
-            drop(timeout(RETRY_DELAY, connection).await);
+            drop(timeout(SCRAPE_TIMEOUT, connection).await);
         }
+    }
+
+    fn register_metrics(&self) -> Metrics {
+        let metrics = Metrics::new();
+
+        let started = clock::now();
+        let cluster = Arc::clone(&self.cluster);
+        let help = "Time since the oldest of the lists of Services, slices and nodes, which are repeated every five minutes";
+        metrics.register_gauge_fn("sync_list_age_seconds", help, move || {
+            let listed_at = cluster.objects.lock().oldest_list().unwrap_or(started);
+            listed_at.elapsed().as_secs_f64()
+        });
+
+        let is_active = Arc::clone(&self.is_active);
+        metrics.register_gauge_fn("sync_active", "1 if this replica has the lock", move || {
+            is_active.load(Ordering::Relaxed).into()
+        });
+        metrics
     }
 
     fn sessions(&self) -> SessionClient {
         SessionClient::new(self.herald.clone(), Vec::new())
     }
 
-    /// Waits for the lock, and syncs until it is lost.
-    async fn lead(&self, takes_all: bool) -> Result<Infallible, String> {
+    /// Competes for the lock again after each failure.
+    async fn lead_repeatedly(&self, sync_all: bool) -> Infallible {
+        let mut last_error = String::new();
+        loop {
+            let Err(error) = Box::pin(self.lead(sync_all)).await;
+            let was_active = self.is_active.swap(false, Ordering::Relaxed);
+            if was_active || error != last_error {
+                tracing::warn!("not syncing, will retry: {error}");
+            }
+            last_error = error;
+
+            self.release().await;
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Waits for the lock, and syncs until it is lost or Kubernetes cannot be read.
+    async fn lead(&self, sync_all: bool) -> Result<Infallible, String> {
         // A replica that cannot read Kubernetes must leave the lock to one that can.
-        self.cluster.wait_until_complete_is(true, Duration::ZERO).await;
-        // Writes check the lock, so no lock-delay is needed, and the health of an agent does not matter.
-        let body = json!({"Name": self.node.as_str(), "TTL": format!("{}s", TTL.as_secs()), "LockDelay": "1ms", "NodeChecks": []});
-        let (sessions, text) = (self.sessions(), |it: RequestError| it.to_string());
-        let session = sessions.create_from(&body, TTL).await.map_err(text)?;
+        self.cluster.wait_until_complete().await;
+
+        // Writes check the lock, so no lock-delay is needed, and the health of an agent does not
+        // matter.
+        let body = json!({
+            "Name": self.node.as_str(),
+            "TTL": format!("{}s", TTL.as_secs()),
+            "LockDelay": "1ms",
+            "NodeChecks": [],
+        });
+        let sessions = self.sessions();
+        let session = sessions.create_from(&body, TTL).await.map_err(|error| error.to_string())?;
         *self.session.lock() = Some(session.id.clone());
+
+        tokio::select! {
+            ended = self.acquire_and_sync(&session.id, sync_all) => ended,
+            () = self.cluster.wait_until_incomplete_for(MAX_OUTAGE) => {
+                Err("Kubernetes cannot be read".to_owned())
+            }
+            lost = sessions.keep_alive(&session) => lost.map_err(|loss| loss.to_string()),
+        }
+    }
+
+    /// Acquires the lock with `session`, and syncs until a write finds that the lock is lost.
+    async fn acquire_and_sync(&self, session: &str, sync_all: bool) -> Result<Infallible, String> {
+        self.acquire(session).await.map_err(|error| error.to_string())?;
+        self.cluster.refresh();
+        self.is_active.store(true, Ordering::Relaxed);
+        tracing::info!("syncing to the node {}", self.node);
+
         let catalog = Catalog {
             client: self.herald.clone(),
             node: self.node.to_string(),
             lock: self.lock.clone(),
-            session: session.id.clone(),
+            session: session.to_owned(),
         };
-        let sync = async {
-            self.acquire(&session.id).await.map_err(text)?;
-            self.cluster.refresh();
-            self.is_active.store(true, Ordering::Relaxed);
-            tracing::info!("syncing to the node {}", self.node);
-            loop {
-                // A new writer reads the catalog, which settles an unknown outcome.
-                match Writer::new(&catalog, &self.cluster, takes_all).run().await {
-                    error @ WriteError::LockLost(_) => return Err(error.to_string()),
-                    error => tracing::warn!("cannot write to the catalog, will retry: {error}"),
-                }
-                sleep(RETRY_DELAY).await;
+        loop {
+            // A new writer reads the catalog, which settles an unknown outcome.
+            match Writer::new(&catalog, &self.cluster, sync_all).run().await {
+                error @ WriteError::LockLost(_) => return Err(error.to_string()),
+                error => tracing::warn!("cannot write to the catalog, will retry: {error}"),
             }
-        };
-        tokio::select! {
-            ended = sync => ended,
-            () = self.cluster.wait_until_complete_is(false, MAX_BLIND_TIME) => Err("Kubernetes cannot be read".to_owned()),
-            lost = sessions.keep_alive(&session) => lost.map_err(|it| it.to_string()),
+            sleep(RETRY_DELAY).await;
         }
     }
 
+    /// Waits until `session` has the lock.
     async fn acquire(&self, session: &str) -> Result<(), RequestError> {
-        let (kv, mut blocking) = (KvClient::new(self.herald.clone(), Vec::new()), None);
+        let kv = KvClient::new(self.herald.clone(), Vec::new());
+        // Only the first read does not block.
+        let mut blocking = None;
         loop {
             let read = kv.get(&self.lock, blocking).await?;
-            let is_free = read.content.is_none_or(|it| it.session.is_none());
-            if is_free && kv.put(&self.lock, b"", 0, Condition::Acquire(session)).await? {
-                return Ok(());
-            } else if blocking.is_none() {
+            let is_free = read.content.is_none_or(|entry| entry.session.is_none());
+            if is_free {
+                let is_acquired = kv.put(&self.lock, b"", 0, Condition::Acquire(session)).await?;
+                if is_acquired {
+                    return Ok(());
+                }
+            }
+
+            if blocking.is_none() {
                 tracing::info!("another replica is syncing, so this one stands by");
             }
             blocking = Some(BlockingQuery { index: read.index, wait: RETRY_DELAY });
@@ -246,8 +278,10 @@ mod tests {
         let server = FakeServer::start(vec![Reply::ok(&json!(true))]);
         let replica = Replica::new(server.client.clone(), "prod").unwrap();
         *replica.session.lock() = Some("s1".to_owned());
+
         replica.release().await;
         replica.release().await;
+
         let paths: Vec<_> = server.received().into_iter().map(|request| request.path).collect();
         assert_eq!(paths, ["/v1/session/destroy/s1"]);
     }

@@ -1,5 +1,6 @@
 //! Turns a Service and its slices into instances.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use herald_types::{Address, NameError, ServiceId, Status, source};
 
 use crate::annotations::{self, DefaultPort, SOURCE, Settings, Template};
 use crate::cluster::Objects;
-use crate::objects::{Conditions, Endpoint, Key, Node, Port, Service, Slice};
+use crate::objects::{Conditions, Endpoint, Ingress, Key, Node, Port, Service, Slice};
 
 /// The controller that makes slices from a Service's selector.
 const SELECTOR_CONTROLLER: &str = "endpointslice-controller.k8s.io";
@@ -17,6 +18,8 @@ const SELECTOR_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 const MAX_NAMED_PORTS: usize = 64;
 /// The name of a port that an annotation gives by its number, as in consul-k8s.
 const FIXED_PORT_NAME: &str = "default";
+/// Maximum length of the service name in the tag of a skipped Service's marker.
+const MAX_MARKER_TAG_CHARS: usize = 63;
 
 /// An instance with its check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,69 +34,83 @@ pub(crate) struct Instance {
 
 responses! {
     /// An entry of an instance's `Ports`.
-    NamedPort { "Name" name: String, "Port" port: u16, "Default" is_default: bool, }
+    NamedPort {
+        "Name" name: String,
+        "Port" port: u16,
+        "Default" is_default: bool,
+    }
     /// Where an instance runs.
-    Locality { "Region" region: String, "Zone" zone: String, }
+    Locality {
+        "Region" region: String,
+        "Zone" zone: String,
+    }
 }
 
-/// The status and the output of a check. The best is the least.
-pub(crate) type Health = (Status, std::borrow::Cow<'static, str>);
+/// The result of an instance's check. A better one compares as less.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Health {
+    pub(crate) status: Status,
+    pub(crate) output: Cow<'static, str>,
+}
+
+impl Health {
+    pub(crate) const fn new(status: Status, output: &'static str) -> Self {
+        Self { status, output: Cow::Borrowed(output) }
+    }
+}
 
 /// The instances of one Service, by their IDs.
 pub(crate) type Instances = BTreeMap<String, Instance>;
 
 /// The health of a load balancer whose Service has no endpoint.
-pub(crate) const NO_ENDPOINT: Health =
-    (Status::Critical, std::borrow::Cow::Borrowed("The Service has no endpoint"));
+pub(crate) const NO_ENDPOINT: Health = Health::new(Status::Critical, "The Service has no endpoint");
 
 /// The health of a pod that is being deleted.
-pub(crate) const TERMINATING: Health =
-    (Status::Critical, std::borrow::Cow::Borrowed("The pod is terminating"));
+pub(crate) const TERMINATING: Health = Health::new(Status::Critical, "The pod is terminating");
 
-fn health(conditions: &Conditions) -> Health {
+fn endpoint_health(conditions: &Conditions) -> Health {
     // With `publishNotReadyAddresses`, an endpoint is always ready, even while it terminates.
     if conditions.terminating {
-        return TERMINATING;
+        TERMINATING
+    } else if conditions.ready == Some(false) {
+        Health::new(Status::Critical, "The endpoint is not ready")
+    } else if conditions.serving == Some(false) {
+        Health::new(Status::Warning, "The endpoint is published, but not serving")
+    } else {
+        Health::new(Status::Passing, "The endpoint is ready")
     }
-    let (status, output) = match (conditions.ready, conditions.serving) {
-        (Some(false), _) => (Status::Critical, "The endpoint is not ready"),
-        (_, Some(false)) => (Status::Warning, "The endpoint is published, but not serving"),
-        _ => (Status::Passing, "The endpoint is ready"),
-    };
-    (status, output.into())
 }
 
-/// Returns the Service that an instance's ID belongs to.
+/// Returns the Service that an instance belongs to. Its ID starts with `NAMESPACE:NAME:`.
 pub(crate) fn key_of(id: &str) -> Key {
-    let mut parts = id.split(':').map(str::to_owned);
-    (parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
+    let mut parts = id.split(':');
+    let namespace = parts.next().unwrap_or_default();
+    let name = parts.next().unwrap_or_default();
+    Key::new(namespace, name)
 }
 
-/// Returns the instance that tells operators why `service` is not registered.
+/// Returns the marker: the instance that tells operators why `service` is not registered.
 pub(crate) fn skipped(service: &Service, reason: &str) -> Instances {
-    let (namespace, own_name) = service.metadata.key();
+    let key = service.metadata.key();
+    let tag = annotations::service_name(service).chars().take(MAX_MARKER_TAG_CHARS).collect();
     let template = Template {
         name: source::SKIPPED_SERVICE.to_owned(),
-        tags: vec![annotations::service_name(service).chars().take(63).collect()],
-        meta: [(source::META_KEY.to_owned(), SOURCE.to_owned())].into(),
+        tags: vec![tag],
+        meta: BTreeMap::from([(source::META_KEY.to_owned(), SOURCE.to_owned())]),
         weight: 1,
     };
-    let health = (
-        Status::Warning,
-        format!("Service {namespace}/{own_name} is not registered: {reason}").into(),
-    );
-    [(
-        format!("{namespace}:{own_name}:skipped"),
-        Instance {
-            template: template.into(),
-            address: String::new(),
-            port: 0,
-            ports: Vec::new(),
-            locality: None,
-            health,
-        },
-    )]
-    .into()
+    let output = format!("Service {key} is not registered: {reason}");
+    let marker = Instance {
+        template: Arc::new(template),
+        address: String::new(),
+        port: 0,
+        ports: Vec::new(),
+        locality: None,
+        health: Health { status: Status::Warning, output: output.into() },
+    };
+
+    let id = format!("{}:{}:skipped", key.namespace, key.name);
+    Instances::from([(id, marker)])
 }
 
 /// Returns the instances of a Service.
@@ -105,7 +122,7 @@ pub(crate) fn instances(
     settings: &Settings<'_>,
     objects: &Objects,
 ) -> Result<Instances, NameError> {
-    let (namespace, name) = service.metadata.key();
+    let Key { namespace, name } = service.metadata.key();
     let mapper = Mapper { service, settings, objects };
     let mut instances = Instances::new();
     for instance in mapper.instances() {
@@ -114,7 +131,8 @@ pub(crate) fn instances(
         }
         let id = format!("{namespace}:{name}:{}:{}", instance.address, instance.port);
         id.parse::<ServiceId>()?;
-        // While slices change, an address can be in two of them, or twice in one.
+
+        // While slices change, an address can be in two of them, or twice in one. The best health wins.
         if instances.get(&id).is_none_or(|known| instance.health < known.health) {
             instances.insert(id, instance);
         }
@@ -124,10 +142,16 @@ pub(crate) fn instances(
 
 /// Returns whether the Service has slices that no controller updates any more.
 pub(crate) fn has_abandoned_slices(service: &Service, objects: &Objects) -> bool {
-    let mut slices =
-        objects.slices.get(&service.metadata.key()).into_iter().flat_map(BTreeMap::values);
-    service.spec.selector.is_empty()
-        && slices.any(|it| it.metadata.labels.manager == SELECTOR_CONTROLLER)
+    let Some(slices) = objects.slices.get(&service.metadata.key()) else {
+        return false;
+    };
+    slices.values().any(|slice| is_abandoned(service, slice))
+}
+
+/// A Service that loses its selector keeps the slices that were made from it, in which deleted pods
+/// stay ready.
+fn is_abandoned(service: &Service, slice: &Slice) -> bool {
+    service.spec.selector.is_empty() && slice.metadata.labels.manager == SELECTOR_CONTROLLER
 }
 
 /// What the instances of one Service are made from.
@@ -148,10 +172,8 @@ impl Mapper<'_> {
         match &*spec.kind {
             "ExternalName" => self.at_service_port([spec.external_name.trim_end_matches('.')]),
             "LoadBalancer" => {
-                let ingresses = self.service.status.balancer.ingress.iter();
-                self.at_service_port(ingresses.map(|ingress| {
-                    if ingress.ip.is_empty() { &*ingress.hostname } else { &*ingress.ip }
-                }))
+                let ingresses = &self.service.status.balancer.ingress;
+                self.at_service_port(ingresses.iter().map(ingress_address))
             }
             "NodePort" => self.at_nodes(),
             _ => self.at_endpoints(),
@@ -160,40 +182,48 @@ impl Mapper<'_> {
 
     /// Returns an instance for each of `addresses`, which stand for the whole Service.
     fn at_service_port<'t>(&self, addresses: impl IntoIterator<Item = &'t str>) -> Vec<Instance> {
-        let best = if self.service.spec.kind == "ExternalName" {
-            (Status::Passing, "An external name is not checked".into())
+        let health = if self.service.spec.kind == "ExternalName" {
+            Health::new(Status::Passing, "An external name is not checked")
         } else {
-            let endpoints = self.slices().flat_map(|slice| &slice.endpoints);
-            let states = endpoints.map(|endpoint| health(&endpoint.conditions));
-            states.min().unwrap_or(NO_ENDPOINT)
+            // Such an address works as well as the best endpoint behind it.
+            self.endpoints()
+                .map(|endpoint| endpoint_health(&endpoint.conditions))
+                .min()
+                .unwrap_or(NO_ENDPOINT)
         };
-        let base = self.base(|port| port.number.0);
-        let instance = |address: &str| Instance {
-            address: address.to_owned(),
-            health: best.clone(),
-            ..base.clone()
-        };
-        addresses.into_iter().map(instance).collect()
+        let base = Instance { health, ..self.base(|port| port.number.0) };
+        addresses
+            .into_iter()
+            .map(|address| Instance { address: address.to_owned(), ..base.clone() })
+            .collect()
     }
 
+    /// Returns an instance for each endpoint, at the node port of the node on which it runs.
     fn at_nodes(&self) -> Vec<Instance> {
-        let base = self.base(|port| port.on_nodes.0);
-        let endpoints = self.slices().flat_map(|slice| &slice.endpoints);
-        let instances = endpoints.filter_map(|endpoint| {
-            let address = node_address(self.node(endpoint)?, endpoint)?;
-            Some(self.of_endpoint(&base, endpoint, address))
-        });
-        instances.collect()
+        let base = self.base(|port| port.node_port.0);
+        let mut instances = Vec::new();
+        for endpoint in self.endpoints() {
+            if let Some(node) = self.node(endpoint)
+                && let Some(address) = node_address(node, endpoint)
+            {
+                instances.push(self.of_endpoint(&base, endpoint, address));
+            }
+        }
+        instances
     }
 
+    /// Returns an instance for each endpoint, at its own address.
     fn at_endpoints(&self) -> Vec<Instance> {
         let mut instances = Vec::new();
         for slice in self.slices() {
             // A named target port differs between pods, and the ports of a slice are in no particular order.
             let mut base = self.base(|port| target_port(slice, port).unwrap_or(0));
-            if let (DefaultPort::None, Some(first)) = (self.settings.port, slice.ports.first()) {
+            if matches!(self.settings.port, DefaultPort::None)
+                && let Some(first) = slice.ports.first()
+            {
                 base.port = first.number.0;
             }
+
             for endpoint in &slice.endpoints {
                 // All addresses of an endpoint are the same pod.
                 if let Some(address) = endpoint.addresses.first() {
@@ -206,34 +236,37 @@ impl Mapper<'_> {
 
     /// Returns the slices that are current and have the default port.
     fn slices(&self) -> impl Iterator<Item = &Slice> {
-        let slices = self.objects.slices.get(&self.service.metadata.key());
-        // A Service that loses its selector keeps its slices, in which deleted pods stay ready.
-        let has_selector = !self.service.spec.selector.is_empty();
-        let default_port = self.settings.port;
-        slices
+        let by_name = self.objects.slices.get(&self.service.metadata.key());
+        by_name
             .into_iter()
             .flat_map(BTreeMap::values)
-            .filter(move |slice| {
-                has_selector || slice.metadata.labels.manager != SELECTOR_CONTROLLER
-            })
-            .filter(move |slice| match default_port {
-                DefaultPort::Declared(port) => target_port(slice, port).is_some(),
-                DefaultPort::Fixed(_) | DefaultPort::None => true,
-            })
+            .filter(move |slice| !is_abandoned(self.service, slice) && self.has_default_port(slice))
+    }
+
+    fn has_default_port(&self, slice: &Slice) -> bool {
+        match self.settings.port {
+            DefaultPort::Declared(port) => target_port(slice, port).is_some(),
+            DefaultPort::Fixed(_) | DefaultPort::None => true,
+        }
+    }
+
+    fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        self.slices().flat_map(|slice| &slice.endpoints)
     }
 
     fn node(&self, endpoint: &Endpoint) -> Option<&Node> {
-        self.objects.nodes.get(&(String::new(), endpoint.node.clone()))
+        self.objects.nodes.get(&Key::new("", &endpoint.node))
     }
 
-    /// Returns an instance without an address. `number` returns where clients reach a port of the
-    /// Service, or 0 if they do not.
+    /// Returns an instance without an address, from which the others are copied. `number` returns
+    /// where clients reach a port of the Service, or 0 if they do not.
     fn base(&self, number: impl Fn(&Port) -> u16) -> Instance {
         let (default_name, default_number) = match self.settings.port {
             DefaultPort::Declared(port) => (port_name(port), number(port)),
             DefaultPort::Fixed(fixed) => (FIXED_PORT_NAME, fixed),
             DefaultPort::None => ("", 0),
         };
+
         let mut ports = Vec::new();
         if default_number != 0 {
             ports.push(NamedPort {
@@ -249,6 +282,7 @@ impl Mapper<'_> {
             ports.extend(others.filter(|named| named.port != 0 && named.name != default_name));
             ports.truncate(MAX_NAMED_PORTS);
         }
+
         Instance {
             template: Arc::clone(&self.settings.template),
             address: String::new(),
@@ -264,16 +298,22 @@ impl Mapper<'_> {
         // Zones match only within a region, and an endpoint states just its zone.
         let region = self.node(endpoint).map(|node| node.metadata.labels.region.clone());
         let locality = Locality { region: region.unwrap_or_default(), zone: endpoint.zone.clone() };
+        let is_known = locality != Locality::default();
         Instance {
             address: address.to_owned(),
-            locality: (locality != Locality::default()).then_some(locality),
-            health: health(&endpoint.conditions),
+            locality: is_known.then_some(locality),
+            health: endpoint_health(&endpoint.conditions),
             ..base.clone()
         }
     }
 }
 
-/// Only the sole port of a Service may lack a name. It gets the one that consul-k8s gives it.
+fn ingress_address(ingress: &Ingress) -> &str {
+    if ingress.ip.is_empty() { &ingress.hostname } else { &ingress.ip }
+}
+
+/// Returns the name of a port. Only the sole port of a Service may lack one, and then gets the name
+/// that consul-k8s gives it.
 fn port_name(port: &Port) -> &str {
     if port.name.is_empty() { "port1" } else { &port.name }
 }
@@ -289,8 +329,7 @@ fn target_port(slice: &Slice, port: &Port) -> Option<u16> {
 fn node_address<'n>(node: &'n Node, endpoint: &Endpoint) -> Option<&'n str> {
     let is_ipv6 = |address: &str| matches!(address.parse(), Ok(IpAddr::V6(_)));
     let needs_ipv6 = is_ipv6(endpoint.addresses.first()?.as_str());
-    let mut addresses = node.status.addresses.iter();
-    let found = addresses.find(|entry| {
+    let found = node.status.addresses.iter().find(|entry| {
         entry.kind == "InternalIP" && is_ipv6(entry.address.as_str()) == needs_ipv6
     })?;
     Some(&found.address)

@@ -1,6 +1,7 @@
 //! The parts of Kubernetes objects that the sync reads. Every field may be missing or `null`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::Deserialize;
 
@@ -22,7 +23,11 @@ responses! {
         "topology.kubernetes.io/region" region: String,
     }
 
-    Service { "metadata" metadata: Metadata, "spec" spec: ServiceSpec, "status" status: ServiceStatus, }
+    Service {
+        "metadata" metadata: Metadata,
+        "spec" spec: ServiceSpec,
+        "status" status: ServiceStatus,
+    }
     ServiceSpec {
         "type" kind: String,
         "ports" ports: Vec<Port>,
@@ -31,37 +36,71 @@ responses! {
         "externalIPs" external_ips: Vec<String>,
     }
     /// A port of a Service or of a slice.
-    Port { "name" name: String, "port" number: PortNumber, "nodePort" on_nodes: PortNumber, }
-    ServiceStatus { "loadBalancer" balancer: Balancer, }
-    Balancer { "ingress" ingress: Vec<Ingress>, }
-    Ingress { "ip" ip: String, "hostname" hostname: String, }
+    Port {
+        "name" name: String,
+        "port" number: PortNumber,
+        "nodePort" node_port: PortNumber,
+    }
+    ServiceStatus {
+        "loadBalancer" balancer: Balancer,
+    }
+    Balancer {
+        "ingress" ingress: Vec<Ingress>,
+    }
+    Ingress {
+        "ip" ip: String,
+        "hostname" hostname: String,
+    }
 
     /// An `EndpointSlice`.
-    Slice { "metadata" metadata: Metadata, "endpoints" endpoints: Vec<Endpoint>, "ports" ports: Vec<Port>, }
-    Endpoint { "addresses" addresses: Vec<String>, "conditions" conditions: Conditions, "nodeName" node: String, "zone" zone: String, }
-    Conditions { "ready" ready: Option<bool>, "serving" serving: Option<bool>, "terminating" terminating: bool, }
+    Slice {
+        "metadata" metadata: Metadata,
+        "endpoints" endpoints: Vec<Endpoint>,
+        "ports" ports: Vec<Port>,
+    }
+    Endpoint {
+        "addresses" addresses: Vec<String>,
+        "conditions" conditions: Conditions,
+        "nodeName" node: String,
+        "zone" zone: String,
+    }
+    Conditions {
+        "ready" ready: Option<bool>,
+        "serving" serving: Option<bool>,
+        "terminating" terminating: bool,
+    }
 
-    Node { "metadata" metadata: Metadata, "status" status: NodeStatus, }
-    NodeStatus { "addresses" addresses: Vec<NodeAddress>, }
-    NodeAddress { "type" kind: String, "address" address: String, }
+    Node {
+        "metadata" metadata: Metadata,
+        "status" status: NodeStatus,
+    }
+    NodeStatus {
+        "addresses" addresses: Vec<NodeAddress>,
+    }
+    NodeAddress {
+        "type" kind: String,
+        "address" address: String,
+    }
 }
 
-/// The annotations with [`PREFIX`], without it. The others can be large.
+/// The annotations that start with [`PREFIX`], by the rest of their keys. The others are dropped,
+/// because they can be large.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "BTreeMap<String, String>")]
 pub(crate) struct Annotations(pub(crate) BTreeMap<String, String>);
 
 impl From<BTreeMap<String, String>> for Annotations {
     fn from(all: BTreeMap<String, String>) -> Self {
-        Self(
-            all.into_iter()
-                .filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?.to_owned(), value)))
-                .collect(),
-        )
+        let own = all
+            .into_iter()
+            .filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?.to_owned(), value)))
+            .collect();
+        Self(own)
     }
 }
 
-/// A port's number, or 0 if it has none in range. One odd object must not make a whole list unreadable.
+/// A port's number, or 0 if it is missing or out of range. One invalid object must not make a whole
+/// list unreadable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "i64")]
 pub(crate) struct PortNumber(pub(crate) u16);
@@ -72,12 +111,29 @@ impl From<i64> for PortNumber {
     }
 }
 
-/// The namespace and the name of an object.
-pub(crate) type Key = (String, String);
+/// Identifies an object among those of its kind.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Key {
+    /// Empty for a node.
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+}
+
+impl Key {
+    pub(crate) fn new(namespace: &str, name: &str) -> Self {
+        Self { namespace: namespace.to_owned(), name: name.to_owned() }
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.namespace, self.name)
+    }
+}
 
 impl Metadata {
     pub(crate) fn key(&self) -> Key {
-        (self.namespace.clone(), self.name.clone())
+        Key::new(&self.namespace, &self.name)
     }
 }
 

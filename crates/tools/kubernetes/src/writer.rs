@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use herald_runtime::clock;
 
-use crate::annotations::Settings;
-use crate::catalog::{Catalog, Change, MAX_CHANGES, WriteError};
+use crate::annotations::{Settings, SyncContext};
+use crate::catalog::{Catalog, Change, MAX_CHANGES, NodeState, WriteError};
 use crate::cluster::{Cluster, Objects};
 use crate::mapping::{self, Instances, NO_ENDPOINT};
 use crate::objects::Key;
@@ -24,25 +24,38 @@ const GRACE: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a Service that the servers have rejected is left alone.
 const REJECTION_DELAY: Duration = Duration::from_secs(30);
-/// Each write makes the catalog be read again. The pause before that is this many times as long as a read.
+/// Each write causes another read of the catalog. The pause between two reads is this many times as
+/// long as a read takes, but at least [`RETRY_DELAY`] and at most [`MAX_READ_PAUSE`].
 const READ_PAUSE_FACTOR: u32 = 50;
+const MAX_READ_PAUSE: Duration = Duration::from_secs(30);
+/// A round takes no more Services once it has this many changes, so that it writes nothing that has
+/// long been outdated.
+const ROUND_CHANGES: usize = 8 * MAX_CHANGES;
+/// The warning about a Service with abandoned slices.
 const ABANDONED: &str =
     "has lost its selector: delete its Endpoints and slices, which nothing updates";
 
 /// What the catalog is known to have, and what is waiting to be written.
 #[derive(Debug, Default)]
 struct State {
-    /// `None` if the catalog must be read first.
+    /// The instances in the catalog, or `None` if it must be read first.
     written: Option<BTreeMap<Key, Instances>>,
-    has_node: bool,
+    node: NodeState,
     /// The Services that were written since the read in progress began.
     touched: BTreeSet<Key>,
-    /// For each Service, from when each instance that is in no slice may be removed.
-    missing: BTreeMap<Key, HashMap<String, Instant>>,
-    /// The Services that the servers have rejected, with the reason and the time of the next attempt.
-    rejected: BTreeMap<Key, (String, Instant)>,
+    /// When the [`GRACE`] of each instance that is in no slice ends, by Service and instance ID.
+    grace_ends: BTreeMap<Key, HashMap<String, Instant>>,
+    /// The Services that the servers have rejected.
+    rejected: BTreeMap<Key, Rejection>,
     /// The current warnings about each Service.
     warnings: BTreeMap<Key, Vec<String>>,
+}
+
+/// Why the servers have rejected a Service, and when it is written again.
+#[derive(Debug)]
+struct Rejection {
+    reason: String,
+    retry_at: Instant,
 }
 
 impl State {
@@ -50,7 +63,7 @@ impl State {
     fn warn(&mut self, key: &Key, warnings: Vec<String>) {
         let known = self.warnings.remove(key).unwrap_or_default();
         for warning in warnings.iter().filter(|warning| !known.contains(warning)) {
-            tracing::warn!("Service {}/{} {warning}", key.0, key.1);
+            tracing::warn!("Service {key} {warning}");
         }
         if !warnings.is_empty() {
             self.warnings.insert(key.clone(), warnings);
@@ -62,6 +75,49 @@ impl State {
         let instances = self.written.as_ref().and_then(|all| all.get(key));
         instances.is_some_and(|instances| !instances.is_empty())
     }
+
+    /// Marks the Services of `changes` as written during the read in progress.
+    fn touch(&mut self, changes: &[Change]) {
+        self.touched.extend(changes.iter().map(|(id, _)| mapping::key_of(id)));
+    }
+
+    /// Records a successful write.
+    fn record_write(&mut self, changes: &[Change]) {
+        self.touch(changes);
+        self.node = NodeState::Exists;
+        for (id, change) in changes {
+            let written = self.written.get_or_insert_default();
+            let instances = written.entry(mapping::key_of(id)).or_default();
+            match change {
+                Some(instance) => instances.insert(id.clone(), instance.clone()),
+                None => instances.remove(id),
+            };
+        }
+    }
+
+    /// Adds to `dirty` the Services for which a rejection or a grace period has ended, and forgets
+    /// those rejections.
+    fn collect_due(&mut self, now: Instant, dirty: &mut BTreeSet<Key>) {
+        for (key, rejection) in &self.rejected {
+            if rejection.retry_at <= now {
+                dirty.insert(key.clone());
+            }
+        }
+        self.rejected.retain(|_, rejection| now < rejection.retry_at);
+
+        for (key, ends) in &self.grace_ends {
+            if ends.values().any(|end| *end <= now) {
+                dirty.insert(key.clone());
+            }
+        }
+    }
+
+    /// Returns when the next rejection or grace period ends.
+    fn next_due(&self) -> Option<Instant> {
+        let grace_ends = self.grace_ends.values().flat_map(HashMap::values).copied();
+        let retries = self.rejected.values().map(|rejection| rejection.retry_at);
+        grace_ends.chain(retries).min()
+    }
 }
 
 /// What the catalog should have for one Service.
@@ -70,20 +126,31 @@ struct Desired {
     /// `None` if the Service is not synced.
     instances: Option<Instances>,
     /// Why the Service cannot be registered, if so.
-    reason: Option<String>,
+    skip_reason: Option<String>,
+}
+
+/// One round of writes.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Plan {
+    /// The changes of each Service that has some.
+    changes: BTreeMap<Key, Vec<Change>>,
+    /// When more changes are due without an event.
+    next_due: Option<Instant>,
 }
 
 /// The sync of the replica that has the lock.
 pub(crate) struct Writer<'a> {
     catalog: &'a Catalog,
     cluster: &'a Cluster,
-    takes_all: bool,
+    /// Whether Services are synced without asking for it.
+    sync_all: bool,
+    /// Locked before the cluster's objects where both are needed.
     state: Mutex<State>,
 }
 
 impl<'a> Writer<'a> {
-    pub(crate) fn new(catalog: &'a Catalog, cluster: &'a Cluster, takes_all: bool) -> Self {
-        Self { catalog, cluster, takes_all, state: Mutex::default() }
+    pub(crate) fn new(catalog: &'a Catalog, cluster: &'a Cluster, sync_all: bool) -> Self {
+        Self { catalog, cluster, sync_all, state: Mutex::default() }
     }
 
     /// Syncs until the lock is lost, or a write has an unknown outcome.
@@ -96,59 +163,84 @@ impl<'a> Writer<'a> {
 
     /// Reads the catalog whenever the node changes, which repairs a restore or a removal by hand.
     async fn read_changes(&self) -> Infallible {
-        let (mut index, mut is_logged) = (0, false);
+        let mut index = 0;
+        let mut is_failure_logged = false;
         loop {
-            let read = async {
-                let changed = self.catalog.wait_for_change(index).await?;
-                self.state.lock().touched.clear();
-                let started = clock::now();
-                self.accept(self.catalog.read().await?);
-                index = changed;
-                Ok::<_, herald_http_client::RequestError>(started.elapsed())
+            let pause = match self.read_after_change(&mut index).await {
+                Ok(read_time) => {
+                    is_failure_logged = false;
+                    (read_time * READ_PAUSE_FACTOR).clamp(RETRY_DELAY, MAX_READ_PAUSE)
+                }
+                Err(error) => {
+                    if !is_failure_logged {
+                        tracing::warn!("cannot read the catalog, will retry: {error}");
+                        is_failure_logged = true;
+                    }
+                    RETRY_DELAY
+                }
             };
-            let read = read.await;
-            if let (false, Err(error)) = (std::mem::replace(&mut is_logged, read.is_err()), &read) {
-                tracing::warn!("cannot read the catalog, will retry: {error}");
-            }
-            sleep(
-                RETRY_DELAY.max(read.unwrap_or_default() * READ_PAUSE_FACTOR).min(REJECTION_DELAY),
-            )
-            .await;
+            sleep(pause).await;
         }
     }
 
-    /// Takes what a read has found, except for the Services that were written during it.
-    fn accept(&self, found: Option<BTreeMap<Key, Instances>>) {
+    /// Waits until the node changes after `index`, reads the catalog, and advances `index`. Returns
+    /// how long the read took.
+    async fn read_after_change(
+        &self,
+        index: &mut u64,
+    ) -> Result<Duration, herald_http_client::RequestError> {
+        let new_index = self.catalog.wait_for_change(*index).await?;
+
+        self.state.lock().touched.clear();
+        let started = clock::now();
+        let found = self.catalog.read().await?;
+        self.apply_read(found);
+
+        *index = new_index;
+        Ok(started.elapsed())
+    }
+
+    /// Adopts the result of a read, which is `None` if the node is missing. Marks the Services for
+    /// which the catalog is not as expected as dirty.
+    fn apply_read(&self, read: Option<BTreeMap<Key, Instances>>) {
         let state = &mut *self.state.lock();
-        state.has_node = found.is_some();
-        let (mut found, mut known) =
-            (found.unwrap_or_default(), state.written.take().unwrap_or_default());
+        state.node = if read.is_some() { NodeState::Exists } else { NodeState::Missing };
+        let mut found = read.unwrap_or_default();
+        let mut expected = state.written.take().unwrap_or_default();
+
+        // The read may have missed a write that overlapped it, so what was written counts.
         for key in &state.touched {
-            found.insert(key.clone(), known.remove(key).unwrap_or_default());
+            found.insert(key.clone(), expected.remove(key).unwrap_or_default());
         }
-        let mut objects = self.cluster.objects.lock();
-        let keys = objects.services.keys().chain(found.keys()).cloned().collect::<Vec<_>>();
-        objects.dirty.extend(keys.into_iter().filter(|it| {
-            !state.touched.contains(it) && (known.is_empty() || known.get(it) != found.get(it))
-        }));
+
+        let objects = &mut *self.cluster.objects.lock();
+        for key in objects.services.keys().chain(found.keys()) {
+            // A new writer expects nothing, and must plan every Service.
+            let needs_plan = expected.is_empty() || expected.get(key) != found.get(key);
+            if needs_plan && !state.touched.contains(key) {
+                objects.dirty.insert(key.clone());
+            }
+        }
         state.written = Some(found);
         self.cluster.changed.notify_one();
     }
 
+    /// Plans and writes one round after another, until that fails.
     async fn write_changes(&self) -> WriteError {
         loop {
-            let (planned, due) = self.plan();
-            if planned.is_empty() {
+            let Plan { changes, next_due } = self.plan();
+            if changes.is_empty() {
                 tokio::select! {
                     () = self.cluster.changed.notified() => {}
-                    () = sleep_until(due.unwrap_or_else(clock::now)), if due.is_some() => {}
+                    () = sleep_until(next_due.unwrap_or_else(clock::now)), if next_due.is_some() => {}
                 }
                 continue;
             }
-            let all: Vec<_> = planned.iter().flat_map(|(_, changes)| changes).cloned().collect();
+
+            let all: Vec<_> = changes.values().flatten().cloned().collect();
             let result = match self.write(&all).await {
                 // One Service must not hold up the others.
-                Err(WriteError::Rejected(_)) => self.write_each(planned).await,
+                Err(WriteError::Rejected(_)) => self.write_each(changes).await,
                 result => result,
             };
             if let Err(error) = result {
@@ -157,125 +249,106 @@ impl<'a> Writer<'a> {
         }
     }
 
-    async fn write_each(&self, planned: Vec<(Key, Vec<Change>)>) -> Result<(), WriteError> {
+    /// Writes each Service on its own, after the servers have rejected them together.
+    async fn write_each(&self, planned: BTreeMap<Key, Vec<Change>>) -> Result<(), WriteError> {
         // The cause may be that somebody has just removed the node.
-        self.state.lock().has_node = false;
+        self.state.lock().node = NodeState::Missing;
         for (key, changes) in planned {
             match self.write(&changes).await {
-                Err(WriteError::Rejected(reason)) => {
-                    tracing::warn!(
-                        "the servers have rejected the Service {}/{}: {reason}",
-                        key.0,
-                        key.1
-                    );
-                    // The next plan reports the rejection in the catalog, unless that is what has failed.
-                    if self
-                        .state
-                        .lock()
-                        .rejected
-                        .insert(key.clone(), (reason, clock::now() + REJECTION_DELAY))
-                        .is_none()
-                    {
-                        self.cluster.objects.lock().dirty.insert(key);
-                    }
-                }
-                result => result?,
+                Ok(()) => {}
+                Err(WriteError::Rejected(reason)) => self.record_rejection(key, reason),
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
+    fn record_rejection(&self, key: Key, reason: String) {
+        tracing::warn!("the servers have rejected the Service {key}: {reason}");
+        let rejection = Rejection { reason, retry_at: clock::now() + REJECTION_DELAY };
+        let earlier = self.state.lock().rejected.insert(key.clone(), rejection);
+        // The next round reports the rejection in the catalog, unless that report is what has failed.
+        if earlier.is_none() {
+            self.cluster.objects.lock().dirty.insert(key);
+        }
+    }
+
+    /// Writes `changes`, in as many transactions as they need.
     async fn write(&self, changes: &[Change]) -> Result<(), WriteError> {
-        for changes in changes.chunks(MAX_CHANGES) {
-            let touch = |state: &mut State| {
-                state.touched.extend(changes.iter().map(|(id, _)| mapping::key_of(id)));
-            };
-            // A read that overlaps the write in any way may have missed it.
-            touch(&mut self.state.lock());
-            let creates_node = !self.state.lock().has_node;
-            self.catalog.write(changes, creates_node).await?;
-            let state = &mut *self.state.lock();
-            touch(state);
-            state.has_node = true;
-            for (id, instance) in changes.iter().cloned() {
-                let instances =
-                    state.written.get_or_insert_default().entry(mapping::key_of(&id)).or_default();
-                match instance {
-                    Some(instance) => instances.insert(id, instance),
-                    None => instances.remove(&id),
-                };
-            }
+        for chunk in changes.chunks(MAX_CHANGES) {
+            // A read that overlaps the write in any way may have missed it, so the Services are
+            // touched both before and after the write.
+            self.state.lock().touch(chunk);
+            let node_state = self.state.lock().node;
+            self.catalog.write(chunk, node_state).await?;
+            self.state.lock().record_write(chunk);
         }
         Ok(())
     }
 
-    /// Returns the changes of some Services, and when more are due without an event.
-    fn plan(&self) -> (Vec<(Key, Vec<Change>)>, Option<Instant>) {
-        let (state, objects, now) =
-            (&mut *self.state.lock(), &mut *self.cluster.objects.lock(), clock::now());
+    /// Plans the next round, from the Services that are dirty.
+    fn plan(&self) -> Plan {
+        let state = &mut *self.state.lock();
+        let objects = &mut *self.cluster.objects.lock();
+        let now = clock::now();
         if state.written.is_none() || !objects.is_complete() {
-            return (Vec::new(), None);
+            return Plan::default();
         }
-        objects.dirty.extend(
-            state.rejected.iter().filter(|(_, it)| it.1 <= now).map(|(key, _)| key.clone()),
-        );
-        state.rejected.retain(|_, (_, until)| now < *until);
-        objects.dirty.extend(
-            state
-                .missing
-                .iter()
-                .filter(|(_, it)| it.values().any(|it| *it <= now))
-                .map(|(key, _)| key.clone()),
-        );
-        // A round is short, so that it writes nothing that has long been outdated.
-        let (mut planned, mut count) = (Vec::new(), 0);
-        while count < 8 * MAX_CHANGES
+        state.collect_due(now, &mut objects.dirty);
+
+        let mut planned = BTreeMap::new();
+        let mut count = 0;
+        while count < ROUND_CHANGES
             && let Some(key) = objects.dirty.pop_first()
         {
             let changes = self.plan_service(state, objects, &key, now);
             count += changes.len();
-            planned.extend((!changes.is_empty()).then_some((key, changes)));
+            if !changes.is_empty() {
+                planned.insert(key, changes);
+            }
         }
-        let deadlines = state
-            .missing
-            .values()
-            .flat_map(HashMap::values)
-            .chain(state.rejected.values().map(|(_, until)| until));
-        (planned, deadlines.min().copied())
+        Plan { changes: planned, next_due: state.next_due() }
     }
 
     /// Maps one Service, and logs what is wrong with it.
     fn desired(&self, state: &mut State, objects: &Objects, key: &Key) -> Desired {
         let Some(service) = objects.services.get(key) else {
+            // The warnings about a deleted Service are forgotten.
             state.warn(key, Vec::new());
             return Desired::default();
         };
-        let settings = Settings::read(service, self.takes_all, state.is_registered(key));
-        let ignored = settings.ignored.iter();
-        let mut warnings: Vec<_> = ignored
+        let context =
+            SyncContext { sync_all: self.sync_all, is_registered: state.is_registered(key) };
+        let settings = Settings::read(service, context);
+        let mut warnings: Vec<_> = settings
+            .ignored
+            .iter()
             .map(|problem| format!("has an annotation that is ignored: {problem}"))
             .collect();
+
         let mut desired = Desired::default();
         if settings.is_synced {
             match mapping::instances(service, &settings, objects) {
                 Ok(instances) => {
                     desired.instances = Some(instances);
-                    desired.reason = state.rejected.get(key).map(|(reason, _)| reason.clone());
+                    desired.skip_reason =
+                        state.rejected.get(key).map(|rejection| rejection.reason.clone());
                 }
-                Err(error) => desired.reason = Some(error.to_string()),
+                Err(error) => desired.skip_reason = Some(error.to_string()),
             }
             if mapping::has_abandoned_slices(service, objects) {
                 warnings.push(ABANDONED.to_owned());
             }
         }
-        if let Some(reason) = &desired.reason {
+
+        if let Some(reason) = &desired.skip_reason {
             warnings.push(format!("is not registered: {reason}"));
         }
         state.warn(key, warnings);
         desired
     }
 
-    /// Returns the changes of one Service, additions first.
+    /// Returns the changes of one Service that are due, additions first.
     fn plan_service(
         &self,
         state: &mut State,
@@ -283,40 +356,64 @@ impl<'a> Writer<'a> {
         key: &Key,
         now: Instant,
     ) -> Vec<Change> {
-        let service = objects.services.get(key);
-        let Desired { instances, reason } = self.desired(state, objects, key);
+        let Desired { instances, skip_reason } = self.desired(state, objects, key);
         let is_synced = instances.is_some();
-
-        let empty = Instances::new();
-        let written = state.written.as_ref().and_then(|it| it.get(key)).unwrap_or(&empty);
         let mut wanted = instances.unwrap_or_default();
-        if let (Some(service), Some(reason)) = (service, &reason) {
-            // What the servers accepted earlier stays while it lives.
-            wanted.retain(|id, it| {
-                written.get(id).inspect(|old| it.template = Arc::clone(&old.template)).is_some()
-            });
+        let empty = Instances::new();
+        let written = state.written.as_ref().and_then(|all| all.get(key)).unwrap_or(&empty);
+
+        if let Some(reason) = &skip_reason
+            && let Some(service) = objects.services.get(key)
+        {
+            keep_accepted(&mut wanted, written);
             wanted.extend(mapping::skipped(service, reason));
         }
-        let additions = wanted
-            .iter()
-            .filter(|(id, it)| written.get(*id) != Some(it))
-            .map(|(id, it)| (id.clone(), Some(it.clone())));
-        let removals =
-            written.keys().filter(|id| !wanted.contains_key(*id)).map(|id| (id.clone(), None));
-        let (was_missing, mut missing) =
-            (state.missing.remove(key).unwrap_or_default(), HashMap::new());
-        let changes = additions.chain(removals).filter(|(id, instance)| {
-            let is_lost = instance.as_ref().is_none_or(|it| it.health == NO_ENDPOINT);
-            let had_endpoint = written.get(id).is_some_and(|it| !it.address.is_empty());
-            let from = was_missing.get(id).copied().unwrap_or(now + GRACE);
-            let waits = is_synced && is_lost && had_endpoint && now < from;
-            missing.extend(waits.then(|| (id.clone(), from)));
-            !waits
-        });
-        let changes = changes.collect();
-        state.missing.extend((!missing.is_empty()).then(|| (key.clone(), missing)));
+
+        // The loss of an endpoint is written only after its grace period.
+        let earlier_ends = state.grace_ends.remove(key).unwrap_or_default();
+        let mut grace_ends = HashMap::new();
+        let mut changes = Vec::new();
+        for (id, instance) in difference(written, &wanted) {
+            // The marker of a skipped Service has no address.
+            let had_endpoint = written.get(&id).is_some_and(|old| !old.address.is_empty());
+            let is_lost = instance.as_ref().is_none_or(|new| new.health == NO_ENDPOINT);
+            let deadline = earlier_ends.get(&id).copied().unwrap_or(now + GRACE);
+            if is_synced && had_endpoint && is_lost && now < deadline {
+                grace_ends.insert(id, deadline);
+            } else {
+                changes.push((id, instance));
+            }
+        }
+        if !grace_ends.is_empty() {
+            state.grace_ends.insert(key.clone(), grace_ends);
+        }
         changes
     }
+}
+
+/// Reduces the instances of a rejected Service to those that the servers accepted earlier. These
+/// keep their old template, but their health still changes.
+fn keep_accepted(wanted: &mut Instances, written: &Instances) {
+    wanted.retain(|id, _| written.contains_key(id));
+    for (id, instance) in wanted {
+        instance.template = Arc::clone(&written[id].template);
+    }
+}
+
+/// Returns the changes that turn `written` into `wanted`, additions first.
+fn difference(written: &Instances, wanted: &Instances) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for (id, instance) in wanted {
+        if written.get(id) != Some(instance) {
+            changes.push((id.clone(), Some(instance.clone())));
+        }
+    }
+    for id in written.keys() {
+        if !wanted.contains_key(id) {
+            changes.push((id.clone(), None));
+        }
+    }
+    changes
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
 use super::*;
 use crate::fixture::service;
 
+const SYNC_ALL: SyncContext = SyncContext { sync_all: true, is_registered: false };
+
 fn template(annotations: &[(&str, &str)]) -> Arc<Template> {
-    Settings::read(&service("web", annotations), true, false).template
+    Settings::read(&service("web", annotations), SYNC_ALL).template
 }
 
 #[test]
@@ -37,26 +39,27 @@ fn annotation_cannot_replace_the_metadata_of_the_sync() {
 fn taking_all_leaves_out_the_system_namespace_and_those_that_decline() {
     let mut system = service("dns", &[]);
     system.metadata.namespace = "kube-system".to_owned();
-    assert!(Settings::read(&service("web", &[]), true, false).is_synced);
-    assert!(!Settings::read(&service("web", &[("sync", "false")]), true, false).is_synced);
-    assert!(!Settings::read(&system, true, false).is_synced);
+    assert!(Settings::read(&service("web", &[]), SYNC_ALL).is_synced);
+    assert!(!Settings::read(&service("web", &[("sync", "false")]), SYNC_ALL).is_synced);
+    assert!(!Settings::read(&system, SYNC_ALL).is_synced);
 }
 
 #[test]
 fn registered_service_that_loses_its_annotation_is_no_longer_synced() {
-    assert!(!Settings::read(&service("web", &[]), false, true).is_synced);
+    let context = SyncContext { sync_all: false, is_registered: true };
+    assert!(!Settings::read(&service("web", &[]), context).is_synced);
 }
 
 #[test]
 fn service_that_is_not_synced_reports_only_a_bad_sync_annotation() {
     let web = service("web", &[("sync", "yes"), ("weight", "0"), ("unknown", "x")]);
-    let ignored = |takes_all| -> Vec<String> {
-        Settings::read(&web, takes_all, false).ignored.iter().map(ToString::to_string).collect()
+    let ignored = |context| -> Vec<String> {
+        Settings::read(&web, context).ignored.iter().map(ToString::to_string).collect()
     };
     let sync = r#"consul.hashicorp.com/service-sync is "yes": expected true or false"#;
     let weight = r#"consul.hashicorp.com/service-weight is "0": expected a number from 1 to 65535"#;
-    assert_eq!(ignored(false), [sync]);
-    assert_eq!(ignored(true), [sync, weight]);
+    assert_eq!(ignored(SyncContext::default()), [sync]);
+    assert_eq!(ignored(SYNC_ALL), [sync, weight]);
 }
 
 #[test]

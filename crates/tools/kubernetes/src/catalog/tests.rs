@@ -1,6 +1,5 @@
 use super::*;
 use crate::fixture::{FakeServer, INDEX, Reply, key};
-use crate::mapping::Health;
 
 const ID: &str = "shop:web:10.1.0.1:80";
 
@@ -22,17 +21,18 @@ fn instance(health: Health) -> Instance {
 }
 
 /// Returns the operations of the transaction that writes `instance`.
-async fn operations(instance: Option<Instance>, creates_node: bool) -> Value {
+async fn operations(instance: Option<Instance>, node_state: NodeState) -> Value {
     let server = FakeServer::start(Vec::new());
-    server.catalog().write(&[(ID.to_owned(), instance)], creates_node).await.unwrap();
+    server.catalog().write(&[(ID.to_owned(), instance)], node_state).await.unwrap();
     server.received().remove(0).body
 }
 
 async fn write_error(reply: Reply) -> WriteError {
     let server = FakeServer::start(vec![reply]);
-    server.catalog().write(&[], false).await.unwrap_err()
+    server.catalog().write(&[], NodeState::Exists).await.unwrap_err()
 }
 
+/// Reads a catalog that gives these responses for the checks and for the node.
 async fn read(checks: &Value, node: &Value) -> Option<BTreeMap<Key, Instances>> {
     let server = FakeServer::start(vec![Reply::ok(checks), Reply::ok(node)]);
     server.catalog().read().await.unwrap()
@@ -44,12 +44,12 @@ async fn transaction_checks_the_lock_first() {
         {"KV": {"Verb": "check-session", "Key": "lock", "Session": "s1"}},
         {"Service": {"Verb": "delete", "Node": "k8s", "Service": {"ID": ID}}},
     ]);
-    assert_eq!(operations(None, false).await, expected);
+    assert_eq!(operations(None, NodeState::Exists).await, expected);
 }
 
 #[tokio::test]
 async fn missing_node_is_created_before_its_instances() {
-    let node = &operations(None, true).await[1]["Node"]["Node"];
+    let node = &operations(None, NodeState::Missing).await[1]["Node"]["Node"];
     assert_eq!(node["Node"], "k8s");
     assert_eq!(node["Meta"]["external-source"], "kubernetes");
 }
@@ -58,15 +58,16 @@ async fn missing_node_is_created_before_its_instances() {
 async fn largest_write_has_the_128_operations_that_a_transaction_allows() {
     let server = FakeServer::start(Vec::new());
     let changes = vec![(ID.to_owned(), Some(instance(TERMINATING))); MAX_CHANGES];
-    server.catalog().write(&changes, true).await.unwrap();
+    server.catalog().write(&changes, NodeState::Missing).await.unwrap();
     assert_eq!(server.received()[0].body.as_array().unwrap().len(), 128);
 }
 
 #[tokio::test]
 async fn only_a_terminating_pod_is_drained() {
-    for (health, verb) in [(TERMINATING, "set"), ((Status::Critical, "not ready".into()), "delete")]
-    {
-        let drain = &operations(Some(instance(health)), false).await[3]["Check"];
+    let not_ready = Health::new(Status::Critical, "not ready");
+    for (health, verb) in [(TERMINATING, "set"), (not_ready, "delete")] {
+        // The operations are: the lock, the instance, its check, and its drain.
+        let drain = &operations(Some(instance(health)), NodeState::Exists).await[3]["Check"];
         assert_eq!(drain["Verb"], verb);
         assert_eq!(drain["Check"]["CheckID"], format!("_service_drain:{ID}"));
     }
@@ -74,11 +75,14 @@ async fn only_a_terminating_pod_is_drained() {
 
 #[tokio::test]
 async fn written_instance_reads_back_unchanged() {
-    let written = instance((Status::Warning, "slow".into()));
-    let sent = operations(Some(written.clone()), false).await;
+    let written = instance(Health::new(Status::Warning, "slow"));
+    let sent = operations(Some(written.clone()), NodeState::Exists).await;
     let checks = json!([sent[2]["Check"]["Check"]]);
     let node = json!({"Services": {ID: sent[1]["Service"]["Service"]}});
-    assert_eq!(read(&checks, &node).await.unwrap()[&key("web")][ID], written);
+
+    let found = read(&checks, &node).await.unwrap();
+
+    assert_eq!(found[&key("web")][ID], written);
 }
 
 #[tokio::test]
@@ -92,7 +96,7 @@ async fn unreadable_row_without_a_check_is_kept_so_that_it_is_replaced() {
     let found = read(&json!([]), &json!({"Services": {ID: {"Port": "eighty"}}})).await.unwrap();
     let row = &found[&key("web")][ID];
     assert_eq!(*row.template, Template::default());
-    assert_eq!(row.health.0, Status::Critical);
+    assert_eq!(row.health.status, Status::Critical);
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use herald_testkit::Directory;
 use super::*;
 use crate::fixture::{FakeServer, Reply, key, service, slice};
 
-/// What lists and watches do, for the tests of other modules too.
+/// Shortcuts for the effects of lists and watches. The tests of other modules use them too.
 impl Objects {
     pub(crate) fn put_service(&mut self, service: Service) {
         Service::put(self, service.metadata.key(), Some(service));
@@ -20,7 +20,7 @@ impl Objects {
     }
 
     fn take_dirty_names(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.dirty).into_iter().map(|(_, name)| name).collect()
+        std::mem::take(&mut self.dirty).into_iter().map(|service| service.name).collect()
     }
 }
 
@@ -47,9 +47,11 @@ fn service_is_dirty_only_if_it_has_changed() {
     let mut objects = Objects::default();
     objects.put_service(service("web", &[]));
     assert_eq!(objects.take_dirty_names(), ["web"]);
+
     objects.put_service(service("web", &[]));
     Service::put(&mut objects, key("absent"), None);
     assert!(objects.dirty.is_empty());
+
     Service::put(&mut objects, key("web"), None);
     assert_eq!(objects.take_dirty_names(), ["web"]);
     assert!(objects.services.is_empty());
@@ -60,9 +62,11 @@ fn slice_makes_its_service_dirty_only_if_it_has_changed() {
     let mut objects = Objects::default();
     objects.put_slice("a", slice("web", &["10.1.0.1"]));
     assert_eq!(objects.take_dirty_names(), ["web"]);
+
     objects.put_slice("a", slice("web", &["10.1.0.1"]));
     assert!(objects.dirty.is_empty());
     assert_eq!(Slice::keys(&objects), [key("a")]);
+
     Slice::put(&mut objects, key("a"), None);
     assert_eq!(objects.take_dirty_names(), ["web"]);
     assert!(objects.slices.is_empty() && objects.owners.is_empty());
@@ -73,7 +77,9 @@ fn slice_that_moves_to_another_service_leaves_the_first() {
     let mut objects = Objects::default();
     objects.put_slice("a", slice("web", &["10.1.0.1"]));
     objects.dirty.clear();
+
     objects.put_slice("a", slice("api", &["10.1.0.1"]));
+
     assert_eq!(objects.take_dirty_names(), ["api", "web"]);
     assert_eq!(objects.slices.into_keys().collect::<Vec<_>>(), [key("api")]);
 }
@@ -92,6 +98,7 @@ fn node_affects_node_ports_and_its_region_affects_all_services() {
         Node::put(&mut objects, key("k1"), Some(node));
         objects.take_dirty_names()
     };
+
     assert_eq!(put_in_region(""), ["exposed"]);
     assert_eq!(put_in_region("eu"), ["exposed", "web"]);
     assert!(put_in_region("eu").is_empty());
@@ -106,6 +113,7 @@ fn copy_is_complete_only_with_all_kinds_and_until_a_refresh() {
         cluster.objects.lock().current.insert(kind);
     }
     assert!(cluster.objects.lock().is_complete());
+
     cluster.refresh();
     assert!(!cluster.objects.lock().is_complete());
 }

@@ -1,19 +1,26 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::annotations::SyncContext;
 use crate::objects::PREFIX;
 
 /// Returns the Service `shop/web`, which has the ports `http` and `admin`.
 fn service(kind: &str, annotations: &[(&str, &str)]) -> Service {
-    let annotations = [("sync", "true")]
+    let annotations: BTreeMap<_, _> = [("sync", "true")]
         .iter()
         .chain(annotations)
-        .map(|(key, value)| (format!("{PREFIX}{key}"), *value));
+        .map(|(key, value)| (format!("{PREFIX}{key}"), *value))
+        .collect();
     let service = json!({
-        "metadata": {"namespace": "shop", "name": "web", "annotations": annotations.collect::<BTreeMap<_, _>>()},
+        "metadata": {"namespace": "shop", "name": "web", "annotations": annotations},
         "spec": {
-            "type": kind, "selector": {"app": "web"}, "externalName": "db.example.",
-            "ports": [{"name": "http", "port": 80, "nodePort": 30080}, {"name": "admin", "port": 81}],
+            "type": kind,
+            "selector": {"app": "web"},
+            "externalName": "db.example.",
+            "ports": [
+                {"name": "http", "port": 80, "nodePort": 30080},
+                {"name": "admin", "port": 81},
+            ],
         },
         "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"hostname": "lb.example"}]}},
     });
@@ -23,20 +30,22 @@ fn service(kind: &str, annotations: &[(&str, &str)]) -> Service {
 /// Maps `service` in a cluster with the dual-stack node `k1`.
 fn map_service(service: &Service, slices: &[Value]) -> Instances {
     let mut objects = Objects::default();
-    let slices = slices
-        .iter()
-        .enumerate()
-        .map(|(name, slice)| (name.to_string(), serde_json::from_value(slice.clone()).unwrap()));
-    objects.slices.insert(service.metadata.key(), slices.collect());
+    let by_name = objects.slices.entry(service.metadata.key()).or_default();
+    for (position, slice) in slices.iter().enumerate() {
+        by_name.insert(position.to_string(), serde_json::from_value(slice.clone()).unwrap());
+    }
+
     let node = json!({
         "metadata": {"labels": {"topology.kubernetes.io/region": "eu"}},
         "status": {"addresses": [
-            {"type": "Hostname", "address": "k1"}, {"type": "InternalIP", "address": "10.0.0.1"},
+            {"type": "Hostname", "address": "k1"},
+            {"type": "InternalIP", "address": "10.0.0.1"},
             {"type": "InternalIP", "address": "fd00::1"},
         ]},
     });
-    objects.nodes.insert((String::new(), "k1".to_owned()), serde_json::from_value(node).unwrap());
-    let settings = Settings::read(service, false, false);
+    objects.nodes.insert(Key::new("", "k1"), serde_json::from_value(node).unwrap());
+
+    let settings = Settings::read(service, SyncContext::default());
     if !settings.is_synced {
         return Instances::new();
     }
@@ -47,7 +56,7 @@ fn map_service(service: &Service, slices: &[Value]) -> Instances {
 fn describe(instances: &Instances) -> Vec<String> {
     let lines = instances.iter().map(|(id, instance)| {
         let id = id.trim_start_matches("shop:web:");
-        format!("{id} {}", instance.health.0.as_str())
+        format!("{id} {}", instance.health.status.as_str())
     });
     lines.collect()
 }
@@ -56,11 +65,23 @@ fn map(kind: &str, annotations: &[(&str, &str)], slices: &[Value]) -> Vec<String
     describe(&map_service(&service(kind, annotations), slices))
 }
 
+/// Returns a slice that serves `http` at `port` and `admin` at 9. Each endpoint is an address and
+/// its conditions, and runs on `k1`.
 fn slice(port: u16, endpoints: &[(&str, Value)]) -> Value {
-    let endpoints = endpoints.iter().map(
-        |(ip, conditions)| json!({"addresses": [ip], "conditions": conditions, "nodeName": "k1"}),
-    );
-    json!({"ports": [{"name": "admin", "port": 9}, {"name": "odd", "port": 70000}, {"name": "http", "port": port}], "endpoints": endpoints.collect::<Vec<_>>()})
+    let endpoints: Vec<_> = endpoints
+        .iter()
+        .map(|(ip, conditions)| {
+            json!({"addresses": [ip], "conditions": conditions, "nodeName": "k1"})
+        })
+        .collect();
+    json!({
+        "ports": [
+            {"name": "admin", "port": 9},
+            {"name": "odd", "port": 70000},
+            {"name": "http", "port": port},
+        ],
+        "endpoints": endpoints,
+    })
 }
 
 #[test]
@@ -72,10 +93,8 @@ fn conditions_decide_the_status() {
         (json!({"ready": true, "serving": false}), "warning"),
         (json!({"ready": true, "serving": true, "terminating": true}), "critical"),
     ] {
-        assert_eq!(
-            map("ClusterIP", &[], &[slice(8080, &[("10.1.0.1", conditions)])]),
-            [format!("10.1.0.1:8080 {status}")]
-        );
+        let slices = [slice(8080, &[("10.1.0.1", conditions)])];
+        assert_eq!(map("ClusterIP", &[], &slices), [format!("10.1.0.1:8080 {status}")]);
     }
 }
 
@@ -93,22 +112,21 @@ fn slices_are_merged_and_the_best_state_wins() {
         slice(9090, &[("10.1.0.3", json!({}))]),
         json!({"ports": null, "endpoints": null}),
     ];
-    let expect = |kind, port: &[_], expected: &[&str]| {
-        assert_eq!(map(kind, port, &slices), expected);
-    };
 
-    expect(
-        "ClusterIP",
-        &[],
-        &["10.1.0.1:8080 passing", "10.1.0.2:8080 critical", "10.1.0.3:9090 passing"],
+    assert_eq!(
+        map("ClusterIP", &[], &slices),
+        ["10.1.0.1:8080 passing", "10.1.0.2:8080 critical", "10.1.0.3:9090 passing"]
     );
     for port in ["admin", "81", "9"] {
         assert_eq!(map("ClusterIP", &[("port", port)], &slices[1..]), ["10.1.0.3:9 passing"]);
     }
-    expect("NodePort", &[], &["10.0.0.1:30080 passing"]);
-    expect("LoadBalancer", &[], &["192.0.2.1:80 passing", "lb.example:80 passing"]);
-    expect("ExternalName", &[], &["db.example:80 passing"]);
-    expect("ClusterIP", &[("sync", "false")], &[]);
+    assert_eq!(map("NodePort", &[], &slices), ["10.0.0.1:30080 passing"]);
+    assert_eq!(
+        map("LoadBalancer", &[], &slices),
+        ["192.0.2.1:80 passing", "lb.example:80 passing"]
+    );
+    assert_eq!(map("ExternalName", &[], &slices), ["db.example:80 passing"]);
+    assert!(map("ClusterIP", &[("sync", "false")], &slices).is_empty());
 }
 
 #[test]
@@ -125,7 +143,7 @@ fn bad_annotation_is_named_and_ignored() {
         ("meta-dns-failover", "not a datacenter!"),
     ] {
         let service = service("ClusterIP", &[(key, value)]);
-        let ignored = Settings::read(&service, false, false).ignored;
+        let ignored = Settings::read(&service, SyncContext::default()).ignored;
         assert_eq!(ignored.len(), 1, "{key}");
         assert!(ignored[0].to_string().starts_with(&format!("{PREFIX}{key} ")));
         assert_eq!(map_service(&service, &slices), expected, "{key}");
@@ -134,18 +152,21 @@ fn bad_annotation_is_named_and_ignored() {
 
 #[test]
 fn sync_is_a_boolean_of_go_and_a_bad_one_changes_nothing() {
-    let is_synced = |value: &str, is_registered: bool| {
+    let unregistered = SyncContext { sync_all: false, is_registered: false };
+    let registered = SyncContext { sync_all: false, is_registered: true };
+    let is_synced = |value: &str, context: SyncContext| {
         let service = service("ClusterIP", &[("sync", value)]);
-        Settings::read(&service, false, is_registered).is_synced
+        Settings::read(&service, context).is_synced
     };
+
     for value in ["1", "t", "T", "TRUE", "True"] {
-        assert!(is_synced(value, false), "{value}");
+        assert!(is_synced(value, unregistered), "{value}");
     }
     for value in ["0", "f", "F", "FALSE", "False"] {
-        assert!(!is_synced(value, true), "{value}");
+        assert!(!is_synced(value, registered), "{value}");
     }
-    assert!(is_synced("yes", true));
-    assert!(!is_synced("yes", false));
+    assert!(is_synced("yes", registered));
+    assert!(!is_synced("yes", unregistered));
 }
 
 #[test]
@@ -178,10 +199,14 @@ fn endpoint_has_its_zone_and_the_region_of_its_node() {
 #[test]
 fn ports_of_the_service_are_named_with_the_default_first() {
     let slices = [slice(8080, &[("10.1.0.1", json!({}))])];
+    // Describes each port as `NAME NUMBER IS_DEFAULT`.
     let ports = |kind: &str, annotations: &[(&str, &str)]| -> Vec<String> {
         let (_, instance) = map_service(&service(kind, annotations), &slices).pop_first().unwrap();
-        let ports = instance.ports.iter();
-        ports.map(|named| format!("{} {} {}", named.name, named.port, named.is_default)).collect()
+        instance
+            .ports
+            .iter()
+            .map(|named| format!("{} {} {}", named.name, named.port, named.is_default))
+            .collect()
     };
     assert_eq!(ports("ClusterIP", &[]), ["http 8080 true", "admin 9 false"]);
     assert_eq!(ports("NodePort", &[]), ["http 30080 true"]);
@@ -198,6 +223,7 @@ fn service_without_a_selector_ignores_the_slices_of_its_former_selector() {
     let mut service = service("ClusterIP", &[]);
     service.spec.selector.clear();
     assert_eq!(map_service(&service, &slices).len(), 1);
+
     slices[0]["metadata"] =
         json!({"labels": {"endpointslice.kubernetes.io/managed-by": SELECTOR_CONTROLLER}});
     assert!(map_service(&service, &slices).is_empty());
@@ -206,7 +232,7 @@ fn service_without_a_selector_ignores_the_slices_of_its_former_selector() {
 
 #[test]
 fn slices_are_abandoned_if_their_controller_has_no_selector_to_follow() {
-    let is_abandoned = |service: &Service, manager: &str| {
+    let has_abandoned = |service: &Service, manager: &str| {
         let mut slice = crate::fixture::slice("web", &[]);
         manager.clone_into(&mut slice.metadata.labels.manager);
         let mut objects = Objects::default();
@@ -214,10 +240,11 @@ fn slices_are_abandoned_if_their_controller_has_no_selector_to_follow() {
         has_abandoned_slices(service, &objects)
     };
     let mut service = service("ClusterIP", &[]);
-    assert!(!is_abandoned(&service, SELECTOR_CONTROLLER));
+    assert!(!has_abandoned(&service, SELECTOR_CONTROLLER));
+
     service.spec.selector.clear();
-    assert!(is_abandoned(&service, SELECTOR_CONTROLLER));
-    assert!(!is_abandoned(&service, "other"));
+    assert!(has_abandoned(&service, SELECTOR_CONTROLLER));
+    assert!(!has_abandoned(&service, "other"));
 }
 
 #[test]
@@ -240,7 +267,9 @@ fn instance_has_at_most_64_named_ports_and_an_unnamed_one_is_port1() {
     let other = service.spec.ports[1].clone();
     service.spec.ports.resize(65, other);
     service.spec.ports[0].name.clear();
+
     let (_, instance) = map_service(&service, &[]).pop_first().unwrap();
+
     assert_eq!(instance.ports.len(), 64);
     assert_eq!(instance.ports[0].name, "port1");
 }
@@ -248,8 +277,8 @@ fn instance_has_at_most_64_named_ports_and_an_unnamed_one_is_port1() {
 #[test]
 fn marker_of_a_skipped_service_has_its_name_as_a_tag_and_warns() {
     let (id, marker) = skipped(&service("ClusterIP", &[]), "denied").pop_first().unwrap();
-    assert_eq!(key_of(&id), ("shop".to_owned(), "web".to_owned()));
+    assert_eq!(key_of(&id), Key::new("shop", "web"));
     assert_eq!(marker.template.name, "herald-skipped");
     assert_eq!(marker.template.tags, ["web-shop"]);
-    assert_eq!(marker.health.0, Status::Warning);
+    assert_eq!(marker.health.status, Status::Warning);
 }

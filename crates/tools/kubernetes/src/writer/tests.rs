@@ -34,15 +34,14 @@ impl Fixture {
     /// Returns a writer that has found the catalog empty.
     fn writer(&self) -> Writer<'_> {
         let writer = Writer::new(&self.catalog, &self.cluster, false);
-        writer.accept(None);
+        writer.apply_read(None);
         writer
     }
 }
 
 /// Plans and writes one round. Returns each ID without its namespace, after `set` or `delete`.
 async fn write_round(writer: &Writer<'_>) -> Vec<String> {
-    let (planned, _) = writer.plan();
-    let changes: Vec<_> = planned.into_iter().flat_map(|(_, changes)| changes).collect();
+    let changes: Vec<_> = writer.plan().changes.into_values().flatten().collect();
     writer.write(&changes).await.unwrap();
     let describe = |(id, instance): &Change| {
         let verb = if instance.is_some() { "set" } else { "delete" };
@@ -53,7 +52,13 @@ async fn write_round(writer: &Writer<'_>) -> Vec<String> {
 
 fn reject_web(writer: &Writer<'_>) {
     let retry_at = clock::now() + REJECTION_DELAY;
-    writer.state.lock().rejected.insert(key("web"), ("denied".to_owned(), retry_at));
+    let rejection = Rejection { reason: "denied".to_owned(), retry_at };
+    writer.state.lock().rejected.insert(key("web"), rejection);
+}
+
+/// Returns a plan that has no changes now, but expects some after `delay`.
+fn due_in(delay: Duration) -> Plan {
+    Plan { changes: BTreeMap::new(), next_due: Some(clock::now() + delay) }
 }
 
 #[tokio::test]
@@ -61,9 +66,11 @@ async fn nothing_is_written_before_the_catalog_is_read_and_all_kinds_are_listed(
     let fixture = Fixture::new(Vec::new());
     let writer = Writer::new(&fixture.catalog, &fixture.cluster, false);
     assert!(write_round(&writer).await.is_empty());
-    writer.accept(None);
+
+    writer.apply_read(None);
     fixture.cluster.refresh();
     assert!(write_round(&writer).await.is_empty());
+
     fixture.cluster.objects.lock().mark_complete();
     assert_eq!(write_round(&writer).await, ["set web:10.1.0.1:8080"]);
 }
@@ -73,6 +80,7 @@ async fn only_the_difference_is_written_and_the_node_only_once() {
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     write_round(&writer).await;
+
     fixture.set_endpoints("web", &["10.1.0.1", "10.1.0.2"]);
     assert_eq!(write_round(&writer).await, ["set web:10.1.0.2:8080"]);
     let received = fixture.server.received();
@@ -85,13 +93,16 @@ async fn address_that_is_in_no_slice_is_removed_after_two_seconds() {
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     write_round(&writer).await;
+
     fixture.set_endpoints("web", &[]);
-    assert_eq!(writer.plan(), (Vec::new(), Some(clock::now() + Duration::from_secs(2))));
+    assert_eq!(writer.plan(), due_in(Duration::from_secs(2)));
+
     advance(Duration::from_millis(1_999)).await;
     assert!(write_round(&writer).await.is_empty());
+
     advance(MILLISECOND).await;
     assert_eq!(write_round(&writer).await, ["delete web:10.1.0.1:8080"]);
-    assert_eq!(writer.plan(), (Vec::new(), None));
+    assert_eq!(writer.plan(), Plan::default());
     assert!(!writer.state.lock().is_registered(&key("web")));
 }
 
@@ -100,10 +111,12 @@ async fn address_that_returns_in_time_is_never_removed() {
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     write_round(&writer).await;
+
     fixture.set_endpoints("web", &[]);
     assert!(write_round(&writer).await.is_empty());
+
     fixture.set_endpoints("web", &["10.1.0.1"]);
-    assert_eq!(writer.plan(), (Vec::new(), None));
+    assert_eq!(writer.plan(), Plan::default());
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,8 +127,10 @@ async fn shared_address_fails_two_seconds_after_its_last_endpoint_has_gone() {
     fixture.cluster.objects.lock().put_service(web);
     let writer = fixture.writer();
     write_round(&writer).await;
+
     fixture.set_endpoints("web", &[]);
     assert!(write_round(&writer).await.is_empty());
+
     advance(GRACE).await;
     assert_eq!(write_round(&writer).await, ["set web:192.0.2.1:80"]);
 }
@@ -125,6 +140,7 @@ async fn service_that_is_no_longer_synced_is_removed_at_once() {
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     write_round(&writer).await;
+
     fixture.annotate("web", &[("sync", "false")]);
     assert_eq!(write_round(&writer).await, ["delete web:10.1.0.1:8080"]);
 }
@@ -134,10 +150,12 @@ async fn bad_sync_annotation_keeps_a_registered_service_with_a_warning() {
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     write_round(&writer).await;
+
     fixture.annotate("web", &[("sync", "yes")]);
     assert!(write_round(&writer).await.is_empty());
     let warnings = writer.state.lock().warnings[&key("web")].clone();
     assert!(warnings[0].starts_with("has an annotation that is ignored"), "{warnings:?}");
+
     fixture.annotate("web", SYNCED);
     write_round(&writer).await;
     assert!(writer.state.lock().warnings.is_empty());
@@ -148,11 +166,13 @@ async fn instance_that_was_removed_from_the_catalog_is_written_again() {
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     write_round(&writer).await;
+
     // The first read may have overlapped the write, so it proves nothing.
-    writer.accept(Some(BTreeMap::new()));
+    writer.apply_read(Some(BTreeMap::new()));
     assert!(write_round(&writer).await.is_empty());
+
     writer.state.lock().touched.clear();
-    writer.accept(Some(BTreeMap::new()));
+    writer.apply_read(Some(BTreeMap::new()));
     assert_eq!(write_round(&writer).await, ["set web:10.1.0.1:8080"]);
 }
 
@@ -161,9 +181,10 @@ async fn read_that_finds_what_was_written_makes_nothing_dirty() {
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     write_round(&writer).await;
+
     writer.state.lock().touched.clear();
     let written = writer.state.lock().written.clone();
-    writer.accept(written);
+    writer.apply_read(written);
     assert!(fixture.cluster.objects.lock().dirty.is_empty());
 }
 
@@ -172,7 +193,7 @@ async fn instance_of_a_service_that_does_not_exist_is_removed() {
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     let leftover = mapping::skipped(&service("old", &[]), "denied");
-    writer.accept(Some([(key("old"), leftover)].into()));
+    writer.apply_read(Some([(key("old"), leftover)].into()));
     assert_eq!(write_round(&writer).await, ["delete old:skipped", "set web:10.1.0.1:8080"]);
 }
 
@@ -181,12 +202,15 @@ async fn rejected_service_keeps_its_instances_and_is_tried_again_after_30_second
     let fixture = Fixture::new(Vec::new());
     let writer = fixture.writer();
     write_round(&writer).await;
+
     reject_web(&writer);
     fixture.annotate("web", &[("sync", "true"), ("name", "forbidden")]);
     fixture.set_endpoints("web", &["10.1.0.1", "10.1.0.2"]);
     assert_eq!(write_round(&writer).await, ["set web:skipped"]);
+
     advance(Duration::from_millis(29_999)).await;
-    assert_eq!(writer.plan(), (Vec::new(), Some(clock::now() + MILLISECOND)));
+    assert_eq!(writer.plan(), due_in(MILLISECOND));
+
     advance(MILLISECOND).await;
     let expected = ["set web:10.1.0.1:8080", "set web:10.1.0.2:8080", "delete web:skipped"];
     assert_eq!(write_round(&writer).await, expected);
@@ -196,8 +220,8 @@ async fn rejected_service_keeps_its_instances_and_is_tried_again_after_30_second
 async fn rejected_service_holds_up_no_other_and_a_lost_lock_ends_the_writer() {
     let denied = Reply::failed_operation(2, "denied");
     let accepted = Reply::ok(&serde_json::json!({}));
-    // The writes are: both Services, `api`, `web`, and the marker of `api`.
     let lost = Reply::failed_operation(0, "other session");
+    // The writes are: both Services, `api`, `web`, and the marker of `api`.
     let fixture = Fixture::new(vec![denied.clone(), denied, accepted, lost]);
     fixture.annotate("api", SYNCED);
     fixture.set_endpoints("api", &["10.1.0.9"]);
