@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -30,6 +31,10 @@ const MAX_CLOCK_OFFSET_MILLIS: u64 = 1_000;
 const MIN_DESCRIPTORS: u64 = 4_096;
 /// Every write waits for a sync, and so does a vote, which must fit into an election timeout.
 const MAX_SYNC_TIME: Duration = Duration::from_millis(25);
+/// Number of syncs of which the median is taken, and the size of the write before each.
+const SYNC_SAMPLES: usize = 5;
+const SYNC_BYTES: usize = 4_096;
+const SECONDS_PER_DAY: i64 = 24 * 3_600;
 /// How long before its expiry a certificate is reported.
 const EXPIRY_WARNING_DAYS: i64 = 14;
 
@@ -91,190 +96,225 @@ impl Doctor {
         let _running = self.running.lock().await;
         let (mut findings, summary) = tokio::join!(self.check_gossip(), self.api.summary(context));
         let summary = summary.unwrap_or_default();
+
         let (reached, unreached): (Vec<_>, Vec<_>) =
-            summary.servers.iter().partition(|it| it.error.is_empty());
-        findings.extend([check_rpc(&reached, &unreached), check_voters(&summary)]);
+            summary.servers.iter().partition(|server| server.error.is_empty());
+        findings.push(check_rpc(&reached, &unreached));
+        findings.push(check_voters(&summary));
         if !reached.is_empty() {
-            findings.extend([
-                check_clocks(&reached),
-                check_disks(&reached),
-                check_backups(&reached),
-            ]);
-            findings.extend(reached.iter().copied().flat_map(check_problems));
+            findings.push(check_clocks(&reached));
+            findings.push(check_disks(&reached));
+            findings.push(check_backups(&reached));
         }
+        for server in reached {
+            findings.extend(check_problems(server));
+        }
+
         findings.extend(check_descriptors());
         if let Some(directory) = self.raft_directory.clone() {
-            findings.push(check_sync(blocking(move || time_sync(&directory)).await));
+            let sync_time = blocking(move || time_sync(&directory)).await;
+            findings.push(check_sync(sync_time));
         }
-        let expiries =
-            self.certificates.iter().filter_map(|(protocol, tls)| Some((*protocol, tls.expiry()?)));
+
         let now = clock::since_epoch().as_secs();
-        findings
-            .extend(expiries.map(|(protocol, expiry)| check_certificate(protocol, expiry, now)));
+        for (protocol, tls) in &self.certificates {
+            if let Some(expiry) = tls.expiry() {
+                findings.push(check_certificate(*protocol, expiry, now));
+            }
+        }
         findings
     }
 
-    /// Pings live members over both transports. Gossip falls back from one to the other, so a port that
-    /// is closed for just one of them goes unnoticed until failures are misjudged.
+    /// Pings live members over both transports. Gossip falls back from one to the other, so a port
+    /// that is closed for just one of them goes unnoticed until failures are misjudged.
     async fn check_gossip(&self) -> Vec<Finding> {
         let members = self.lan.members();
         let others = members
             .iter()
-            .filter(|it| it.status == MemberStatus::Alive && it.name != self.lan.name());
-        let others = others
+            .filter(|member| member.status == MemberStatus::Alive && member.name != self.lan.name())
+            // `false` sorts first, so servers are pinged in preference to other agents.
             .sorted_by_key(|member| Role::from_tags(&member.tags) != Role::Server)
             .take(MAX_PINGED)
             .collect_vec();
+
         let mut pings = Vec::new();
         for member in &others {
-            pings.push(async {
-                <[bool; 2]>::from(tokio::join!(
-                    self.lan.responds_to_udp_ping(member),
-                    self.lan.responds_to_ping(member)
-                ))
-            });
+            pings.push(self.ping(member));
         }
         let results = join_all(pings).await;
-        let describe = |it: &Member| {
-            format!("{} ({})", it.name, std::net::SocketAddr::new(it.address, it.port))
-        };
-        let finding = |(position, transport): (usize, &str)| {
-            let silent = others.iter().zip(&results).filter(|(_, acks)| !acks[position]);
-            let check = format!("gossip over {transport}");
-            match list(silent.map(|(it, _)| describe(it))) {
-                None => Status::Ok.finding(&check, format!("{0} of {0} other live agents respond", others.len()), ""),
-                Some(names) => Status::Failure.finding(
-                    &check,
-                    format!("no response from {names}"),
-                    format!("if the agent is running, open the gossip port for {transport} between all agents, in both directions"),
-                ),
-            }
-        };
-        ["UDP", "TCP"].into_iter().enumerate().map(finding).collect()
+
+        vec![
+            judge_transport("UDP", &results, |result| result.udp),
+            judge_transport("TCP", &results, |result| result.tcp),
+        ]
+    }
+
+    async fn ping<'a>(&self, member: &'a Member) -> PingResult<'a> {
+        let (udp, tcp) =
+            tokio::join!(self.lan.responds_to_udp_ping(member), self.lan.responds_to_ping(member));
+        PingResult { member, udp, tcp }
     }
 }
 
-/// Joins the first few of `items`. Returns `None` if there are none.
+/// Over which transports a member has responded.
+struct PingResult<'a> {
+    member: &'a Member,
+    udp: bool,
+    tcp: bool,
+}
+
+/// Judges one transport. `has_responded` selects its part of each result.
+fn judge_transport(
+    transport: &str,
+    results: &[PingResult<'_>],
+    has_responded: fn(&PingResult<'_>) -> bool,
+) -> Finding {
+    let check = format!("gossip over {transport}");
+    let silent = results.iter().filter(|result| !has_responded(result)).map(|result| {
+        let member = result.member;
+        let address = SocketAddr::new(member.address, member.port);
+        format!("{} ({address})", member.name)
+    });
+    let Some(names) = list(silent) else {
+        let text = format!("{0} of {0} other live agents respond", results.len());
+        return Status::Ok.finding(&check, text, "");
+    };
+    let fix = format!(
+        "if the agent is running, open the gossip port for {transport} between all agents, in both \
+         directions"
+    );
+    Status::Failure.finding(&check, format!("no response from {names}"), fix)
+}
+
+/// Joins the first [`MAX_NAMES`] of `items`, and counts the rest. Returns `None` if there are none.
 fn list(items: impl Iterator<Item = String>) -> Option<String> {
-    let items = items.collect_vec();
-    let more =
-        items.get(MAX_NAMES..).filter(|it| !it.is_empty()).map(|it| format!("{} more", it.len()));
-    (!items.is_empty()).then(|| items.into_iter().take(MAX_NAMES).chain(more).join(", "))
+    let mut shown = items.collect_vec();
+    if shown.is_empty() {
+        return None;
+    }
+    if shown.len() > MAX_NAMES {
+        let more = shown.len() - MAX_NAMES;
+        shown.truncate(MAX_NAMES);
+        shown.push(format!("{more} more"));
+    }
+    Some(shown.join(", "))
 }
 
 fn check_rpc(reached: &[&ServerReport], unreached: &[&ServerReport]) -> Finding {
     const CHECK: &str = "server port";
-    match list(
-        unreached
-            .iter()
-            .map(|it| format!("{} ({})", it.address, it.error)),
-    ) {
-        Some(names) => Status::Failure.finding(
-            CHECK,
-            format!("cannot call {names}"),
-            "if the server is running, open that TCP port from every agent to every server, and compare their TLS settings",
-        ),
-        None if reached.is_empty() => Status::Failure.finding(
-            CHECK,
-            "this agent knows no live herald server",
-            "set retry_join, or run `herald join` with the address of a server",
-        ),
-        None => Status::Ok.finding(
-            CHECK,
-            format!("{0} of {0} live servers respond", reached.len()),
-            "",
-        ),
+    let failures = unreached.iter().map(|server| format!("{} ({})", server.address, server.error));
+    if let Some(names) = list(failures) {
+        let fix = "if the server is running, open that TCP port from every agent to every server, \
+                   and compare their TLS settings";
+        return Status::Failure.finding(CHECK, format!("cannot call {names}"), fix);
     }
+    if reached.is_empty() {
+        let fix = "set retry_join, or run `herald join` with the address of a server";
+        return Status::Failure.finding(CHECK, "this agent knows no live herald server", fix);
+    }
+    Status::Ok.finding(CHECK, format!("{0} of {0} live servers respond", reached.len()), "")
 }
 
 fn check_voters(summary: &Summary) -> Finding {
     const CHECK: &str = "voters";
     let Some(health) = &summary.health else {
-        let fix = "start the servers that `herald status` misses; if they are lost, see `herald operator raft recover -h`";
+        let fix = "start the servers that `herald status` misses; if they are lost, see \
+                   `herald operator raft recover -h`";
         return Status::Failure.finding(CHECK, "no leader responds", fix);
     };
-    let (voters, spare) =
-        (health.servers.iter().filter(|it| it.is_voter).count(), health.failure_tolerance);
-    let unhealthy = health.servers.iter().filter(|it| !it.is_healthy);
-    if let Some(names) = list(unhealthy.map(|it| format!("{}: {}", it.name, it.problem))) {
+    let tolerance = health.failure_tolerance;
+
+    let problems = health
+        .servers
+        .iter()
+        .filter(|server| !server.is_healthy)
+        .map(|server| format!("{}: {}", server.name, server.problem));
+    if let Some(names) = list(problems) {
         let fix =
             "bring the server back, or start a replacement and `herald force-leave` the old one";
-        Status::Warning.finding(CHECK, format!("{names}; {spare} more may fail"), fix)
-    } else if voters.is_multiple_of(2) {
+        return Status::Warning.finding(CHECK, format!("{names}; {tolerance} more may fail"), fix);
+    }
+
+    let voters = health.servers.iter().filter(|server| server.is_voter).count();
+    if voters.is_multiple_of(2) {
         let text = format!("{voters} voters survive no more failures than {}", voters - 1);
         Status::Warning.finding(CHECK, text, "add a server, so that their number is odd")
     } else if voters == 1 {
-        Status::Warning.finding(
-            CHECK,
-            "writes stop whenever the only voter does",
-            "run three or five servers",
-        )
+        let text = "writes stop whenever the only voter does";
+        Status::Warning.finding(CHECK, text, "run three or five servers")
     } else {
-        Status::Ok.finding(CHECK, format!("{voters} voters, of which {spare} may fail"), "")
+        Status::Ok.finding(CHECK, format!("{voters} voters, of which {tolerance} may fail"), "")
     }
 }
 
 fn check_clocks(servers: &[&ServerReport]) -> Finding {
-    let skewed =
-        servers.iter().filter(|it| it.clock_offset.unsigned_abs() > MAX_CLOCK_OFFSET_MILLIS);
-    let describe = |it: &&ServerReport| {
-        let direction = if it.clock_offset > 0 { "ahead of" } else { "behind" };
-        format!(
-            "{} is {} s {direction} this host",
-            it.name,
-            (it.clock_offset.unsigned_abs() + 500) / 1_000
-        )
+    const CHECK: &str = "clock";
+    let skews = servers
+        .iter()
+        .filter(|server| server.clock_offset.unsigned_abs() > MAX_CLOCK_OFFSET_MILLIS)
+        .map(|server| describe_skew(server));
+    let Some(text) = list(skews) else {
+        return Status::Ok.finding(CHECK, "the servers are within a second of this host", "");
     };
-    match list(skewed.map(describe)) {
-        Some(text) => Status::Warning.finding(
-            "clock",
-            text,
-            "run an NTP client, such as chrony, on every host",
-        ),
-        None => Status::Ok.finding("clock", "the servers are within a second of this host", ""),
-    }
+    Status::Warning.finding(CHECK, text, "run an NTP client, such as chrony, on every host")
+}
+
+fn describe_skew(server: &ServerReport) -> String {
+    let direction = if server.clock_offset > 0 { "ahead of" } else { "behind" };
+    let millis = server.clock_offset.unsigned_abs();
+    let rounded_seconds = (millis + 500) / 1_000;
+    format!("{} is {rounded_seconds} s {direction} this host", server.name)
 }
 
 fn check_disks(servers: &[&ServerReport]) -> Finding {
-    match list(servers.iter().filter(|it| it.is_disk_low).map(|it| it.name.clone())) {
-        Some(names) => Status::Failure.finding(
-            "disk space",
-            format!("only the reserve is left on {names}, so new data is rejected there"),
-            "free space on the disk of the data directory",
-        ),
-        None => Status::Ok.finding("disk space", "every server has more than its reserve", ""),
-    }
+    const CHECK: &str = "disk space";
+    let low = servers.iter().filter(|server| server.is_disk_low).map(|server| server.name.clone());
+    let Some(names) = list(low) else {
+        return Status::Ok.finding(CHECK, "every server has more than its reserve", "");
+    };
+    let text = format!("only the reserve is left on {names}, so new data is rejected there");
+    Status::Failure.finding(CHECK, text, "free space on the disk of the data directory")
 }
 
 /// Returns a finding for each problem that a server reports about itself.
 fn check_problems(server: &ServerReport) -> impl Iterator<Item = Finding> {
-    let problems = server.problems.iter();
-    problems.map(|problem| Status::Warning.finding("Raft", &problem.text, &problem.fix))
+    server
+        .problems
+        .iter()
+        .map(|problem| Status::Warning.finding("Raft", &problem.text, &problem.fix))
 }
 
+/// Fails only if the newest backup of any server is overdue. Errors of single servers are warnings.
 fn check_backups(servers: &[&ServerReport]) -> Finding {
     const CHECK: &str = "backup";
-    let backups = || servers.iter().filter_map(|it| Some((&it.name, it.backup.as_ref()?)));
-    let Some((name, newest)) = backups().max_by_key(|(_, it)| it.last_success) else {
+    let backups = servers
+        .iter()
+        .filter_map(|server| Some((&server.name, server.backup.as_ref()?)))
+        .collect_vec();
+    let Some((name, newest)) = backups.iter().max_by_key(|(_, backup)| backup.last_success) else {
         let fix =
             "set snapshots { dir = \"…\" } on a server, unless a job runs `herald snapshot save`";
         return Status::Warning.finding(CHECK, "no server saves snapshots on a schedule", fix);
     };
-    let last = Utc::from_timestamp(Timestamp(newest.last_success));
-    let text = last.map_or("none has been saved yet".to_owned(), |it| {
-        format!("{name} saved the last at {it}")
-    });
-    let failing = backups().filter(|(_, it)| !it.error.is_empty());
-    let errors = list(failing.map(|(name, it)| format!("{name}: {}", it.error)));
-    let status = match (newest.is_overdue, &errors) {
-        (true, _) => Status::Failure,
-        (false, Some(_)) => Status::Warning,
-        (false, None) => return Status::Ok.finding(CHECK, text, ""),
+    let last_saved = match Utc::from_timestamp(Timestamp(newest.last_success)) {
+        Some(time) => format!("{name} saved the last at {time}"),
+        None => "none has been saved yet".to_owned(),
     };
-    let text = [text].into_iter().chain(errors).join("; ");
+
+    let errors = backups
+        .iter()
+        .filter(|(_, backup)| !backup.error.is_empty())
+        .map(|(name, backup)| format!("{name}: {}", backup.error));
+    let text = match list(errors) {
+        Some(errors) => format!("{last_saved}; {errors}"),
+        None if newest.is_overdue => last_saved,
+        None => return Status::Ok.finding(CHECK, last_saved, ""),
+    };
+    let status = if newest.is_overdue { Status::Failure } else { Status::Warning };
     status.finding(CHECK, text, "make sure that snapshots.dir is writable and has space")
 }
 
+/// Returns `None` if the limit cannot be read.
 fn check_descriptors() -> Option<Finding> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     let open = fs::read_dir("/dev/fd").map_or(0, Iterator::count) as u64;
@@ -285,11 +325,8 @@ fn judge_descriptors(open: u64, limit: u64) -> Finding {
     const CHECK: &str = "file descriptors";
     let text = format!("{open} of {limit} are in use");
     if limit < MIN_DESCRIPTORS || open > limit / 2 {
-        Status::Warning.finding(
-            CHECK,
-            text,
-            "raise LimitNOFILE (or ulimit -n) to 65536, and restart the agent",
-        )
+        let fix = "raise LimitNOFILE (or ulimit -n) to 65536, and restart the agent";
+        Status::Warning.finding(CHECK, text, fix)
     } else {
         Status::Ok.finding(CHECK, text, "")
     }
@@ -299,43 +336,54 @@ fn judge_descriptors(open: u64, limit: u64) -> Finding {
 fn time_sync(directory: &Path) -> io::Result<Duration> {
     let path = directory.join("sync-test");
     let mut file = File::create(&path)?;
-    let time_one = |_| {
-        let start = clock::monotonic();
-        file.write_all(&[0; 4_096]).and_then(|()| file.sync_data()).map(|()| start.elapsed())
-    };
-    let times: io::Result<Vec<_>> = (0..5).map(time_one).collect();
+    let measured: io::Result<Vec<_>> =
+        (0..SYNC_SAMPLES).map(|_| time_one_sync(&mut file)).collect();
+    // The file is removed even after a failure.
     fs::remove_file(path)?;
-    Ok(times?.into_iter().sorted().nth(2).unwrap_or_default())
+
+    let mut times = measured?;
+    times.sort_unstable();
+    Ok(times[SYNC_SAMPLES / 2])
 }
 
-fn check_sync(time: io::Result<Duration>) -> Finding {
+fn time_one_sync(file: &mut File) -> io::Result<Duration> {
+    let start = clock::monotonic();
+    file.write_all(&[0; SYNC_BYTES])?;
+    file.sync_data()?;
+    Ok(start.elapsed())
+}
+
+fn check_sync(measured: io::Result<Duration>) -> Finding {
     const CHECK: &str = "fsync";
-    match time.map(|it| (it, format!("a sync takes {it:.1?}"))) {
-        Ok((time, text)) if time <= MAX_SYNC_TIME => Status::Ok.finding(CHECK, text, ""),
-        Ok((_, text)) => Status::Warning.finding(
-            CHECK,
-            text,
-            "move data_dir to a local SSD that nothing else keeps busy",
-        ),
-        Err(error) => Status::Failure.finding(
-            CHECK,
-            format!("cannot sync a file: {error}"),
-            "check the disk of data_dir",
-        ),
+    let time = match measured {
+        Ok(time) => time,
+        Err(error) => {
+            let text = format!("cannot sync a file: {error}");
+            return Status::Failure.finding(CHECK, text, "check the disk of data_dir");
+        }
+    };
+
+    let text = format!("a sync takes {time:.1?}");
+    if time <= MAX_SYNC_TIME {
+        Status::Ok.finding(CHECK, text, "")
+    } else {
+        let fix = "move data_dir to a local SSD that nothing else keeps busy";
+        Status::Warning.finding(CHECK, text, fix)
     }
 }
 
 /// Judges a certificate that expires at `expiry`. Both times are in seconds since the Unix epoch.
 fn check_certificate(protocol: Protocol, expiry: i64, now: u64) -> Finding {
     let check = format!("certificate for {}", <&str>::from(protocol));
-    let seconds = expiry.saturating_sub_unsigned(now);
+    let seconds_left = expiry.saturating_sub_unsigned(now);
+    let whole_days = seconds_left / SECONDS_PER_DAY;
     let fix = "replace its files; the agent loads them without a restart";
-    match seconds / (24 * 3_600) {
-        _ if seconds <= 0 => Status::Failure.finding(&check, "it has expired", fix),
-        days @ ..EXPIRY_WARNING_DAYS => {
-            Status::Warning.finding(&check, format!("it expires within {} days", days + 1), fix)
-        }
-        days => Status::Ok.finding(&check, format!("it is valid for {days} more days"), ""),
+    if seconds_left <= 0 {
+        Status::Failure.finding(&check, "it has expired", fix)
+    } else if whole_days < EXPIRY_WARNING_DAYS {
+        Status::Warning.finding(&check, format!("it expires within {} days", whole_days + 1), fix)
+    } else {
+        Status::Ok.finding(&check, format!("it is valid for {whole_days} more days"), "")
     }
 }
 

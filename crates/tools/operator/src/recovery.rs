@@ -28,7 +28,35 @@ const POLLS_PER_JOIN: u32 = 25;
 const ANNOUNCEMENT_GRACE: Duration = Duration::from_secs(60);
 
 /// The term and index of a log's last entry; zero without a log.
-type Position = (u64, u64);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    term: u64,
+    index: u64,
+}
+
+impl Position {
+    fn of(server: &StoppedServer) -> Self {
+        let (term, index) = server.last_term_and_index();
+        Self { term, index }
+    }
+
+    /// Returns the value of the gossip tag that announces this position.
+    fn to_tag(self) -> String {
+        format!("{}:{}", self.term, self.index)
+    }
+
+    fn from_tag(tag: &str) -> Option<Self> {
+        let (term, index) = tag.split_once(':')?;
+        Some(Self { term: term.parse().ok()?, index: index.parse().ok()? })
+    }
+}
+
+/// A listed server, and where its log ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Candidate {
+    id: NodeId,
+    position: Position,
+}
 
 /// The recovery failed. `peers.json` stays, so the next start tries again.
 #[derive(Debug, thiserror::Error)]
@@ -62,15 +90,16 @@ struct Peer {
 /// A recovery that an operator has asked for.
 #[derive(Debug)]
 pub struct Recovery {
-    /// The files that ask for it. Any that remained would start another one.
+    /// All copies of `peers.json`. Any that remained would start another recovery.
     files: Vec<PathBuf>,
+    /// The directory of this server's log.
     directory: PathBuf,
     own_id: NodeId,
     peers: Vec<Peer>,
 }
 
 impl Recovery {
-    /// Returns the files that the Raft directories have. This does blocking I/O.
+    /// Returns each `peers.json` in the Raft `directories`. This does blocking I/O.
     pub fn find_files(directories: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {
         let paths = directories.into_iter().map(|directory| directory.join(FILE));
         // A file that cannot be examined is reported when it is read.
@@ -90,9 +119,9 @@ impl Recovery {
         let Some(file) = files.first() else {
             return Ok(None);
         };
-        let text = std::fs::read(file).map_err(|error| error.to_string());
-        let peers = text.and_then(|text| parse(&text, own_id));
-        let peers = peers.map_err(|reason| RecoveryError::File(file.clone(), reason))?;
+        let unusable = |reason| RecoveryError::File(file.clone(), reason);
+        let text = std::fs::read(file).map_err(|error| unusable(error.to_string()))?;
+        let peers = parse(&text, own_id).map_err(unusable)?;
         Ok(Some(Self { files, directory: directory.to_owned(), own_id, peers }))
     }
 
@@ -107,26 +136,23 @@ impl Recovery {
             Err(RecoverError::Missing(_) | RecoverError::NoMembership) => None,
             opened => Some(opened?),
         };
-        let position = server.as_ref().map_or((0, 0), StoppedServer::last_term_and_index);
-        let ((term, index), survivor) = self.choose(membership, position).await;
+        let position = server.as_ref().map(Position::of).unwrap_or_default();
+        let chosen = self.choose(membership, position).await;
+
         // A later recovery must not take this position for a current one.
         let pools = membership.clone();
         tasks.spawn(async move {
             tokio::time::sleep(ANNOUNCEMENT_GRACE).await;
             drop(pools.set_tag(tags::RECOVERY, "").await);
         });
-        let result = match &mut server {
-            _ if (term, index) == (0, 0) => Err(RecoverError::Missing(self.directory.clone())),
-            Some(server) if survivor == self.own_id => {
-                server.force_new_cluster(None).await.map(|_| self.directory.clone())
-            }
-            Some(server) => server.move_aside(),
-            None => Ok(self.directory.clone()),
-        };
+
+        // The log is closed even after a failure.
+        let prepared = self.prepare_directory(server.as_mut(), chosen).await;
         if let Some(server) = server {
             server.close().await;
         }
-        let log_directory = result?;
+        let log_directory = prepared?;
+
         for mut file in self.files {
             // A file beside the log has moved with it.
             if file.starts_with(&self.directory) {
@@ -135,38 +161,73 @@ impl Recovery {
             std::fs::remove_file(file).map_err(RecoverError::from)?;
         }
         tracing::warn!(
-            "deleted {FILE} file after successful recovery: the cluster continues from the log of server \
-             {survivor}, which ends in term {term} at index {index}"
+            "deleted {FILE} file after successful recovery: the cluster continues from the log of \
+             server {}, which ends in term {} at index {}",
+            chosen.id,
+            chosen.position.term,
+            chosen.position.index
         );
         Ok(())
     }
 
-    /// Returns the position and the ID of the listed server with the most recent log.
-    async fn choose(&self, membership: &Membership, own: Position) -> (Position, NodeId) {
+    /// Starts a new cluster from this server's log if that was chosen, and otherwise moves the log
+    /// aside. `server` is `None` if there is no log. Returns where the directory's files now are.
+    async fn prepare_directory(
+        &self,
+        server: Option<&mut StoppedServer>,
+        chosen: Candidate,
+    ) -> Result<PathBuf, RecoverError> {
+        // None of the listed servers has a log.
+        if chosen.position == Position::default() {
+            return Err(RecoverError::Missing(self.directory.clone()));
+        }
+        let Some(server) = server else {
+            return Ok(self.directory.clone());
+        };
+        if chosen.id != self.own_id {
+            return server.move_aside();
+        }
+        server.force_new_cluster(None).await?;
+        Ok(self.directory.clone())
+    }
+
+    /// Announces this server's position, waits for those of all listed servers, and returns the one
+    /// with the most recent log.
+    async fn choose(&self, membership: &Membership, position: Position) -> Candidate {
+        drop(membership.set_tag(tags::RECOVERY, &position.to_tag()).await);
+
         let lan = &membership.lan;
-        drop(membership.set_tag(tags::RECOVERY, &format!("{}:{}", own.0, own.1)).await);
+        let own = Candidate { id: self.own_id, position };
         let mut polls = 0_u32;
         loop {
             let members = lan.members();
-            let position = |id| {
-                if id == self.own_id { Some(own) } else { announced(&members, id) }
-            };
-            let missing =
-                self.peers.iter().filter(|peer| position(peer.id).is_none()).collect_vec();
-            if missing.is_empty() {
-                let candidates =
-                    self.peers.iter().filter_map(|peer| Some((position(peer.id)?, peer.id)));
-                return most_recent(candidates).unwrap_or((own, self.own_id));
+            let mut candidates = Vec::new();
+            let mut missing_hosts = Vec::new();
+            for peer in &self.peers {
+                if peer.id == own.id {
+                    candidates.push(own);
+                } else if let Some(position) = announced(&members, peer.id) {
+                    candidates.push(Candidate { id: peer.id, position });
+                } else {
+                    missing_hosts.push(peer.host.as_str());
+                }
             }
+            if missing_hosts.is_empty() {
+                return most_recent(&candidates).unwrap_or(own);
+            }
+
             if polls.is_multiple_of(POLLS_PER_JOIN) {
-                let hosts = missing.iter().map(|peer| &peer.host).join(", ");
+                let hosts = missing_hosts.join(", ");
                 tracing::warn!(
-                    "waiting for {hosts} to start with the same {FILE}; list only the servers that survive"
+                    "waiting for {hosts} to start with the same {FILE}; list only the servers that \
+                     survive"
                 );
                 // The file has no gossip ports, but servers usually share theirs.
+                let port = lan.address().port();
                 let targets =
-                    missing.iter().map(|peer| format!("{}:{}", peer.host, lan.address().port()));
-                lan.join(&targets.collect_vec(), true).await;
+                    missing_hosts.iter().map(|host| format!("{host}:{port}")).collect_vec();
+                let ignore_old_events = true;
+                lan.join(&targets, ignore_old_events).await;
             }
             polls = polls.wrapping_add(1);
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -175,16 +236,16 @@ impl Recovery {
 }
 
 /// Returns the server with the most recent log. The ID breaks a tie, so that all choose the same.
-fn most_recent(servers: impl Iterator<Item = (Position, NodeId)>) -> Option<(Position, NodeId)> {
-    servers.max_by_key(|(position, id)| (*position, id.as_u128()))
+fn most_recent(candidates: &[Candidate]) -> Option<Candidate> {
+    candidates.iter().max_by_key(|server| (server.position, server.id.as_u128())).copied()
 }
 
 /// Returns the position that the live member with this ID announces.
 fn announced(members: &[Member], id: NodeId) -> Option<Position> {
-    let mut alive = members.iter().filter(|it| it.status == MemberStatus::Alive);
-    let member = alive.find(|it| tags::node_id(it) == Some(id))?;
-    let (term, index) = member.tags.get(tags::RECOVERY)?.split_once(':')?;
-    Some((term.parse().ok()?, index.parse().ok()?))
+    let member = members
+        .iter()
+        .find(|member| member.status == MemberStatus::Alive && tags::node_id(member) == Some(id))?;
+    Position::from_tag(member.tags.get(tags::RECOVERY)?)
 }
 
 /// Reads the entries of the file. As in Go, the case of their keys does not matter.
@@ -203,14 +264,19 @@ fn parse_entries(text: &[u8]) -> serde_json::Result<Vec<Entry>> {
 fn host_of(address: &str) -> Option<&str> {
     let (host, port) = address.rsplit_once(':')?;
     let is_bare_ipv6 = host.contains(':') && !host.starts_with('[');
-    (!host.is_empty() && !is_bare_ipv6 && port.parse::<u16>().is_ok()).then_some(host)
+    if host.is_empty() || is_bare_ipv6 || port.parse::<u16>().is_err() {
+        return None;
+    }
+    Some(host)
 }
 
+/// Returns the servers that the file lists, or why it is unusable for the server `own_id`.
 fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<Peer>, String> {
     let entries = parse_entries(text).map_err(|error| error.to_string())?;
     if entries.iter().all(|entry| entry.non_voter) {
         return Err("Need at least one voter in configuration".to_owned());
     }
+
     let mut peers = Vec::new();
     for Entry { id, address, .. } in entries {
         let host =
@@ -220,6 +286,7 @@ fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<Peer>, String> {
             host: host.to_owned(),
         });
     }
+
     if !peers.iter().any(|peer| peer.id == own_id) {
         return Err(format!("it does not list this server, whose ID is {own_id}"));
     }
@@ -247,11 +314,13 @@ mod tests {
 
     #[test]
     fn unusable_file_is_rejected_with_the_reason() {
-        let (own, other) = (NodeId::from_u128(1), NodeId::from_u128(2));
+        let own = NodeId::from_u128(1);
+        let other = NodeId::from_u128(2);
         let entry = |id: &dyn std::fmt::Display| {
             format!(r#"[{{"id": "{id}", "address": "10.0.0.1:8300"}}]"#)
         };
         assert_eq!(parse(entry(&own).as_bytes(), own).unwrap().len(), 1);
+
         for (text, reason) in [
             ("garbage", "expected value at line 1"),
             ("[]", "Need at least one voter"),
@@ -280,13 +349,14 @@ mod tests {
     fn most_recent_log_is_chosen_by_term_then_index_then_id() {
         let low = NodeId::from_u128(1);
         let high = NodeId::from_u128(2);
+        let server = |term, index, id| Candidate { id, position: Position { term, index } };
         for (winner, loser) in [
-            (((3, 1), low), ((2, 9), high)),
-            (((3, 2), low), ((3, 1), high)),
-            (((3, 2), high), ((3, 2), low)),
+            (server(3, 1, low), server(2, 9, high)),
+            (server(3, 2, low), server(3, 1, high)),
+            (server(3, 2, high), server(3, 2, low)),
         ] {
-            assert_eq!(most_recent([winner, loser].into_iter()), Some(winner));
-            assert_eq!(most_recent([loser, winner].into_iter()), Some(winner));
+            assert_eq!(most_recent(&[winner, loser]), Some(winner));
+            assert_eq!(most_recent(&[loser, winner]), Some(winner));
         }
     }
 
@@ -298,7 +368,7 @@ mod tests {
             member(id, MemberStatus::Failed, "8:8"),
             member(id, MemberStatus::Alive, "3:40"),
         ];
-        assert_eq!(announced(&members, id), Some((3, 40)));
+        assert_eq!(announced(&members, id), Some(Position { term: 3, index: 40 }));
         assert_eq!(announced(&members[..2], id), None);
     }
 

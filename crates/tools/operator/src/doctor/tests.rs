@@ -77,6 +77,7 @@ fn number_of_voters_should_be_odd_and_more_than_one() {
 fn non_voter_counts_only_if_it_is_unhealthy() {
     let healthy = ServerHealth { is_healthy: true, ..ServerHealth::default() };
     assert_eq!(check_voters(&voters(3, Some(healthy))).status, Status::Ok);
+
     let lagging = ServerHealth {
         name: "s4".to_owned(),
         problem: "lags".to_owned(),
@@ -97,10 +98,8 @@ fn clock_may_differ_by_a_second_in_either_direction() {
         (1_001, "warning: s1 is 1 s ahead of this host"),
         (-1_500, "warning: s1 is 2 s behind this host"),
     ] {
-        assert_eq!(
-            verdict(check_clocks(&[&ServerReport { clock_offset, ..server("s1") }])),
-            expected
-        );
+        let report = ServerReport { clock_offset, ..server("s1") };
+        assert_eq!(verdict(check_clocks(&[&report])), expected);
     }
 }
 
