@@ -24,9 +24,23 @@ pub struct Counts {
     pub changes: Option<u64>,
 }
 
+impl Counts {
+    /// Returns the increase since `start`, which is zero for a total that has gone back.
+    fn since(self, start: Self) -> Self {
+        let changes = match (start.changes, self.changes) {
+            (Some(start), Some(end)) => Some(end.saturating_sub(start)),
+            (None, Some(_)) => Some(0),
+            (_, None) => None,
+        };
+        Self { queries: self.queries.saturating_sub(start.queries), changes }
+    }
+}
+
 /// The totals at the start of each recent minute.
 pub struct Activity {
+    /// Returns the counts since the agent started.
     totals: Box<dyn Fn() -> Counts + Send + Sync>,
+    /// Oldest first.
     samples: Mutex<VecDeque<Counts>>,
 }
 
@@ -35,6 +49,7 @@ impl Activity {
     pub fn start(totals: impl Fn() -> Counts + Send + Sync + 'static, tasks: &Tasks) -> Arc<Self> {
         let samples = Mutex::new([totals()].into());
         let activity = Arc::new(Self { totals: Box::new(totals), samples });
+
         let shared = Arc::clone(&activity);
         tasks.spawn(async move {
             loop {
@@ -53,11 +68,7 @@ impl Activity {
     pub fn minutes(&self) -> Vec<Counts> {
         let samples = self.samples.lock();
         let totals = samples.iter().copied().chain([(self.totals)()]);
-        let difference = |(start, end): (Counts, Counts)| Counts {
-            queries: end.queries.saturating_sub(start.queries),
-            changes: end.changes.map(|it| it.saturating_sub(start.changes.unwrap_or(it))),
-        };
-        totals.tuple_windows().map(difference).collect()
+        totals.tuple_windows().map(|(start, end): (Counts, Counts)| end.since(start)).collect()
     }
 }
 
@@ -72,8 +83,11 @@ mod tests {
         let start = clock::now();
         let totals = move || Counts { queries: (clock::now() - start).as_secs(), changes: None };
         let activity = Activity::start(totals, &Tasks::new());
+
         tokio::time::sleep(Duration::from_secs(2 * 3_600 + 10)).await;
-        let queries: Vec<_> = activity.minutes().iter().map(|it| it.queries).collect();
+
+        // 59 whole minutes, and ten seconds of the current one.
+        let queries: Vec<_> = activity.minutes().iter().map(|minute| minute.queries).collect();
         assert_eq!(queries, [vec![60; 59], vec![10]].concat());
     }
 
@@ -83,10 +97,12 @@ mod tests {
         let shared = Arc::clone(&current);
         let tasks = Tasks::new();
         let activity = Activity::start(move || *shared.lock(), &tasks);
+
         current.lock().changes = Some(103);
         tokio::time::sleep(Duration::from_secs(61)).await;
         // A restore takes the history back.
         current.lock().changes = Some(50);
+
         let changes: Vec<_> = activity.minutes().iter().map(|minute| minute.changes).collect();
         assert_eq!(changes, [Some(3), Some(0)]);
     }

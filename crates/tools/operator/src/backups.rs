@@ -32,6 +32,9 @@ use crate::blocking;
 
 /// Maximum delay before a failed snapshot is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// How long a snapshot waits for a leader before it fails.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const EXTENSION: &str = ".snap";
 /// The length of a time such as `20270102T030405.678Z`.
 const TIME_LENGTH: usize = 20;
@@ -83,57 +86,75 @@ pub fn start(
     });
 }
 
-/// Follows one configuration. Never returns.
+/// Saves snapshots on the schedule of one configuration. Never returns.
 async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
     let Some(path) = config.dir.clone() else {
         return std::future::pending().await;
     };
-    let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-    metrics.interval.set(seconds(config.interval).max(1));
-    let prefix = file_prefix(node);
-    let (directory, started) = (Directory { path, prefix }, clock::since_epoch());
+    // 0 would mean that there is no schedule.
+    metrics.interval.set(whole_seconds(config.interval).max(1));
+    let directory = Directory { path, prefix: file_prefix(node) };
+
     // The schedule continues across restarts, or a crash loop would rotate all old backups out.
+    let started = clock::since_epoch();
     let listed = directory.clone();
-    let mut last_success =
-        blocking(move || listed.last_modified()).await.ok().map(|it| it.min(started));
-    let mut error = String::new();
+    let last_modified = blocking(move || listed.last_modified()).await.ok();
+    let mut last_success = last_modified.map(|modified| modified.min(started));
+    // Empty unless the last attempt has failed.
+    let mut last_error = String::new();
+
     loop {
         let age = clock::since_epoch().saturating_sub(last_success.unwrap_or(started));
-        metrics.last_success.set(last_success.map_or(0, seconds));
+        let reported_success = last_success.unwrap_or(Duration::ZERO);
+        metrics.last_success.set(whole_seconds(reported_success));
         api.set_backup(Some(Backup {
             interval: config.interval.as_nanos().try_into().unwrap_or(i64::MAX),
-            last_success: last_success
-                .map_or(0, |it| it.as_millis().try_into().unwrap_or_default()),
+            last_success: reported_success.as_millis().try_into().unwrap_or_default(),
             is_overdue: is_overdue(config.interval, age),
-            error: error.clone(),
+            error: last_error.clone(),
         }));
-        let newest_age = last_success.is_some().then_some(age);
-        tokio::time::sleep(next_delay(config.interval, newest_age, !error.is_empty())).await;
-        // A server that has just started has no leader yet, which is no failure.
-        let has_leader = async {
-            while !api.leader().is_ok_and(|it| it.is_some()) {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+
+        let delay = if last_error.is_empty() {
+            let newest_age = last_success.is_some().then_some(age);
+            time_until_due(config.interval, newest_age)
+        } else {
+            retry_delay(config.interval)
         };
-        drop(timeout(RETRY_DELAY, has_leader).await);
+        tokio::time::sleep(delay).await;
+        // A server that has just started has no leader yet, which is no failure.
+        drop(timeout(LEADER_TIMEOUT, wait_for_leader(api)).await);
+
         match save(api, directory.clone(), config.retain).await {
             Ok(path) => {
                 tracing::info!("saved snapshot {}", path.display());
-                (last_success, error) = (Some(clock::since_epoch()), String::new());
+                last_success = Some(clock::since_epoch());
+                last_error.clear();
             }
             Err(failure) => {
                 metrics.failures.inc();
-                let text =
+                let error =
                     format!("cannot save a snapshot in {}: {failure}", directory.path.display());
-                if std::mem::replace(&mut error, text) != error {
+                if error != last_error {
                     tracing::error!("{error}");
                 }
+                last_error = error;
             }
         }
     }
 }
 
-/// Returns how the names of the files of `node` begin. A node name may contain anything.
+/// Converts a time to the value of a gauge.
+fn whole_seconds(time: Duration) -> i64 {
+    i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
+}
+
+async fn wait_for_leader(api: &Api) {
+    while !matches!(api.leader(), Ok(Some(_))) {
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the prefix of the file names of `node`. A node name may contain any character.
 fn file_prefix(node: &str) -> String {
     let is_unsafe =
         |character: char| !character.is_ascii_alphanumeric() && !".-".contains(character);
@@ -145,12 +166,17 @@ fn is_overdue(interval: Duration, age: Duration) -> bool {
     age > 2 * interval
 }
 
-/// Returns the time until the next attempt. `newest_age` is `None` if there is no snapshot yet.
-fn next_delay(interval: Duration, newest_age: Option<Duration>, has_failed: bool) -> Duration {
-    if has_failed {
-        return RETRY_DELAY.min(interval);
+/// Returns the time until the next snapshot. `newest_age` is `None` if there is no snapshot yet.
+fn time_until_due(interval: Duration, newest_age: Option<Duration>) -> Duration {
+    match newest_age {
+        Some(age) => interval.saturating_sub(age),
+        None => Duration::ZERO,
     }
-    newest_age.map_or(Duration::ZERO, |age| interval.saturating_sub(age))
+}
+
+/// Returns the time until the next attempt after a failure.
+fn retry_delay(interval: Duration) -> Duration {
+    RETRY_DELAY.min(interval)
 }
 
 async fn save(api: &Api, directory: Directory, retain: usize) -> io::Result<PathBuf> {
@@ -166,10 +192,14 @@ struct Directory {
 }
 
 impl Directory {
+    /// Writes a snapshot, and deletes older ones so that `retain` remain. Returns its path.
     fn save(&self, state: &State, term: u64, retain: usize) -> io::Result<PathBuf> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
-        // A crash during a save leaves such a file.
-        self.list(&format!("{EXTENSION}.tmp"))?.iter().try_for_each(fs::remove_file)?;
+        // A crash during a save leaves a temporary file.
+        for leftover in self.list(&format!("{EXTENSION}.tmp"))? {
+            fs::remove_file(leftover)?;
+        }
+
         let time = Utc::new(clock::since_epoch()).to_string().replace(['-', ':'], "");
         let path = self.path.join(format!("{}{time}{EXTENSION}", self.prefix));
         private_file::replace_with(&path, |file, temporary| {
@@ -177,9 +207,13 @@ impl Directory {
             // The records are not decoded, which would double the server's memory.
             archive::verify_compression(File::open(temporary)?)
         })?;
-        // The new file stays even if the clock has gone back, and it sorts before the others.
-        let older = self.list(EXTENSION)?.into_iter().filter(|it| *it != path);
-        older.rev().skip(retain - 1).try_for_each(fs::remove_file)?;
+
+        // The new file stays even if the clock has gone back, so that it sorts before the others.
+        let mut others = self.list(EXTENSION)?;
+        others.retain(|other| *other != path);
+        for outdated in others.iter().rev().skip(retain - 1) {
+            fs::remove_file(outdated)?;
+        }
         Ok(path)
     }
 
@@ -188,19 +222,23 @@ impl Directory {
         let mut paths = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let name = entry?.file_name();
-            let time =
-                name.to_str().and_then(|it| it.strip_prefix(&self.prefix)?.strip_suffix(suffix));
-            // The prefix of `s1` is also that of `s1-b`, and operators keep files of their own here.
-            let is_time = |it: &str| {
-                it.len() == TIME_LENGTH
-                    && it.chars().all(|it| it.is_ascii_digit() || "T.Z".contains(it))
-            };
-            if time.is_some_and(is_time) {
+            if name.to_str().is_some_and(|text| self.is_own_file(text, suffix)) {
                 paths.push(self.path.join(name));
             }
         }
         paths.sort();
         Ok(paths)
+    }
+
+    /// Returns whether `name` consists of this server's prefix, a time and `suffix`.
+    fn is_own_file(&self, name: &str, suffix: &str) -> bool {
+        let Some(time) = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_suffix(suffix))
+        else {
+            return false;
+        };
+        // The prefix of `s1` is also that of `s1-b`, and operators keep files of their own here.
+        time.len() == TIME_LENGTH
+            && time.chars().all(|character| character.is_ascii_digit() || "T.Z".contains(character))
     }
 
     /// Returns when the newest snapshot was saved, as the time since the Unix epoch.
@@ -213,6 +251,13 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    fn directory_at(path: PathBuf) -> Directory {
+        Directory { path, prefix: file_prefix("s1") }
+    }
 
     #[test]
     fn only_this_servers_oldest_snapshots_are_deleted() {
@@ -227,17 +272,12 @@ mod tests {
             folder.write(name, "");
         }
         let directory = Directory { path: folder.0.clone(), prefix: "s1-".to_owned() };
+
         let saved = directory.save(&State::default(), 1, 2).unwrap();
+
         archive::read(File::open(saved).unwrap(), 1_000).unwrap().decode().unwrap();
-        assert!(kept.iter().all(|it| folder.0.join(it).exists()));
-        assert!(!deleted.iter().any(|it| folder.0.join(it).exists()));
-    }
-
-    const SECOND: Duration = Duration::from_secs(1);
-    const HOUR: Duration = Duration::from_secs(3_600);
-
-    fn directory_at(path: PathBuf) -> Directory {
-        Directory { path, prefix: file_prefix("s1") }
+        assert!(kept.iter().all(|name| folder.0.join(name).exists()));
+        assert!(!deleted.iter().any(|name| folder.0.join(name).exists()));
     }
 
     #[test]
@@ -248,15 +288,15 @@ mod tests {
 
     #[test]
     fn schedule_continues_from_the_newest_snapshot() {
-        assert_eq!(next_delay(HOUR, None, false), Duration::ZERO);
-        assert_eq!(next_delay(HOUR, Some(SECOND), false), 3_599 * SECOND);
-        assert_eq!(next_delay(HOUR, Some(2 * HOUR), false), Duration::ZERO);
+        assert_eq!(time_until_due(HOUR, None), Duration::ZERO);
+        assert_eq!(time_until_due(HOUR, Some(SECOND)), 3_599 * SECOND);
+        assert_eq!(time_until_due(HOUR, Some(2 * HOUR)), Duration::ZERO);
     }
 
     #[test]
     fn failure_is_retried_after_ten_seconds_or_a_shorter_interval() {
-        assert_eq!(next_delay(HOUR, None, true), 10 * SECOND);
-        assert_eq!(next_delay(SECOND, Some(HOUR), true), SECOND);
+        assert_eq!(retry_delay(HOUR), 10 * SECOND);
+        assert_eq!(retry_delay(SECOND), SECOND);
     }
 
     #[test]
@@ -270,7 +310,9 @@ mod tests {
         let folder = herald_testkit::Directory::new();
         folder.write("s1-99990101T000000.000Z.snap", "");
         let directory = directory_at(folder.0.clone());
+
         let saved = directory.save(&State::default(), 1, 1).unwrap();
+
         assert_eq!(directory.list(EXTENSION).unwrap(), [saved]);
     }
 
@@ -279,7 +321,9 @@ mod tests {
         use std::os::unix::fs::MetadataExt as _;
         let folder = herald_testkit::Directory::new();
         let directory = directory_at(folder.0.join("a/b"));
+
         let saved = directory.save(&State::default(), 1, 1).unwrap();
+
         assert_eq!(directory.path.metadata().unwrap().mode() & 0o777, 0o700);
         assert_eq!(saved.metadata().unwrap().mode() & 0o777, 0o600);
     }
@@ -288,10 +332,11 @@ mod tests {
     fn last_success_is_when_the_newest_snapshot_was_written() {
         let folder = herald_testkit::Directory::new();
         let directory = directory_at(folder.0.clone());
-        // Only one of the two conditions for a time holds in each of these.
+        // The first name has only the length of a time, and the second only its characters.
         folder.write("s1-kept-before-upgrades.snap", "");
         folder.write("s1-3000.snap", "");
         assert_eq!(directory.last_modified().unwrap_err().kind(), io::ErrorKind::NotFound);
+
         folder.write("s1-20200101T000000.000Z.snap", "");
         let newest = folder.write("s1-20200102T000000.000Z.snap", "");
         File::open(newest).unwrap().set_modified(UNIX_EPOCH + HOUR).unwrap();

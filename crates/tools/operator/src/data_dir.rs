@@ -1,4 +1,4 @@
-//! Looks after a server's Raft directory: its free space, and the file that records its format.
+//! Monitors the free space of a server's Raft directory, and records the format of its data.
 //!
 //! The file `format` holds the format's number and the release that introduced it, such as
 //! `34 0.2.0`. An earlier release cannot read the log to find that out.
@@ -24,9 +24,13 @@ const FORMAT_FILE: &str = "format";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of polls between two warnings that this server is outside the cluster.
 const POLLS_PER_WARNING: u32 = 120;
+/// The number of polls before the first such warning. A server that catches up sees configurations
+/// from before it was added.
+const POLLS_BEFORE_WARNING: u32 = 20;
+const MIB: u64 = 1_024 * 1_024;
 /// The default reserve, unless the disk is small. The log alone can grow by half of this before it is
 /// compacted.
-const DEFAULT_RESERVE_BYTES: u64 = 256 << 20;
+const DEFAULT_RESERVE_BYTES: u64 = 256 * MIB;
 
 keys! {
     /// The limits on a server's use of its disk.
@@ -35,7 +39,8 @@ keys! {
         /// Free space that a server keeps on the disk of its data directory, in bytes. Below it, the
         /// server rejects writes that add data, but still accepts deletions and changes of health. 0
         /// disables this. Default: 256 MiB, or a tenth of the disk if that is less.
-        reserve_bytes: Option<u64> => key_with("limits.disk_reserve_bytes", |it| it.integer(0..=i64::MAX).map(Some)),
+        reserve_bytes: Option<u64>
+            => key_with("limits.disk_reserve_bytes", |field| field.integer(0..=i64::MAX).map(Some)),
     }
 }
 
@@ -59,6 +64,14 @@ pub struct NewerFormat {
     release: String,
 }
 
+/// The size of a file system, in bytes.
+#[derive(Clone, Copy, Debug)]
+struct DiskSpace {
+    /// What is available to this process.
+    free: u64,
+    total: u64,
+}
+
 /// Checks that this release can read the Raft directory. This does blocking I/O.
 ///
 /// # Errors
@@ -74,7 +87,7 @@ pub fn check_format(directory: &Path) -> Result<(), NewerFormat> {
     }
 }
 
-/// Starts to look after `directory`, which is `None` if the server keeps its log in memory. Also warns
+/// Starts to monitor `directory`, which is `None` if the server keeps its log in memory. Also warns
 /// once a minute while the server is not in the Raft configuration.
 pub fn start(
     config: Config,
@@ -86,30 +99,47 @@ pub fn start(
     let metrics = DiskMetrics::new(metrics);
     let Some(directory) = directory else { return };
     tasks.spawn(async move {
-        let (mut recorded, mut polls_outside) = (None, 0);
+        let mut recorded_format = None;
+        let mut polls_outside = 0;
         loop {
             let format = reader.peek(|state| state.cluster.format().cloned());
-            if let Some(new) = format.as_ref().filter(|_| format != recorded) {
-                let (path, text) = (directory.join(FORMAT_FILE), format!("{} {}\n", new.kind, new.release));
+            if format != recorded_format
+                && let Some(new) = &format
+            {
+                let text = format!("{} {}\n", new.kind, new.release);
+                let written = write_format(&directory, text).await;
                 // After a failure, the next poll tries again.
-                if blocking(move || private_file::replace(&path, text.as_bytes())).await.is_ok() {
-                    recorded = format;
+                if written.is_ok() {
+                    recorded_format = format;
                 }
             }
+
             let path = directory.clone();
-            if let Ok(space) = blocking(move || space(&path)).await {
+            if let Ok(space) = blocking(move || disk_space(&path)).await {
                 enforce_reserve(config, space, &api, &metrics);
             }
-            let status = raft.status();
-            let is_outside = status.is_initialized() && !status.servers.iter().any(|it| it.id == raft.id());
-            polls_outside = if is_outside { polls_outside + 1 } else { 0 };
-            // A server that catches up sees configurations from before it was added, so wait a little.
-            if polls_outside % POLLS_PER_WARNING == 20 {
-                tracing::warn!("this server was removed from the Raft configuration, and answers from outdated data");
+
+            polls_outside = if is_outside_cluster(&raft) { polls_outside + 1 } else { 0 };
+            if polls_outside % POLLS_PER_WARNING == POLLS_BEFORE_WARNING {
+                tracing::warn!(
+                    "this server was removed from the Raft configuration, and answers from \
+                     outdated data"
+                );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
+}
+
+async fn write_format(directory: &Path, text: String) -> io::Result<()> {
+    let path = directory.join(FORMAT_FILE);
+    blocking(move || private_file::replace(&path, text.as_bytes())).await
+}
+
+/// Returns whether there is a Raft configuration that does not list this server.
+fn is_outside_cluster(raft: &Raft) -> bool {
+    let status = raft.status();
+    status.is_initialized() && !status.servers.iter().any(|server| server.id == raft.id())
 }
 
 /// Returns the bytes to keep free on a disk of `total` bytes.
@@ -117,30 +147,36 @@ fn reserve(config: Config, total: u64) -> u64 {
     config.reserve_bytes.unwrap_or(DEFAULT_RESERVE_BYTES.min(total / 10))
 }
 
-fn enforce_reserve(config: Config, (free, total): (u64, u64), api: &Api, metrics: &DiskMetrics) {
-    let reserve = reserve(config, total);
-    let is_low = free < reserve;
-    match (api.capacity().is_disk_low(), is_low) {
-        (false, true) => tracing::error!(
-            "only {} MiB are free on the disk, less than the reserve of {} MiB: this server rejects new data \
-             (limits.disk_reserve_bytes)",
-            free >> 20,
-            reserve >> 20
-        ),
-        (true, false) => tracing::info!("the disk has space again: this server accepts new data"),
-        _ => {}
+/// Makes the server reject new data while less than the reserve is free.
+fn enforce_reserve(config: Config, space: DiskSpace, api: &Api, metrics: &DiskMetrics) {
+    let reserve = reserve(config, space.total);
+    let was_low = api.capacity().is_disk_low();
+    let is_low = space.free < reserve;
+    if is_low && !was_low {
+        tracing::error!(
+            "only {} MiB are free on the disk, less than the reserve of {} MiB: this server \
+             rejects new data (limits.disk_reserve_bytes)",
+            space.free / MIB,
+            reserve / MIB
+        );
+    } else if was_low && !is_low {
+        tracing::info!("the disk has space again: this server accepts new data");
     }
+
     api.capacity().set_disk_low(is_low);
-    metrics.free.set(free.try_into().unwrap_or(i64::MAX));
+    metrics.free.set(space.free.try_into().unwrap_or(i64::MAX));
     metrics.is_low.set(is_low.into());
 }
 
-/// Returns the available and the total bytes of the file system that holds `path`.
+/// Measures the file system that holds `path`.
 #[allow(clippy::useless_conversion, reason = "the counts have 32 bits on macOS")]
-fn space(path: &Path) -> io::Result<(u64, u64)> {
+fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     let disk = statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-    Ok((bytes(disk.blocks_available().into()), bytes(disk.blocks().into())))
+    Ok(DiskSpace {
+        free: bytes(disk.blocks_available().into()),
+        total: bytes(disk.blocks().into()),
+    })
 }
 
 #[cfg(test)]
@@ -149,13 +185,12 @@ mod tests {
 
     use super::*;
 
-    const MIB: u64 = 1_024 * 1_024;
-
     #[test]
     fn later_format_is_rejected_with_the_release_that_reads_it() {
         let directory = Directory::new();
         directory.write("format", &format!("{LATEST_KIND} 0.2.0\n"));
         check_format(&directory.0).unwrap();
+
         let later = LATEST_KIND + 1;
         directory.write("format", &format!("{later} 9.1.0\n"));
         let error = check_format(&directory.0).unwrap_err().to_string();
@@ -192,8 +227,10 @@ mod tests {
     #[test]
     fn free_space_is_part_of_the_disk_and_needs_an_existing_path() {
         let directory = Directory::new();
-        let (free, total) = space(&directory.0).unwrap();
+        let DiskSpace { free, total } = disk_space(&directory.0).unwrap();
         assert!(free <= total && total > MIB, "{free} of {total}");
-        assert_eq!(space(&directory.0.join("none")).unwrap_err().kind(), io::ErrorKind::NotFound);
+
+        let error = disk_space(&directory.0.join("none")).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
     }
 }

@@ -26,7 +26,8 @@ pub fn describe(directory: Option<&Path>) -> Value {
     let processors = processors(&read_errors.read("/proc/cpuinfo"));
     let system = system(&mut read_errors);
     let disk = disk(directory.unwrap_or(Path::new("/")), &mut read_errors);
-    let errors = (!read_errors.0.is_empty()).then_some(read_errors.0);
+
+    let errors = if read_errors.0.is_empty() { None } else { Some(read_errors.0) };
     json!({
         "Memory": memory,
         "CPU": processors,
@@ -82,6 +83,7 @@ fn memory(text: &str) -> Value {
     let bytes = |name: &str| number(text, name).saturating_mul(KIB);
     let mut memory: Map<String, Value> =
         MEMORY_FIELDS.into_iter().map(|(key, name)| (key.to_owned(), bytes(name).into())).collect();
+
     let total = bytes("MemTotal");
     // Used memory excludes buffers and reclaimable caches.
     let cached = bytes("Cached").saturating_add(bytes("SReclaimable"));
@@ -95,10 +97,11 @@ fn memory(text: &str) -> Value {
 
 /// Returns one entry per logical CPU.
 fn processors(text: &str) -> Vec<Value> {
-    let blocks = text.split("\n\n");
     // Some architectures append a block that describes the machine rather than a CPU.
-    let blocks = blocks.filter(|block| !field(block, "processor").is_empty());
-    blocks.map(processor).collect()
+    text.split("\n\n")
+        .filter(|block| !field(block, "processor").is_empty())
+        .map(processor)
+        .collect()
 }
 
 fn processor(block: &str) -> Value {
@@ -123,24 +126,28 @@ fn processor(block: &str) -> Value {
 fn system(read_errors: &mut ReadErrors) -> Value {
     // A container may not have this file, so its absence is not an error.
     let os_release = fs::read_to_string("/etc/os-release").unwrap_or_default();
-    let release = |name: &str| {
-        let line = os_release.lines().find_map(|line| line.strip_prefix(name));
-        line.map_or("", |value| value.trim_matches('"'))
+    let platform = release_field(&os_release, "ID=");
+    // `ID_LIKE` lists related systems, the closest first.
+    let family = match release_field(&os_release, "ID_LIKE=").split(' ').next() {
+        None | Some("") => platform,
+        Some(closest) => closest,
     };
+
     let kernel = read_errors.read("/proc/sys/kernel/osrelease");
     let uptime = Uptime::from_read(read_errors.read("/proc/uptime").as_bytes());
     let stat = read_errors.read("/proc/stat");
     let boot = stat.lines().find_map(|line| line.strip_prefix("btime "));
+    let hostname = read_errors.read("/proc/sys/kernel/hostname");
+
     json!({
-        "hostname": read_errors.read("/proc/sys/kernel/hostname").trim(),
+        "hostname": hostname.trim(),
         "uptime": uptime.map_or(0, |uptime| uptime.uptime_duration().as_secs()),
         "bootTime": boot.and_then(|boot| boot.parse::<u64>().ok()).unwrap_or(0),
         "procs": process_count(),
         "os": std::env::consts::OS,
-        "platform": release("ID="),
-        "platformFamily": release("ID_LIKE=").split(' ').next().filter(|family| !family.is_empty())
-            .unwrap_or_else(|| release("ID=")),
-        "platformVersion": release("VERSION_ID="),
+        "platform": platform,
+        "platformFamily": family,
+        "platformVersion": release_field(&os_release, "VERSION_ID="),
         "kernelVersion": kernel.trim(),
         "kernelArch": std::env::consts::ARCH,
         "virtualizationSystem": "",
@@ -150,22 +157,38 @@ fn system(read_errors: &mut ReadErrors) -> Value {
     })
 }
 
-fn process_count() -> usize {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter(|it| it.file_name().to_string_lossy().parse::<u32>().is_ok()).count()
+/// Returns the unquoted rest of the line of `/etc/os-release` that starts with `prefix`, or an empty
+/// string if there is none.
+fn release_field<'a>(os_release: &'a str, prefix: &str) -> &'a str {
+    let value = os_release.lines().find_map(|line| line.strip_prefix(prefix));
+    value.unwrap_or_default().trim_matches('"')
 }
 
+/// Counts the entries of `/proc` whose name is a process ID.
+fn process_count() -> usize {
+    let Ok(entries) = fs::read_dir("/proc") else {
+        return 0;
+    };
+    entries
+        .filter_map(Result::ok)
+        .filter(|entry| entry.file_name().to_string_lossy().parse::<u32>().is_ok())
+        .count()
+}
+
+/// Describes the file system that holds `path`.
 #[allow(clippy::useless_conversion, reason = "the counts have 32 bits on macOS")]
 fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
     // A directory that does not exist yet will be on the file system of its nearest ancestor.
     let existing_ancestor = path.ancestors().find(|path| path.exists());
     let path = existing_ancestor.unwrap_or(Path::new("/"));
-    let Ok(stat) = statvfs(path).inspect_err(|error| {
-        let text = format!("cannot read disk usage of {}: {error}", path.display());
-        read_errors.0.push(text);
-    }) else {
-        return json!({"path": path.display().to_string()});
+    let stat = match statvfs(path) {
+        Ok(stat) => stat,
+        Err(error) => {
+            read_errors.0.push(format!("cannot read disk usage of {}: {error}", path.display()));
+            return json!({"path": path.display().to_string()});
+        }
     };
+
     let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
     let used = bytes(stat.blocks().saturating_sub(stat.blocks_free()).into());
     // Unlike `blocks_free`, this excludes the blocks reserved for root.
@@ -199,9 +222,10 @@ fn file_system(path: &Path) -> String {
 
 /// Returns the value after `name:`, or an empty string if there is no such line.
 fn field<'a>(text: &'a str, name: &str) -> &'a str {
-    let mut lines = text.lines().filter_map(|line| line.split_once(':'));
-    let found = lines.find(|(key, _)| key.trim() == name);
-    found.map_or("", |(_, value)| value.trim())
+    text.lines()
+        .filter_map(|line| line.split_once(':'))
+        .find(|(key, _)| key.trim() == name)
+        .map_or("", |(_, value)| value.trim())
 }
 
 /// Returns the number at the start of the value after `name:`, or 0 if there is none.
@@ -258,6 +282,7 @@ mod tests {
         let mut read_errors = ReadErrors::default();
         assert_eq!(read_errors.read("/proc/none"), "");
         assert!(read_errors.0[0].starts_with("cannot read /proc/none: No such file"));
+
         // A missing directory is no error: its nearest existing ancestor is described instead.
         let shown = describe(Some(Path::new("/nowhere/at/all")));
         assert_eq!(shown["Disk"]["path"], "/");

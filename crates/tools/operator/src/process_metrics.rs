@@ -16,6 +16,7 @@ pub fn register(metrics: &Metrics, version: &'static str, revision: &'static str
     if Stat::from_file(STAT).is_err() {
         return;
     }
+
     metrics.register_standard_gauge(
         "process_resident_memory_bytes",
         "Resident memory size in bytes",
@@ -47,8 +48,8 @@ pub fn register(metrics: &Metrics, version: &'static str, revision: &'static str
     );
 }
 
-#[expect(clippy::cast_precision_loss, reason = "only used for display")]
 /// Converts a reading to a metric value, which is NaN if the reading failed.
+#[expect(clippy::cast_precision_loss, reason = "only used for display")]
 fn sample(value: ProcResult<u64>) -> f64 {
     value.map_or(f64::NAN, |value| value as f64)
 }
@@ -74,23 +75,26 @@ fn open_descriptors() -> f64 {
     sample(entries.map(|entries| entries.count() as u64)) - 1.0
 }
 
-fn constant(name: SysconfVar) -> f64 {
-    let value = sysconf(name).ok().flatten().and_then(|it| u32::try_from(it).ok());
-    value.map_or(f64::NAN, f64::from)
+/// Reads a constant of the system, which is NaN if that fails.
+fn system_constant(name: SysconfVar) -> f64 {
+    let Ok(Some(value)) = sysconf(name) else {
+        return f64::NAN;
+    };
+    u32::try_from(value).map_or(f64::NAN, f64::from)
 }
 
 fn resident_bytes() -> f64 {
-    from_stat(|stat| stat.rss) * constant(SysconfVar::PAGE_SIZE)
+    from_stat(|stat| stat.rss) * system_constant(SysconfVar::PAGE_SIZE)
 }
 
 fn cpu_seconds() -> f64 {
-    from_stat(|stat| stat.utime + stat.stime) / constant(SysconfVar::CLK_TCK)
+    from_stat(|stat| stat.utime + stat.stime) / system_constant(SysconfVar::CLK_TCK)
 }
 
 fn start_seconds() -> f64 {
-    let since_boot = from_stat(|stat| stat.starttime) / constant(SysconfVar::CLK_TCK);
+    let since_boot = from_stat(|stat| stat.starttime) / system_constant(SysconfVar::CLK_TCK);
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let boot = stat.lines().find_map(|it| it.strip_prefix("btime ")?.parse().ok());
+    let boot = stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok());
     boot.unwrap_or(f64::NAN) + since_boot
 }
 
@@ -103,6 +107,7 @@ mod tests {
     fn process_metrics_are_plausible() {
         let metrics = Metrics::new();
         register(&metrics, env!("CARGO_PKG_VERSION"), "");
+
         for family in metrics.families() {
             for sample in &family.samples {
                 assert!(sample.value >= 0.0, "{} {}", family.name, sample.value);

@@ -51,99 +51,125 @@ struct Sink {
     address: String,
     /// The tags of every metric, or `None` if the receiver knows no tags.
     tags: Option<Vec<String>>,
-    /// The values of the counters at the last transmission, by name and labels.
+    /// The values of counters and histograms at the last transmission, by name and labels.
     totals: HashMap<String, f64>,
+    /// Whether the last transmission has failed.
     has_failed: bool,
 }
 
 /// Starts to push `metrics` to the configured receivers.
 pub fn start(config: &Config, metrics: &Metrics, tasks: &Tasks) {
-    for (address, tags) in
-        [(&config.address, None), (&config.dogstatsd_address, Some(config.tags.clone()))]
-    {
-        let Some(address) = address.clone() else {
-            continue;
-        };
-        let (metrics, interval) = (metrics.clone(), config.interval);
-        tasks.spawn(async move {
-            let mut sink = Some(Sink { address, tags, totals: HashMap::new(), has_failed: false });
-            while let Some(mut current) = sink {
-                tokio::time::sleep(interval).await;
-                let metrics = metrics.clone();
-                // Some metrics are read from files, and the address may need a lookup.
-                sink = spawn_blocking(move || {
-                    current.push(&metrics.families());
-                    current
-                })
-                .await
-                .ok();
-            }
-        });
+    if let Some(address) = &config.address {
+        let sink = Sink::new(address.clone(), None);
+        tasks.spawn(sink.push_periodically(metrics.clone(), config.interval));
+    }
+    if let Some(address) = &config.dogstatsd_address {
+        let sink = Sink::new(address.clone(), Some(config.tags.clone()));
+        tasks.spawn(sink.push_periodically(metrics.clone(), config.interval));
     }
 }
 
 impl Sink {
-    fn push(&mut self, families: &[Family]) {
-        let sent = self.connect().and_then(|client| {
-            for family in families {
-                self.send(&client, family);
-            }
-            client.flush().map_err(io::Error::other)
-        });
-        // Log once per outage.
-        if let (false, Err(error)) = (std::mem::replace(&mut self.has_failed, sent.is_err()), sent)
-        {
-            tracing::warn!("cannot send metrics to {}: {error}", self.address);
+    fn new(address: String, tags: Option<Vec<String>>) -> Self {
+        Self { address, tags, totals: HashMap::new(), has_failed: false }
+    }
+
+    async fn push_periodically(self, metrics: Metrics, interval: Duration) {
+        let mut sink = self;
+        loop {
+            tokio::time::sleep(interval).await;
+
+            // Some metrics are read from files, and the address may need a lookup, so the sink
+            // moves to a thread that may block, and back.
+            let metrics = metrics.clone();
+            let pushed = spawn_blocking(move || {
+                sink.push(&metrics.families());
+                sink
+            });
+            let Ok(returned) = pushed.await else {
+                return;
+            };
+            sink = returned;
         }
     }
 
-    /// Looks the address up anew, since a receiver in a container may have moved.
+    /// Transmits `families`. A failure is logged once per outage.
+    fn push(&mut self, families: &[Family]) {
+        let result = self.transmit(families);
+        if let Err(error) = &result
+            && !self.has_failed
+        {
+            tracing::warn!("cannot send metrics to {}: {error}", self.address);
+        }
+        self.has_failed = result.is_err();
+    }
+
+    fn transmit(&mut self, families: &[Family]) -> io::Result<()> {
+        let client = self.connect()?;
+        for family in families {
+            self.send(&client, family);
+        }
+        client.flush().map_err(io::Error::other)
+    }
+
+    /// Creates a client. The address is looked up each time, since a receiver in a container may
+    /// have moved.
     fn connect(&self) -> io::Result<StatsdClient> {
         let target = self.address.to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound)?;
-        let any: SocketAddr = if target.is_ipv4() {
+        let local: SocketAddr = if target.is_ipv4() {
             (Ipv4Addr::UNSPECIFIED, 0).into()
         } else {
             (Ipv6Addr::UNSPECIFIED, 0).into()
         };
-        let sink =
-            BufferedUdpMetricSink::from(target, UdpSocket::bind(any)?).map_err(io::Error::other)?;
-        let tags = self.tags.iter().flatten();
-        Ok(tags
-            .fold(StatsdClient::builder("", sink), cadence::StatsdClientBuilder::with_tag_value)
-            .build())
+        let socket = UdpSocket::bind(local)?;
+        let sink = BufferedUdpMetricSink::from(target, socket).map_err(io::Error::other)?;
+
+        let mut builder = StatsdClient::builder("", sink);
+        for tag in self.tags.iter().flatten() {
+            builder = builder.with_tag_value(tag);
+        }
+        Ok(builder.build())
     }
 
+    /// Sends the samples of one metric, except for the buckets of a histogram.
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         reason = "StatsD counts in whole numbers"
     )]
     fn send(&mut self, client: &StatsdClient, family: &Family) {
+        // Timers are in milliseconds.
+        let scale = if family.name.ends_with("_seconds") { 1_000.0 } else { 1.0 };
         // A histogram's sum precedes its count.
         let mut sum = 0.0;
-        for sample in family.samples.iter().filter(|it| it.suffix != "_bucket") {
-            let (mut name, mut labels) = (family.name.clone(), &sample.labels[..]);
+        for sample in family.samples.iter().filter(|sample| sample.suffix != "_bucket") {
+            // A receiver that knows no tags gets the values of the labels as part of the name.
+            let mut name = family.name.clone();
+            let mut labels = sample.labels.as_slice();
             if self.tags.is_none() {
-                name.extend(std::mem::take(&mut labels).iter().flat_map(|(_, value)| [".", value]));
+                for (_, value) in labels {
+                    name.push('.');
+                    name.push_str(value);
+                }
+                labels = &[];
             }
-            let key = format!("{name}{}{labels:?}", sample.suffix);
-            let mut increase =
-                || sample.value - self.totals.insert(key.clone(), sample.value).unwrap_or(0.0);
-            match (family.kind, &*sample.suffix) {
-                (Kind::Histogram, "_sum") => sum = increase(),
-                (Kind::Histogram, _) => {
-                    let count = increase();
-                    let scale = if family.name.ends_with("_seconds") { 1_000.0 } else { 1.0 };
+            let series = format!("{name}{}{labels:?}", sample.suffix);
+
+            match family.kind {
+                Kind::Histogram if sample.suffix == "_sum" => {
+                    sum = self.record_total(series, sample.value);
+                }
+                Kind::Histogram => {
+                    let count = self.record_total(series, sample.value);
                     if count > 0.0 {
-                        let timer =
-                            client.time_with_tags(&name, (sum / count * scale).round() as u64);
+                        let mean = sum / count * scale;
+                        let timer = client.time_with_tags(&name, mean.round() as u64);
                         emit(timer.with_sampling_rate(1.0 / count), labels);
                     }
                 }
-                (Kind::Counter, _) => {
+                Kind::Counter => {
                     // Round the totals, not their difference, so that no fraction is lost.
-                    let total = sample.value.floor();
-                    let count = total - self.totals.insert(key, total).unwrap_or(0.0);
+                    let count = self.record_total(series, sample.value.floor());
                     if count > 0.0 {
                         emit(client.count_with_tags(&name, count as u64), labels);
                     }
@@ -152,13 +178,23 @@ impl Sink {
             }
         }
     }
+
+    /// Stores the new total of a series, and returns its increase since the last transmission.
+    fn record_total(&mut self, series: String, total: f64) -> f64 {
+        let previous = self.totals.insert(series, total).unwrap_or(0.0);
+        total - previous
+    }
 }
 
+/// Sends `metric` with `labels` as its tags.
 fn emit<'a, T: Metric + From<String>>(
-    metric: MetricBuilder<'a, '_, T>,
+    mut metric: MetricBuilder<'a, '_, T>,
     labels: &'a [(String, String)],
 ) {
-    labels.iter().fold(metric, |metric, (name, value)| metric.with_tag(name, value)).send();
+    for (name, value) in labels {
+        metric = metric.with_tag(name, value);
+    }
+    metric.send();
 }
 
 #[cfg(test)]
@@ -170,7 +206,7 @@ mod tests {
     use super::*;
 
     fn sink(tags: Option<Vec<String>>) -> Sink {
-        Sink { address: String::new(), tags, totals: HashMap::new(), has_failed: false }
+        Sink::new(String::new(), tags)
     }
 
     /// Returns a family with a sample for each suffix and value.
@@ -255,6 +291,7 @@ mod tests {
     #[test]
     fn increase_during_an_outage_arrives_afterwards_with_the_configured_tags() {
         let mut sink = sink(Some(vec!["env:prod".to_owned()]));
+        // The address is empty, so this fails.
         sink.push(&[counter(2.0)]);
         assert!(sink.has_failed);
 
