@@ -64,6 +64,7 @@ pub(crate) fn row(node: &str, service: &str, port: i64) -> Arc<Row> {
 pub(crate) fn describe(mut frames: &[u8]) -> Vec<String> {
     let mut messages = Vec::new();
     while frames.has_remaining() {
+        // Each message follows a flag for compression and its length.
         assert_eq!(frames.get_u8(), 0);
         let length = frames.get_u32() as usize;
         messages.push(describe_event(Event::decode(frames.copy_to_bytes(length)).unwrap()));
@@ -77,6 +78,7 @@ fn describe_event(event: Event) -> String {
         let parts: Vec<_> = batch.events.into_iter().map(describe_event).collect();
         return format!("{index}: [{}]", parts.join(", "));
     }
+
     let update = InstanceUpdate::decode(event.instance.unwrap()).unwrap();
     let instance = update.row.unwrap();
     let node = instance.node.unwrap().name;

@@ -15,8 +15,16 @@ use prost::Message;
 
 use herald_api::MethodError;
 
-/// The size of what precedes a message: a flag for compression, and the length.
+/// How long a peer may take for the HTTP/2 preface, and for each request.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of a request's headers, and of its message.
+pub(crate) const MAX_REQUEST_BYTES: u16 = 8_192;
+
+/// The size of a message's prefix: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
+/// The flag of a message that is not compressed.
+const UNCOMPRESSED: u8 = 0;
 
 /// The characters that `grpc-message` escapes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -50,7 +58,8 @@ impl Status {
 
 impl From<MethodError> for Status {
     fn from(error: MethodError) -> Self {
-        Self::new(if error.is_denied() { Code::Unknown } else { Code::Unavailable }, error)
+        let code = if error.is_denied() { Code::Unknown } else { Code::Unavailable };
+        Self::new(code, error)
     }
 }
 
@@ -62,36 +71,40 @@ impl From<h2::Error> for Status {
 
 /// Appends a message with its prefix.
 pub(crate) fn frame(message: &impl Message, out: &mut Vec<u8>) {
-    out.put_u8(0);
+    out.put_u8(UNCOMPRESSED);
     out.put_u32(message.encoded_len().try_into().unwrap_or(u32::MAX));
     message.encode(out).expect("a vector grows as needed");
 }
 
 /// Reads the only message of a request.
-pub(crate) async fn read_request<T: Message + Default>(mut body: RecvStream) -> Result<T, Status> {
-    let read = async {
-        let mut bytes = Vec::new();
-        while let Some(data) = body.data().await.transpose()? {
-            // The window is larger than a request may be, so a sender needs no more of it. This gives the
-            // bytes back to the connection's window.
-            body.flow_control().release_capacity(data.len())?;
-            bytes.extend(data);
-            if bytes.len() > MAX_REQUEST_BYTES.into() {
-                return Err(invalid("is too large"));
-            }
-        }
-        Ok(bytes)
+pub(crate) async fn read_request<T: Message + Default>(body: RecvStream) -> Result<T, Status> {
+    let Ok(read) = tokio::time::timeout(REQUEST_TIMEOUT, read_body(body)).await else {
+        return Err(invalid("did not arrive in time"));
     };
-    let bytes = tokio::time::timeout(REQUEST_TIMEOUT, read)
-        .await
-        .map_err(|_| invalid("did not arrive in time"))??;
-    unframe(&bytes)
+    unframe(&read?)
+}
+
+async fn read_body(mut body: RecvStream) -> Result<Vec<u8>, Status> {
+    let mut bytes = Vec::new();
+    while let Some(received) = body.data().await {
+        let data = received?;
+        // The stream's window is larger than a request may be, so the sender needs no more of it.
+        // This returns the bytes to the connection's window.
+        body.flow_control().release_capacity(data.len())?;
+        bytes.extend(data);
+        if bytes.len() > usize::from(MAX_REQUEST_BYTES) {
+            return Err(invalid("is too large"));
+        }
+    }
+    Ok(bytes)
 }
 
 /// Decodes a request's body, which is one message with its prefix.
 pub(crate) fn unframe<T: Message + Default>(body: &[u8]) -> Result<T, Status> {
     match body.split_at_checked(PREFIX_BYTES) {
-        Some(([0, ..], message)) => T::decode(message).map_err(|_| invalid("is malformed")),
+        Some(([UNCOMPRESSED, ..], message)) => {
+            T::decode(message).map_err(|_| invalid("is malformed"))
+        }
         _ => Err(invalid("is compressed or incomplete")),
     }
 }
@@ -104,6 +117,7 @@ fn invalid(reason: &str) -> Status {
 pub(crate) enum Responder {
     /// Nothing has been sent.
     Idle(SendResponse<Bytes>),
+    /// The headers have been sent.
     Open(SendStream<Bytes>),
 }
 
@@ -116,7 +130,8 @@ impl Responder {
     /// holds at most one such buffer, which it usually shares with others.
     pub(crate) async fn send(&mut self, messages: Bytes) -> Result<(), Status> {
         if let Self::Idle(respond) = self {
-            *self = Self::Open(respond.send_response(response(HeaderMap::new()), false)?);
+            let stream = respond.send_response(response(HeaderMap::new()), false)?;
+            *self = Self::Open(stream);
         }
         self.ready().await?;
         if let Self::Open(stream) = self {
@@ -127,12 +142,16 @@ impl Responder {
 
     /// Waits until the peer has taken all messages, and can take more.
     pub(crate) async fn ready(&mut self) -> Result<(), Status> {
-        if let Self::Open(stream) = self {
-            stream.reserve_capacity(1);
-            while stream.capacity() == 0 {
-                let capacity = poll_fn(|context| stream.poll_capacity(context)).await;
-                capacity.ok_or_else(|| Status::new(Code::Cancelled, "the stream is closed"))??;
-            }
+        let Self::Open(stream) = self else {
+            return Ok(());
+        };
+        // The stream has spare capacity only once the data that it has buffered is sent.
+        stream.reserve_capacity(1);
+        while stream.capacity() == 0 {
+            let Some(result) = poll_fn(|context| stream.poll_capacity(context)).await else {
+                return Err(Status::new(Code::Cancelled, "the stream is closed"));
+            };
+            result?;
         }
         Ok(())
     }
@@ -154,11 +173,14 @@ impl Responder {
         if let Ok(message) = utf8_percent_encode(&status.message, ESCAPED).to_string().parse() {
             trailers.insert("grpc-message", message);
         }
-        // An error means that the peer has gone.
-        drop(match self {
+
+        let sent = match self {
+            // A response without messages has the status in its headers.
             Self::Idle(mut respond) => respond.send_response(response(trailers), true).map(drop),
             Self::Open(mut stream) => stream.send_trailers(trailers),
-        });
+        };
+        // An error means that the peer has gone.
+        drop(sent);
     }
 }
 
@@ -168,12 +190,6 @@ fn response(mut headers: HeaderMap) -> Response<()> {
     *response.headers_mut() = headers;
     response
 }
-
-/// How long a peer may take for the HTTP/2 preface, and for each request.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum size of a request's headers, and of its message.
-pub(crate) const MAX_REQUEST_BYTES: u16 = 8_192;
 
 #[cfg(test)]
 mod tests {
@@ -208,11 +224,10 @@ mod tests {
 
     #[test]
     fn frame_is_appended_with_no_compression_and_its_length() {
+        let request =
+            SubscribeRequest { topic: 1, key: "web".into(), ..SubscribeRequest::default() };
         let mut out = vec![9];
-        frame(
-            &SubscribeRequest { topic: 1, key: "web".into(), ..SubscribeRequest::default() },
-            &mut out,
-        );
+        frame(&request, &mut out);
         assert_eq!(out, [&[9][..], WEB].concat());
     }
 
@@ -278,6 +293,7 @@ mod tests {
     async fn status_before_any_message_is_in_the_headers_and_escaped() {
         let call = open_call().await;
         call.responder.finish(&Status::new(Code::Unimplemented, "100% ä\n"));
+
         let response = call.client_response.await.unwrap();
         assert_eq!(response.headers()["content-type"], "application/grpc");
         assert_eq!(response.headers()["grpc-status"], "12");
@@ -291,6 +307,7 @@ mod tests {
             call.responder.send(message.into()).await.unwrap();
         }
         call.responder.finish(&Status::new(Code::Aborted, "again"));
+
         let mut response = call.client_response.await.unwrap();
         assert!(!response.headers().contains_key("grpc-status"));
         assert_eq!(read_to_end(response.body_mut()).await, b"onetwo");

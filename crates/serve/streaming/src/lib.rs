@@ -64,7 +64,7 @@ pub fn handler(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Arc<dyn ConnectionHandler> {
-    Arc::new(Handler(Arc::new(Server {
+    let server = Server {
         topics: Topics::new(api.clone(), reader, tasks.clone()),
         api,
         raft,
@@ -73,7 +73,8 @@ pub fn handler(
         quota: QuotaPool::new(MAX_SUBSCRIPTIONS, MAX_SUBSCRIPTIONS_PER_PEER.into()),
         metrics: StreamingMetrics::new(metrics),
         tasks: tasks.clone(),
-    })))
+    };
+    Arc::new(Handler(Arc::new(server)))
 }
 
 impl ConnectionHandler for Handler {
@@ -87,33 +88,37 @@ impl ConnectionHandler for Handler {
             else {
                 return;
             };
-            let (server, quota) = (&self.0, self.0.quota.for_address(peer.ip()));
-            // Accepting also drives the connection. When it ends, so do its streams.
+
+            let server = &self.0;
+            let quota = server.quota.for_address(peer.ip());
             let mut cut_off = pin!(server.cut_off());
-            while let Some(Ok((request, respond))) = tokio::select! {
-                accepted = connection.accept() => accepted,
-                () = &mut cut_off => None,
-            } {
+            loop {
+                // Accepting also drives the connection. When it ends, so do its streams.
+                let accepted = tokio::select! {
+                    accepted = connection.accept() => accepted,
+                    () = &mut cut_off => return,
+                };
+                let Some(Ok((request, respond))) = accepted else {
+                    return;
+                };
+
                 let responder = Responder::new(respond);
                 if request.uri().path() != SUBSCRIBE_PATH {
-                    responder.finish(&Status::new(
-                        Code::Unimplemented,
-                        "herald serves no other gRPC method than subscriptions",
-                    ));
-                } else if let Some(permit) = quota.try_reserve(1) {
-                    let subscription = subscriber::serve(
-                        Arc::clone(server),
-                        request.into_body(),
-                        responder,
-                        peer.ip(),
-                        permit,
-                    );
-                    // Spawning stores the future twice, so it is boxed.
-                    server.tasks.spawn(Box::pin(subscription));
-                } else {
-                    responder
-                        .finish(&Status::new(Code::ResourceExhausted, "too many subscriptions"));
+                    let message = "herald serves no other gRPC method than subscriptions";
+                    responder.finish(&Status::new(Code::Unimplemented, message));
+                    continue;
                 }
+                let Some(permit) = quota.try_reserve(1) else {
+                    let message = "too many subscriptions";
+                    responder.finish(&Status::new(Code::ResourceExhausted, message));
+                    continue;
+                };
+
+                let body = request.into_body();
+                let subscription =
+                    subscriber::serve(Arc::clone(server), body, responder, peer.ip(), permit);
+                // Spawning stores the future twice, so it is boxed.
+                server.tasks.spawn(Box::pin(subscription));
             }
         })
     }

@@ -17,6 +17,8 @@ pub const TOPIC_HEALTH: u64 = 1;
 /// The topic of the proxies that speak for a service in the mesh.
 pub const TOPIC_MESH: u64 = 2;
 
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
+
 /// The request. `index` is the last one that the agent has seen, or 0.
 #[derive(Clone, PartialEq, Message)]
 pub struct SubscribeRequest {
@@ -297,9 +299,20 @@ pub struct Values {
 }
 
 impl SubscribeRequest {
-    /// Returns the name of the service, and that of the peered cluster, which is usually empty.
-    pub fn subject(&self) -> (&str, &str) {
-        self.subject.as_ref().map_or((&self.key, ""), |it| (&it.name, &it.peer))
+    /// Returns the name of the service.
+    pub fn service_name(&self) -> &str {
+        match &self.subject {
+            Some(subject) => &subject.name,
+            None => &self.key,
+        }
+    }
+
+    /// Returns the name of the peered cluster that has the service, which is usually empty.
+    pub fn peer_cluster(&self) -> &str {
+        match &self.subject {
+            Some(subject) => &subject.peer,
+            None => "",
+        }
     }
 }
 
@@ -315,7 +328,8 @@ impl InstanceUpdate {
 impl From<wire::CheckServiceNode<'_>> for InstanceUpdate {
     fn from(row: wire::CheckServiceNode<'_>) -> Self {
         let checks = row.checks.into_iter().flatten().map(Check::from).collect();
-        let (node, service) = (row.node.map(Node::from), row.service.map(Service::from));
+        let node = row.node.map(Node::from);
+        let service = row.service.map(Service::from);
         Self { is_removed: false, row: Some(Row { node, service, checks }) }
     }
 }
@@ -327,8 +341,8 @@ impl From<wire::Node<'_>> for Node {
             name: node.node.into(),
             address: node.address.into(),
             datacenter: node.datacenter.into(),
-            tagged_addresses: map(node.tagged_addresses, String::from),
-            meta: map(node.meta, String::from),
+            tagged_addresses: convert_map(node.tagged_addresses, String::from),
+            meta: convert_map(node.meta, String::from),
             indexes: Some(Indexes { create: node.create_index, modify: node.modify_index }),
             locality: node.locality.map(Locality::from),
         }
@@ -348,18 +362,20 @@ impl From<wire::NodeService<'_>> for Service {
             kind: service.kind.into(),
             id: service.id.into(),
             name: service.service.into(),
-            tags: list(service.tags),
+            tags: convert_list(service.tags),
             address: service.address.into(),
-            meta: map(service.meta, String::from),
+            meta: convert_map(service.meta, String::from),
             port: service.port,
             ports: service.ports.into_iter().map(ServicePort::from).collect(),
-            weights: service.weights.map(|it| Pair { first: it.passing, second: it.warning }),
+            weights: service
+                .weights
+                .map(|weights| Pair { first: weights.passing, second: weights.warning }),
             proxy: Some(Bytes::new()),
             connect: Some(Connect { native: service.connect.native }),
             indexes: Some(Indexes { create: service.create_index, modify: service.modify_index }),
-            tagged_addresses: map(service.tagged_addresses, |it| Address {
-                address: it.address.into(),
-                port: it.port,
+            tagged_addresses: convert_map(service.tagged_addresses, |tagged| Address {
+                address: tagged.address.into(),
+                port: tagged.port,
             }),
             socket_path: service.socket_path.into(),
             locality: service.locality.map(Locality::from),
@@ -384,7 +400,7 @@ impl From<wire::HealthCheck<'_>> for Check {
             output: check.output.into(),
             service_id: check.service_id.into(),
             service_name: check.service_name.into(),
-            service_tags: list(check.service_tags),
+            service_tags: convert_list(check.service_tags),
             definition: Some(check.definition.into()),
             indexes: Some(Indexes { create: check.create_index, modify: check.modify_index }),
             check_type: check.check_type.into(),
@@ -396,47 +412,57 @@ impl From<wire::HealthCheck<'_>> for Check {
 }
 
 impl From<wire::HealthCheckDefinition<'_>> for Definition {
-    fn from(it: wire::HealthCheckDefinition<'_>) -> Self {
-        let duration =
-            |nanos: i64| Some(Pair { first: nanos / 1_000_000_000, second: nanos % 1_000_000_000 });
+    fn from(definition: wire::HealthCheckDefinition<'_>) -> Self {
         Self {
-            header: map(it.header, |values| Values { values: list(Some(values)) }),
-            interval: duration(it.interval),
-            timeout: duration(it.timeout),
-            deregister_after: duration(it.deregister_critical_service_after),
-            ttl: duration(it.ttl),
-            script_args: list(it.script_args),
-            http: it.http.into(),
-            method: it.method.into(),
-            tcp: it.tcp.into(),
-            docker_container_id: it.docker_container_id.into(),
-            shell: it.shell.into(),
-            grpc: it.grpc.into(),
-            alias_node: it.alias_node.into(),
-            alias_service: it.alias_service.into(),
-            body: it.body.into(),
-            tls_server_name: it.tls_server_name.into(),
-            h2ping: it.h2ping.into(),
-            udp: it.udp.into(),
-            os_service: it.os_service.into(),
-            session_name: it.session_name.into(),
-            tls_skip_verify: it.tls_skip_verify,
-            output_max_size: it.output_max_size,
-            grpc_use_tls: it.grpc_use_tls,
-            h2ping_use_tls: it.h2ping_use_tls,
-            disable_redirects: it.disable_redirects,
-            tcp_use_tls: it.tcp_use_tls,
+            header: convert_map(definition.header, |values| Values {
+                values: convert_list(Some(values)),
+            }),
+            interval: Some(convert_duration(definition.interval)),
+            timeout: Some(convert_duration(definition.timeout)),
+            deregister_after: Some(convert_duration(definition.deregister_critical_service_after)),
+            ttl: Some(convert_duration(definition.ttl)),
+            script_args: convert_list(definition.script_args),
+            http: definition.http.into(),
+            method: definition.method.into(),
+            tcp: definition.tcp.into(),
+            docker_container_id: definition.docker_container_id.into(),
+            shell: definition.shell.into(),
+            grpc: definition.grpc.into(),
+            alias_node: definition.alias_node.into(),
+            alias_service: definition.alias_service.into(),
+            body: definition.body.into(),
+            tls_server_name: definition.tls_server_name.into(),
+            h2ping: definition.h2ping.into(),
+            udp: definition.udp.into(),
+            os_service: definition.os_service.into(),
+            session_name: definition.session_name.into(),
+            tls_skip_verify: definition.tls_skip_verify,
+            output_max_size: definition.output_max_size,
+            grpc_use_tls: definition.grpc_use_tls,
+            h2ping_use_tls: definition.h2ping_use_tls,
+            disable_redirects: definition.disable_redirects,
+            tcp_use_tls: definition.tcp_use_tls,
         }
     }
 }
 
-fn list(texts: Option<Vec<Text<'_>>>) -> Vec<String> {
-    texts.into_iter().flatten().map(String::from).collect()
+/// Splits a duration into seconds and nanoseconds.
+fn convert_duration(nanos: i64) -> Pair {
+    Pair { first: nanos / NANOS_PER_SECOND, second: nanos % NANOS_PER_SECOND }
 }
 
-fn map<T, U>(pairs: Option<Map<'_, T>>, convert: impl Fn(T) -> U) -> BTreeMap<String, U> {
-    let pairs = pairs.into_iter().flat_map(|it| it.0);
-    pairs.map(|(key, value)| (key.into(), convert(value))).collect()
+fn convert_list(texts: Option<Vec<Text<'_>>>) -> Vec<String> {
+    texts.unwrap_or_default().into_iter().map(String::from).collect()
+}
+
+fn convert_map<T, U>(
+    map: Option<Map<'_, T>>,
+    convert_value: impl Fn(T) -> U,
+) -> BTreeMap<String, U> {
+    let Some(Map(pairs)) = map else {
+        return BTreeMap::new();
+    };
+    pairs.into_iter().map(|(key, value)| (key.into(), convert_value(value))).collect()
 }
 
 #[cfg(test)]
@@ -450,14 +476,16 @@ mod tests {
     #[test]
     fn subject_is_the_key_of_consul_1_10() {
         let request = SubscribeRequest::decode(&b"\x08\x01\x12\x03web\x2a\x03dc1"[..]).unwrap();
-        assert_eq!(request.subject(), ("web", ""));
+        assert_eq!(request.service_name(), "web");
+        assert_eq!(request.peer_cluster(), "");
     }
 
     #[test]
     fn named_subject_takes_precedence_over_the_key() {
         let request =
             SubscribeRequest::decode(&b"\x12\x02db\x52\x0a\x0a\x03web\x22\x03far"[..]).unwrap();
-        assert_eq!(request.subject(), ("web", "far"));
+        assert_eq!(request.service_name(), "web");
+        assert_eq!(request.peer_cluster(), "far");
     }
 
     #[test]

@@ -34,7 +34,9 @@ pub(crate) struct Server {
     pub(crate) topics: Arc<Topics>,
     pub(crate) raft: Raft,
     pub(crate) limiter: Arc<RequestLimiter>,
+    /// Limits the number of subscriptions.
     pub(crate) quota: QuotaPool,
+    /// Limits the buffers of the snapshots that are being sent.
     pub(crate) snapshot_bytes: QuotaPool,
     pub(crate) metrics: StreamingMetrics,
     pub(crate) tasks: Tasks,
@@ -44,10 +46,12 @@ impl Server {
     /// Waits until this server has been without a leader for longer than an election takes. An agent
     /// tries another server only when its connection ends.
     pub(crate) async fn cut_off(&self) {
-        while {
+        loop {
             self.raft.leader_lost().await;
             tokio::time::sleep(LEADERLESS_TIMEOUT).await;
-            !self.raft.status().leader_lost
-        } {}
+            if self.raft.status().leader_lost {
+                return;
+            }
+        }
     }
 }

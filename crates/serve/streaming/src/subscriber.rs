@@ -1,13 +1,11 @@
 //! Serves one subscription.
 
-use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use h2::RecvStream;
-use tokio::sync::broadcast::error::RecvError;
 
 use herald_api::methods::health::ServiceNodes;
 use herald_api::{MethodError, Permissions, Resource};
@@ -21,24 +19,25 @@ use herald_wire::{ServiceRequest, parse_non_empty};
 use crate::grpc::{self, Code, Responder, Status};
 use crate::messages::{Event, SubscribeRequest, TOPIC_HEALTH, TOPIC_MESH};
 use crate::server::{Server, StreamingMetrics};
-use crate::topic::{Change, Key, Subscription, Update, Version, frame_change};
+use crate::topic::{Change, Key, Remote, Subscription, Update, Version, frame_change};
 
-/// The size from which the messages of a snapshot are sent, instead of collecting more.
+/// The messages of a snapshot are sent in chunks of about this size.
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// How long a subscriber may take to receive its snapshot.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A subscriber that has been sent its snapshot.
+/// The state of one subscription.
 struct Subscriber {
     /// `None` if there can never be an instance.
     topic: Option<Subscription>,
     /// The number of the last version that was sent.
     version: u64,
-    /// The index of the snapshot, if that of the topic would tell whether a hidden service exists.
+    /// The index to send with the snapshot, if the topic's own would reveal whether a service exists
+    /// that the token may not see.
     concealing_index: Option<Index>,
     permissions: Arc<Permissions>,
-    /// Completes when those may have changed.
+    /// Completes when `permissions` are no longer those of the token.
     permissions_changed: BoxFuture<'static, ()>,
 }
 
@@ -53,23 +52,26 @@ pub(crate) struct Target {
 impl Target {
     /// Validates the request of the agent at `peer`.
     pub(crate) fn new(request: &SubscribeRequest, peer: IpAddr) -> Result<Self, Status> {
-        let (name, peer_cluster) = request.subject();
+        let name = request.service_name();
         if !matches!(request.topic, TOPIC_HEALTH | TOPIC_MESH) || name.is_empty() {
-            return Err(Status::new(
-                Code::InvalidArgument,
-                "only the instances of a named service can be subscribed to",
-            ));
+            let message = "only the instances of a named service can be subscribed to";
+            return Err(Status::new(Code::InvalidArgument, message));
         }
+
+        let datacenter =
+            parse_non_empty(&request.datacenter).map_err(|_| MethodError::NoPathToDatacenter)?;
+        let token =
+            if request.token.is_empty() { None } else { Some(request.token.as_str().into()) };
         let context = RequestContext {
-            datacenter: parse_non_empty(&request.datacenter)
-                .map_err(|_| MethodError::NoPathToDatacenter)?,
-            token: (!request.token.is_empty()).then(|| request.token.as_str().into()),
+            datacenter,
+            token,
             consistency: Consistency::Stale,
             source: Some(peer),
             ..RequestContext::default()
         };
+
         // herald has neither proxies nor peered clusters, and no service has an invalid name.
-        let can_exist = request.topic == TOPIC_HEALTH && peer_cluster.is_empty();
+        let can_exist = request.topic == TOPIC_HEALTH && request.peer_cluster().is_empty();
         let service = if can_exist { name.parse().ok() } else { None };
         Ok(Self { context, service })
     }
@@ -84,7 +86,9 @@ pub(crate) async fn serve(
     _permit: Reservation,
 ) {
     let _open = GaugeGuard::new(&server.metrics.open);
-    // The start needs far more memory than the long wait for changes, so it is freed separately.
+
+    // The start needs far more memory than the long wait for changes, so it is boxed and freed
+    // separately.
     let started =
         Box::pin(tokio::time::timeout(START_TIMEOUT, start(&server, body, &mut responder, peer)))
             .await;
@@ -94,6 +98,7 @@ pub(crate) async fn serve(
         // A status would wait behind the data that the peer does not take. This resets the stream.
         Err(_) => return,
     };
+
     if status.code == Code::Aborted {
         server.metrics.resets.inc();
     }
@@ -107,24 +112,28 @@ async fn start(
     responder: &mut Responder,
     peer: IpAddr,
 ) -> Result<Subscriber, Status> {
-    let busy = |reason: &dyn Display| Status::new(Code::ResourceExhausted, reason);
-    let rate = server.limiter.check(peer, RequestPort::Rpc, RequestKind::Read, || false);
-    rate.map_err(|it| busy(&it))?;
+    let is_exempt = || false;
+    if let Err(error) = server.limiter.check(peer, RequestPort::Rpc, RequestKind::Read, is_exempt) {
+        return Err(Status::new(Code::ResourceExhausted, error));
+    }
     // One chunk is being sent while the next is collected.
-    let buffers = server.snapshot_bytes.for_address(peer).try_reserve(2 * CHUNK_BYTES);
-    let _buffers = buffers.ok_or_else(|| busy(&"too many snapshots are being sent"))?;
+    let Some(_buffers) = server.snapshot_bytes.for_address(peer).try_reserve(2 * CHUNK_BYTES)
+    else {
+        return Err(Status::new(Code::ResourceExhausted, "too many snapshots are being sent"));
+    };
+
     let request: SubscribeRequest = grpc::read_request(body).await?;
-    let Target { context, service } = Target::new(&request, peer)?;
-    let (mut subscriber, service) = admit(server, context, service).await?;
+    let target = Target::new(&request, peer)?;
+    let mut subscriber = admit(server, target).await?;
 
     let mut messages = Vec::new();
-    // An agent that resumes would take the instances for changes to those that it has.
+    // An agent that resumes must discard its instances, or it would take the snapshot for changes.
     if request.index > 0 {
         grpc::frame(&Event { new_snapshot_to_follow: true, ..Event::default() }, &mut messages);
     }
+
     let mut index = Index(1);
-    if let Some(key) = service {
-        let topic = subscriber.topic.insert(server.topics.subscribe(key));
+    if let Some(topic) = &mut subscriber.topic {
         let version = topic.current().await?;
         index = subscriber.start_at(&version);
         for row in &version.rows {
@@ -136,67 +145,82 @@ async fn start(
             }
         }
     }
+
     grpc::frame(
         &Event { index: index.0, end_of_snapshot: true, ..Event::default() },
         &mut messages,
     );
     responder.send(messages.into()).await?;
+    // The buffers stay reserved until the peer has taken the last chunk.
     responder.ready().await?;
     Ok(subscriber)
 }
 
-/// Resolves the caller's token. Returns the topic to follow, if there is a service.
-async fn admit(
-    server: &Server,
-    context: RequestContext,
-    service: Option<ServiceName>,
-) -> Result<(Subscriber, Option<Key>), Status> {
-    let api = server.api.clone();
-    let subscriber = |permissions, permissions_changed| Subscriber {
-        topic: None,
-        version: 0,
-        concealing_index: None,
-        permissions,
-        permissions_changed,
-    };
-    if let Some(datacenter) = context.datacenter.clone().filter(|_| api.is_remote(&context)) {
+/// Resolves the caller's token, and joins the topic of the service if there can be one.
+async fn admit(server: &Server, target: Target) -> Result<Subscriber, Status> {
+    let Target { context, service } = target;
+    let api = &server.api;
+
+    if let Some(datacenter) = &context.datacenter
+        && api.is_remote(&context)
+    {
         // The other datacenter's servers check the token.
-        let key = service.map(|service| Key { service, remote: Some((datacenter, context.token)) });
-        return Ok((
-            subscriber(Arc::clone(&api.access().unrestricted), Box::pin(std::future::pending())),
-            key,
-        ));
+        let remote = Some(Remote { datacenter: datacenter.clone(), token: context.token.clone() });
+        return Ok(Subscriber {
+            topic: service.map(|service| server.topics.subscribe(Key { service, remote })),
+            version: 0,
+            concealing_index: None,
+            permissions: Arc::clone(&api.access().unrestricted),
+            permissions_changed: Box::pin(std::future::pending()),
+        });
     }
+
     let mut read_index = None;
     if let Some(service) = &service {
-        // This read encodes nothing. It waits as every other does while the server's state is not complete.
+        // This read encodes nothing. Like any other, it waits while the server's state is not
+        // complete.
         let request =
             ServiceRequest { service_name: service.as_str().into(), ..ServiceRequest::default() };
         let response = api.read::<ServiceNodes>(&context, &request).await?;
         read_index = Some(response.meta.index);
     }
+
     let permissions = api.authorize(&context, &[]).await?;
-    let concealing_index = match &service {
-        Some(name) if !permissions.may_observe(Resource::Service, name.as_str()) => read_index,
-        _ => None,
-    };
-    let watched = Arc::clone(&permissions);
-    let changed: BoxFuture<'static, ()> = if api.access().config.enabled {
-        Box::pin(async move {
-            // For some tokens the wait ends at intervals, without a change.
-            let is_unchanged = |it: Arc<Permissions>| it.fingerprint == watched.fingerprint;
-            api.permissions_changed(&context, &watched).await;
-            while Box::pin(api.authorize(&context, &[])).await.is_ok_and(is_unchanged) {
-                api.permissions_changed(&context, &watched).await;
+    let is_hidden = service
+        .as_ref()
+        .is_some_and(|name| !permissions.may_observe(Resource::Service, name.as_str()));
+    let permissions_changed = watch_permissions(server, context, Arc::clone(&permissions));
+    Ok(Subscriber {
+        topic: service.map(|service| server.topics.subscribe(Key { service, remote: None })),
+        version: 0,
+        concealing_index: if is_hidden { read_index } else { None },
+        permissions,
+        permissions_changed,
+    })
+}
+
+/// Returns a future that completes once the token of `context` no longer resolves to `permissions`.
+fn watch_permissions(
+    server: &Server,
+    context: RequestContext,
+    permissions: Arc<Permissions>,
+) -> BoxFuture<'static, ()> {
+    if !server.api.access().config.enabled {
+        return Box::pin(std::future::pending());
+    }
+    let api = server.api.clone();
+    Box::pin(async move {
+        loop {
+            // For some tokens this wait ends at intervals, without a change.
+            api.permissions_changed(&context, &permissions).await;
+            let resolved = Box::pin(api.authorize(&context, &[])).await;
+            let is_unchanged =
+                resolved.is_ok_and(|current| current.fingerprint == permissions.fingerprint);
+            if !is_unchanged {
+                return;
             }
-        })
-    } else {
-        Box::pin(std::future::pending())
-    };
-    Ok((
-        Subscriber { concealing_index, ..subscriber(permissions, changed) },
-        service.map(|service| Key { service, remote: None }),
-    ))
+        }
+    })
 }
 
 impl Subscriber {
@@ -219,32 +243,33 @@ impl Subscriber {
         frame_change(change.index, change.updates.iter().filter(|update| self.may_see(update)))
     }
 
-    /// Sends each change, and returns why that has ended.
+    /// Sends each change until the subscription ends, and returns its final status.
     async fn follow(&mut self, metrics: &StreamingMetrics, responder: &mut Responder) -> Status {
         loop {
             let next = async {
                 match &mut self.topic {
-                    Some(topic) => topic.changes.recv().await,
+                    Some(topic) => topic.next_change().await,
                     None => std::future::pending().await,
                 }
             };
-            let change = tokio::select! {
+            let received = tokio::select! {
                 // A revoked token must not get another change.
                 biased;
-                () = &mut self.permissions_changed => return Status::new(Code::Aborted, "the token's permissions have changed"),
+                () = &mut self.permissions_changed => {
+                    return Status::new(Code::Aborted, "the token's permissions have changed");
+                }
                 status = responder.closed() => return status,
-                change = next => change,
+                received = next => received,
             };
-            let change = match change {
+            let change = match received {
                 // The snapshot already had this one.
                 Ok(change) if change.version <= self.version => continue,
                 Ok(change) => change,
-                Err(RecvError::Lagged(_)) => {
-                    return Status::new(Code::Aborted, "the subscriber is too slow");
-                }
-                Err(RecvError::Closed) => return Subscription::end(self.topic.as_ref()),
+                Err(status) => return status,
             };
+
             let messages = self.visible_messages(&change);
+            // A slow peer must not keep the whole change in memory while it is sent.
             drop(change);
             if !messages.is_empty() {
                 metrics.events.inc();
@@ -319,6 +344,7 @@ mod tests {
         let mut call = open_call().await;
         let status = subscriber.follow(&metrics, &mut call.responder).await;
         call.responder.finish(&status);
+
         let mut response = call.client_response.await.unwrap();
         let messages = describe(&read_to_end(response.body_mut()).await);
         assert_eq!(metrics.events.get(), messages.len() as u64);
@@ -376,6 +402,7 @@ mod tests {
         let mut subscriber = subscriber_of(&Topic::new(), 0);
         assert_eq!(subscriber.start_at(&version), Index(9));
         assert_eq!(subscriber.version, 3);
+
         subscriber.concealing_index = Some(Index(4));
         assert_eq!(subscriber.start_at(&version), Index(4));
     }
@@ -388,7 +415,9 @@ mod tests {
         let rows = vec![row("secret", "web", 80), row("n1", "web", 80), row("n1", "Web", 80)];
         let full = topic.publish(&empty, Index(2), rows);
         topic.publish(&full, Index(3), Vec::new());
+
         let followed = follow_to_end(topic, subscriber).await;
+
         assert_eq!(followed.messages, ["2: n1/web-1:80", "3: n1/web-1 removed"]);
     }
 
@@ -413,8 +442,11 @@ mod tests {
         for (changes, sent, code) in [(32, 32, Code::Unavailable), (33, 0, Code::Aborted)] {
             let topic = Topic::new();
             let subscriber = subscriber_of(&topic, 1);
+            // The first version is the snapshot, and no change.
             publish_versions(&topic, "n1", 1 + changes);
+
             let followed = follow_to_end(topic, subscriber).await;
+
             assert_eq!(followed.messages.len(), sent);
             assert_eq!(followed.code, code);
         }
@@ -426,7 +458,9 @@ mod tests {
         let subscriber =
             Subscriber { permissions_changed: Box::pin(ready(())), ..subscriber_of(&topic, 1) };
         publish_versions(&topic, "n1", 2);
+
         let followed = follow_to_end(topic, subscriber).await;
+
         assert!(followed.messages.is_empty());
         assert_eq!(followed.code, Code::Aborted);
     }

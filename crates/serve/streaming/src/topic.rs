@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 
 use herald_api::Api;
@@ -33,8 +34,15 @@ const MAX_LAG: usize = 32;
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
     pub(crate) service: ServiceName,
-    /// The datacenter, if it is another one, and the token with which it is read.
-    pub(crate) remote: Option<(Datacenter, Option<TokenSecret>)>,
+    /// `None` for a service of this datacenter.
+    pub(crate) remote: Option<Remote>,
+}
+
+/// Another datacenter, and the token with which it is read.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Remote {
+    pub(crate) datacenter: Datacenter,
+    pub(crate) token: Option<TokenSecret>,
 }
 
 /// An encoded [`InstanceUpdate`].
@@ -50,17 +58,21 @@ pub(crate) struct Update {
 pub(crate) struct Row {
     pub(crate) update: Update,
     id: Box<str>,
-    /// What it was encoded from, if that is this server's state.
+    /// `None` if the instance is in another datacenter.
     source: Option<Source>,
 }
 
-/// An instance, its node, and the node's own checks.
-type Source = (Arc<Instance>, Arc<Node>, Vec<Arc<CheckEntry>>);
+/// The parts of the catalog from which a row was encoded.
+struct Source {
+    instance: Arc<Instance>,
+    node: Arc<Node>,
+    node_checks: Vec<Arc<CheckEntry>>,
+}
 
 /// All instances of a service at one index.
 #[derive(Default)]
 pub(crate) struct Version {
-    /// Counts the topic's versions from 1.
+    /// Counts the topic's versions from 1. It is 0 for the placeholder before the first.
     pub(crate) number: u64,
     pub(crate) index: Index,
     pub(crate) rows: Vec<Arc<Row>>,
@@ -68,7 +80,7 @@ pub(crate) struct Version {
 
 /// The difference between two versions.
 pub(crate) struct Change {
-    /// The number of the later one.
+    /// The number of the later version.
     pub(crate) version: u64,
     pub(crate) index: Index,
     pub(crate) updates: Vec<Update>,
@@ -76,18 +88,21 @@ pub(crate) struct Change {
     pub(crate) frame: Bytes,
 }
 
-/// The sending side of a topic. It has an error once it has ended.
+/// The latest version of a topic, or the status with which it has ended.
+type Current = Result<Arc<Version>, Status>;
+
+/// The sending side of a topic.
 #[derive(Clone)]
 pub(crate) struct Topic {
-    current: watch::Sender<Result<Arc<Version>, Status>>,
+    current: watch::Sender<Current>,
     changes: broadcast::Sender<Arc<Change>>,
 }
 
-/// The receiving side of a topic, which runs for as long as it has one.
+/// The receiving side of a topic. A topic runs for as long as it has a subscription.
 pub(crate) struct Subscription {
-    current: watch::Receiver<Result<Arc<Version>, Status>>,
+    current: watch::Receiver<Current>,
     /// Has every change after any version that [`Subscription::current`] returns.
-    pub(crate) changes: broadcast::Receiver<Arc<Change>>,
+    changes: broadcast::Receiver<Arc<Change>>,
 }
 
 /// The running topics.
@@ -107,13 +122,13 @@ impl Update {
 
 /// Returns one message with all `updates`, or no bytes if there are none.
 pub(crate) fn frame_change<'a>(index: Index, updates: impl Iterator<Item = &'a Update>) -> Bytes {
-    let (mut events, mut out) =
-        (updates.map(|it| it.to_event(index)).collect::<Vec<_>>(), Vec::new());
-    // An agent's readers wake after each message, so what changed together must arrive together.
+    let events: Vec<_> = updates.map(|update| update.to_event(index)).collect();
+    let mut out = Vec::new();
     if events.len() > 1 {
-        events = vec![Event { index: index.0, batch: Some(Batch { events }), ..Event::default() }];
-    }
-    if let Some(event) = events.first() {
+        // An agent's readers wake after each message, so what changed together must arrive together.
+        let batch = Event { index: index.0, batch: Some(Batch { events }), ..Event::default() };
+        grpc::frame(&batch, &mut out);
+    } else if let Some(event) = events.first() {
         grpc::frame(event, &mut out);
     }
     out.into()
@@ -122,15 +137,38 @@ pub(crate) fn frame_change<'a>(index: Index, updates: impl Iterator<Item = &'a U
 impl Subscription {
     /// Returns the current instances, once the topic has them.
     pub(crate) async fn current(&mut self) -> Result<Arc<Version>, Status> {
-        let current = self.current.wait_for(|it| !it.as_ref().is_ok_and(|it| it.number == 0)).await;
-        current.map_or_else(|_| Err(Self::end(None)), |it| it.clone())
+        let is_placeholder =
+            |current: &Current| matches!(current, Ok(version) if version.number == 0);
+        match self.current.wait_for(|current| !is_placeholder(current)).await {
+            Ok(current) => current.clone(),
+            Err(_) => Err(server_stopping()),
+        }
     }
 
-    /// Returns why a topic has ended.
-    pub(crate) fn end(subscription: Option<&Self>) -> Status {
-        let status = subscription.and_then(|it| it.current.borrow().clone().err());
-        status.unwrap_or_else(|| Status::new(Code::Unavailable, "the server is stopping"))
+    /// Waits for the next change. Fails if the topic has ended, or has had more than [`MAX_LAG`]
+    /// changes since the last one that was received.
+    pub(crate) async fn next_change(&mut self) -> Result<Arc<Change>, Status> {
+        match self.changes.recv().await {
+            Ok(change) => Ok(change),
+            Err(RecvError::Lagged(_)) => {
+                Err(Status::new(Code::Aborted, "the subscriber is too slow"))
+            }
+            Err(RecvError::Closed) => Err(self.end_status()),
+        }
     }
+
+    /// Returns why the topic has ended.
+    fn end_status(&self) -> Status {
+        match &*self.current.borrow() {
+            Err(status) => status.clone(),
+            Ok(_) => server_stopping(),
+        }
+    }
+}
+
+/// Returns the status of a topic whose task was stopped.
+fn server_stopping() -> Status {
+    Status::new(Code::Unavailable, "the server is stopping")
 }
 
 impl Topics {
@@ -144,16 +182,19 @@ impl Topics {
         })
     }
 
+    /// Joins the topic `key`, and starts it if it is not running.
     pub(crate) fn subscribe(self: &Arc<Self>, key: Key) -> Subscription {
         let mut running = self.running.lock();
         let topic = running.entry(key).or_insert_with_key(|key| {
             let topic = Topic::new();
-            self.tasks.spawn(Box::pin(Arc::clone(self).run(key.clone(), topic.clone())));
+            let task = Arc::clone(self).run(key.clone(), topic.clone());
+            self.tasks.spawn(Box::pin(task));
             topic
         });
         topic.subscribe()
     }
 
+    /// Publishes the versions of a topic, until that fails or the last subscriber has left.
     async fn run(self: Arc<Self>, key: Key, topic: Topic) {
         let follow = async {
             match &key.remote {
@@ -161,20 +202,25 @@ impl Topics {
                 Some(remote) => Box::pin(self.follow_remote(&key.service, remote, &topic)).await,
             }
         };
-        let unused = async {
-            // Subscribers are added under the lock, so look again while holding it.
-            while {
-                topic.current.closed().await;
-                let mut running = self.running.lock();
-                !(topic.current.is_closed() && running.remove(&key).is_some())
-            } {}
-        };
         tokio::select! {
             Err(status) = follow => {
                 self.running.lock().remove(&key);
-                topic.current.send_modify(|it| *it = Err(status));
+                topic.current.send_modify(|current| *current = Err(status));
             }
-            () = unused => {}
+            () = self.remove_when_unused(&key, &topic) => {}
+        }
+    }
+
+    /// Waits until a topic has no subscriber, and removes it from the running ones.
+    async fn remove_when_unused(&self, key: &Key, topic: &Topic) {
+        loop {
+            topic.current.closed().await;
+            // Subscribers are added under the lock, so look again while holding it.
+            let mut running = self.running.lock();
+            if topic.current.is_closed() {
+                running.remove(key);
+                return;
+            }
         }
     }
 
@@ -195,6 +241,7 @@ impl Topics {
             }
             let rows = local_rows(&state, service, self.api.datacenter(), &version);
             version = topic.publish(&version, state.index_of(&scope), rows);
+            // The wait may be long, and must not keep an old state in memory.
             drop(state);
             watcher.changed().await;
         }
@@ -203,7 +250,7 @@ impl Topics {
     async fn follow_remote(
         &self,
         service: &ServiceName,
-        (datacenter, token): &(Datacenter, Option<TokenSecret>),
+        remote: &Remote,
         topic: &Topic,
     ) -> Result<Infallible, Status> {
         let request =
@@ -211,22 +258,24 @@ impl Topics {
         let mut version = Arc::<Version>::default();
         loop {
             let context = RequestContext {
-                datacenter: Some(datacenter.clone()),
+                datacenter: Some(remote.datacenter.clone()),
                 consistency: Consistency::Stale,
                 index: Some(version.index),
-                ..RequestContext::with_token(token.clone())
+                ..RequestContext::with_token(remote.token.clone())
             };
             let response = self.api.read::<ServiceNodes>(&context, &request).await?;
+
+            // A query with index 0 would not block.
             let index = response.meta.index.max(Index(1));
             if index < version.index {
-                return Err(Status::new(
-                    Code::Aborted,
-                    "the other datacenter has gone back to an earlier state",
-                ));
+                let message = "the other datacenter has gone back to an earlier state";
+                return Err(Status::new(Code::Aborted, message));
             }
+
             let rows = response
-                .encode(&self.limiter, |rows| rows.map(|it| Arc::new(Row::new(it))).collect());
-            version = topic.publish(&version, index, rows.await?);
+                .encode(&self.limiter, |rows| rows.map(|row| Arc::new(Row::new(row))).collect())
+                .await?;
+            version = topic.publish(&version, index, rows);
         }
     }
 }
@@ -248,92 +297,119 @@ impl Topic {
     pub(crate) fn publish(&self, old: &Version, index: Index, rows: Vec<Arc<Row>>) -> Arc<Version> {
         let new = Arc::new(Version { number: old.number + 1, index, rows });
         // This comes first, so that a subscriber that has missed the broadcast finds the new version.
-        self.current.send_modify(|it| *it = Ok(Arc::clone(&new)));
+        self.current.send_modify(|current| *current = Ok(Arc::clone(&new)));
+        // Every subscriber gets the first version as its snapshot.
         if old.number == 0 {
             return new;
         }
-        // Agents identify an instance by the exact spelling of its node and its ID.
-        let mut missing: HashMap<_, _> =
-            old.rows.iter().map(|it| ((&*it.update.node, &*it.id), it)).collect();
-        let changed = new.rows.iter().filter(|row| {
-            let before = missing.remove(&(&*row.update.node, &*row.id));
-            before.is_none_or(|it| !Arc::ptr_eq(it, row) && it.update.encoded != row.update.encoded)
-        });
-        let mut updates: Vec<_> = changed.map(|it| it.update.clone()).collect();
-        updates.extend(missing.into_values().map(|row| {
-            Update {
-                encoded: InstanceUpdate::removal(&row.update.node, &row.id, &row.update.service)
-                    .encode_to_vec()
-                    .into(),
-                ..row.update.clone()
-            }
-        }));
+
+        let updates = difference(old, &new);
         if !updates.is_empty() {
             let frame = frame_change(index, updates.iter());
-            // The last subscriber may just have left.
-            drop(self.changes.send(Arc::new(Change {
-                version: new.number,
-                index,
-                updates,
-                frame,
-            })));
+            let change = Change { version: new.number, index, updates, frame };
+            // This fails if the last subscriber has just left.
+            drop(self.changes.send(Arc::new(change)));
         }
         new
     }
 }
 
+/// Returns the updates that turn `old` into `new`, with the removals last.
+fn difference(old: &Version, new: &Version) -> Vec<Update> {
+    let mut unmatched: HashMap<_, _> = old.rows.iter().map(|row| (row.identity(), row)).collect();
+    let mut updates = Vec::new();
+    for row in &new.rows {
+        let before = unmatched.remove(&row.identity());
+        let is_unchanged = before.is_some_and(|before| {
+            Arc::ptr_eq(before, row) || before.update.encoded == row.update.encoded
+        });
+        if !is_unchanged {
+            updates.push(row.update.clone());
+        }
+    }
+    updates.extend(unmatched.into_values().map(|row| row.removal()));
+    updates
+}
+
 impl Row {
+    /// Encodes a row of a response.
     pub(crate) fn new(row: CheckServiceNode<'_>) -> Self {
-        let node = row.node.as_ref().map_or("", |it| &it.node).into();
-        let id = row.service.as_ref().map_or("", |it| &it.id).into();
-        let service = row.service.as_ref().map_or("", |it| &it.service).into();
+        let node = row.node.as_ref().map_or("", |node| &node.node).into();
+        let id = row.service.as_ref().map_or("", |instance| &instance.id).into();
+        let service = row.service.as_ref().map_or("", |instance| &instance.service).into();
+        let encoded = InstanceUpdate::from(row).encode_to_vec().into();
+        Self { update: Update { node, service, encoded }, id, source: None }
+    }
+
+    /// Encodes an instance of this server's catalog.
+    fn from_catalog(entry: &NodeEntry, instance: &Arc<Instance>, datacenter: &Datacenter) -> Self {
+        let source = Source {
+            instance: Arc::clone(instance),
+            node: Arc::clone(&entry.node),
+            node_checks: entry.node_checks().cloned().collect(),
+        };
         Self {
-            update: Update {
-                node,
-                service,
-                encoded: InstanceUpdate::from(row).encode_to_vec().into(),
-            },
-            id,
-            source: None,
+            source: Some(source),
+            ..Self::new(CheckServiceNode::new(entry, instance, datacenter))
         }
     }
 
-    /// Returns whether the row's node is still as it was encoded. The catalog shares what has not changed.
-    fn has_node(&self, entry: &NodeEntry) -> bool {
-        self.source.as_ref().is_some_and(|(_, node, checks)| {
-            Arc::ptr_eq(node, &entry.node)
-                && checks.iter().map(Arc::as_ptr).eq(entry.node_checks().map(Arc::as_ptr))
-        })
+    /// Returns the node and the ID, by whose exact spelling agents identify an instance.
+    fn identity(&self) -> (&str, &str) {
+        (&*self.update.node, &*self.id)
+    }
+
+    /// Returns the update that removes this instance.
+    fn removal(&self) -> Update {
+        let removal = InstanceUpdate::removal(&self.update.node, &self.id, &self.update.service);
+        Update { encoded: removal.encode_to_vec().into(), ..self.update.clone() }
+    }
+
+    /// Returns whether the row's node and its checks are still as they were encoded. The catalog
+    /// shares what has not changed, so comparing pointers is enough.
+    fn is_node_unchanged(&self, entry: &NodeEntry) -> bool {
+        let Some(source) = &self.source else {
+            return false;
+        };
+        let encoded_checks = source.node_checks.iter().map(Arc::as_ptr);
+        let current_checks = entry.node_checks().map(Arc::as_ptr);
+        Arc::ptr_eq(&source.node, &entry.node) && encoded_checks.eq(current_checks)
     }
 }
 
-/// Returns the service's instances. Only those that are not in `old` as they are now are encoded.
+/// Returns the service's instances. Rows of `old` are reused where nothing has changed.
 ///
-/// Those on unreachable nodes are included: agents filter the rows themselves, so it is unknown whether
-/// a reader would be left with another one.
+/// Instances on unreachable nodes are included: agents filter the rows themselves, so it is unknown
+/// whether a reader would be left with another one.
 fn local_rows(
     state: &State,
     service: &ServiceName,
     datacenter: &Datacenter,
     old: &Version,
 ) -> Vec<Arc<Row>> {
-    let known = old.rows.iter().filter_map(|row| Some((Arc::as_ptr(&row.source.as_ref()?.0), row)));
-    let known: HashMap<_, _> = known.collect();
-    let instances = state.catalog.service(service).into_iter().flat_map(|it| it.instances());
-    let instances = instances.filter_map(|it| Some((&**state.catalog.node(&it.node)?, it)));
-    let to_row =
-        |(node, instance): (&NodeEntry, &Arc<Instance>)| match known.get(&Arc::as_ptr(instance)) {
-            Some(row) if row.has_node(node) => Arc::clone(row),
-            _ => Arc::new(Row {
-                source: Some((
-                    Arc::clone(instance),
-                    Arc::clone(&node.node),
-                    node.node_checks().cloned().collect(),
-                )),
-                ..Row::new(CheckServiceNode::new(node, instance, datacenter))
-            }),
+    let Some(entry) = state.catalog.service(service) else {
+        return Vec::new();
+    };
+
+    let mut old_rows = HashMap::new();
+    for row in &old.rows {
+        if let Some(source) = &row.source {
+            old_rows.insert(Arc::as_ptr(&source.instance), row);
+        }
+    }
+
+    let mut rows = Vec::new();
+    for instance in entry.instances() {
+        let Some(node) = state.catalog.node(&instance.node) else {
+            continue;
         };
-    instances.map(to_row).collect()
+        let row = match old_rows.get(&Arc::as_ptr(instance)) {
+            Some(&row) if row.is_node_unchanged(node) => Arc::clone(row),
+            _ => Arc::new(Row::from_catalog(node, instance, datacenter)),
+        };
+        rows.push(row);
+    }
+    rows
 }
 
 #[cfg(test)]
@@ -355,7 +431,9 @@ mod tests {
         let mut subscription = topic.subscribe();
         let first = topic.publish(&Version::default(), Index(5), old);
         assert!(subscription.changes.is_empty());
+
         topic.publish(&first, Index(6), new);
+
         let Ok(change) = subscription.changes.try_recv() else {
             return Vec::new();
         };
@@ -454,7 +532,7 @@ mod tests {
         let mut subscription = topic.subscribe();
         topic.current.send_modify(|current| *current = Err(Status::new(Code::Aborted, "restored")));
         assert_eq!(subscription.current().await.err().unwrap().code, Code::Aborted);
-        assert_eq!(Subscription::end(Some(&subscription)).code, Code::Aborted);
+        assert_eq!(subscription.end_status().code, Code::Aborted);
     }
 
     #[tokio::test]
