@@ -312,7 +312,7 @@ impl Local {
     ///
     /// # Errors
     /// [`SyncRefused`].
-    pub async fn ensure_check_not_refused(&self, id: &CheckId) -> Result<(), SyncRefused> {
+    pub async fn resend_check_if_refused(&self, id: &CheckId) -> Result<(), SyncRefused> {
         let id = catalog_id(id);
         if !self.is_check_refused(&id) {
             return Ok(());

@@ -47,7 +47,7 @@ async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
         Err(ChangeError::Persist(error)) => return Err(error.into()),
     }
     let check = NODE_MAINTENANCE.parse().expect("it is a valid check ID");
-    Ok(local.ensure_check_not_refused(&check).await?)
+    Ok(local.resend_check_if_refused(&check).await?)
 }
 
 /// `PUT /v1/agent/service/maintenance/:id`: Enables or disables maintenance mode for a service.
@@ -135,7 +135,7 @@ async fn set_maintenance(
 
     let check =
         ServiceMaintenance::Manual.check_id(&service).expect("the check ID was just validated");
-    local.ensure_check_not_refused(&check).await?;
+    local.resend_check_if_refused(&check).await?;
     Ok(check)
 }
 

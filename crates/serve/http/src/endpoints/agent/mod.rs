@@ -396,7 +396,7 @@ async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
 
     let local = call.local_as_caller();
     local.deregister_check(&check_id).await?;
-    Ok(local.ensure_check_not_refused(&check_id).await?)
+    Ok(local.resend_check_if_refused(&check_id).await?)
 }
 
 impl From<SyncRefused> for ApiError {
