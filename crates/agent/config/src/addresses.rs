@@ -45,9 +45,10 @@ fn ip_of_family(
 
 /// Declares a port setting, where -1 means disabled.
 pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
-    key_with(name, |it| {
+    key_with(name, |field| {
+        let number = field.integer::<i32>(-1..=65_535)?;
         // -1 does not fit a `u16`, which turns it into `None`.
-        Some(it.integer::<i32>(-1..=65_535)?.try_into().ok())
+        Some(u16::try_from(number).ok())
     })
 }
 
@@ -69,27 +70,40 @@ fn bindable(mut ips: Vec<IpAddr>) -> Vec<IpAddr> {
     ips.into_iter().unique().collect()
 }
 
+/// The IP addresses and Unix sockets on which HTTP listens.
+#[derive(Clone, Debug)]
+pub(super) struct HttpAddresses {
+    pub(super) ips: Vec<IpAddr>,
+    pub(super) sockets: Vec<PathBuf>,
+}
+
 /// Reads space-separated IP addresses and `unix://` paths. An empty list counts as unset.
-pub(super) fn ips_and_sockets(field: &mut Field<'_>) -> Option<(Vec<IpAddr>, Vec<PathBuf>)> {
-    let lists =
-        field.parse("IP addresses or Unix sockets as a string, separated by spaces", |text| {
-            let (mut ips, mut sockets) = (Vec::new(), Vec::new());
-            for word in expand(text)?.split_whitespace() {
-                match word.strip_prefix("unix://") {
-                    Some("") => return Err("unix:// needs a path".to_owned()),
-                    Some(path) => sockets.push(path.into()),
-                    None => ips.push(read_ip(word)?),
-                }
-            }
-            Ok((bindable(ips), sockets))
-        });
-    lists.filter(|(ips, sockets)| ips.len() + sockets.len() > 0)
+pub(super) fn ips_and_sockets(field: &mut Field<'_>) -> Option<HttpAddresses> {
+    let expected = "IP addresses or Unix sockets as a string, separated by spaces";
+    let addresses = field.parse(expected, read_ips_and_sockets)?;
+    if addresses.ips.is_empty() && addresses.sockets.is_empty() {
+        return None;
+    }
+    Some(addresses)
+}
+
+fn read_ips_and_sockets(text: &str) -> Result<HttpAddresses, String> {
+    let mut ips = Vec::new();
+    let mut sockets = Vec::new();
+    for word in expand(text)?.split_whitespace() {
+        match word.strip_prefix("unix://") {
+            Some("") => return Err("unix:// needs a path".to_owned()),
+            Some(path) => sockets.push(path.into()),
+            None => ips.push(read_ip(word)?),
+        }
+    }
+    Ok(HttpAddresses { ips: bindable(ips), sockets })
 }
 
 /// Reads a list of join targets.
 pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
     let expected = "a name or address with an optional port as a string";
-    let lists = field.list(|it| it.parse(expected, read_targets))?;
+    let lists = field.list(|entry| entry.parse(expected, read_targets))?;
     // An individual template may match no address, as long as another entry yields a target.
     if !lists.is_empty() && lists.iter().all(Vec::is_empty) {
         return field.reject(format!("address template: {NO_ADDRESS}"));
@@ -111,11 +125,17 @@ fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
 }
 
 fn read_ip(text: &str) -> Result<IpAddr, String> {
-    let text = &expand(text)?;
-    let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
-    let address = bare.unwrap_or(text).parse::<IpAddr>();
+    let expanded = expand(text)?;
+    let Ok(address) = without_brackets(&expanded).parse::<IpAddr>() else {
+        return Err(format!("{expanded:?} is not an IP address"));
+    };
     // As in Go, `::ffff:10.0.0.1` is an IPv4 address.
-    address.map(|ip| ip.to_canonical()).map_err(|_| format!("{text:?} is not an IP address"))
+    Ok(address.to_canonical())
+}
+
+/// Removes the brackets that may surround an IPv6 address.
+pub(super) fn without_brackets(host: &str) -> &str {
+    host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host)
 }
 
 const NO_ADDRESS: &str = "no address of this machine matches";
@@ -162,10 +182,13 @@ fn validate_target(target: &str) -> Result<(), String> {
         }
         port_suffix
     };
-    let number = port_suffix.strip_prefix(':').and_then(|port_suffix| port_suffix.parse().ok());
-    match number {
-        Some(1_u16..) => Ok(()),
-        None if port_suffix.is_empty() => Ok(()),
+    if port_suffix.is_empty() {
+        return Ok(());
+    }
+
+    let port = port_suffix.strip_prefix(':').and_then(|digits| digits.parse::<u16>().ok());
+    match port {
+        Some(1..) => Ok(()),
         _ => reject("its port is not a number from 1 to 65535"),
     }
 }

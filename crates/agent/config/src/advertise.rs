@@ -36,8 +36,14 @@ pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, 
     }
 }
 
-/// An address and the name of its interface.
-type Candidate = (IpAddr, String);
+/// An address that could be advertised.
+#[derive(PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{address} ({interface})")]
+struct Candidate {
+    address: IpAddr,
+    /// The name of the interface that has the address.
+    interface: String,
+}
 
 /// Returns the address to advertise to remote datacenters: `advertise` if set, else the LAN
 /// address.
@@ -75,7 +81,7 @@ fn only_ipv6(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
                 && !matches!(ip.segments(), [0x2001, 0xdb8, ..])
         }
     };
-    if candidates.iter().any(|(address, _)| is_public(*address)) {
+    if candidates.iter().any(|candidate| is_public(candidate.address)) {
         return only("public IPv6", candidates, is_public);
     }
     let is_unique_local =
@@ -90,33 +96,34 @@ fn only(
     is_suitable: impl Fn(IpAddr) -> bool,
 ) -> Result<IpAddr, ConfigError> {
     let mut suitable: Vec<&Candidate> =
-        candidates.iter().filter(|(address, _)| is_suitable(*address)).collect();
+        candidates.iter().filter(|candidate| is_suitable(candidate.address)).collect();
     // Sort, because `dedup_by_key` needs that, and so that the message is deterministic.
     suitable.sort();
     // One address on several interfaces is still a single candidate.
-    suitable.dedup_by_key(|(address, _)| *address);
+    suitable.dedup_by_key(|candidate| candidate.address);
+
     let advice = "Please configure one with 'bind' and/or 'advertise'";
     let reason = match suitable.as_slice() {
-        [(address, _)] => return Ok(*address),
+        [candidate] => return Ok(candidate.address),
         [] if candidates.is_empty() => format!("No {kind} address found. {advice}."),
-        [] => format!("No {kind} address found among {}. {advice}.", list(candidates.iter())),
-        // `GetInterfaceIP` prefers IPv4, so it is no cure here.
-        [(first @ IpAddr::V6(_), _), ..] => format!(
-            "Multiple {kind} addresses found: {}. {advice}, as in -advertise {first}.",
-            list(suitable.iter().copied())
-        ),
-        [(first, name), ..] => format!(
-            "Multiple {kind} addresses found: {}. {advice}, as in -bind {first} or \
-             -bind '{{{{ GetInterfaceIP \"{name}\" }}}}'.",
-            list(suitable.iter().copied())
+        [] => format!("No {kind} address found among {}. {advice}.", candidates.iter().join(", ")),
+        [first, ..] => format!(
+            "Multiple {kind} addresses found: {}. {advice}, as in {}.",
+            suitable.iter().join(", "),
+            example_flags(first)
         ),
     };
     Err(ConfigError::Advertise { reason })
 }
 
-fn list<'a>(candidates: impl Iterator<Item = &'a Candidate>) -> String {
-    let mut texts = candidates.map(|(address, name)| format!("{address} ({name})"));
-    texts.join(", ")
+/// Returns the command-line flags that would select `candidate`.
+fn example_flags(candidate: &Candidate) -> String {
+    let Candidate { address, interface } = candidate;
+    // `GetInterfaceIP` prefers IPv4, so it may not select an IPv6 address.
+    if address.is_ipv6() {
+        return format!("-advertise {address}");
+    }
+    format!("-bind {address} or -bind '{{{{ GetInterfaceIP \"{interface}\" }}}}'")
 }
 
 /// Returns whether `address` is in the shared address space (RFC 6598), which counts as private.
@@ -134,7 +141,9 @@ fn candidates(wildcard: IpAddr) -> Vec<Candidate> {
             && interface.address.is_ipv4() == wildcard.is_ipv4()
             && !interface.address.is_loopback()
     });
-    all.into_iter().map(|interface| (interface.address, interface.name)).collect()
+    all.into_iter()
+        .map(|interface| Candidate { address: interface.address, interface: interface.name })
+        .collect()
 }
 
 #[cfg(test)]
@@ -142,7 +151,7 @@ mod tests {
     use super::*;
 
     fn candidate(address: [u8; 4], name: &str) -> Candidate {
-        (address.into(), name.to_owned())
+        Candidate { address: address.into(), interface: name.to_owned() }
     }
 
     #[test]
@@ -169,9 +178,15 @@ mod tests {
     #[test]
     fn public_ipv6_address_is_preferred_to_a_unique_local_one() {
         let chosen = |addresses: &str| {
-            let on_eth0 = |text: &str| -> Candidate { (text.parse().unwrap(), "eth0".to_owned()) };
+            let on_eth0 = |text: &str| Candidate {
+                address: text.parse().unwrap(),
+                interface: "eth0".to_owned(),
+            };
             let candidates: Vec<Candidate> = addresses.split(' ').map(on_eth0).collect();
-            only_ipv6(&candidates).map_or_else(|error| error.to_string(), |ip| ip.to_string())
+            match only_ipv6(&candidates) {
+                Ok(address) => address.to_string(),
+                Err(error) => error.to_string(),
+            }
         };
         assert_eq!(chosen("fe80::1 fd00::1 2001:db8::1 2a00::1"), "2a00::1");
         assert_eq!(chosen("fe80::1 fd00::1"), "fd00::1");
@@ -181,7 +196,8 @@ mod tests {
 
     #[test]
     fn advertise_addr_overrides_bind_addr() {
-        let (bind, advertised) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
+        let bind = IpAddr::from([127, 0, 0, 1]);
+        let advertised = IpAddr::from([10, 0, 0, 9]);
         assert_eq!(choose(None, bind).unwrap(), bind);
         assert_eq!(choose(Some(advertised), bind).unwrap(), advertised);
         assert!(choose(Some(IpAddr::from([0, 0, 0, 0])), bind).is_err());

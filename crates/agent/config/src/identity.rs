@@ -16,7 +16,7 @@ use herald_types::{
     self as types, Build, CONSUL_VERSION, Datacenter, Meta, NodeId, NodeName, VERSION_KEY,
 };
 
-use super::addresses::{ip, ip_list, ips_and_sockets, ipv4, ipv6, port};
+use super::addresses::{HttpAddresses, ip, ip_list, ips_and_sockets, ipv4, ipv6, port};
 use super::error::ConfigError;
 use super::{advertise, node_id};
 
@@ -42,26 +42,29 @@ keys! {
         /// `::` cover [both families](operating.md#addresses-and-ipv6).
         bind: IpAddr = Ipv4Addr::UNSPECIFIED.into() => key_with("bind_addr", ip),
         /// Address or address template on which LAN gossip listens. Default: `bind_addr`.
-        lan_bind: Option<IpAddr> => key_with("serf_lan", |it| Some(ip(it))),
+        lan_bind: Option<IpAddr> => key_with("serf_lan", |field| Some(ip(field))),
         /// Address or address template on which WAN gossip listens. Default: `bind_addr`.
-        wan_bind: Option<IpAddr> => key_with("serf_wan", |it| Some(ip(it))),
+        wan_bind: Option<IpAddr> => key_with("serf_wan", |field| Some(ip(field))),
         /// Address or address template at which other agents reach this agent. Default:
         /// `bind_addr`; for `0.0.0.0`, the machine's only private IPv4 address, and for `::`, its
         /// only IPv6 address.
-        advertise: Option<IpAddr> => key_with("advertise_addr", |it| Some(ip(it))),
+        advertise: Option<IpAddr> => key_with("advertise_addr", |field| Some(ip(field))),
         /// Address or address template at which other datacenters reach this agent. Default:
         /// `advertise_addr`.
-        advertise_wan: Option<IpAddr> => key_with("advertise_addr_wan", |it| Some(ip(it))),
+        advertise_wan: Option<IpAddr> => key_with("advertise_addr_wan", |field| Some(ip(field))),
         /// Addresses or address templates on which DNS listens. Default: `client_addr`.
-        dns_addresses: Option<Vec<IpAddr>> => key_with("addresses.dns", |it| Some(ip_list(it))),
+        dns_addresses: Option<Vec<IpAddr>>
+            => key_with("addresses.dns", |field| Some(ip_list(field))),
         /// Addresses, address templates or Unix sockets (`unix:///path`) on which HTTP listens.
         /// Default: `client_addr`.
-        http_addresses: Option<(Vec<IpAddr>, Vec<PathBuf>)> => key_with("addresses.http", |it| Some(ips_and_sockets(it))),
+        http_addresses: Option<HttpAddresses>
+            => key_with("addresses.http", |field| Some(ips_and_sockets(field))),
         /// Addresses or address templates on which HTTPS listens. Default: `client_addr`.
-        https_addresses: Option<Vec<IpAddr>> => key_with("addresses.https", |it| Some(ip_list(it))),
+        https_addresses: Option<Vec<IpAddr>>
+            => key_with("addresses.https", |field| Some(ip_list(field))),
         /// Addresses or address templates on which DNS over TLS listens. Default: `client_addr`.
         dns_tls_addresses: Option<Vec<IpAddr>>
-            => key_with("addresses.dns_tls", |it| Some(ip_list(it))),
+            => key_with("addresses.dns_tls", |field| Some(ip_list(field))),
         /// Port on which a server accepts RPCs from agents and other servers.
         server_port: Option<u16> = Some(8300) => port("ports.server"),
         /// Port for LAN gossip. It cannot be disabled.
@@ -95,7 +98,7 @@ keys! {
             => key("datacenter").shown_as("Datacenter", as_string),
         /// Metadata of this node. Default: none.
         meta: Meta
-            => key::<Meta>("node_meta").reloads().shown_as("NodeMeta", |it| it.iter().collect()),
+            => key::<Meta>("node_meta").reloads().shown_as("NodeMeta", |meta| meta.iter().collect()),
         /// Region of this node, for [zone-aware answers](routing.md#zones). It becomes the node's
         /// metadata `region`.
         region: String => key("locality.region").reloads(),
@@ -119,10 +122,11 @@ keys! {
         development: bool => derived().shown("DevMode"),
         /// The advertised RPC address (`advertise_addr` and `ports.server`).
         server_address: SocketAddr = SocketAddr::new(lan, host.server_port.unwrap_or(0))
-            => derived::<SocketAddr>().shown_as("ServerPort", |it| it.port().into()),
+            => derived::<SocketAddr>().shown_as("ServerPort", |address| address.port().into()),
         /// The advertised LAN gossip address (`advertise_addr` and `ports.serf_lan`).
         serf_lan: SocketAddr = SocketAddr::new(lan, host.lan_port)
-            => derived::<SocketAddr>().shown_as("AdvertiseAddrLAN", |it| as_string(&it.ip())),
+            => derived::<SocketAddr>()
+                .shown_as("AdvertiseAddrLAN", |address| as_string(&address.ip())),
         /// The advertised WAN gossip address (`advertise_addr_wan` and `ports.serf_wan`). `None` if
         /// WAN gossip is disabled.
         serf_wan: Option<SocketAddr> = host.wan_port.map(|port| SocketAddr::new(wan, port)),
@@ -165,17 +169,26 @@ impl HostSettings {
         }
         let lan = advertise::choose(self.advertise, self.bind)?;
         let wan = advertise::choose_wan(self.advertise_wan, lan)?;
-        let node = self.node.clone().map_or_else(host_name, Ok)?;
+        let node = match &self.node {
+            Some(name) => name.clone(),
+            None => host_name()?,
+        };
+        let id = self.resolve_node_id()?;
+        Ok(Identity { development, ..Identity::new(self, node, id, lan, wan) })
+    }
+
+    /// Returns the configured node ID, or else the saved one, or else a new one.
+    fn resolve_node_id(&self) -> Result<NodeId, ConfigError> {
+        if let Some(id) = self.node_id {
+            return Ok(id);
+        }
+        let directory = match self.data_dir.as_deref().and_then(Directory::detect) {
+            Some(consul) => Some(consul.node_id_directory()),
+            None => self.data_dir.clone(),
+        };
         // A new ID is not saved here, since loading the configuration must have no side effects.
         // `Identity::persist_node_id` saves it later.
-        let consul = self.data_dir.as_deref().and_then(Directory::detect);
-        let directory =
-            consul.map(|directory| directory.node_id_directory()).or_else(|| self.data_dir.clone());
-        let id = match self.node_id {
-            Some(id) => id,
-            None => node_id::load(directory.as_deref())?.unwrap_or_else(NodeId::random),
-        };
-        Ok(Identity { development, ..Identity::new(self, node, id, lan, wan) })
+        Ok(node_id::load(directory.as_deref())?.unwrap_or_else(NodeId::random))
     }
 
     /// Returns the default DNS configuration, or `None` if DNS is disabled.
@@ -191,11 +204,16 @@ impl HostSettings {
 
     /// Returns the default HTTP configuration.
     pub(super) fn http(&self, identity: &Identity) -> http::Config {
-        let (ips, sockets) = self.http_addresses.clone().unzip();
-        http::Config {
-            listen: identity.endpoints(ips.as_deref(), self.http_port),
+        let configured = self.http_addresses.as_ref();
+        let ips = configured.map(|addresses| addresses.ips.as_slice());
+        let listen_unix = match configured {
             // As in Consul, port -1 disables the sockets too.
-            listen_unix: self.http_port.and(sockets).unwrap_or_default(),
+            Some(addresses) if self.http_port.is_some() => addresses.sockets.clone(),
+            _ => Vec::new(),
+        };
+        http::Config {
+            listen: identity.endpoints(ips, self.http_port),
+            listen_unix,
             listen_tls: identity.endpoints(self.https_addresses.as_deref(), self.https_port),
             ..http::Config::default()
         }
@@ -203,7 +221,10 @@ impl HostSettings {
 
     /// Returns the default RPC server configuration, or `None` on a client agent.
     pub(super) fn rpc(&self, identity: &Identity) -> Option<rpc::Config> {
-        let port = self.server_port.filter(|_| identity.server)?;
+        if !identity.server {
+            return None;
+        }
+        let port = self.server_port?;
         Some(rpc::Config::new(SocketAddr::new(self.bind, port)))
     }
 }
@@ -214,8 +235,10 @@ impl Identity {
     /// # Errors
     /// The file cannot be written.
     pub fn persist_node_id(&self) -> Result<(), node_id::NodeIdFileError> {
-        let data_dir = self.data_dir.as_deref();
-        data_dir.map_or(Ok(()), |data_dir| node_id::save(data_dir, self.node_id))
+        match &self.data_dir {
+            Some(data_dir) => node_id::save(data_dir, self.node_id),
+            None => Ok(()),
+        }
     }
 
     /// Returns the agent's role.
@@ -250,8 +273,10 @@ impl Identity {
         if host.dns_tls_port.is_some() && host.dns_port.is_none() {
             return reject("ports.dns_tls", "needs ports.dns, which is disabled");
         }
+
         if expect == 1 {
-            (self.bootstrap, self.bootstrap_expect) = (true, 0);
+            self.bootstrap = true;
+            self.bootstrap_expect = 0;
         }
         Ok(())
     }
@@ -259,13 +284,17 @@ impl Identity {
     /// Combines `port` with each of `addresses`, or else with each client address. The result is
     /// empty if the port is disabled.
     fn endpoints(&self, addresses: Option<&[IpAddr]>, port: Option<u16>) -> Vec<SocketAddr> {
-        let addresses = addresses.unwrap_or(&self.client_addresses).iter();
-        addresses.filter_map(|ip| Some((*ip, port?).into())).collect()
+        let Some(port) = port else {
+            return Vec::new();
+        };
+        let ips = addresses.unwrap_or(&self.client_addresses);
+        ips.iter().map(|ip| SocketAddr::new(*ip, port)).collect()
     }
 
     /// Returns this node's catalog entry.
     pub(super) fn node_entry(&self) -> types::Node {
-        let (lan, wan) = (self.serf_lan.ip(), self.wan_address);
+        let lan = self.serf_lan.ip();
+        let wan = self.wan_address;
         let meta = self.node_meta();
         let mut node = local::node_entry(self.node_id, self.node.clone(), lan, wan, &meta);
         node.locality = types::Locality::new(&self.region, &self.zone).map(Box::new);
@@ -297,7 +326,10 @@ impl Identity {
     /// Returns the directory for registrations and the Raft log, or `None` in development mode,
     /// which keeps them in memory.
     pub fn state_dir(&self) -> Option<PathBuf> {
-        self.data_dir.clone().filter(|_| !self.development)
+        if self.development {
+            return None;
+        }
+        self.data_dir.clone()
     }
 
     /// Returns the directories in which an operator may put a file for the agent, such as
@@ -315,9 +347,9 @@ impl Identity {
 
     /// Returns the default Raft configuration.
     pub(super) fn raft(&self) -> raft::Config {
-        let (name, address) = (self.node.to_string(), self.server_address);
+        let peer = raft::Peer { name: self.node.to_string(), address: self.server_address };
         let directory = self.state_dir().as_deref().map(raft_directory);
-        raft::Config::new(self.node_id.into(), raft::Peer { name, address }, directory)
+        raft::Config::new(self.node_id.into(), peer, directory)
     }
 }
 
@@ -335,9 +367,9 @@ fn host_name() -> Result<NodeName, Problem> {
     let problem = |reason: String| {
         Problem::for_key("node_name", format!("{reason}: set a node name with -node"))
     };
-    let name = nix::unistd::gethostname()
+    let raw_name = nix::unistd::gethostname()
         .map_err(|error| problem(format!("cannot get the host name ({error})")))?;
-    let name = name.to_string_lossy();
+    let name = raw_name.to_string_lossy();
     name.parse::<NodeName>().map_err(|error| {
         let reason = format!("the host name {name:?} is not a valid node name ({error})");
         problem(reason)

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use itertools::Itertools as _;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
+use nix::sys::socket::SockaddrStorage;
 use procfs_core::FromRead as _;
 use procfs_core::net::{RouteEntries, RouteEntry};
 
@@ -35,18 +36,14 @@ pub(super) fn all() -> Vec<Interface> {
         return Vec::new();
     };
     let default_route_name = default_interface();
-    let address_of = |storage: nix::sys::socket::SockaddrStorage| -> Option<IpAddr> {
-        let v4 = storage.as_sockaddr_in().map(|address| address.ip().into());
-        v4.or_else(|| storage.as_sockaddr_in6().map(|address| address.ip().into()))
-    };
     entries
         .filter_map(|entry| {
             // An address with a label, such as `eth0:1`, belongs to the interface `eth0`.
             let name = entry.interface_name.split(':').next()?;
             Some(Interface {
                 // Skip link-layer entries, which have no IP address.
-                address: address_of(entry.address?)?,
-                prefix: entry.netmask.and_then(address_of).map_or(0, prefix_length),
+                address: ip_of(&entry.address?)?,
+                prefix: entry.netmask.as_ref().and_then(ip_of).map_or(0, prefix_length),
                 flags: entry.flags,
                 has_default_route: default_route_name.as_deref() == Some(name),
                 name: name.to_owned(),
@@ -54,6 +51,14 @@ pub(super) fn all() -> Vec<Interface> {
         })
         .sorted_by_cached_key(|interface| if_nametoindex(interface.name.as_str()).ok())
         .collect()
+}
+
+/// Returns the IP address in `storage`, or `None` if it holds another kind of address.
+fn ip_of(storage: &SockaddrStorage) -> Option<IpAddr> {
+    if let Some(address) = storage.as_sockaddr_in() {
+        return Some(address.ip().into());
+    }
+    storage.as_sockaddr_in6().map(|address| address.ip().into())
 }
 
 /// Returns the networks of this machine's interfaces, sorted and deduplicated.
@@ -145,15 +150,19 @@ impl Interface {
 
     /// Returns the network that contains the address.
     pub(super) fn network(&self) -> IpNet {
-        IpNet::new(self.address, self.prefix).map_or(self.address.into(), |it| it.trunc())
+        match IpNet::new(self.address, self.prefix) {
+            Ok(network) => network.trunc(),
+            Err(_) => self.address.into(),
+        }
     }
 }
 
 /// Parses a network. A bare address is a single-host network.
 pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
-    let single_host = text.parse::<IpAddr>().map(IpNet::from);
-    let network = single_host.or_else(|_| text.parse());
-    network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Ok(IpNet::from(address));
+    }
+    text.parse::<IpNet>().map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
 }
 
 /// Returns the networks that an RFC reserves, or `None` for an unknown RFC.
@@ -283,9 +292,7 @@ mod tests {
         let interface = found.iter().find(|found| found.address == loopback).unwrap();
         assert!(interface.has_flag(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_LOOPBACK));
         assert!(!interface.is_forwardable());
-        assert_eq!(
-            (interface.prefix, interface.network().to_string()),
-            (8, "127.0.0.0/8".to_owned())
-        );
+        assert_eq!(interface.prefix, 8);
+        assert_eq!(interface.network().to_string(), "127.0.0.0/8");
     }
 }

@@ -38,8 +38,8 @@ keys! {
         /// Gossip encryption key as printed by `herald keygen`, or `@path` to read it from a file.
         /// An existing keyring in `data_dir` takes precedence. Default: no encryption.
         encrypt: Option<GossipKey>
-            => key_with("encrypt", |it| Some(gossip_key(it)))
-                .shown_as("EncryptKey", |key| key.as_ref().map_or("", |_| "hidden").into()),
+            => key_with("encrypt", |field| Some(gossip_key(field)))
+                .shown_as("EncryptKey", |key| present_key(key.as_ref())),
         /// Drops incoming gossip that the agent cannot decrypt.
         verify_incoming: bool = true
             => key("encrypt_verify_incoming").shown("EncryptVerifyIncoming"),
@@ -68,10 +68,9 @@ keys! {
         /// Networks whose agents may be members of the gossip pool. Default: all.
         allowed: Vec<Network>
             => key::<Vec<_>>("serf_lan_allowed_cidrs|serf_wan_allowed_cidrs")
-                .shown_as("SerfAllowedCIDRs*", |all| all.iter().map(as_string).collect()),
+                .shown_as("SerfAllowedCIDRs*", |networks| networks.iter().map(as_string).collect()),
         /// The keyring file. `None` without `data_dir` or with `disable_keyring_file`.
-        keyring_file: Option<PathBuf> = file(host, stem, "keyring")
-            .filter(|_| !host.disable_keyring_file),
+        keyring_file: Option<PathBuf> = keyring_file(host, stem),
         /// The file that persists the member list across restarts. `None` without `data_dir`.
         snapshot: Option<PathBuf> = file(host, stem, "snapshot"),
         /// The agents to join.
@@ -86,11 +85,14 @@ keys! {
     pub struct Join {
         /// Agents to join at startup. Startup fails if none of them responds.
         start: Vec<JoinTarget>
-            => key_with("start_join|start_join_wan", targets).shown_as("StartJoinAddrs*", |it| without_arguments(it)),
+            => key_with("start_join|start_join_wan", targets)
+                .shown_as("StartJoinAddrs*", |entries| without_arguments(entries)),
         /// Agents to join in the background. The agent retries until one responds. An entry
         /// `exec=PROGRAM ARGUMENT…` runs that program at most once per `retry_interval`, without a shell, and
         /// joins the addresses that it prints. An entry `provider=…` asks [a cloud](migrating.md#cloud-auto-join).
-        retry: Vec<JoinTarget> => key_with("retry_join|retry_join_wan", targets).shown_as("RetryJoin*", |it| without_arguments(it)),
+        retry: Vec<JoinTarget>
+            => key_with("retry_join|retry_join_wan", targets)
+                .shown_as("RetryJoin*", |entries| without_arguments(entries)),
         /// Time between join attempts, at least 100 ms.
         interval: Duration = Duration::from_secs(30)
             => duration_clamped("retry_interval|retry_interval_wan", Duration::from_millis(100)..=Duration::MAX)
@@ -100,6 +102,12 @@ keys! {
             => integer("retry_max|retry_max_wan", 0..=u32::MAX.into())
                 .shown("RetryJoinMaxAttempts*"),
     }
+}
+
+/// Presents whether there is a gossip key, without revealing it.
+fn present_key(key: Option<&GossipKey>) -> keys::Json {
+    let text = if key.is_some() { "hidden" } else { "" };
+    text.into()
 }
 
 /// Presents join targets without the arguments of programs and providers, which may be a cloud's
@@ -118,7 +126,10 @@ impl Pool {
     }
 
     fn wan(host: &HostSettings, identity: &Identity) -> Option<Self> {
-        let advertise = identity.serf_wan.filter(|_| identity.server)?;
+        if !identity.server {
+            return None;
+        }
+        let advertise = identity.serf_wan?;
         Some(Self {
             swim: swim::SwimConfig::wan(),
             ..Self::new(host, host.wan_bind, advertise, "remote")
@@ -150,6 +161,14 @@ fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
 /// pool and `remote` for the WAN pool, and `kind` is the file's extension.
 fn file(host: &HostSettings, stem: &str, kind: &str) -> Option<PathBuf> {
     Some(pool_file(&host.own_directory()?, stem, kind))
+}
+
+/// Returns the path of a pool's keyring file, unless the keys are to stay in memory.
+fn keyring_file(host: &HostSettings, stem: &str) -> Option<PathBuf> {
+    if host.disable_keyring_file {
+        return None;
+    }
+    file(host, stem, "keyring")
 }
 
 /// Like `file`, within `data_dir`.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
 use itertools::Itertools as _;
 
-use super::addresses::expand;
+use super::addresses::{expand, without_brackets};
 
 const DNS_PORT: u16 = 53;
 
@@ -17,8 +17,9 @@ pub(super) fn resolve(entries: &[String]) -> Result<Vec<SocketAddr>, String> {
     for entry in entries {
         // An entry may expand to several recursors if it is a template.
         for word in expand(entry)?.split_whitespace() {
-            let address = resolve_one(word);
-            addresses.push(address.map_err(|reason| format!("recursor {word:?}: {reason}"))?);
+            let address =
+                resolve_one(word).map_err(|reason| format!("recursor {word:?}: {reason}"))?;
+            addresses.push(address);
         }
     }
     Ok(addresses.into_iter().unique().collect())
@@ -33,29 +34,34 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
     let port_number = match port {
         // `domain` is the service name of port 53, which Go accepts.
         None | Some("domain") => DNS_PORT,
-        Some(port) => {
-            let port_number = port.parse().ok().filter(|port_number| *port_number > 0);
-            port_number.ok_or("its port is not a number from 1 to 65535")?
-        }
+        Some(digits) => match digits.parse::<u16>() {
+            Ok(number @ 1..) => number,
+            _ => return Err("its port is not a number from 1 to 65535".to_owned()),
+        },
     };
-    let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
-    let host = match bare.unwrap_or(host) {
+    let host = match without_brackets(host) {
         // As in Go, an empty host, as in `:54`, means the wildcard address.
         "" => "0.0.0.0",
         host => host,
     };
-    let resolved = (host, port_number).to_socket_addrs();
-    let resolved =
-        resolved.map_err(|error| format!("not an IP address, and cannot be resolved: {error}"))?;
+
+    let resolved = (host, port_number)
+        .to_socket_addrs()
+        .map_err(|error| format!("not an IP address, and cannot be resolved: {error}"))?;
     // Prefer IPv4, as Go does: `localhost` often resolves to both IPv4 and IPv6, and a local server
     // may listen on only one of them.
     let mut address = resolved.min_by_key(SocketAddr::is_ipv6).ok_or("the name has no address")?;
-    match (address.ip(), port) {
-        (ip, _) if !ip.is_unspecified() => {}
-        (_, None) => return Err("cannot send queries to a wildcard address".to_owned()),
+
+    if address.ip().is_unspecified() {
+        if port.is_none() {
+            return Err("cannot send queries to a wildcard address".to_owned());
+        }
         // With a port, Go treats the wildcard address as this machine.
-        (IpAddr::V4(_), Some(_)) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
-        (IpAddr::V6(_), Some(_)) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+        let loopback = match address.ip() {
+            IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
+            IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
+        };
+        address.set_ip(loopback);
     }
     Ok(address)
 }

@@ -5,11 +5,20 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::interfaces::Interface;
 
+/// The offset -1 in two's complement, for [`add`].
+const MINUS_ONE: u128 = u128::MAX;
+
 /// Returns the attribute `name`, or `None` if the address has no such attribute.
 pub(super) fn get(iface: &Interface, name: &str) -> Option<String> {
     let network = iface.network();
+    let mut first_usable = network.network();
+    let mut last_usable = network.broadcast();
     // Only an IPv4 network with more than two addresses reserves its first and its last one.
-    let reserved = u128::from(iface.address.is_ipv4() && iface.prefix < 31);
+    if iface.address.is_ipv4() && iface.prefix < 31 {
+        first_usable = add(first_usable, 1);
+        last_usable = add(last_usable, MINUS_ONE);
+    }
+
     Some(match name.to_ascii_lowercase().as_str() {
         "address" | "host" => iface.address.to_string(),
         "name" => iface.name.clone(),
@@ -18,8 +27,8 @@ pub(super) fn get(iface: &Interface, name: &str) -> Option<String> {
         "netmask" => network.netmask().to_string(),
         "mask_bits" => iface.prefix.to_string(),
         "broadcast" if iface.address.is_ipv4() => network.broadcast().to_string(),
-        "first_usable" => add(network.network(), reserved).to_string(),
-        "last_usable" => add(network.broadcast(), reserved.wrapping_neg()).to_string(),
+        "first_usable" => first_usable.to_string(),
+        "last_usable" => last_usable.to_string(),
         "type" if iface.address.is_ipv4() => "IPv4".to_owned(),
         "type" => "IPv6".to_owned(),
         _ => return None,

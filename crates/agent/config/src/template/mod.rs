@@ -146,19 +146,19 @@ fn evaluate_source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<
             let default = all.iter().filter(|iface| iface.has_default_route);
             interfaces(default.cloned().collect())
         }
-        ("GetPrivateInterfaces", []) => interfaces(usable(all, true)),
-        ("GetPublicInterfaces", []) => interfaces(usable(all, false)),
-        ("GetPrivateIP", []) => Ok(first_address(&usable(all, true))),
+        ("GetPrivateInterfaces", []) => interfaces(usable(all, Interface::is_private)),
+        ("GetPublicInterfaces", []) => interfaces(usable(all, is_public)),
+        ("GetPrivateIP", []) => Ok(first_address(&usable(all, Interface::is_private))),
         ("GetPrivateIPs", []) => {
             // Unlike `GetPrivateIP`, this includes interfaces that are down, and ignores routes.
             let mut selection = sorted(all, by_type_and_size);
             selection.retain(|iface| iface.is_private() && iface.is_forwardable());
             join(&selection, "address", " ")
         }
-        ("GetPublicIP", []) => Ok(first_address(&usable(all, false))),
+        ("GetPublicIP", []) => Ok(first_address(&usable(all, is_public))),
         ("GetPublicIPs", []) => {
             let mut selection = sorted(all, by_type_and_size);
-            selection.retain(|iface| !iface.is_private());
+            selection.retain(is_public);
             join(&selection, "address", " ")
         }
         ("GetInterfaceIP", [Word::Text(pattern)]) => {
@@ -182,7 +182,8 @@ fn evaluate_stage(
 ) -> Result<PipeValue, String> {
     match (name, arguments) {
         ("include" | "exclude", [Word::Text(by), Word::Text(value)]) => {
-            selection = select(&selection, by, value, name == "include")?;
+            let include = name == "include";
+            selection = select(&selection, by, value, include)?;
         }
         ("sort", [Word::Text(keys)]) => selection = sort(&selection, keys)?,
         ("unique", [Word::Text(by)]) => match by.to_ascii_lowercase().as_str() {
@@ -198,23 +199,16 @@ fn evaluate_stage(
         }
         ("limit", [Word::Name(count)]) => selection.truncate(number(count)?),
         ("offset", [Word::Name(count)]) => {
-            let from_end = count.strip_prefix('-');
-            let distance = number(from_end.unwrap_or(count))?;
-            let length = selection.len();
-            if distance > length {
-                return Err(format!("offset {count} exceeds the {length} addresses"));
-            }
-            let start = match from_end {
-                Some(_) if distance > 0 => length - distance,
-                _ => distance,
-            };
+            let start = offset(count, selection.len())?;
             selection = selection.split_off(start);
         }
         ("attr", [Word::Text(name)]) => {
-            // An empty selection yields an empty string. The caller decides whether that is an
-            // error.
-            let value = selection.first().map(|iface| attribute(iface, name));
-            return Ok(PipeValue::Text(value.transpose()?.unwrap_or_default()));
+            let value = match selection.first() {
+                Some(iface) => attribute(iface, name)?,
+                // The caller decides whether an empty result is an error.
+                None => String::new(),
+            };
+            return Ok(PipeValue::Text(value));
         }
         ("join", [Word::Text(name), Word::Text(separator)]) => {
             return join(&selection, name, separator);
@@ -233,14 +227,26 @@ fn number(text: &str) -> Result<usize, String> {
     text.parse().map_err(|_| format!("{text} is not a count"))
 }
 
-/// Returns the addresses that other machines can reach: the private ones if `private` is true, and
-/// otherwise the public ones. The interface of the default route comes first, then IPv4 before
-/// IPv6, then larger networks before smaller ones.
-fn usable(all: &[Interface], private: bool) -> Vec<Interface> {
+/// Returns the position that `count` names among `length` addresses. A negative count is taken from
+/// the end.
+fn offset(count: &str, length: usize) -> Result<usize, String> {
+    let distance = number(count.strip_prefix('-').unwrap_or(count))?;
+    if distance > length {
+        return Err(format!("offset {count} exceeds the {length} addresses"));
+    }
+    let is_from_end = count.starts_with('-') && distance > 0;
+    Ok(if is_from_end { length - distance } else { distance })
+}
+
+fn is_public(iface: &Interface) -> bool {
+    !iface.is_private()
+}
+
+/// Returns the wanted addresses that other machines can reach. The interface of the default route
+/// comes first, then IPv4 before IPv6, then larger networks before smaller ones.
+fn usable(all: &[Interface], is_wanted: fn(&Interface) -> bool) -> Vec<Interface> {
     let matches = |iface: &&Interface| {
-        iface.has_flag(InterfaceFlags::IFF_UP)
-            && iface.is_forwardable()
-            && iface.is_private() == private
+        iface.has_flag(InterfaceFlags::IFF_UP) && iface.is_forwardable() && is_wanted(iface)
     };
     let mut selection: Vec<Interface> = all.iter().filter(matches).cloned().collect();
     selection.sort_by(|left, right| {
@@ -272,8 +278,8 @@ fn first_address(selection: &[Interface]) -> PipeValue {
 
 /// Joins the attribute `name` of each interface with `separator`.
 fn join(selection: &[Interface], name: &str, separator: &str) -> Result<PipeValue, String> {
-    let values = selection.iter().map(|iface| attribute(iface, name));
-    let values: Vec<String> = values.collect::<Result<_, _>>()?;
+    let values: Vec<String> =
+        selection.iter().map(|iface| attribute(iface, name)).collect::<Result<_, _>>()?;
     Ok(PipeValue::Text(values.join(separator)))
 }
 
@@ -340,8 +346,9 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
         }
         "flag" | "flags" => flags(value)?,
         "size" => {
-            let prefix = value.parse::<u8>();
-            let prefix = prefix.map_err(|_| format!("size {value:?} is not a prefix length"))?;
+            let prefix = value
+                .parse::<u8>()
+                .map_err(|_| format!("size {value:?} is not a prefix length"))?;
             Box::new(move |iface| iface.prefix == prefix)
         }
         "rfc" | "rfcs" => {
@@ -367,27 +374,40 @@ fn rfc(text: &str) -> Result<&'static [&'static str], String> {
 /// Builds the predicate for `names`, which are separated by `|`. An address matches if its interface
 /// has all the named flags of interfaces, or if it has any of the named properties of addresses.
 fn flags(names: &str) -> Result<Filter, String> {
+    // This stays `None` unless a flag of interfaces is named.
     let mut required: Option<InterfaceFlags> = None;
     let mut properties: Vec<fn(&Interface) -> bool> = Vec::new();
     for name in names.to_ascii_lowercase().split('|') {
+        // `loopback` and `multicast` name both a flag and a property.
         let property = address_property(name);
         properties.extend(property);
+
         let before = required.unwrap_or(InterfaceFlags::empty());
-        required = Some(match name {
-            "up" => before | InterfaceFlags::IFF_UP,
+        if name == "down" {
             // This only cancels `up`. Alone, it matches every interface.
-            "down" => before.difference(InterfaceFlags::IFF_UP),
-            "broadcast" => before | InterfaceFlags::IFF_BROADCAST,
-            "loopback" => before | InterfaceFlags::IFF_LOOPBACK,
-            "multicast" => before | InterfaceFlags::IFF_MULTICAST,
-            "point-to-point" => before | InterfaceFlags::IFF_POINTOPOINT,
-            _ if property.is_some() => continue,
-            _ => return Err(format!("flag {name:?} is not supported")),
-        });
+            required = Some(before.difference(InterfaceFlags::IFF_UP));
+        } else if let Some(flag) = interface_flag(name) {
+            required = Some(before | flag);
+        } else if property.is_none() {
+            return Err(format!("flag {name:?} is not supported"));
+        }
     }
     Ok(Box::new(move |iface| {
-        required.is_some_and(|all| iface.has_flag(all)) || properties.iter().any(|has| has(iface))
+        let has_all_flags = required.is_some_and(|flags| iface.has_flag(flags));
+        has_all_flags || properties.iter().any(|has_property| has_property(iface))
     }))
+}
+
+/// Returns the flag of interfaces with this name, if there is one.
+fn interface_flag(name: &str) -> Option<InterfaceFlags> {
+    match name {
+        "up" => Some(InterfaceFlags::IFF_UP),
+        "broadcast" => Some(InterfaceFlags::IFF_BROADCAST),
+        "loopback" => Some(InterfaceFlags::IFF_LOOPBACK),
+        "multicast" => Some(InterfaceFlags::IFF_MULTICAST),
+        "point-to-point" => Some(InterfaceFlags::IFF_POINTOPOINT),
+        _ => None,
+    }
 }
 
 /// Returns the test for a flag that describes an address, or `None` for any other name.
@@ -419,14 +439,18 @@ fn compile_regex(pattern: &str) -> Result<Pattern, String> {
     Pattern::new(pattern).map_err(|_| format!("{pattern:?} is not a regular expression"))
 }
 
+/// One key of a `sort` stage.
+struct SortKey {
+    compare: fn(&Interface, &Interface) -> Ordering,
+    is_descending: bool,
+}
+
 /// Sorts by several keys, most significant first. A leading `-` reverses a key.
 fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, String> {
-    type Compare = fn(&Interface, &Interface) -> Ordering;
-    let mut order: Vec<(bool, Compare)> = Vec::new();
+    let mut order = Vec::new();
     for key in keys.split(',').map(str::trim) {
-        let descending = key.starts_with('-');
         let name = key.trim_start_matches(['+', '-']).to_ascii_lowercase();
-        let compare: Compare = match name.as_str() {
+        let compare: fn(&Interface, &Interface) -> Ordering = match name.as_str() {
             "address" => Interface::compare_address,
             "name" => |left, right| left.name.cmp(&right.name),
             "default" => Interface::compare_default,
@@ -436,14 +460,17 @@ fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, String> {
             "size" => Interface::compare_size,
             _ => return Err(format!("sort key {key:?} is not supported")),
         };
-        order.push((descending, compare));
+        order.push(SortKey { compare, is_descending: key.starts_with('-') });
     }
+
     Ok(sorted(selection, |left, right| {
-        let parts = order.iter().map(|(descending, compare)| {
-            let ordering = compare(left, right);
-            if *descending { ordering.reverse() } else { ordering }
-        });
-        parts.fold(Ordering::Equal, Ordering::then)
+        for key in &order {
+            let ordering = (key.compare)(left, right);
+            if ordering.is_ne() {
+                return if key.is_descending { ordering.reverse() } else { ordering };
+            }
+        }
+        Ordering::Equal
     }))
 }
 
