@@ -6,12 +6,13 @@ use herald_dns as dns;
 use herald_document::keys::{Keys as _, Setter, Source};
 use herald_document::{self as document, Dialect, Node, Problem};
 
-use super::closed_cluster::resolve;
 use super::error::ConfigError;
 use super::identity::{HostSettings, Identity};
 use super::restart_keys::RestartKeys;
 use super::warnings::warnings;
-use super::{Config, Flags, advertise, certificates, interfaces, recursors, unsupported};
+use super::{
+    Config, Flags, advertise, certificates, closed_cluster, interfaces, recursors, unsupported,
+};
 
 /// The validated values of all settings. Each `Setter` is a function that overwrites the defaults
 /// in a struct with the configured values. The setters are applied in this order, because the
@@ -28,7 +29,7 @@ pub(super) struct Values {
 
 /// Reads all settings in `tree`, or returns every error in it.
 pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
-    let read = document::read(tree.clone(), Dialect::File, |fields| {
+    let (values, _) = document::read(tree.clone(), Dialect::File, |fields| {
         unsupported::consume(fields);
         // The `load` module renames these settings to their legacy names before it merges
         // files. Read them here only to check their types, and so that they do not count as
@@ -44,8 +45,8 @@ pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
             warnings: source.fields.take_warnings(),
             reloadable: source.reloadable,
         }
-    });
-    read.map(|(values, _)| values)
+    })?;
+    Ok(values)
 }
 
 /// Builds the configuration from `tree`. `load_warnings` are the warnings from loading its files.
@@ -55,6 +56,7 @@ pub(super) fn assemble(
     flags: &Flags,
 ) -> Result<Config, ConfigError> {
     let values = read(tree).map_err(ConfigError::Values)?;
+
     // Build in dependency order: the host settings supply the identity's defaults, and both supply
     // the components' defaults.
     let mut host = HostSettings::default();
@@ -71,6 +73,7 @@ pub(super) fn assemble(
         // DNS reveals nothing until the running agent has resolved its token.
         config.dns_options.access = dns::Access::Unavailable;
     }
+
     config.dns_options.local_networks = Config::local_networks();
     config.dns_options.routing.own =
         herald_types::Locality::from_meta(&identity.node_entry().meta).map(Into::into);
@@ -83,15 +86,15 @@ pub(super) fn assemble(
     dns::Settings::new(config.dns_options.clone())?;
 
     // This comes first, because `certificates::load` closes an HTTPS port that has no certificate.
-    resolve(&mut config, tree)?;
+    closed_cluster::resolve(&mut config, tree)?;
     certificates::load(&mut config, tree)?;
     let local: Vec<IpAddr> = interfaces::all().iter().map(|interface| interface.address).collect();
     set_source_addresses(&mut config, host.bind, &local);
 
     config.flags = flags.clone();
     config.restart_keys = RestartKeys::from_tree(tree, &values.reloadable);
-    let located = [load_warnings, values.warnings.as_slice()].concat();
-    config.warnings = warnings(&located, tree, &config);
+    let earlier_warnings = [load_warnings, values.warnings.as_slice()].concat();
+    config.warnings = warnings(&earlier_warnings, tree, &config);
     Ok(config)
 }
 
@@ -118,23 +121,36 @@ fn has_legacy_acl_switch(tree: &Node) -> bool {
 /// Rejects a recursor that is this agent itself, because every external query would loop.
 fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
     let listeners = config.dns_addresses();
-    let is_self = |recursor: &&SocketAddr| {
-        listeners.iter().any(|address| {
-            // A wildcard listener also receives queries sent to any local address of its family,
-            // and of the other family unless that has a listener.
-            let is_same_family = |other: &SocketAddr| other.is_ipv4() == recursor.is_ipv4();
-            let is_wildcard = address.ip().is_unspecified()
-                && (is_same_family(address) || !listeners.iter().any(is_same_family));
-            let is_local =
-                recursor.ip().is_loopback() || recursor.ip() == config.identity.server_address.ip();
-            address == *recursor || (is_wildcard && is_local && address.port() == recursor.port())
-        })
-    };
-    if let Some(address) = config.dns_options.recursors.addresses.iter().find(is_self) {
-        let message = format!("{address} is this agent itself");
-        return Err(tree.problem("recursors", &message).into());
+    let advertised = config.identity.server_address.ip();
+    for &recursor in &config.dns_options.recursors.addresses {
+        if reaches_listener(recursor, &listeners, advertised) {
+            let message = format!("{recursor} is this agent itself");
+            return Err(tree.problem("recursors", &message).into());
+        }
     }
     Ok(())
+}
+
+/// Returns whether a query sent to `target` arrives at one of the `listeners` of an agent that
+/// advertises `advertised`.
+fn reaches_listener(target: SocketAddr, listeners: &[SocketAddr], advertised: IpAddr) -> bool {
+    if listeners.contains(&target) {
+        return true;
+    }
+    let is_local = target.ip().is_loopback() || target.ip() == advertised;
+    if !is_local {
+        return false;
+    }
+
+    // A wildcard listener also receives queries sent to any local address of its family, and of the
+    // other family unless that has a listener.
+    let is_same_family = |listener: &SocketAddr| listener.is_ipv4() == target.is_ipv4();
+    let family_has_listener = listeners.iter().any(is_same_family);
+    listeners.iter().any(|listener| {
+        listener.ip().is_unspecified()
+            && listener.port() == target.port()
+            && (is_same_family(listener) || !family_has_listener)
+    })
 }
 
 /// Rejects domains that would shadow reverse lookups or each other.
@@ -144,7 +160,9 @@ fn validate_domains(options: &dns::Options) -> Result<(), ConfigError> {
     let alternative = options.alt_domain.as_deref();
     let mut problems = Vec::new();
     for (key, domain) in [("domain", Some(domain)), ("alt_domain", alternative)] {
-        if let Some(domain) = domain.filter(|it| it.rsplit('.').next() == Some("arpa")) {
+        if let Some(domain) = domain
+            && domain.rsplit('.').next() == Some("arpa")
+        {
             let message = format!(
                 "domain {domain:?} is in the arpa zone, which is reserved for reverse lookups"
             );

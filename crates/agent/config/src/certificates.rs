@@ -9,38 +9,53 @@ use super::error::ConfigError;
 
 /// Loads the certificates that `config` needs. `tree` supplies the locations for errors.
 pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> {
-    let mut rpc_settings = config.tls.rpc();
-    let are_verifying = rpc_settings.verify_incoming;
-    // A client agent accepts no incoming RPC connections.
-    rpc_settings.verify_incoming &= config.identity.server;
-    if rpc_settings != TlsConfig::default() {
-        if !config.identity.server {
-            rpc_settings.audience = Audience::Servers { are_verifying };
-        }
-        let tls = read(config, tree, Protocol::Rpc, &rpc_settings)?;
-        if config.local.limits.use_agent_tls {
-            config.local.limits.agent_tls = Some(tls.clone());
-        }
-        if let Some(rpc) = &mut config.rpc {
-            rpc.tls = rpc_settings.accepts_tls().then(|| tls.clone());
-            rpc.tls_only = rpc_settings.verify_incoming;
-        }
-        config.rpc_pool.tls = rpc_settings.verifies_servers().then_some(tls);
-        config.leader.verifies_servers = rpc_settings.verify_server_hostname;
-        // Raft connects to other servers with the same TLS settings as RPC.
-        config.raft.tls.clone_from(&config.rpc_pool.tls);
-    }
+    load_rpc(config, tree)?;
+
     if !has_certificate(&config.tls.select(Protocol::Https)) {
-        // Consul opens the port and fails every handshake. A closed port serves as little.
+        // Consul opens the port and fails every handshake, so closing it loses no request.
         config.http.listen_tls.clear();
     }
     if !config.http.listen_tls.is_empty() {
         config.http.tls = Some(read_listener(config, tree, Protocol::Https, "ports.https")?);
     }
-    if config.dns.iter().any(|dns| !dns.listen_tls.is_empty()) {
+
+    if config.dns.as_ref().is_some_and(|dns| !dns.listen_tls.is_empty()) {
         let tls = read_listener(config, tree, Protocol::Dns, "ports.dns_tls")?;
-        config.dns.iter_mut().for_each(|dns| dns.tls = Some(tls.clone()));
+        if let Some(dns) = &mut config.dns {
+            dns.tls = Some(tls);
+        }
     }
+    Ok(())
+}
+
+/// Loads the certificates for RPC, if it has TLS settings. Raft and health checks share them.
+fn load_rpc(config: &mut Config, tree: &Node) -> Result<(), ConfigError> {
+    let is_client_agent = !config.identity.server;
+    let mut settings = config.tls.rpc();
+    let are_verifying = settings.verify_incoming;
+    if is_client_agent {
+        // A client agent accepts no incoming RPC connections.
+        settings.verify_incoming = false;
+    }
+    if settings == TlsConfig::default() {
+        return Ok(());
+    }
+    if is_client_agent {
+        settings.audience = Audience::Servers { are_verifying };
+    }
+
+    let tls = read(config, tree, Protocol::Rpc, &settings)?;
+    if config.local.limits.use_agent_tls {
+        config.local.limits.agent_tls = Some(tls.clone());
+    }
+    if let Some(rpc) = &mut config.rpc {
+        rpc.tls = settings.accepts_tls().then(|| tls.clone());
+        rpc.tls_only = settings.verify_incoming;
+    }
+    config.rpc_pool.tls = settings.verifies_servers().then_some(tls);
+    config.leader.verifies_servers = settings.verify_server_hostname;
+    // Raft connects to other servers with the same TLS settings as RPC.
+    config.raft.tls.clone_from(&config.rpc_pool.tls);
     Ok(())
 }
 
@@ -56,7 +71,8 @@ fn read_listener(
     protocol: Protocol,
     port: &str,
 ) -> Result<Tls, ConfigError> {
-    let (mut settings, section) = (config.tls.select(protocol), protocol.section());
+    let mut settings = config.tls.select(protocol);
+    let section = protocol.section();
     if !has_certificate(&settings) {
         let message = format!(
             "needs cert_file and key_file, in tls.defaults or {section}; \
@@ -66,8 +82,8 @@ fn read_listener(
     }
     // A `ca_file` takes precedence over a `ca_path`. An inherited one must not, or the listener
     // would admit the clients of other CAs than its own section names.
-    let has = |name| tree.find(&format!("{section}.{name}")).is_some();
-    if has("ca_path") && settings.ca_path.is_some() && !has("ca_file") {
+    let section_has = |name| tree.find(&format!("{section}.{name}")).is_some();
+    if section_has("ca_path") && settings.ca_path.is_some() && !section_has("ca_file") {
         settings.ca_file = None;
     }
     read(config, tree, protocol, &settings)

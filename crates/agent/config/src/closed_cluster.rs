@@ -12,24 +12,11 @@ pub(crate) fn resolve(config: &mut Config, tree: &Node) -> Result<(), Problem> {
         config.tls.use_issued(store.identity_file(), Some(store.ca_file()));
         config.security.source = CertificateSource::ClosedCluster(store);
     } else if config.tls.requests_certificate {
-        let reject = |message| tree.problem("auto_encrypt.tls", message);
-        if config.identity.server {
-            return Err(reject("is for client agents: a server sets auto_encrypt.allow_tls"));
-        }
-        if !config.tls.rpc().has_ca() {
-            return Err(reject("needs ca_file or ca_path, to verify the server that it asks"));
-        }
-        let data_dir = config.identity.data_dir.as_deref();
-        let store = store(data_dir.ok_or_else(|| reject("needs data_dir"))?, "auto-encrypt");
-        config.tls.use_issued(store.identity_file(), None);
-        if !config.http.listen_tls.is_empty() {
-            config.tls.use_issued_for_https(store.https_file());
-        }
-        config.security.source = CertificateSource::AutoEncrypt(store);
+        use_auto_encrypt(config, tree)?;
     }
-    if config.tls.signs_certificates
-        && !(config.identity.server && config.tls.rpc().advertises_tls())
-    {
+
+    let can_sign = config.identity.server && config.tls.rpc().advertises_tls();
+    if config.tls.signs_certificates && !can_sign {
         let message =
             "is for servers that have ca_file, cert_file and key_file, or are in a closed cluster";
         return Err(tree.problem("auto_encrypt.allow_tls", message));
@@ -37,25 +24,57 @@ pub(crate) fn resolve(config: &mut Config, tree: &Node) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Makes a client agent use the certificates that it requests from a server.
+fn use_auto_encrypt(config: &mut Config, tree: &Node) -> Result<(), Problem> {
+    let reject = |message| Err(tree.problem("auto_encrypt.tls", message));
+    if config.identity.server {
+        return reject("is for client agents: a server sets auto_encrypt.allow_tls");
+    }
+    if !config.tls.rpc().has_ca() {
+        return reject("needs ca_file or ca_path, to verify the server that it asks");
+    }
+    let Some(data_dir) = &config.identity.data_dir else {
+        return reject("needs data_dir");
+    };
+
+    let store = store(data_dir, "auto-encrypt");
+    config.tls.use_issued(store.identity_file(), None);
+    if !config.http.listen_tls.is_empty() {
+        config.tls.use_issued_for_https(store.https_file());
+    }
+    config.security.source = CertificateSource::AutoEncrypt(store);
+    Ok(())
+}
+
+/// Rejects a `secure_ca` that is incomplete, or is set on an agent that creates no closed cluster.
+fn validate_secure_ca(security: &Security, tree: &Node) -> Result<(), Problem> {
+    if security.ca_file.is_none() && security.ca_key_file.is_none() {
+        return Ok(());
+    }
+    let has_both_files = security.ca_file.is_some() && security.ca_key_file.is_some();
+    let creates_cluster = security.secure && security.secret.is_none();
+    if has_both_files && creates_cluster {
+        return Ok(());
+    }
+    Err(tree.problem("secure_ca", "needs cert_file, key_file and secure, and no join_secret"))
+}
+
 /// Returns the store, if the agent is in a closed cluster or about to create or join one.
 fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem> {
+    validate_secure_ca(&config.security, tree)?;
+
     let Security { secure, secret, .. } = &config.security;
     let is_requested = *secure || secret.is_some();
-    let key = if *secure { "secure" } else { "join_secret" };
-    let reject = |message| Err(tree.problem(key, message));
-    let has_files = [&config.security.ca_file, &config.security.ca_key_file].map(Option::is_some);
-    if has_files != [false; 2] && (has_files != [true; 2] || !secure || secret.is_some()) {
-        return Err(
-            tree.problem("secure_ca", "needs cert_file, key_file and secure, and no join_secret")
-        );
-    }
     let store = config.identity.data_dir.as_deref().map(closed_cluster_store);
     // An agent that has been in a closed cluster must not open up because a flag is missing.
-    let is_member = store.as_ref().is_some_and(|it| it.ca_file().exists());
+    let is_member = store.as_ref().is_some_and(|store| store.ca_file().exists());
     let has_own_ca = config.tls.rpc().has_ca();
     if !is_requested && (has_own_ca || !is_member) {
         return Ok(None);
     }
+
+    let key = if *secure { "secure" } else { "join_secret" };
+    let reject = |message| Err(tree.problem(key, message));
     if has_own_ca {
         // Ignoring the setting could leave a cluster open that its operator believes to be closed.
         return reject(
@@ -66,8 +85,10 @@ fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem
     let Some(store) = store else {
         return reject("needs data_dir, where the agent keeps its keys");
     };
+
     let role = config.identity.role();
-    match (secret.as_ref().map(|it| it.proof.role), role) {
+    let secret_role = secret.as_ref().map(|secret| secret.proof.role);
+    match (secret_role, role) {
         (Some(Role::Client), Role::Server) => {
             reject("the secret is for client agents: a server needs the file server.secret")
         }
@@ -75,6 +96,7 @@ fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem
             reject("the secret is for servers: a client agent needs the file client.secret")
         }
         (Some(_), _) => Ok(Some(store)),
+        // This server is about to create the cluster.
         (None, Role::Server) if !is_member => Ok(Some(store)),
         (None, _) if store.has_joined(role) => Ok(Some(store)),
         (None, _) => reject("this agent has not joined the closed cluster yet: pass -secret @FILE"),

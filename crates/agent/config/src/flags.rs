@@ -95,13 +95,15 @@ pub enum SettingValue {
 pub type FileVersions = Vec<(PathBuf, u64, std::time::SystemTime)>;
 
 impl Flags {
-    /// Returns `None` if a file cannot be read. This blocks.
+    /// Returns the current version of each configuration file, or `None` if a file cannot be read.
+    /// This blocks.
     pub fn file_versions(&self) -> Option<FileVersions> {
-        let version = |(path, _): (PathBuf, Format)| {
-            let file = fs::metadata(&path).ok()?;
-            Some((path, file.len(), file.modified().ok()?))
-        };
-        find_files(&self.files, self.format).ok()?.into_iter().map(version).collect()
+        let mut versions = Vec::new();
+        for (path, _) in find_files(&self.files, self.format).ok()? {
+            let metadata = fs::metadata(&path).ok()?;
+            versions.push((path, metadata.len(), metadata.modified().ok()?));
+        }
+        Some(versions)
     }
 }
 
@@ -130,32 +132,38 @@ pub(crate) fn find_files(
 ) -> Result<Vec<(PathBuf, Format)>, ConfigError> {
     let mut files = Vec::new();
     for path in paths {
-        // A file that is named explicitly must have a known format. In a directory, files of
-        // unknown format are skipped.
-        if !fs::metadata(path).map_err(cannot_read(path))?.is_dir() {
-            let path = path.clone();
-            match format.or_else(|| Format::from_extension(&path)) {
-                Some(format) => files.push((path, format)),
-                None => return Err(ConfigError::Extension { path }),
-            }
+        if fs::metadata(path).map_err(cannot_read(path))?.is_dir() {
+            files.extend(files_in(path, format)?);
             continue;
         }
-        let mut directory_files = Vec::new();
-        for entry in fs::read_dir(path).map_err(cannot_read(path))? {
-            let path = entry.map_err(cannot_read(path))?.path();
-            let Some(format) = format.or_else(|| Format::from_extension(&path)) else {
-                continue;
-            };
-            // A dangling link or an inaccessible file is an error. Skipping it would silently
-            // remove its services from the catalog.
-            if fs::metadata(&path).map_err(cannot_read(&path))?.is_file() {
-                directory_files.push((path, format));
-            }
-        }
-        // Later files win, and `read_dir` returns them in no defined order.
-        directory_files.sort_by(|(left, _), (right, _)| left.cmp(right));
-        files.extend(directory_files);
+        // A file that is named explicitly must have a known format.
+        let Some(format) = format.or_else(|| Format::from_extension(path)) else {
+            return Err(ConfigError::Extension { path: path.clone() });
+        };
+        files.push((path.clone(), format));
     }
+    Ok(files)
+}
+
+/// Lists the files in `directory` in name order, and skips those of unknown format.
+fn files_in(
+    directory: &Path,
+    format: Option<Format>,
+) -> Result<Vec<(PathBuf, Format)>, ConfigError> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).map_err(cannot_read(directory))? {
+        let path = entry.map_err(cannot_read(directory))?.path();
+        let Some(format) = format.or_else(|| Format::from_extension(&path)) else {
+            continue;
+        };
+        // A dangling link or an inaccessible file is an error. Skipping it would silently remove
+        // its services from the catalog.
+        if fs::metadata(&path).map_err(cannot_read(&path))?.is_file() {
+            files.push((path, format));
+        }
+    }
+    // Later files win, and `read_dir` returns them in no defined order.
+    files.sort_by(|(left, _), (right, _)| left.cmp(right));
     Ok(files)
 }
 

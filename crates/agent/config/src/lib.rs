@@ -231,12 +231,15 @@ keys! {
         /// Also sends the log to the local syslog daemon.
         syslog: bool => key("enable_syslog"),
         /// The facility of those messages, such as `DAEMON`, or `LOCAL0` to `LOCAL7`. Default: `LOCAL0`.
-        facility: Facility = Facility::LOG_LOCAL0 => key_with("syslog_facility", |field| field.non_empty()?.parse("a string", facility)),
+        facility: Facility = Facility::LOG_LOCAL0
+            => key_with("syslog_facility", |field| {
+                field.non_empty()?.parse("a string", parse_facility)
+            }),
     }
 }
 
 /// Parses the name of a syslog facility (RFC 5424 §6.2.1) that programs may use.
-fn facility(name: &str) -> Result<Facility, String> {
+fn parse_facility(name: &str) -> Result<Facility, String> {
     Ok(match &*name.to_ascii_uppercase() {
         "USER" => Facility::LOG_USER,
         "MAIL" => Facility::LOG_MAIL,
@@ -267,8 +270,11 @@ fn log_file() -> keys::Key<Option<FileConfig>> {
     // The name is empty, because `FileConfig` declares the individual settings.
     keys::Key::new("", |source| {
         let mut file = FileConfig::default();
-        FileConfig::read(source)(&mut file);
-        Some((!file.path.as_os_str().is_empty()).then_some(file))
+        let apply_settings = FileConfig::read(source);
+        apply_settings(&mut file);
+
+        let has_path = !file.path.as_os_str().is_empty();
+        Some(has_path.then_some(file))
     })
 }
 
@@ -314,7 +320,7 @@ impl Config {
             "GRPCTLSPort": -1,
             "DNSAddrs": self.dns_addresses().iter().map(keys::as_tcp_url).collect::<Vec<_>>(),
             "DNSPort": self.dns.as_ref().map_or(-1, |dns| i32::from(dns.port)),
-            "HTTPSPort": self.http.listen_tls.first().map_or(-1, |it| i32::from(it.port())),
+            "HTTPSPort": self.http.listen_tls.first().map_or(-1, |address| i32::from(address.port())),
             "VerifyIncomingHTTPS": self.tls.select(Protocol::Https).verify_incoming,
             "VerifyIncomingRPC": self.tls.rpc().verify_incoming,
             "VerifyOutgoing": self.tls.rpc().verifies_servers(),
@@ -370,17 +376,21 @@ impl Config {
     }
 
     fn dns_addresses(&self) -> Vec<SocketAddr> {
-        let endpoints =
-            self.dns.iter().flat_map(|dns| dns.addresses.iter().map(|ip| (*ip, dns.port)));
-        endpoints.map(SocketAddr::from).collect()
+        let Some(dns) = &self.dns else {
+            return Vec::new();
+        };
+        dns.addresses.iter().map(|ip| SocketAddr::new(*ip, dns.port)).collect()
     }
 
     /// Validates the static zones, unless DNS is disabled.
     fn validate_zones(&self) -> Result<(), ConfigError> {
-        let directory = self.zones_dir.as_deref();
-        let Some(directory) = directory.filter(|_| self.dns.is_some()) else {
+        if self.dns.is_none() {
+            return Ok(());
+        }
+        let Some(directory) = self.zones_dir.as_deref() else {
             return Ok(());
         };
+
         // The DNS settings validate the zones' origins against the agent's own domains.
         let mut options = self.dns_options.clone();
         options.static_zones = dns::StaticZones::load(directory)?.origins().to_vec();

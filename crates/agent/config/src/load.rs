@@ -34,13 +34,18 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
     if flags.development {
         merged = merged.merge(Node::parse("flag -dev", DEV_DEFAULTS)?);
     }
-    let (mut problems, mut warnings) = (Vec::new(), Vec::new());
-    let files = find_files(&flags.files, flags.format)?.into_iter();
-    let files = files.map(|(path, format)| read(&path, format));
-    let variable = flags.variable.iter();
-    let variable = variable.map(|(name, text)| Ok(Format::Json.parse(name, text)?));
-    for node in files.chain(variable) {
-        let node = node?;
+
+    let mut documents = Vec::new();
+    for (path, format) in find_files(&flags.files, flags.format)? {
+        documents.push(read(&path, format)?);
+    }
+    if let Some((name, text)) = &flags.variable {
+        documents.push(Format::Json.parse(name, text)?);
+    }
+
+    let mut problems = Vec::new();
+    let mut warnings = Vec::new();
+    for node in documents {
         // Validate each file on its own, so that an error counts even if a later file or flag
         // overrides it.
         if let Err(errors) = assemble::read(&node) {
@@ -52,6 +57,7 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
     if !problems.is_empty() {
         return Err(ConfigError::Values(problems));
     }
+
     for setting in &flags.settings {
         merged = merged.merge(setting.to_node());
     }
@@ -147,17 +153,19 @@ impl ServiceFile {
             Value::Object(entries) => entries,
             _ => Vec::new(),
         };
-        let nodes = entries.into_iter().flat_map(|entry| {
+
+        let mut definitions = Vec::new();
+        for entry in entries {
             // Both `service` and `services` take either one definition or a list.
             let mut node = entry.node;
             node.wrap_in_list();
             match node.value {
-                Value::List(items) => items,
-                _ => vec![node],
+                Value::List(items) => definitions.extend(items),
+                _ => definitions.push(node),
             }
-        });
-        let present = nodes.filter(|node| !matches!(node.value, Value::Null));
-        Self { services: present.map(|node| node.to_json()).collect(), warnings }
+        }
+        definitions.retain(|node| !matches!(node.value, Value::Null));
+        Self { services: definitions.iter().map(Node::to_json).collect(), warnings }
     }
 }
 

@@ -49,9 +49,8 @@ mod tests {
         // `groups` is the content of `/proc/self/cgroup`, with lines of the form
         // `ID:controllers:path`.
         let files = |groups: &str| -> Vec<String> {
-            let groups = ProcessCGroups::from_read(groups.as_bytes()).unwrap();
-            let files = groups.0.iter().flat_map(limit_files);
-            files.map(|file| file.display().to_string()).collect()
+            let parsed = ProcessCGroups::from_read(groups.as_bytes()).unwrap();
+            parsed.0.iter().flat_map(limit_files).map(|file| file.display().to_string()).collect()
         };
         assert_eq!(
             files("0::/system.slice/herald.service\n"),

@@ -50,15 +50,19 @@ pub(super) fn save(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
     if fs::read_to_string(&path).is_ok_and(|saved| saved.trim() == id) {
         return Ok(());
     }
-    let write = || {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
-        // Write a temporary file and rename it, because a half-written ID after a crash would
-        // prevent the agent from starting.
-        let temporary = path.with_extension("new");
-        let mut file = fs::File::create(&temporary)?;
-        file.write_all(id.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)
-    };
-    write().map_err(|source| NodeIdFileError { path, source })
+    write_file(data_dir, &id).map_err(|source| NodeIdFileError { path, source })
+}
+
+/// Creates `data_dir` if it is missing, and replaces its node ID file atomically.
+fn write_file(data_dir: &Path, id: &str) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
+
+    // Write a temporary file and rename it, because a half-written ID after a crash would prevent
+    // the agent from starting.
+    let path = file_path(data_dir);
+    let temporary = path.with_extension("new");
+    let mut file = fs::File::create(&temporary)?;
+    file.write_all(id.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&temporary, &path)
 }

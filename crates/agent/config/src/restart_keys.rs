@@ -32,12 +32,16 @@ impl RestartKeys {
     fn collect(&mut self, prefix: &str, object: &Node, reloadable: &[&str]) {
         for entry in object.entries() {
             let path = format!("{prefix}{}", entry.key.to_ascii_lowercase());
+            if reloadable.contains(&path.as_str()) {
+                continue;
+            }
             match entry.node.value {
-                _ if reloadable.contains(&&*path) => {}
                 // `null` is the same as an absent setting.
                 Value::Null => {}
                 Value::Object(_) => self.collect(&format!("{path}."), &entry.node, reloadable),
-                _ => drop(self.0.insert(path, entry.node.to_json())),
+                _ => {
+                    self.0.insert(path, entry.node.to_json());
+                }
             }
         }
     }

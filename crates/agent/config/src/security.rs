@@ -16,7 +16,7 @@ keys! {
         secure: bool => key("secure"),
         /// `@path` of a file with the join secret of a closed cluster, as named by
         /// `herald join-secret`, or the secret itself. Default: none.
-        secret: Option<JoinSecret> => key_with("join_secret", |it| Some(join_secret(it))),
+        secret: Option<JoinSecret> => key_with("join_secret", |field| Some(join_secret(field))),
         /// With `secure`, the certificate of a CA for the new cluster, instead of one that the server creates.
         /// Servers that are given the same CA belong to one cluster, so none of them needs a join secret.
         /// Default: none.
@@ -55,6 +55,7 @@ pub fn closed_cluster_store(data_dir: &Path) -> Store {
     store(data_dir, "secure")
 }
 
+/// Returns the store of issued certificates in the subdirectory `name` of `data_dir`.
 pub(crate) fn store(data_dir: &Path, name: &str) -> Store {
     Store::new(data_dir.join(name), pool_file(data_dir, "local", "keyring"))
 }

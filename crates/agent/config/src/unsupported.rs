@@ -188,7 +188,7 @@ pub(super) fn consume(fields: &mut Fields<'_>) {
     }
 }
 
-/// Returns whether `value` asks for something else than what herald does anyway.
+/// Returns whether `value` asks for something other than what herald does anyway.
 fn asks_for_effect(key: &str, value: &Value) -> bool {
     let turns_feature_off = is_no_op(key, value);
     if ALWAYS_ON.contains(&key) && matches!(value, Value::Boolean(_)) {
@@ -199,20 +199,13 @@ fn asks_for_effect(key: &str, value: &Value) -> bool {
 
 /// Returns one warning for all settings in `tree` that switch on the service mesh.
 pub(super) fn mesh_warning(tree: &Node) -> Option<String> {
-    let paths = active(tree, &MESH_SWITCHES).map(|(path, _)| path).join(", ");
-    (!paths.is_empty()).then(|| {
-        format!(
-            "herald has no service mesh, cluster peering or gRPC port, so these settings have no effect: {paths}. \
-             Service discovery works without them; sidecar proxies and gateways do not."
-        )
-    })
-}
-
-/// Iterates over those of the settings `paths` that request a feature.
-fn active<'a>(
-    tree: &'a Node,
-    paths: &'static [&'static str],
-) -> impl Iterator<Item = (&'static str, &'a Node)> {
-    let found = paths.iter().filter_map(|path| Some((*path, tree.find(path)?)));
-    found.filter(|(path, node)| !is_no_op(path, &node.value))
+    let is_on = |path: &str| tree.find(path).is_some_and(|node| !is_no_op(path, &node.value));
+    let paths = MESH_SWITCHES.into_iter().filter(|path| is_on(path)).join(", ");
+    if paths.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "herald has no service mesh, cluster peering or gRPC port, so these settings have no effect: {paths}. \
+         Service discovery works without them; sidecar proxies and gateways do not."
+    ))
 }

@@ -4,7 +4,7 @@
 //! none.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
@@ -17,6 +17,11 @@ use herald_tls::{Protocol, Severity};
 use herald_types::is_dns_label;
 
 use super::{Config, Identity, interfaces, unsupported};
+
+/// The permission bit that lets other users read a file.
+const OTHERS_READ: u32 = 0o004;
+/// The permission bit that lets other users traverse a directory.
+const OTHERS_TRAVERSE: u32 = 0o001;
 
 /// Returns all warnings about `config`, which was read from `tree`, starting with `load_warnings`.
 pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) -> Vec<String> {
@@ -34,11 +39,10 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     warnings.extend(unverified_server_hostname(config));
     warnings.extend(exposed_secret(tree, "encrypt", "gossip key", "encrypt"));
     warnings.extend(exposed_secret(tree, "join_secret", "join secret", "secret"));
-    warnings.extend(acl_warnings(tree, config));
-    let protocols = config.certificates.iter().map(|(protocol, _)| *protocol);
-    let keys = protocols.filter_map(|protocol| config.tls.select(protocol).key_file);
-    let keys = keys.unique();
-    warnings.extend(keys.filter_map(|path| exposed_file(&path, "this agent's TLS private key")));
+    warnings.extend(deprecated_acl_settings(tree));
+    warnings.extend(ineffective_default_policy(config));
+    warnings.extend(exposed_tokens(tree));
+    warnings.extend(exposed_private_keys(config));
     warnings.extend(flawed_certificates(config));
     warnings
 }
@@ -69,51 +73,57 @@ fn incomplete_features(tree: &Node, config: &Config) -> Vec<String> {
 
 /// Warns about HTTP checks with an unusable URL.
 fn invalid_check_urls(definitions: &FileDefinitions) -> Vec<String> {
-    let services = definitions.services.iter();
-    let service_checks = services.flat_map(|entry| {
-        let checks = entry.definition.checks.iter();
-        checks.map(|check| (&entry.location, check))
-    });
-    let checks = definitions.checks.iter();
-    let standalone = checks.map(|entry| (&entry.location, &entry.definition));
-    let warnings = service_checks.chain(standalone).filter_map(|(place, check)| {
-        let error = check.validate_url().err()?;
-        Some(format!("{place}: {error}. The check will stay critical."))
-    });
-    warnings.collect()
+    let mut checks = Vec::new();
+    for service in &definitions.services {
+        for check in &service.definition.checks {
+            checks.push((&service.location, check));
+        }
+    }
+    for check in &definitions.checks {
+        checks.push((&check.location, &check.definition));
+    }
+
+    let mut warnings = Vec::new();
+    for (location, check) in checks {
+        if let Err(error) = check.validate_url() {
+            warnings.push(format!("{location}: {error}. The check will stay critical."));
+        }
+    }
+    warnings
 }
 
 /// Warns about an even number of servers, which tolerates no more failures than the odd number
 /// below it.
 fn even_server_count(expect: u32) -> Option<String> {
     // 0 means that `bootstrap_expect` is not set.
-    let fewer = expect.checked_sub(1)?;
-    let more = expect.saturating_add(1);
-    match expect {
-        2 => Some(
-            "bootstrap_expect is 2: a cluster of two servers cannot tolerate any failure. Use 3."
-                .to_owned(),
-        ),
-        _ if expect.is_multiple_of(2) => Some(format!(
-            "bootstrap_expect is {expect}: an even number of servers tolerates no more failures \
-             than {fewer} do. Use {more}."
-        )),
-        _ => None,
+    if expect == 0 || !expect.is_multiple_of(2) {
+        return None;
     }
+    if expect == 2 {
+        let text =
+            "bootstrap_expect is 2: a cluster of two servers cannot tolerate any failure. Use 3.";
+        return Some(text.to_owned());
+    }
+    let fewer = expect - 1;
+    let more = expect.saturating_add(1);
+    Some(format!(
+        "bootstrap_expect is {expect}: an even number of servers tolerates no more failures than \
+         {fewer} do. Use {more}."
+    ))
 }
 
 /// Warns about a server whose node name is not a valid DNS label, because NS answers omit such a
 /// server. Client agents are never name servers.
 fn invalid_server_name(identity: &Identity) -> Option<String> {
-    let is_valid = !identity.server || is_dns_label(identity.node.as_str());
-    (!is_valid).then(|| {
-        format!(
-            "The node name {:?} is not a valid DNS label (letters, digits and '-'): NS answers omit \
-             this server. Without another server, the domain has no name server and cannot be \
-             delegated; choose another name with -node.",
-            identity.node
-        )
-    })
+    if !identity.server || is_dns_label(identity.node.as_str()) {
+        return None;
+    }
+    Some(format!(
+        "The node name {:?} is not a valid DNS label (letters, digits and '-'): NS answers omit \
+         this server. Without another server, the domain has no name server and cannot be \
+         delegated; choose another name with -node.",
+        identity.node
+    ))
 }
 
 /// Warns about each advertised address on which gossip or RPC does not listen.
@@ -124,7 +134,7 @@ fn unreachable_addresses(config: &Config) -> Vec<String> {
     if let Some(rpc) = &config.rpc {
         warnings.extend(unreachable_address(rpc.bind.ip(), lan.advertise.ip()));
     }
-    // A single datacenter needs no WAN pool, so an address that it merely inherits is no fault.
+    // A single datacenter needs no WAN pool, so an address that it merely inherits is not checked.
     if let Some(wan) = &config.gossip.wan
         && wan.advertise.ip() != lan.advertise.ip()
     {
@@ -167,57 +177,64 @@ fn flawed_join_sources(config: &Config) -> Vec<String> {
 
 /// Warns if other machines can register script checks.
 fn exposed_script_checks(config: &Config) -> Option<String> {
-    let is_exposed = |address: &&SocketAddr| !address.ip().is_loopback();
+    if !config.local.limits.enable_script_checks {
+        return None;
+    }
+
+    let mut listeners = config.http.listen.clone();
     // Only holders of a certificate can use HTTPS if the agent verifies its clients.
-    let is_verified = config.tls.select(Protocol::Https).verify_incoming;
-    let https = config.http.listen_tls.iter().filter(|_| !is_verified);
-    let mut listeners = config.http.listen.iter().chain(https);
-    let address = listeners.find(is_exposed)?;
-    config.local.limits.enable_script_checks.then(|| {
-        format!(
-            "enable_script_checks is on and HTTP listens on {address}: any machine that can reach \
-             it can run programs here. Use enable_local_script_checks to allow scripts only from \
-             this agent's configuration files."
-        )
-    })
+    if !config.tls.select(Protocol::Https).verify_incoming {
+        listeners.extend(&config.http.listen_tls);
+    }
+    let address = listeners.iter().find(|address| !address.ip().is_loopback())?;
+    Some(format!(
+        "enable_script_checks is on and HTTP listens on {address}: any machine that can reach it \
+         can run programs here. Use enable_local_script_checks to allow scripts only from this \
+         agent's configuration files."
+    ))
 }
 
 /// Warns if remote exec is enabled, which lets any client of the cluster run commands here.
 fn remote_exec_enabled(config: &Config) -> Option<String> {
-    (!config.disable_remote_exec).then(|| {
-        "disable_remote_exec is false: anyone who can reach the HTTP port of any agent in this \
-         cluster can run programs here."
-            .to_owned()
-    })
+    if config.disable_remote_exec {
+        return None;
+    }
+    let text = "disable_remote_exec is false: anyone who can reach the HTTP port of any agent in \
+                this cluster can run programs here.";
+    Some(text.to_owned())
 }
 
 /// Warns if any machine on the network can join the cluster.
 fn unprotected_cluster(config: &Config) -> Option<String> {
     let lan = &config.gossip.lan;
-    let is_reachable = !(lan.bind.ip().is_loopback() || lan.advertise.ip().is_loopback());
+    let is_local_only = lan.bind.ip().is_loopback() || lan.advertise.ip().is_loopback();
+    if !config.identity.server || is_local_only {
+        return None;
+    }
+
     // A saved keyring encrypts gossip even without the `encrypt` setting.
-    let has_keys = || lan.keyring_file.as_deref().is_some_and(Path::exists);
-    let is_protected =
-        config.tls.rpc().verify_incoming || config.gossip.encrypt.is_some() || has_keys();
-    (config.identity.server && is_reachable && !is_protected).then(|| {
-        format!(
-            "This server has neither a gossip key nor verify_incoming: any machine that can reach \
-             {} can join the cluster and change it. To close the cluster, start its first server \
-             with -secure, and the other agents with the line that it prints. Consul has no \
-             -secure: while its agents run, or the way back to it must stay open, set encrypt.",
-            lan.advertise.ip()
-        )
-    })
+    let has_keyring = lan.keyring_file.as_deref().is_some_and(Path::exists);
+    if config.tls.rpc().verify_incoming || config.gossip.encrypt.is_some() || has_keyring {
+        return None;
+    }
+    Some(format!(
+        "This server has neither a gossip key nor verify_incoming: any machine that can reach \
+         {} can join the cluster and change it. To close the cluster, start its first server \
+         with -secure, and the other agents with the line that it prints. Consul has no \
+         -secure: while its agents run, or the way back to it must stay open, set encrypt.",
+        lan.advertise.ip()
+    ))
 }
 
 /// Warns if certificates are verified, but `verify_server_hostname` is off.
 fn unverified_server_hostname(config: &Config) -> Option<String> {
     let tls = config.tls.rpc();
-    (tls.verify_incoming && !tls.verify_server_hostname).then(|| {
-        "verify_incoming is on without verify_server_hostname: an agent with any certificate from \
-         the CA can impersonate a server."
-            .to_owned()
-    })
+    if !tls.verify_incoming || tls.verify_server_hostname {
+        return None;
+    }
+    let text = "verify_incoming is on without verify_server_hostname: an agent with any \
+                certificate from the CA can impersonate a server.";
+    Some(text.to_owned())
 }
 
 /// Warns about each of the agent's own certificates that peers would reject, where that does not
@@ -233,16 +250,19 @@ fn flawed_certificates(config: &Config) -> impl Iterator<Item = String> {
 /// Warns if every user of the machine can read the secret in the setting `key`. `name` says what
 /// that secret is, and `flag` is the setting's flag.
 fn exposed_secret(tree: &Node, key: &str, name: &str, flag: &str) -> Option<String> {
-    let what = &format!("the {name}");
     let node = tree.find(key)?;
     let Value::Text(text) = &node.value else {
         return None;
     };
+    if text.is_empty() {
+        return None;
+    }
+
+    let what = &format!("the {name}");
     // Where the value came from: the path of a configuration file, or a text such as
     // `flag -encrypt`.
     let source = node.location.source()?;
     match text.strip_prefix('@') {
-        _ if text.is_empty() => None,
         Some(path) => exposed_file(Path::new(path), what),
         None if source.starts_with("flag ") => Some(format!(
             "The {name} is on the command line, where every user of this machine can read it: \
@@ -253,48 +273,91 @@ fn exposed_secret(tree: &Node, key: &str, name: &str, flag: &str) -> Option<Stri
     }
 }
 
-/// Warns about old names of ACL settings, a `deny` that has no effect, and exposed tokens.
-fn acl_warnings(tree: &Node, config: &Config) -> Vec<String> {
-    let renamed = herald_acl::LEGACY_KEYS.iter().filter_map(|(old, new)| {
-        let location = tree.find(old)?.location.clone();
-        // Before 1.11, Consul rejects the current names of two tokens, and the same files must
-        // still work for the way back. Every release accepts their earlier names in `acl.tokens`.
-        let portable = herald_acl::LEGACY_KEYS
-            .iter()
-            .find(|(earlier, current)| current == new && earlier.starts_with("acl.tokens."));
-        let advised = portable.map_or(*new, |(earlier, _)| *earlier);
-        if advised == *old {
-            return None;
+/// Warns about each ACL setting that is written with an old name.
+fn deprecated_acl_settings(tree: &Node) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (old, current) in herald_acl::LEGACY_KEYS {
+        let Some(node) = tree.find(old) else {
+            continue;
+        };
+        let advised = portable_acl_name(current);
+        if advised != old {
+            let problem =
+                Problem::at(node.location.clone(), format!("is deprecated: use {advised}"));
+            warnings.push(problem.with_parent(old).to_string());
         }
-        Some(
-            Problem::at(location, format!("is deprecated: use {advised}"))
-                .with_parent(old)
-                .to_string(),
-        )
-    });
-    let is_open =
-        !config.acl.enabled && config.acl.default_policy == herald_acl::DefaultPolicy::Deny;
-    let open =
-        is_open.then(|| "acl.default_policy has no effect without acl.enabled = true".to_owned());
-    let legacy_tokens =
-        tree.entries().iter().filter(|it| it.key.starts_with("acl_") && it.key.ends_with("_token"));
-    let tokens = tree.find("acl.tokens").into_iter().flat_map(Node::entries).chain(legacy_tokens);
-    let sources =
-        tokens.filter(|it| it.node.to_json() != "").filter_map(|it| it.node.location.source());
-    let exposed = sources.unique().filter_map(|source| {
-        if source.starts_with("flag ") {
-            return Some("An ACL token is on the command line, where every user of this machine can read it: move it to a configuration file.".to_owned());
-        }
-        exposed_file(Path::new(source), "an ACL token")
-    });
-    renamed.chain(open).chain(exposed).collect()
+    }
+    warnings
 }
 
+/// Returns the name to recommend for the ACL setting that is now called `current`.
+///
+/// Before 1.11, Consul rejects the current names of two tokens, and the same files must still work
+/// after a rollback to Consul. Every release accepts their earlier names in `acl.tokens`.
+fn portable_acl_name(current: &'static str) -> &'static str {
+    for (earlier, renamed_to) in herald_acl::LEGACY_KEYS {
+        if renamed_to == current && earlier.starts_with("acl.tokens.") {
+            return earlier;
+        }
+    }
+    current
+}
+
+/// Warns about a default policy of `deny` while ACLs are disabled.
+fn ineffective_default_policy(config: &Config) -> Option<String> {
+    if config.acl.enabled || config.acl.default_policy != herald_acl::DefaultPolicy::Deny {
+        return None;
+    }
+    Some("acl.default_policy has no effect without acl.enabled = true".to_owned())
+}
+
+/// Warns about each file or flag that holds an ACL token, if every user of the machine can read it.
+fn exposed_tokens(tree: &Node) -> Vec<String> {
+    let tokens = tree.find("acl.tokens").map(Node::entries).unwrap_or_default();
+    let legacy_tokens = tree
+        .entries()
+        .iter()
+        .filter(|entry| entry.key.starts_with("acl_") && entry.key.ends_with("_token"));
+    let sources = tokens
+        .iter()
+        .chain(legacy_tokens)
+        .filter(|token| token.node.to_json() != "")
+        .filter_map(|token| token.node.location.source())
+        .unique();
+
+    let mut warnings = Vec::new();
+    for source in sources {
+        if source.starts_with("flag ") {
+            let text = "An ACL token is on the command line, where every user of this machine \
+                        can read it: move it to a configuration file.";
+            warnings.push(text.to_owned());
+        } else {
+            warnings.extend(exposed_file(Path::new(source), "an ACL token"));
+        }
+    }
+    warnings
+}
+
+/// Warns about each TLS private key in use that every user of the machine can read.
+fn exposed_private_keys(config: &Config) -> Vec<String> {
+    config
+        .certificates
+        .iter()
+        .filter_map(|(protocol, _)| config.tls.select(*protocol).key_file)
+        .unique()
+        .filter_map(|path| exposed_file(&path, "this agent's TLS private key"))
+        .collect()
+}
+
+/// Warns if every user of the machine can read the file at `path`, which holds the secret `what`.
 fn exposed_file(path: &Path, what: &str) -> Option<String> {
-    is_world_readable(path).then(|| {
-        let path = path.display();
-        format!("{path} holds {what}, and every user of this machine can read it: chmod o= {path}")
-    })
+    if !is_world_readable(path) {
+        return None;
+    }
+    let path = path.display();
+    Some(format!(
+        "{path} holds {what}, and every user of this machine can read it: chmod o= {path}"
+    ))
 }
 
 /// Returns whether other users can read the file and traverse all its parent directories.
@@ -307,6 +370,5 @@ fn is_world_readable(path: &Path) -> bool {
         return false;
     };
     let mut directories = path.ancestors().skip(1);
-    // 0o004 lets other users read a file, and 0o001 lets them traverse a directory.
-    allows(&path, 0o004) && directories.all(|directory| allows(directory, 0o001))
+    allows(&path, OTHERS_READ) && directories.all(|directory| allows(directory, OTHERS_TRAVERSE))
 }
