@@ -103,22 +103,24 @@ pub(super) fn fields(list: &Shape, descriptions: &str) -> String {
         panic!("{list:?} is not a list of definitions");
     };
     let mut fields = flatten("", definition);
-    let rows = descriptions.lines().map(|line| {
+    let mut rows = Vec::new();
+    for line in descriptions.lines() {
         let (name, description) = line.split_once(": ").unwrap();
-        let shape = fields.remove(name);
-        let shape = shape.unwrap_or_else(|| panic!("no definition has the field {name}"));
-        [format!("`{name}`"), description.to_owned(), values(&shape)]
-    });
+        let Some(shape) = fields.remove(name) else {
+            panic!("no definition has the field {name}");
+        };
+        rows.push([format!("`{name}`"), description.to_owned(), values(&shape)]);
+    }
     let table = table(["field", "meaning", "value"], rows);
     if fields.is_empty() {
         return table;
     }
+
     // Any field left without a description must be an unsupported one.
-    let unsupported = fields.iter().map(|(name, shape)| {
+    for (name, shape) in &fields {
         assert_eq!(*shape, Shape::Unsupported, "{name} has no description");
-        format!("`{name}`")
-    });
-    let unsupported = unsupported.format(", ");
+    }
+    let unsupported = fields.keys().map(|name| format!("`{name}`")).join(", ");
     format!(
         "{table}\nThese fields belong to unsupported Consul features and are accepted only if empty or disabled: {unsupported}."
     )

@@ -37,11 +37,10 @@ pub fn assert_current(flags: &FlagNames) {
     // A shape describes the values that a setting accepts. It is inferred by running the code that
     // reads the configuration.
     let keys = flatten("", &Shape::infer(|node| assemble::read(&node)));
-    let (service, check) = (&keys["service"], &keys["check"]);
     let parts = [
         ("keys", key_tables(&keys, flags)),
-        ("service", definitions::fields(service, definitions::SERVICE)),
-        ("check", definitions::fields(check, definitions::CHECK)),
+        ("service", definitions::fields(&keys["service"], definitions::SERVICE)),
+        ("check", definitions::fields(&keys["check"], definitions::CHECK)),
         ("watch", definitions::fields(&keys["watches"], definitions::WATCH)),
         ("refused", names(&keys, &Shape::Unsupported)),
         ("ignored", names(&keys, &Shape::Any)),
@@ -83,33 +82,37 @@ pub(super) fn descriptions() -> Vec<Description> {
     // the default identity, in which `server` is not forced to true.
     let server = Identity { server: true, ..identity.clone() };
     let config = Config { identity, ..Config::new(&host, &server) };
-    let (host, log) = (HostSettings::default(), FileConfig::default());
-    [host.describe(), log.describe(), config.describe()].concat()
+    [HostSettings::default().describe(), FileConfig::default().describe(), config.describe()]
+        .concat()
 }
 
 /// Renders one table for the top-level settings and one per section.
 fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
     let mut sections = BTreeMap::<_, Vec<_>>::new();
-    for (names, descriptions) in descriptions().into_iter().into_group_map_by(|it| it.names) {
-        let names = names.split('|').collect_vec();
+    let by_names = descriptions().into_iter().into_group_map_by(|description| description.names);
+    for (joined_names, descriptions) in by_names {
+        let names = joined_names.split('|').collect_vec();
         // A setting with one name per gossip pool (`lan|wan`) has one description per pool, and
         // each description gets its own row. For any other setting, all names share one row.
-        for (names, key) in names.chunks(names.len() / descriptions.len()).zip(&descriptions) {
-            let section = names[0].split_once('.').map(|(section, _)| section);
+        let names_per_row = names.len() / descriptions.len();
+        for (row_names, description) in names.chunks(names_per_row).zip(&descriptions) {
+            let section = row_names[0].split_once('.').map(|(section, _)| section);
             let rows = sections.entry(section).or_default();
-            rows.push(row(names, key, keys, flags));
+            rows.push(row(row_names, description, keys, flags));
         }
     }
-    let mut tables = sections.into_iter().map(|(section, rows)| {
-        let title = section.map_or("Top level".to_owned(), |name| format!("In `{name}`"));
-        let heads = ["key", "meaning", "value", "default", "change requires"];
-        let rows = rows
-            .into_iter()
-            // Ignore the backticks when sorting, so that `check` comes before
-            // `check_update_interval`.
-            .sorted_by_key(|row| row[0].replace('`', " "));
-        format!("### {title}\n\n{}", table(heads, rows))
-    });
+
+    let mut tables = Vec::new();
+    for (section, mut rows) in sections {
+        let title = match section {
+            Some(name) => format!("In `{name}`"),
+            None => "Top level".to_owned(),
+        };
+        // Ignore the backticks when sorting, so that `check` comes before `check_update_interval`.
+        rows.sort_by_key(|row| row[0].replace('`', " "));
+        let headings = ["key", "meaning", "value", "default", "change requires"];
+        tables.push(format!("### {title}\n\n{}", table(headings, rows)));
+    }
     tables.join("\n")
 }
 
@@ -119,12 +122,18 @@ fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [
     let name = names[0];
     assert!(!key.doc.is_empty(), "{name} has no doc comment");
     assert!(!key.doc.contains("[`"), "{name} has a link to Rust code");
+
+    let mut labels = names.iter().map(|name| format!("`{name}`")).collect_vec();
     // TLS settings can also be written inside the `tls` block.
-    let is_spelling = |path: &&str| path.starts_with("tls.") && path.ends_with(&format!(".{name}"));
-    let spellings = keys.keys().map(String::as_str).filter(is_spelling);
-    let spellings = names.iter().copied().chain(spellings);
-    let flag = flags.get(name).map(|flag| format!("flag `-{flag}`"));
-    let mut labels = spellings.map(|name| format!("`{name}`")).chain(flag);
+    for path in keys.keys() {
+        if path.starts_with("tls.") && path.ends_with(&format!(".{name}")) {
+            labels.push(format!("`{path}`"));
+        }
+    }
+    if let Some(flag) = flags.get(name) {
+        labels.push(format!("flag `-{flag}`"));
+    }
+
     let values = values(&keys[name]);
     // If the doc comment states a default, show that instead of the field's actual value, which may
     // depend on the host.
@@ -157,8 +166,11 @@ fn default(debug: &str, values: &str) -> String {
     // `Some(8500)` is 8500, and `Datacenter("dc1")` is dc1.
     let inner = debug.rsplit('(').next().unwrap_or(debug);
     let bare = inner.trim_matches(['"', '[', ']', '{', '}', ')']);
+    if bare.is_empty() || bare == "None" {
+        return "none".to_owned();
+    }
+
     let text = match duration::parse(bare) {
-        _ if bare.is_empty() || bare == "None" => return "none".to_owned(),
         Ok(SignedDuration::NonNegative(time)) if values.starts_with("a duration") => {
             let text = duration::format(time);
             // Shorten Go's `1h0m0s` to `1h`.

@@ -39,16 +39,21 @@ fn tutorial_service_file_is_accepted() {
 
 #[test]
 fn every_check_field_is_accepted_with_and_without_underscores() {
-    for spell in [|name: &str| name.to_owned(), |name: &str| name.replace('_', "").to_uppercase()] {
+    let spellings: [fn(&str) -> String; 2] =
+        [str::to_owned, |name| name.replace('_', "").to_uppercase()];
+    for spell in spellings {
         // `CHECK_FIELDS` has the name of each check field, with an example value in JSON.
-        let fields = CHECK_FIELDS.iter();
-        // In files, `args` and `script_args` are the same key.
-        let fields = fields.filter(|(name, _)| *name != "script_args");
-        let fields = fields.map(|(name, value)| format!("\"{}\":{value}", spell(name)));
-        let fields = fields.collect::<Vec<_>>().join(",");
+        let fields = CHECK_FIELDS
+            .iter()
+            // In files, `args` and `script_args` are the same key.
+            .filter(|(name, _)| *name != "script_args")
+            .map(|(name, value)| format!("\"{}\":{value}", spell(name)))
+            .collect::<Vec<_>>()
+            .join(",");
         let definitions = load_definitions(&format!(
             r#"{{"service":{{"name":"web","check":{{{fields}}}}},"check":{{"id":"c",{fields}}}}}"#
         ));
+
         let embedded = &definitions.services[0].definition.checks[0];
         let CheckKind::Http(_, http) = &embedded.kind else {
             panic!("{embedded:?}");
@@ -151,14 +156,9 @@ fn every_key_of_a_check_reaches_its_definition() {
     assert_eq!((&*check.name, &*check.notes), ("n", "text"));
     assert_eq!(check.service_id.as_ref().unwrap().as_str(), "w1");
     assert_eq!(check.status, Some(Status::Passing));
-    assert_eq!(
-        (
-            check.success_before_passing,
-            check.failures_before_warning,
-            check.failures_before_critical
-        ),
-        (1, 2, 3)
-    );
+    assert_eq!(check.success_before_passing, 1);
+    assert_eq!(check.failures_before_warning, 2);
+    assert_eq!(check.failures_before_critical, 3);
     assert_eq!(check.max_output_bytes, Some(100));
     assert_eq!(check.deregister_critical_service_after, Some(Duration::from_secs(600)));
     let CheckKind::Http(_, http) = &check.kind else {
@@ -166,6 +166,7 @@ fn every_key_of_a_check_reaches_its_definition() {
     };
     assert!(http.tls_skip_verify && http.disable_redirects);
     assert_eq!((&*http.method, &*http.body, &*http.tls_server_name), ("PUT", "b", "s"));
+
     let types: Vec<_> = definitions
         .checks
         .iter()
@@ -173,6 +174,7 @@ fn every_key_of_a_check_reaches_its_definition() {
         .collect();
     let expected_types = "udp grpc h2ping h2ping os_service docker alias script http";
     assert_eq!(types.join(" "), expected_types);
+
     let h2ping_uses_tls: Vec<_> = definitions
         .checks
         .iter()
@@ -205,7 +207,9 @@ fn services_accumulate_across_files() {
     directory
         .write("c.json", r#"{"SERVICE": {"name": "four"}, "check": {"name": "c", "ttl": "1s"}}"#);
     directory.write("d.json", r#"{"check": {"name": "d", "ttl": "1s"}}"#);
+
     let definitions = load(&[&directory.0], Vec::new()).unwrap().definitions;
+
     let shown: Vec<String> = definitions
         .services
         .iter()
@@ -215,8 +219,7 @@ fn services_accumulate_across_files() {
         })
         .collect();
     assert_eq!(shown, ["two a.json:1", "one a.json:1", "three b.json:1", "four c.json:1"]);
-    let checks = definitions.checks.iter();
-    let checks: Vec<_> = checks.map(|entry| &*entry.definition.name).collect();
+    let checks: Vec<_> = definitions.checks.iter().map(|entry| &*entry.definition.name).collect();
     assert_eq!(checks, ["c", "d"]);
 }
 

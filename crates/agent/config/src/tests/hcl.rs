@@ -154,8 +154,7 @@ fn repeated_scalars_override_and_lists_concatenate() {
     let text = "a = 1\nb = [1]\na = 3\nb = [2]\nc { d = 1 }\nc { d = 2 }";
     let node = parse("c.hcl", text).unwrap();
     assert_eq!(node.to_json(), json!({"a": 3, "b": [1, 2], "c": {"d": 2}}));
-    let warnings = node.duplicate_key_warnings().into_iter();
-    let warnings: Vec<_> = warnings.map(|warning| warning.to_string()).collect();
+    let warnings: Vec<_> = node.duplicate_key_warnings().iter().map(Problem::to_string).collect();
     assert_eq!(
         warnings,
         [
@@ -229,9 +228,11 @@ fn hcl_and_json_files_are_merged() {
     directory.write("c.txt", "datacenter = \"c\"");
     let config = load(&[&directory.0], Vec::new()).unwrap();
     assert_eq!(config.identity.datacenter.as_str(), "b");
-    let names = config.definitions.services.iter();
-    let names: Vec<_> = names.map(|entry| entry.definition.service.name.as_str()).collect();
+    let services = &config.definitions.services;
+    let names: Vec<_> =
+        services.iter().map(|entry| entry.definition.service.name.as_str()).collect();
     assert_eq!(names, ["one", "two"]);
+
     let bad = directory.write("d.hcl", "service {\n name = \"two\"\n prot = 1\n}");
     let error = load(&[&bad], Vec::new()).unwrap_err().to_string();
     assert!(
@@ -271,8 +272,9 @@ fn hcl_flag_overrides_files_and_other_flags() {
     };
     let config = fragments(&["datacenter = \"c\"", "ports { http = 3 }"]).unwrap();
     assert_eq!(config.identity.datacenter.as_str(), "c");
-    let ports = (config.dns.unwrap().port, config.http.listen[0].port());
-    assert_eq!(ports, (1, 3));
+    assert_eq!(config.dns.unwrap().port, 1);
+    assert_eq!(config.http.listen[0].port(), 3);
+
     let error = fragments(&["serevr = true"]).unwrap_err().to_string();
     assert_eq!(error, "flag -hcl:1: invalid config key serevr, did you mean server?");
 }

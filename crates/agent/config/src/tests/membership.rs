@@ -10,7 +10,8 @@ const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 #[test]
 fn a_server_is_in_both_pools_and_a_client_agent_in_one() {
     let server = read(r#"{"bind_addr": "0.0.0.0", "advertise_addr": "10.1.2.3"}"#).unwrap();
-    let (lan, wan) = (&server.gossip.lan, server.gossip.wan.unwrap());
+    let lan = &server.gossip.lan;
+    let wan = server.gossip.wan.unwrap();
     assert_eq!(lan.bind.to_string(), "0.0.0.0:8301");
     assert_eq!(lan.advertise.to_string(), "10.1.2.3:8301");
     assert_eq!(wan.bind.to_string(), "0.0.0.0:8302");
@@ -19,7 +20,10 @@ fn a_server_is_in_both_pools_and_a_client_agent_in_one() {
     assert_eq!(server.gossip.encrypt, None);
     assert!(server.gossip.verify_incoming && server.gossip.verify_outgoing);
     assert!(!server.gossip.rejoin_after_leave);
-    assert!(read(r#"{"server": false}"#).unwrap().gossip.wan.is_none());
+
+    let client = read(r#"{"server": false}"#).unwrap();
+    assert!(client.gossip.wan.is_none());
+
     let off = read(r#"{"ports": {"serf_wan": -1}}"#).unwrap();
     assert!(off.gossip.wan.is_none() && off.identity.serf_wan.is_none());
 }
@@ -28,8 +32,8 @@ fn a_server_is_in_both_pools_and_a_client_agent_in_one() {
 fn addresses_of_each_family_become_tagged_addresses() {
     let text = r#"{"advertise_addr_ipv6": "fd00::1", "advertise_addr_wan_ipv4": "192.0.2.1"}"#;
     let node = read(text).unwrap().local.node;
-    let tagged = node.tagged_addresses.iter();
-    let tagged: Vec<_> = tagged.map(|(label, ip)| format!("{label}={ip}")).collect();
+    let tagged: Vec<_> =
+        node.tagged_addresses.iter().map(|(label, ip)| format!("{label}={ip}")).collect();
     assert_eq!(
         tagged.join(" "),
         "lan=127.0.0.1 lan_ipv4=127.0.0.1 lan_ipv6=fd00::1 wan=127.0.0.1 wan_ipv4=192.0.2.1"
@@ -40,7 +44,7 @@ fn addresses_of_each_family_become_tagged_addresses() {
 
 #[test]
 fn advertised_address_that_nothing_listens_on_gets_a_warning() {
-    for (bind, advertised, expected) in [
+    for (bind, advertised, warning_count) in [
         ("0.0.0.0", "fd00::1", 0),
         // NAT may forward this one.
         ("198.51.100.1", "203.0.113.1", 0),
@@ -51,7 +55,7 @@ fn advertised_address_that_nothing_listens_on_gets_a_warning() {
         let text = format!(r#"{{"bind_addr": "{bind}", "advertise_addr": "{advertised}"}}"#);
         let warnings = read(&text).unwrap().warnings;
         let found = warnings.iter().filter(|warning| warning.contains("listens only on"));
-        assert_eq!(found.count(), expected, "{text}");
+        assert_eq!(found.count(), warning_count, "{text}");
     }
 }
 
@@ -74,36 +78,43 @@ fn every_gossip_setting_reaches_its_pool() {
     }}"#
     ))
     .unwrap();
+
     let gossip = config.gossip;
-    let (lan, wan) = (gossip.lan, gossip.wan.unwrap());
+    let lan = gossip.lan;
+    let wan = gossip.wan.unwrap();
     assert_eq!(lan.bind.to_string(), "10.0.0.2:0");
     assert_eq!(lan.advertise.to_string(), "10.0.0.1:0");
     assert_eq!(wan.bind.to_string(), "[fd00::3]:9302");
     assert_eq!(wan.advertise.to_string(), "192.0.2.1:9302");
     assert_eq!(gossip.encrypt.unwrap().as_bytes(), b"0123456789abcdef");
     assert!(!gossip.verify_incoming && !gossip.verify_outgoing && gossip.rejoin_after_leave);
+
     let shown = |networks: &[herald_types::Network]| {
-        let networks = networks.iter();
-        let networks = networks.map(|network| format!("{}/{}", network.address, network.prefix));
-        networks.collect::<Vec<_>>()
+        networks
+            .iter()
+            .map(|network| format!("{}/{}", network.address, network.prefix))
+            .collect::<Vec<_>>()
     };
     assert_eq!(shown(&lan.allowed), ["10.0.0.0/8"]);
     assert_eq!(shown(&wan.allowed), ["fd00::/8", "::/0"]);
+
     assert_eq!(lan.swim.gossip_interval, Duration::from_millis(20));
     assert_eq!(lan.swim.probe_interval, Duration::from_millis(30));
     assert_eq!(lan.swim.probe_timeout, Duration::from_millis(10));
-    let numbers =
-        (lan.swim.gossip_nodes, lan.swim.retransmit_multiplier, lan.swim.suspicion_multiplier);
-    assert_eq!(numbers, (5, 6, 7));
+    assert_eq!(lan.swim.gossip_nodes, 5);
+    assert_eq!(lan.swim.retransmit_multiplier, 6);
+    assert_eq!(lan.swim.suspicion_multiplier, 7);
     assert_eq!(wan.swim.gossip_interval, Duration::from_secs(2));
     let hours = |hours: u64| Duration::from_secs(3_600 * hours);
     assert_eq!(lan.serf.reconnect_timeout, hours(8));
     assert_eq!(wan.serf.reconnect_timeout, hours(9));
+
     let path = |path: &Option<PathBuf>| path.as_ref().unwrap().display().to_string();
     assert_eq!(path(&lan.keyring_file), "/nowhere/data/serf/local.keyring");
     assert_eq!(path(&lan.snapshot), "/nowhere/data/serf/local.snapshot");
     assert_eq!(path(&wan.keyring_file), "/nowhere/data/serf/remote.keyring");
     assert_eq!(path(&wan.snapshot), "/nowhere/data/serf/remote.snapshot");
+
     let expected = |start: &[&str], retry: &[&str], seconds, max_attempts| Join {
         start: start.iter().map(|target| (*target).to_owned()).collect(),
         retry: retry.iter().map(|target| (*target).to_owned()).collect(),
@@ -124,6 +135,8 @@ fn gossip_timing_defaults_match_consul() {
         assert_eq!(swim.probe_timeout, milliseconds(100));
         assert_eq!(swim.suspicion_multiplier, 3);
     }
+
+    // Outside development mode, the pools have their ordinary timing.
     let text = |value: &str| SettingValue::Text(value.to_owned());
     let config = Config::load(&Flags {
         settings: vec![
@@ -242,12 +255,15 @@ fn node_id_is_loaded_from_data_dir() {
     let id = |text: &str| read(text).map(|config| config.identity.node_id.to_string());
     // Loading does not save the generated ID, so each load generates a different one.
     assert_ne!(id(&text), id(&text));
+
     let saved = "11111111-2222-3333-4444-555555555555";
     let file = directory.write("node-id", &format!("{saved}\n"));
     assert_eq!(id(&text), Ok(saved.to_owned()));
+
     let explicit = "99999999-2222-3333-4444-555555555555";
     let with_explicit_id = text.replace('{', &format!("{{\"node_id\": \"{explicit}\", "));
     assert_eq!(id(&with_explicit_id), Ok(explicit.to_owned()));
+
     // A corrupt file is an error.
     directory.write("node-id", "x");
     let error = id(&text).unwrap_err();
@@ -263,15 +279,18 @@ fn node_id_persists_across_restarts() {
     let first = read(&text).unwrap().identity;
     first.persist_node_id().unwrap();
     assert_eq!(read(&text).unwrap().identity.node_id, first.node_id);
+
     // An explicit ID replaces the saved one.
     let mut second = read(&text).unwrap().identity;
     second.node_id = NodeId::random();
     second.persist_node_id().unwrap();
     assert_eq!(read(&text).unwrap().identity.node_id, second.node_id);
+
     // Saving fails if `data_dir` is a regular file.
     second.data_dir = Some(directory.write("c.json", ""));
     let error = second.persist_node_id().unwrap_err().to_string();
     assert!(error.starts_with("cannot save the node id in "), "{error}");
+
     // Without a `data_dir` there is nothing to save.
     second.data_dir = None;
     second.persist_node_id().unwrap();

@@ -88,6 +88,7 @@ fn dev_mode_is_one_server_on_loopback() {
 fn data_dir_is_required_outside_dev_mode() {
     let error = Config::load(&Flags::default()).unwrap_err();
     assert_eq!(error.to_string(), "data_dir cannot be empty");
+
     let bind = flag("bind", "bind_addr", SettingValue::Text("127.0.0.1".into()));
     let data = flag("data-dir", "data_dir", SettingValue::Text("/d".into()));
     let config = Config::load(&Flags { settings: vec![bind, data], ..Flags::default() }).unwrap();
@@ -125,6 +126,7 @@ fn every_setting_reaches_its_component() {
     }"#,
     )
     .unwrap();
+
     let identity = &config.identity;
     assert_eq!(identity.node.as_str(), "n1");
     assert_eq!(identity.node_id.to_string(), "11111111-2222-3333-4444-555555555555");
@@ -146,6 +148,7 @@ fn every_setting_reaches_its_component() {
     assert_eq!(limits.check_allowed_networks, ["169.254.7.0/24".parse().unwrap()]);
     assert_eq!(config.http.max_connections_per_client.loopback, 21);
     assert_eq!(config.max_catalog_bytes, 1_000_000);
+
     let dns = config.dns.unwrap();
     assert_eq!(dns.addresses, ["127.0.0.2", "::1"].map(|ip| ip.parse::<IpAddr>().unwrap()));
     assert_eq!((dns.port, dns.workers.map(usize::from)), (8601, Some(2)));
@@ -306,9 +309,8 @@ fn duplicate_key_uses_last_value_and_warns() {
     .unwrap();
     assert!(!config.http.ui);
     assert_eq!(config.identity.meta.get("a"), Some("2"));
-    let warnings = config.warnings.iter();
     let without_directory: Vec<_> =
-        warnings.map(|warning| warning.rsplit('/').next().unwrap()).collect();
+        config.warnings.iter().map(|warning| warning.rsplit('/').next().unwrap()).collect();
     assert_eq!(
         without_directory,
         [
@@ -317,6 +319,7 @@ fn duplicate_key_uses_last_value_and_warns() {
             "c.json:5: services.item 1.name: is given twice, first in line 5: the last value is used",
         ]
     );
+
     // Two different spellings of one key in the same object are an error, as they are in Consul.
     assert_eq!(
         load_error("{\"ui\": true,\n \"UI\": false}"),
@@ -341,6 +344,7 @@ fn single_element_list_is_unwrapped() {
     let service = &config.definitions.services[0].definition;
     assert_eq!(service.service.weights.passing, 3);
     assert_eq!(service.checks.len(), 1);
+
     // Single-element lists are also unwrapped when several files are merged.
     let directory = TempDirectory::new();
     directory.write("a.json", r#"{"ports": [{"dns": 1}]}"#);
@@ -380,8 +384,10 @@ fn unsupported_settings_are_rejected_unless_off() {
     assert!(load_error(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
     let gateways = r#"{"connect": {"enable_mesh_gateway_wan_federation": true}}"#;
     assert!(load_error(gateways).contains("federation: is not supported yet"));
+
     let mesh = read(r#"{"connect": {"enabled": true}, "ports": {"grpc": 8502}}"#).unwrap();
     assert!(matches!(&mesh.warnings[..], [only] if only.contains("connect.enabled, ports.grpc")));
+
     // Each value here is off or the default. That is accepted for any setting, supported or not.
     let all_disabled = r#"{"primary_gateways": [], "enable_debug": false, "acl": {}, "log_file": "",
         "disable_update_check": true, "protocol": 3, "raft_protocol": 3,
@@ -416,11 +422,11 @@ fn disabled_features_and_no_op_settings_are_accepted() {
         r#""peering": {"enabled": false}"#,
         r#""ui_config": {"enabled": true, "content_path": "/ui/"}"#,
     ] {
-        let config = read(&format!("{{{text}}}"));
-        let config = config.unwrap_or_else(|error| panic!("{text}: {error}"));
+        let config = read(&format!("{{{text}}}")).unwrap_or_else(|error| panic!("{text}: {error}"));
         assert_eq!(config.warnings, [""; 0], "{text}");
     }
     read(r#"{"primary_datacenter": "dc2"}"#).unwrap();
+
     let old = r#"{"experiments": ["v1dns"], "acl_enforce_version_8": true}"#;
     let warnings = read(old).unwrap().warnings;
     assert_eq!(warnings.len(), 2);
@@ -459,16 +465,19 @@ fn invalid_console_path_or_link_is_rejected() {
 fn log_file_settings_are_applied() {
     let file = |keys: &str| read(&format!("{{{keys}}}")).unwrap().log.file;
     assert_eq!(file(r#""log_file": "", "log_rotate_bytes": 9"#), None);
+
     let defaults = file(r#""log_file": "/l/a.log""#).unwrap();
     assert_eq!((defaults.max_bytes, defaults.max_rotated_files), (None, None));
     assert_eq!(defaults.max_age, Duration::from_secs(86_400));
+
     let limited = file(
         r#""log_file": "/l/", "log_rotate_bytes": 9, "log_rotate_duration": "1h",
             "log_rotate_max_files": 2"#,
-    );
-    let limited = limited.unwrap();
+    )
+    .unwrap();
     assert_eq!((limited.max_bytes, limited.max_rotated_files), (Some(9), Some(2)));
     assert_eq!(limited.max_age, Duration::from_secs(3_600));
+
     let no_rotated_files = file(r#""log_file": "/l/", "log_rotate_max_files": -1"#);
     assert_eq!(no_rotated_files.unwrap().max_rotated_files, Some(0));
 }
@@ -510,7 +519,8 @@ fn only_dangerous_configurations_get_warnings() {
         load(&[&file], Vec::new()).unwrap().warnings
     };
     let exposed = r#""bind_addr": "0.0.0.0", "advertise_addr": "10.0.0.1""#;
-    for (text, mode, part) in [
+
+    for (text, key_file_mode, part) in [
         (
             r#"{"enable_script_checks": true, "client_addr": "10.0.0.1"}"#.to_owned(),
             0o600,
@@ -532,9 +542,11 @@ fn only_dangerous_configurations_get_warnings() {
             "c.json holds the gossip key, and every user",
         ),
     ] {
-        let warnings = warnings(&text, mode);
-        assert!(warnings.len() == 1 && warnings[0].contains(part), "{text}: {warnings:?}");
+        let found = warnings(&text, key_file_mode);
+        assert!(found.len() == 1 && found[0].contains(part), "{text}: {found:?}");
     }
+
+    // These configurations are safe.
     for text in [
         "{}".to_owned(),
         r#"{"enable_script_checks": true}"#.to_owned(),
@@ -544,9 +556,11 @@ fn only_dangerous_configurations_get_warnings() {
     ] {
         assert_eq!(warnings(&text, 0o640), [""; 0], "{text}");
     }
+
     // A file in a private directory is not exposed, whatever its own mode.
     set_mode(&directory.0, 0o700);
     assert_eq!(warnings(r#"{"encrypt": "KEY"}"#, 0o644), [""; 0]);
+
     // A key on the command line causes a warning, because every local user can see it.
     let text = SettingValue::Text("cg8StVXbQJ0gPvMd9o7yrg==".to_owned());
     let config = load(&[], vec![flag("encrypt", "encrypt", text)]).unwrap();
@@ -657,11 +671,13 @@ fn flags_override_files_and_are_named_in_errors() {
     // the dot like a setting path.
     let error = load(&[&file], settings).unwrap_err().to_string();
     assert!(error.contains("b.c"), "{error}");
+
     let port = flag("dns-port", "ports.dns", SettingValue::Number(70_000));
     assert_eq!(
         load(&[&file], vec![port]).unwrap_err().to_string(),
         "flag -dns-port: ports.dns: expected a whole number from -1 to 65535, found 70000"
     );
+
     let port = flag("dns-port", "ports.dns", SettingValue::Number(3));
     let config = load(&[&file], vec![port]).unwrap();
     assert_eq!(config.dns.unwrap().port, 3);
@@ -800,6 +816,7 @@ fn transfer_key_is_validated_and_secret_is_hidden() {
         read(&transfer(&format!(r#""key_name": "Herald.", "key_secret": "{secret}""#))).unwrap();
     assert_eq!(config.dns_options.transfer.key_name.as_deref(), Some("herald"));
     assert!(!format!("{} {:?}", config.to_debug_json(), config.dns_options).contains(secret));
+
     // The invalid secrets contain the word `hidden`, which no error message may repeat.
     for (keys, expected) in [
         (r#""key_name": "k""#, "must be set together"),

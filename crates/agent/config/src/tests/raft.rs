@@ -96,6 +96,7 @@ fn autopilot_defaults_to_consul_values() {
     assert_eq!(defaults.stabilization_time, Duration::from_secs(10));
     assert_eq!(rules(""), Ok(defaults.clone()));
     assert_eq!(rules(r#""min_quorum": 0"#), Ok(defaults));
+
     let configured = r#""cleanup_dead_servers": false, "min_quorum": 5,
         "server_stabilization_time": "1m", "max_trailing_logs": 7, "last_contact_threshold": "1s""#;
     let expected = Autopilot {
@@ -107,6 +108,7 @@ fn autopilot_defaults_to_consul_values() {
         ..Autopilot::default()
     };
     assert_eq!(rules(configured), Ok(expected));
+
     let harmless = r#""min_quorum": 2, "max_trailing_logs": 0, "redundancy_zone_tag": "zone",
         "disable_upgrade_migration": true, "upgrade_version_tag": "build""#;
     let settings = rules(harmless).unwrap();
@@ -120,13 +122,16 @@ fn compaction_settings_are_applied() {
     let compaction = |text: &str| server(text).unwrap().raft.compaction;
     let defaults = CompactionConfig::default();
     assert_eq!(compaction(r#"{"server": true}"#), defaults);
+
     let configured =
         r#"{"server": true, "raft_snapshot_threshold": 500, "raft_trailing_logs": 100}"#;
-    let (snapshot_threshold, trailing_logs) = (500, 100);
-    assert_eq!(compaction(configured), CompactionConfig { snapshot_threshold, trailing_logs });
+    let expected = CompactionConfig { snapshot_threshold: 500, trailing_logs: 100 };
+    assert_eq!(compaction(configured), expected);
+
     // 0 selects the default.
     let zero = r#"{"server": true, "raft_snapshot_threshold": 0, "raft_trailing_logs": 0}"#;
     assert_eq!(compaction(zero), defaults);
+
     for (key, value) in [("raft_snapshot_threshold", 16_777_217), ("raft_trailing_logs", -1)] {
         let error = load_error(&format!(r#"{{"{key}": {value}}}"#));
         let expected_parts = [key, &value.to_string(), "from 0 to 16777216"];

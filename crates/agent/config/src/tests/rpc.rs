@@ -31,13 +31,15 @@ fn only_servers_have_rpc_config() {
     assert_eq!(server.identity.server_address.to_string(), "10.1.2.3:8300");
     assert_eq!(rpc.max_conns_per_client, 1_000);
     assert_eq!(server.rpc_pool.source, None);
-    let bound = read(r#"{"server": false, "bind_addr": "127.0.0.1"}"#).unwrap();
-    assert_eq!(bound.rpc_pool.source, Some([127, 0, 0, 1].into()));
     assert_eq!(rpc.handshake_timeout, Duration::from_secs(5));
     assert_eq!((rpc.max_streams, rpc.max_request_bytes), (32_768, 4_194_304));
     assert!(rpc.tls.is_none() && !rpc.tls_only);
     assert_eq!(server.tls.rpc(), TlsConfig::default());
+
+    let bound = read(r#"{"server": false, "bind_addr": "127.0.0.1"}"#).unwrap();
+    assert_eq!(bound.rpc_pool.source, Some([127, 0, 0, 1].into()));
     assert!(read(r#"{"server": false}"#).unwrap().rpc.is_none());
+
     // A client agent ignores these RPC server settings, which would be errors on a server.
     let client = r#"{"server": false, "ports": {"server": -1}, "verify_incoming": true}"#;
     assert!(read(client).unwrap().rpc.is_none());
@@ -122,10 +124,12 @@ fn tls_settings_accept_legacy_and_new_names() {
         let rpc = config.rpc.unwrap();
         assert!(rpc.tls.is_some() && rpc.tls_only);
     }
+
     // With a certificate but no verification, TLS is accepted but not required.
     let unverified = r#"{"cert_file": "D/c.pem", "key_file": "D/k.pem"}"#;
     let rpc = read_in(&directory, unverified).unwrap().rpc.unwrap();
     assert!(rpc.tls.is_some() && !rpc.tls_only);
+
     // With CAs but no certificate, the server cannot accept TLS.
     let authorities_only = r#"{"ca_path": "D/", "verify_outgoing": true}"#;
     let directory = TempDirectory::new();
@@ -143,13 +147,17 @@ fn most_specific_section_applies_to_each_protocol() {
             "ca_file": "D/c.pem", "tls_min_version": "TLSv1_3"},
         "https": {"tls_min_version": "TLSv1_2"}, "dns": {"cert_file": "D/d.pem"}}}"#;
     let tls = read_in(&directory, text).unwrap().tls;
-    let selected = [Protocol::Rpc, Protocol::Https, Protocol::Dns].map(|protocol| {
+
+    for (protocol, cert_file, min_version) in [
+        (Protocol::Rpc, "c.pem", TlsVersion::Tls13),
+        (Protocol::Https, "c.pem", TlsVersion::Tls12),
+        (Protocol::Dns, "d.pem", TlsVersion::Tls13),
+    ] {
         let settings = tls.select(protocol);
-        (settings.cert_file.unwrap(), settings.min_version)
-    });
-    let expected =
-        [("c.pem", TlsVersion::Tls13), ("c.pem", TlsVersion::Tls12), ("d.pem", TlsVersion::Tls13)];
-    assert_eq!(selected, expected.map(|it| (directory.0.join(it.0), it.1)));
+        let section = protocol.section();
+        assert_eq!(settings.cert_file, Some(directory.0.join(cert_file)), "{section}");
+        assert_eq!(settings.min_version, min_version, "{section}");
+    }
 }
 
 #[test]
@@ -221,6 +229,7 @@ fn unusable_certificate_files_are_named_in_error() {
     let text = read_in(&directory, missing).unwrap_err();
     let expected = format!("config: cannot read key {}/nowhere.pem: ", directory.0.display());
     assert!(text.starts_with(&expected), "{text}");
+
     directory.write("other.pem", &KeyPair::generate().unwrap().serialize_pem());
     let other = r#"{"server": false, "cert_file": "D/c.pem", "key_file": "D/other.pem"}"#;
     let text = read_in(&directory, other).unwrap_err();
@@ -248,7 +257,8 @@ fn certificates_and_handshake_timeout_need_restart() {
 fn readable_key_and_unverified_server_name_get_warnings() {
     let directory = certificates();
     set_mode(&directory.0, 0o755);
-    let (certificate, key) = (directory.0.join("c.pem"), directory.0.join("k.pem"));
+    let certificate = directory.0.join("c.pem");
+    let key = directory.0.join("k.pem");
     for (verifies_name, key_mode, expected) in [
         (true, 0o600, None),
         (false, 0o600, Some("without verify_server_hostname")),
@@ -258,8 +268,13 @@ fn readable_key_and_unverified_server_name_get_warnings() {
         let settings = serde_json::json!({"ca_file": certificate, "cert_file": certificate,
             "key_file": key, "verify_incoming": true, "verify_server_hostname": verifies_name});
         let warnings = read(&settings.to_string()).unwrap().warnings;
-        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{warnings:?}");
-        assert!(warnings.iter().all(|it| it.contains(expected.unwrap())), "{warnings:?}");
+
+        match expected {
+            Some(part) => {
+                assert!(warnings.len() == 1 && warnings[0].contains(part), "{warnings:?}");
+            }
+            None => assert!(warnings.is_empty(), "{warnings:?}"),
+        }
     }
 }
 

@@ -23,7 +23,8 @@ fn read_json(settings: &Value) -> Result<Config, String> {
 fn conflicting_settings_are_rejected_and_create_no_file() {
     let (_server, store) = cluster();
     let secret = |role| format!("@{}", store.secret_file(role).display());
-    let (empty, ca) = (TempDirectory::new(), store.ca_file());
+    let empty = TempDirectory::new();
+    let ca = store.ca_file();
     for (mut settings, expected) in [
         (json!({"secure": true, "data_dir": null}), "needs data_dir"),
         (json!({"secure": true, "ca_file": ca}), "conflicts with ca_file"),
@@ -43,6 +44,8 @@ fn conflicting_settings_are_rejected_and_create_no_file() {
         let error = read_json(&settings).unwrap_err();
         assert!(error.contains(expected) && !error.contains("hunter2"), "{settings}: {error}");
     }
+
+    // A valid configuration creates no file either.
     read_json(&json!({"secure": true, "data_dir": empty.0})).unwrap();
     assert_eq!(fs::read_dir(&empty.0).unwrap().count(), 0);
 }
@@ -58,11 +61,14 @@ fn member_stays_closed_without_settings_unless_a_ca_is_configured() {
 
 #[test]
 fn secret_on_the_command_line_gets_a_warning_and_is_never_shown() {
-    let ((_server, store), empty) = (cluster(), TempDirectory::new());
+    let (_server, store) = cluster();
+    let empty = TempDirectory::new();
     let secret = fs::read_to_string(store.secret_file(Role::Server)).unwrap();
     let text = |text: &str| SettingValue::Text(text.trim().to_owned());
     let data_dir = flag("data-dir", "data_dir", text(empty.0.to_str().unwrap()));
+
     let config = load(&[], vec![flag("secret", "join_secret", text(&secret)), data_dir]).unwrap();
+
     assert!(config.warnings[0].contains("use -secret @file"));
     let shown = format!("{} {:?}", config.to_debug_json(), config.warnings);
     assert!(secret.split('.').skip(3).all(|field| !shown.contains(field)));
