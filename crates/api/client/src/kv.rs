@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use data_encoding::BASE64;
-use hyper::StatusCode;
 use hyper::body::Bytes;
+use hyper::{HeaderMap, StatusCode};
 use itertools::Itertools;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
@@ -85,9 +85,9 @@ impl KvClient {
         key: &str,
         blocking: Option<BlockingQuery>,
     ) -> Result<Indexed<Option<Entry>>, RequestError> {
+        // The agent responds with a list even for a single key.
         let Indexed { index, mut content } = self.read(key, Vec::new(), blocking).await?;
-        let content = content.pop();
-        Ok(Indexed { index, content })
+        Ok(Indexed { index, content: content.pop() })
     }
 
     /// Reads all keys that start with `prefix`, sorted.
@@ -130,15 +130,16 @@ impl KvClient {
         condition: Condition<'_>,
     ) -> Result<bool, RequestError> {
         let mut parameters = vec![format!("flags={flags}")];
-        parameters.extend(match condition {
-            Condition::Always => None,
-            Condition::Cas(index) => Some(format!("cas={index}")),
-            Condition::Acquire(session) => Some(format!("acquire={}", encode(session))),
-            Condition::Release(session) => Some(format!("release={}", encode(session))),
-        });
-        let (path, body) = (self.path(key, parameters), value.to_vec());
-        let response = self.http.send_and_decode(Method::PUT, &path, body).await;
-        Ok(response?.1)
+        match condition {
+            Condition::Always => {}
+            Condition::Cas(index) => parameters.push(format!("cas={index}")),
+            Condition::Acquire(session) => parameters.push(format!("acquire={}", encode(session))),
+            Condition::Release(session) => parameters.push(format!("release={}", encode(session))),
+        }
+
+        let path = self.path(key, parameters);
+        let (_, is_applied) = self.http.send_and_decode(Method::PUT, &path, value.to_vec()).await?;
+        Ok(is_applied)
     }
 
     /// Deletes a key. If `cas` is given and differs from the key's modify index, deletes nothing
@@ -148,8 +149,8 @@ impl KvClient {
     /// [`RequestError`].
     pub async fn delete(&self, key: &str, cas: Option<u64>) -> Result<bool, RequestError> {
         let path = self.path(key, cas.map(|index| format!("cas={index}")));
-        let response = self.http.send_and_decode(Method::DELETE, &path, "").await;
-        Ok(response?.1)
+        let (_, is_applied) = self.http.send_and_decode(Method::DELETE, &path, "").await?;
+        Ok(is_applied)
     }
 
     /// Deletes all keys that start with `prefix`.
@@ -158,8 +159,8 @@ impl KvClient {
     /// [`RequestError`].
     pub async fn delete_tree(&self, prefix: &str) -> Result<(), RequestError> {
         let path = self.path(prefix, ["recurse=".to_owned()]);
-        let deleted = self.http.send_and_decode::<bool>(Method::DELETE, &path, "");
-        deleted.await.map(drop)
+        self.http.send_and_decode::<bool>(Method::DELETE, &path, "").await?;
+        Ok(())
     }
 
     /// Reads the JSON list at `key`. A key that does not exist yields an empty list.
@@ -177,10 +178,11 @@ impl KvClient {
             // Agents add up to a sixteenth of the wait as jitter.
             http.timeout += wait + wait / 16;
         }
+
         let path = self.path(key, parameters);
         let response = http.send(Method::GET, &path, Bytes::new()).await?;
-        let index = response.headers.get("x-consul-index");
-        let index: Option<u64> = index.and_then(|value| value.to_str().ok()?.parse().ok());
+
+        let index = index_header(&response.headers);
         // A 404 without an index does not come from the KV store, but from something like a proxy.
         let content = if response.status == StatusCode::NOT_FOUND && index.is_some() {
             Vec::new()
@@ -196,12 +198,17 @@ impl KvClient {
         // The agent normalizes empty, `.` and `..` segments in a path, which would change the key.
         // If the key has such segments, percent-encode its slashes.
         let mut segments = key.strip_suffix('/').unwrap_or(key).split('/');
-        let is_plain = !segments.any(|segment| matches!(segment, "" | "." | ".."));
-        let separator = if is_plain { "/" } else { "%2F" };
+        let would_be_normalized = segments.any(|segment| matches!(segment, "" | "." | ".."));
+        let separator = if would_be_normalized { "%2F" } else { "/" };
         let path = format!("/v1/kv/{}", key.split('/').map(encode).join(separator));
         let parameters = self.parameters.iter().cloned().chain(parameters);
         with_query(&path, &parameters.collect_vec())
     }
+}
+
+/// Parses `X-Consul-Index`, or returns `None` if it is missing or not a number.
+fn index_header(headers: &HeaderMap) -> Option<u64> {
+    headers.get("x-consul-index")?.to_str().ok()?.parse().ok()
 }
 
 /// Decodes a base64 value. An empty value is sent as null.

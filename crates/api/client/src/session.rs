@@ -83,9 +83,11 @@ impl SessionClient {
             #[serde(rename = "ID")]
             id: String,
         }
-        let (path, created) = (self.path("create"), clock::now());
-        let response = self.http.send_and_decode(Method::PUT, &path, body.to_string());
-        let (_, Reply { id }) = response.await?;
+
+        let path = self.path("create");
+        let created = clock::now();
+        let (_, Reply { id }) =
+            self.http.send_and_decode(Method::PUT, &path, body.to_string()).await?;
         Ok(Session { id, ttl, created })
     }
 
@@ -118,24 +120,36 @@ impl SessionClient {
     /// # Errors
     /// [`SessionLoss`], no later than one TTL after the last successful renewal was sent.
     pub async fn keep_alive(&self, session: &Session) -> Result<Infallible, SessionLoss> {
-        // `renewed_at` is when the last successful renewal was sent, and `failure` the last error
-        // since.
-        let (ttl, mut renewed_at) = (session.ttl, session.created);
-        let (mut due, mut failure) = (renewed_at + ttl / 2, None);
+        let ttl = session.ttl;
+        // When the last successful renewal was sent. The servers cannot have restarted the TTL
+        // before then, so the deadline counts from it.
+        let mut renewed_at = session.created;
+        let mut next_attempt = renewed_at + ttl / 2;
+        let mut last_error = None;
+
         loop {
             let renewal = async {
-                sleep_until(due).await;
-                (clock::now(), self.renew(&session.id).await)
+                sleep_until(next_attempt).await;
+                let sent_at = clock::now();
+                (sent_at, self.renew(&session.id).await)
             };
-            // Count from when the last renewal was sent: the servers cannot have restarted the TTL
-            // before then.
-            match timeout_at(renewed_at + ttl, renewal).await {
-                Ok((sent, Ok(true))) => (renewed_at, due, failure) = (sent, sent + ttl / 2, None),
-                Ok((_, Ok(false))) => return Err(SessionLoss::Ended),
+            let Ok((sent_at, result)) = timeout_at(renewed_at + ttl, renewal).await else {
+                return Err(SessionLoss::Expired(ttl, last_error));
+            };
+
+            match result {
+                Ok(true) => {
+                    renewed_at = sent_at;
+                    next_attempt = sent_at + ttl / 2;
+                    last_error = None;
+                }
+                Ok(false) => return Err(SessionLoss::Ended),
                 // A failed renewal does not mean that the session is gone, so retry until the TTL
                 // runs out.
-                Ok((_, Err(error))) => (due, failure) = (clock::now() + RETRY_DELAY, Some(error)),
-                Err(_) => return Err(SessionLoss::Expired(ttl, failure)),
+                Err(error) => {
+                    next_attempt = clock::now() + RETRY_DELAY;
+                    last_error = Some(error);
+                }
             }
         }
     }

@@ -10,6 +10,13 @@ use itertools::Itertools;
 /// EDNS option code of extended errors (RFC 8914 §2).
 const EXTENDED_ERROR: u16 = 15;
 
+/// Distance between tab stops, in characters.
+const TAB_WIDTH: usize = 8;
+/// The tab stop at which the class of a question starts.
+const QUESTION_CLASS_STOP: usize = 4;
+/// The tab stop at which the TTL of a record starts.
+const RECORD_TTL_STOP: usize = 3;
+
 /// Writes the header and all sections of a message.
 pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::Result {
     writeln!(formatter, ";; Got answer:")?;
@@ -19,12 +26,11 @@ pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Messag
     }
     writeln!(formatter, ";; QUESTION SECTION:")?;
     for query in &message.queries {
-        let name = query.name.to_ascii();
-        let (class, record_type) = (query.query_class, query.query_type);
-        // The name follows a one-byte `;`, and the class starts at the fourth tab stop.
-        let padding = tabs(&name, 1, 4);
-        writeln!(formatter, ";{name}{padding}{class}\t{record_type}")?;
+        let name = format!(";{}", query.name.to_ascii());
+        let padding = tabs(&name, QUESTION_CLASS_STOP);
+        writeln!(formatter, "{name}{padding}{}\t{}", query.query_class, query.query_type)?;
     }
+
     for (name, records) in [
         ("ANSWER", &message.answers),
         ("AUTHORITY", &message.authorities),
@@ -40,27 +46,34 @@ pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Messag
 
 fn write_header(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::Result {
     let header = &message.metadata;
-    let (code, id) = (mnemonic(header.response_code), header.id);
     let opcode = header.op_code.to_string().to_uppercase();
-    let fields = format!("opcode: {opcode}, status: {code}, id: {id}");
-    writeln!(formatter, ";; ->>HEADER<<- {fields}")?;
-    let flags = [
-        (true, " qr"),
-        (header.authoritative, " aa"),
-        (header.truncation, " tc"),
-        (header.recursion_desired, " rd"),
-        (header.recursion_available, " ra"),
-    ];
-    let set_flags = flags.iter().filter(|(is_set, _)| *is_set);
-    let set_flags: String = set_flags.map(|(_, name)| *name).collect();
+    let status = mnemonic(header.response_code);
+    let id = header.id;
+    writeln!(formatter, ";; ->>HEADER<<- opcode: {opcode}, status: {status}, id: {id}")?;
+
+    let mut flags = String::from("qr");
+    for (name, is_set) in [
+        (" aa", header.authoritative),
+        (" tc", header.truncation),
+        (" rd", header.recursion_desired),
+        (" ra", header.recursion_available),
+    ] {
+        if is_set {
+            flags.push_str(name);
+        }
+    }
+
+    let mut additional_count = message.additionals.len();
     // `dig` counts the OPT record as additional, but hickory stores it outside that section.
+    if message.edns.is_some() {
+        additional_count += 1;
+    }
     writeln!(
         formatter,
-        ";; flags:{set_flags}; QUERY: {}, ANSWER: {}, AUTHORITY: {}, ADDITIONAL: {}\n",
+        ";; flags: {flags}; QUERY: {}, ANSWER: {}, AUTHORITY: {}, ADDITIONAL: {additional_count}\n",
         message.queries.len(),
         message.answers.len(),
         message.authorities.len(),
-        message.additionals.len() + usize::from(message.edns.is_some()),
     )
 }
 
@@ -81,8 +94,12 @@ pub fn mnemonic(code: ResponseCode) -> String {
 
 fn write_edns(formatter: &mut fmt::Formatter<'_>, edns: &Edns) -> fmt::Result {
     writeln!(formatter, ";; OPT PSEUDOSECTION:")?;
-    let (version, bytes) = (edns.version(), edns.max_payload());
-    writeln!(formatter, "; EDNS: version: {version}, flags:; udp: {bytes}")?;
+    writeln!(
+        formatter,
+        "; EDNS: version: {}, flags:; udp: {}",
+        edns.version(),
+        edns.max_payload()
+    )?;
     for (code, text) in extended_errors(edns) {
         writeln!(formatter, "; EDE: {code}: ({text})")?;
     }
@@ -91,25 +108,26 @@ fn write_edns(formatter: &mut fmt::Formatter<'_>, edns: &Edns) -> fmt::Result {
 
 /// Returns the code and text of each extended error (RFC 8914 §2).
 pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
-    let options = edns.options().as_ref().iter();
-    let to_extended_error = |(_, option): &(_, EdnsOption)| {
+    let mut errors = Vec::new();
+    for (_, option) in edns.options().as_ref() {
         // hickory passes extended errors through as an unknown option.
-        let EdnsOption::Unknown(EXTENDED_ERROR, data) = option else {
-            return None;
-        };
-        let (code, text) = data.split_first_chunk::<2>()?;
-        let text = String::from_utf8_lossy(text).into_owned();
-        Some((u16::from_be_bytes(*code), text))
-    };
-    options.filter_map(to_extended_error).collect()
+        if let EdnsOption::Unknown(EXTENDED_ERROR, data) = option
+            && let Some((code, text)) = data.split_first_chunk::<2>()
+        {
+            errors.push((u16::from_be_bytes(*code), String::from_utf8_lossy(text).into_owned()));
+        }
+    }
+    errors
 }
 
 /// Formats a record as a line of a zone file.
 pub fn format_record(record: &Record) -> String {
     let name = record.name.to_ascii();
-    let (ttl, class, record_type) = (record.ttl, record.dns_class, record.record_type());
+    let padding = tabs(&name, RECORD_TTL_STOP);
+    let ttl = record.ttl;
+    let class = record.dns_class;
+    let record_type = record.record_type();
     let data = format_rdata(&record.data);
-    let padding = tabs(&name, 0, 3);
     format!("{name}{padding}{ttl}\t{class}\t{record_type}\t{data}")
 }
 
@@ -123,17 +141,21 @@ pub fn format_rdata(data: &RData) -> String {
 
 /// Quotes a string, escaping `"`, `\` and unprintable bytes (as `\DDD`, in decimal).
 fn quote(string: &[u8]) -> String {
-    let escaped = string.iter().fold(String::new(), |text, byte| match byte {
-        b'"' | b'\\' => text + "\\" + &char::from(*byte).to_string(),
-        0x20..0x7f => text + &char::from(*byte).to_string(),
-        _ => text + &format!("\\{byte:03}"),
-    });
+    let escaped: String = string.iter().copied().map(escape).collect();
     format!("\"{escaped}\"")
 }
 
-/// Returns the tabs that pad `name`, plus a prefix of `prefix_bytes`, to tab stop `stop`.
-fn tabs(name: &str, prefix_bytes: usize, stop: usize) -> String {
-    let stops_passed = (name.len() + prefix_bytes) / 8;
+fn escape(byte: u8) -> String {
+    match byte {
+        b'"' | b'\\' => format!("\\{}", char::from(byte)),
+        b' '..=b'~' => char::from(byte).to_string(),
+        _ => format!("\\{byte:03}"),
+    }
+}
+
+/// Returns the tabs that pad `name`, at the start of a line, to tab stop `stop`.
+fn tabs(name: &str, stop: usize) -> String {
+    let stops_passed = name.len() / TAB_WIDTH;
     // A name that is longer than its column still needs one separator.
     "\t".repeat(stop.saturating_sub(stops_passed).max(1))
 }

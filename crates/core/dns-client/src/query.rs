@@ -114,14 +114,17 @@ impl Answer {
     /// Returns the data of the answer records of the queried type, as sorted strings.
     pub fn data(&self) -> Vec<String> {
         let query_type = self.message.queries.first().map(|query| query.query_type);
-        let records = self.message.answers.iter();
-        let records = records.filter(|record| Some(record.record_type()) == query_type);
-        let data = records.map(|it| dig::format_rdata(&it.data));
-        data.sorted().collect()
+        self.message
+            .answers
+            .iter()
+            .filter(|record| Some(record.record_type()) == query_type)
+            .map(|record| dig::format_rdata(&record.data))
+            .sorted()
+            .collect()
     }
 
     fn srv_records(&self) -> impl Iterator<Item = &SRV> {
-        self.message.answers.iter().filter_map(|it| match &it.data {
+        self.message.answers.iter().filter_map(|record| match &record.data {
             RData::SRV(srv) => Some(srv),
             _ => None,
         })
@@ -139,14 +142,20 @@ impl Answer {
 
     /// Returns the address of an SRV target from the additional section.
     pub fn glue(&self, target: &Name) -> Option<IpAddr> {
-        let mut records = self.message.additionals.iter();
-        records.find_map(|record| record.data.ip_addr().filter(|_| record.name == *target))
+        self.message
+            .additionals
+            .iter()
+            .filter(|record| record.name == *target)
+            .find_map(|record| record.data.ip_addr())
     }
 
     /// Returns the serial of the SOA record in the answer section, if the answer is authoritative.
     pub fn serial(&self) -> Option<u32> {
-        self.message.answers.iter().find_map(|it| match &it.data {
-            RData::SOA(soa) if self.message.authoritative => Some(soa.serial),
+        if !self.message.authoritative {
+            return None;
+        }
+        self.message.answers.iter().find_map(|record| match &record.data {
+            RData::SOA(soa) => Some(soa.serial),
             _ => None,
         })
     }
@@ -163,7 +172,8 @@ impl fmt::Display for Answer {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         dig::write_message(formatter, &self.message)?;
         let transport = self.transport.to_string().to_uppercase();
-        let (ip, port) = (self.server.ip(), self.server.port());
+        let ip = self.server.ip();
+        let port = self.server.port();
         let micros = self.elapsed.as_micros();
         writeln!(formatter, "\n;; Query time: {micros} usec")?;
         writeln!(formatter, ";; SERVER: {ip}#{port}({ip}) ({transport})")?;
@@ -173,6 +183,11 @@ impl fmt::Display for Answer {
 
 /// Time after which an unanswered UDP query is considered lost and sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum size of a DNS message.
+const MAX_MESSAGE_BYTES: usize = 65_535;
+/// Size of the ID with which a DNS message starts.
+const ID_BYTES: usize = 2;
 
 /// Sends one query and waits for its answer. Datagrams can be lost, and an overloaded server can
 /// drop them, so a UDP query is resent every 500 ms, as resolvers do.
@@ -190,29 +205,32 @@ pub async fn send_query(
         // `send_pipelined` returns exactly one answer per question.
         return Ok(answers.remove(0));
     }
-    let query_bytes = question.message().to_vec().map_err(DnsQueryError::Encode)?;
+
+    let query = question.message().to_vec().map_err(DnsQueryError::Encode)?;
     let started = clock::now();
-    let receive = async {
-        let socket = connect_udp(server).await?;
-        let mut buffer = vec![0; 65_535];
-        loop {
-            // A resent query has the same ID, so a delayed answer to an earlier attempt is accepted
-            // too.
-            socket.send(&query_bytes).await?;
-            let Ok(received) = tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut buffer)).await
-            else {
-                continue;
-            };
-            let length = received?;
-            let datagram = buffer.get(..length).unwrap_or_default();
-            // Ignore datagrams whose ID, in the first two bytes, differs from the query's.
-            if datagram.get(..2) == query_bytes.get(..2) {
-                return Ok(datagram.to_vec());
-            }
-        }
-    };
-    let datagram = with_timeout(server, timeout, receive).await?;
+    let datagram = with_timeout(server, timeout, exchange_udp(server, &query)).await?;
     decode(server, Transport::Udp, &datagram, started.elapsed())
+}
+
+/// Sends the encoded `query` repeatedly until a response arrives, and returns the response.
+async fn exchange_udp(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
+    let socket = connect_udp(server).await?;
+    let mut buffer = vec![0; MAX_MESSAGE_BYTES];
+    loop {
+        // A resent query has the same ID, so a delayed answer to an earlier attempt is accepted too.
+        socket.send(query).await?;
+        let Ok(received) = tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut buffer)).await
+        else {
+            continue;
+        };
+
+        let length = received?;
+        let datagram = buffer.get(..length).unwrap_or_default();
+        // Ignore datagrams that answer another query.
+        if datagram.get(..ID_BYTES) == query.get(..ID_BYTES) {
+            return Ok(datagram.to_vec());
+        }
+    }
 }
 
 /// Sends all queries on one TCP connection before reading the first answer (RFC 7766 §6.2.1.1), and
@@ -227,36 +245,47 @@ pub async fn send_pipelined(
 ) -> Result<Vec<Answer>, DnsQueryError> {
     // Answers are matched by ID, so the IDs must be unique. Count up from a random start.
     let first_id = rand::random::<u16>();
-    let id_at =
-        |position: usize| first_id.wrapping_add(u16::try_from(position).unwrap_or(u16::MAX));
-    let mut bytes = Vec::new();
+    let mut queries = Vec::new();
     for (position, question) in questions.iter().enumerate() {
         let mut message = question.message();
-        message.metadata.id = id_at(position);
-        let message = message.to_vec().map_err(DnsQueryError::Encode)?;
+        message.metadata.id = first_id.wrapping_add(u16::try_from(position).unwrap_or(u16::MAX));
+        let encoded = message.to_vec().map_err(DnsQueryError::Encode)?;
         // A message with one question always fits the 16-bit length prefix.
-        let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
-        bytes.extend_from_slice(&length.to_be_bytes());
-        bytes.extend_from_slice(&message);
+        let length = u16::try_from(encoded.len()).unwrap_or(u16::MAX);
+        queries.extend_from_slice(&length.to_be_bytes());
+        queries.extend_from_slice(&encoded);
     }
+
     let started = clock::now();
-    let exchange = async {
-        let mut stream = TcpStream::connect(server).await?;
-        stream.write_all(&bytes).await?;
-        let mut answers = Vec::with_capacity(questions.len());
-        for _ in questions {
-            let mut message = vec![0; usize::from(stream.read_u16().await?)];
-            stream.read_exact(&mut message).await?;
-            answers.push(message);
-        }
-        Ok(answers)
-    };
-    let messages = with_timeout(server, timeout, exchange).await?;
-    let to_answer = |it: &Vec<u8>| decode(server, Transport::Tcp, it, started.elapsed());
-    let mut answers: Vec<_> = messages.iter().map(to_answer).try_collect()?;
+    let exchange = exchange_tcp(server, &queries, questions.len());
+    let responses = with_timeout(server, timeout, exchange).await?;
+
+    let mut answers = Vec::with_capacity(responses.len());
+    for response in &responses {
+        answers.push(decode(server, Transport::Tcp, response, started.elapsed())?);
+    }
     // The server may answer out of order.
     answers.sort_by_key(|answer| answer.message.metadata.id.wrapping_sub(first_id));
     Ok(answers)
+}
+
+/// Writes `queries`, each with its length prefix, to a new connection, and reads `count` responses.
+async fn exchange_tcp(
+    server: SocketAddr,
+    queries: &[u8],
+    count: usize,
+) -> std::io::Result<Vec<Vec<u8>>> {
+    let mut stream = TcpStream::connect(server).await?;
+    stream.write_all(queries).await?;
+
+    let mut responses = Vec::with_capacity(count);
+    for _ in 0..count {
+        let length = stream.read_u16().await?;
+        let mut response = vec![0; usize::from(length)];
+        stream.read_exact(&mut response).await?;
+        responses.push(response);
+    }
+    Ok(responses)
 }
 
 async fn with_timeout<T>(

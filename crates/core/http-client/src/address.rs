@@ -22,7 +22,7 @@ pub struct Target {
 impl Target {
     /// Creates a target. `host` may be in brackets, like an IPv6 address in a URL.
     pub fn new(host: &str, port: u16) -> Self {
-        let unbracketed = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+        let unbracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
         let host = unbracketed.unwrap_or(host).to_owned();
         Self { host, port }
     }
@@ -100,11 +100,11 @@ impl FromStr for HttpAddress {
             Some(path) => return Ok(Self::Socket(path.into())),
             None => {}
         }
-        let (authority, is_secure) = match text.strip_prefix("https://") {
-            Some(authority) => (authority, true),
-            None => (text.strip_prefix("http://").unwrap_or(text), false),
-        };
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
+
+        let is_secure = text.starts_with("https://");
+        let scheme = if is_secure { "https://" } else { "http://" };
+        let without_scheme = text.strip_prefix(scheme).unwrap_or(text);
+        let authority = without_scheme.strip_suffix('/').unwrap_or(without_scheme);
         let (host, port) = match authority.rsplit_once(':') {
             // The last colon of an IPv6 address without brackets does not start a port.
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
@@ -113,6 +113,7 @@ impl FromStr for HttpAddress {
             _ if is_secure => (authority, HTTPS_PORT),
             _ => (authority, HTTP_PORT),
         };
+
         let target = Target::new(host, port);
         // Allow only what occurs in host names and IP addresses; `%` starts an IPv6 zone.
         let is_allowed =
@@ -120,8 +121,7 @@ impl FromStr for HttpAddress {
         if target.host.is_empty() || !target.host.chars().all(is_allowed) {
             return Err(invalid());
         }
-        let address = Self::Plain(target);
-        Ok(if is_secure { address.with_tls() } else { address })
+        Ok(if is_secure { Self::Secure(target) } else { Self::Plain(target) })
     }
 }
 

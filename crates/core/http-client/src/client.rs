@@ -27,7 +27,8 @@ use herald_tls::TlsClient;
 const MAX_BODY_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum size of the error body of a streaming request.
 const MAX_ERROR_BODY_BYTES: usize = 64 * 1024;
-const MAX_LINE_BYTES: usize = 8 << 20;
+/// Maximum size of one line of a streamed body.
+const MAX_LINE_BYTES: usize = 8 * 1024 * 1024;
 /// Buffer size of an in-process connection, per direction.
 const PIPE_BUFFER_BYTES: usize = 64 * 1024;
 
@@ -136,7 +137,8 @@ impl HttpClient {
     /// # Errors
     /// [`RequestError`], also for any status but 200.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, RequestError> {
-        Ok(self.send_and_decode(Method::GET, path, "").await?.1)
+        let (_, content) = self.send_and_decode(Method::GET, path, "").await?;
+        Ok(content)
     }
 
     /// Sends `body` unchanged, and returns the response headers and the decoded JSON body.
@@ -209,8 +211,9 @@ impl HttpClient {
             let label = &RequestLabel(method, self.address.url(path));
             let request = self.build_request(label, path, body)?;
             let exchange = async {
-                let response = exchange::send(self.connect(label).await?, request, None).await;
-                let response = response.map_err(exchange_error(label))?;
+                let stream = self.connect(label).await?;
+                let response =
+                    exchange::send(stream, request, None).await.map_err(exchange_error(label))?;
                 collect(label, response, self.max_body_bytes).await
             };
             // One timeout covers connecting, sending and reading the whole body.
@@ -237,7 +240,8 @@ impl HttpClient {
         Ok(())
     }
 
-    /// Sends a GET for `path`, and returns once the response has started. The timeout applies only until then.
+    /// Sends a GET for `path`, and returns once the response has started. The timeout applies only
+    /// until then.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
@@ -245,19 +249,19 @@ impl HttpClient {
         let label = &RequestLabel(Method::GET, self.address.url(path));
         let request = self.build_request(label, path, Bytes::new())?;
         let stream = self.with_timeout(label, self.connect(label)).await??;
-        let response = exchange::send(stream, request, None);
-        let response = self.with_timeout(label, response).await?;
-        let response = response.map_err(exchange_error(label))?;
+        let read_head = exchange::send(stream, request, None);
+        let response = self.with_timeout(label, read_head).await?.map_err(exchange_error(label))?;
+
         if response.status() != StatusCode::OK {
             // The body of an error is its reason.
-            let error_body = collect(label, response, MAX_ERROR_BODY_BYTES);
-            let response = self.with_timeout(label, error_body).await??;
-            return Err(RequestError::Status { status: response.status, text: response.text() });
+            let read_body = collect(label, response, MAX_ERROR_BODY_BYTES);
+            let rejection = self.with_timeout(label, read_body).await??;
+            return Err(RequestError::Status { status: rejection.status, text: rejection.text() });
         }
         Ok(Lines { body: response.into_body(), label: label.clone(), pending: BytesMut::new() })
     }
 
-    /// Sends `chunks` as the body of a PUT, taking each when the connection has room for it. The
+    /// Sends `chunks` as the body of a PUT, taking each when the connection can accept it. The
     /// timeout applies only to connecting.
     ///
     /// # Errors
@@ -268,9 +272,10 @@ impl HttpClient {
         chunks: impl Iterator<Item = Vec<u8>> + Send + 'static,
     ) -> Result<(), RequestError> {
         let label = &RequestLabel(Method::PUT, self.address.url(path));
-        let frames = futures_util::stream::iter(chunks.map(|it| Ok(Frame::data(it.into()))));
+        let frames = futures_util::stream::iter(chunks.map(|chunk| Ok(Frame::data(chunk.into()))));
         let request =
             self.build_request(label, path, Bytes::new())?.map(|_| StreamBody::new(frames));
+
         let stream = self.with_timeout(label, self.connect(label)).await??;
         let response =
             exchange::send(stream, request, None).await.map_err(exchange_error(label))?;
@@ -297,6 +302,7 @@ impl HttpClient {
             pipes.send(server_end).await.map_err(stopped)?;
             return Ok(Box::new(client_end));
         }
+
         let target = match &self.address {
             HttpAddress::Plain(target) | HttpAddress::Secure(target) => target,
             HttpAddress::Socket(path) => {
@@ -305,15 +311,15 @@ impl HttpClient {
             }
         };
         let host = target.host.as_str();
-        let stream = TcpStream::connect((host, target.port)).await;
-        let stream = stream.map_err(connect_error)?;
+        let stream = TcpStream::connect((host, target.port)).await.map_err(connect_error)?;
         if !self.address.is_secure() {
             return Ok(Box::new(stream));
         }
+
         let tls_error = |error| RequestError::Tls(label.clone(), error);
-        let tls = self.tls.as_ref();
-        let tls =
-            tls.ok_or_else(|| tls_error(io::Error::other("this client has no TLS settings")))?;
+        let Some(tls) = &self.tls else {
+            return Err(tls_error(io::Error::other("this client has no TLS settings")));
+        };
         Ok(Box::new(tls.connect(host, stream).await.map_err(tls_error)?))
     }
 
@@ -337,6 +343,7 @@ impl HttpClient {
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
+
         if let Some((user, password)) = &self.credentials {
             let credentials = BASE64.encode(format!("{user}:{password}").as_bytes());
             request = request.header(AUTHORIZATION, format!("Basic {credentials}"));
@@ -349,11 +356,11 @@ impl HttpClient {
             let value = HeaderValue::from_str(token).map_err(|_| invalid(reason.to_owned()))?;
             request = request.header("x-consul-token", value);
         }
+
         if let Some(headers) = request.headers_mut() {
             headers.extend(self.headers.clone());
         }
-        let request = request.body(Full::new(body));
-        request.map_err(|error| invalid(error.to_string()))
+        request.body(Full::new(body)).map_err(|error| invalid(error.to_string()))
     }
 }
 
@@ -375,14 +382,17 @@ impl Lines {
     /// The connection failed, or a line is not such a value or is longer than 8 MiB.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, RequestError> {
         loop {
-            if let Some(end) = self.pending.iter().position(|it| *it == b'\n') {
+            if let Some(end) = self.pending.iter().position(|byte| *byte == b'\n') {
                 let line = self.pending.split_to(end + 1);
                 return serde_json::from_slice(&line)
                     .map(Some)
-                    .map_err(|it| RequestError::Json(self.label.clone(), it));
-            } else if self.pending.len() > MAX_LINE_BYTES {
-                return Err(exchange_error(&self.label)("a line is too long".to_owned()));
+                    .map_err(|error| RequestError::Json(self.label.clone(), error));
             }
+            if self.pending.len() > MAX_LINE_BYTES {
+                let reason = "a line is too long".to_owned();
+                return Err(RequestError::Exchange(self.label.clone(), reason));
+            }
+
             match self.body.next().await.map_err(exchange_error(&self.label))? {
                 Some(bytes) => self.pending.extend_from_slice(&bytes),
                 None => return Ok(None),
@@ -398,12 +408,8 @@ async fn collect(
     max_bytes: usize,
 ) -> Result<HttpResponse, RequestError> {
     let (parts, body) = response.into_parts();
-    let body = body.collect(max_bytes).await;
-    Ok(HttpResponse {
-        status: parts.status,
-        headers: parts.headers,
-        body: body.map_err(exchange_error(label))?,
-    })
+    let bytes = body.collect(max_bytes).await.map_err(exchange_error(label))?;
+    Ok(HttpResponse { status: parts.status, headers: parts.headers, body: bytes })
 }
 
 /// Turns any status other than 200 into an error.
@@ -417,6 +423,7 @@ pub fn require_ok(response: HttpResponse) -> Result<HttpResponse, RequestError> 
     }
 }
 
+/// Returns a function that converts the reason of a failed exchange to the error of this request.
 fn exchange_error(label: &RequestLabel) -> impl Fn(String) -> RequestError {
     |reason| RequestError::Exchange(label.clone(), reason)
 }

@@ -50,9 +50,11 @@ pub async fn send(
     // The connection may finish while the head is read and is polled again for the body, so it must
     // be fused.
     let mut connection = connection.fuse();
+
     let request = request.map(BodyExt::boxed_unsync);
-    let response = drive(sender.send_request(request), &mut connection).await;
-    let response = response.map_err(|error| format_error_chain(&error))?;
+    let response = drive(sender.send_request(request), &mut connection)
+        .await
+        .map_err(|error| format_error_chain(&error))?;
     Ok(response.map(|frames| Body { frames, connection }))
 }
 
@@ -62,10 +64,12 @@ impl Body {
     /// # Errors
     /// The connection failed or the body is malformed.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
-        let frame = drive(self.frames.frame(), &mut self.connection).await;
-        let frame = frame.transpose().map_err(|it| format_error_chain(&it))?;
-        // A trailers frame has no data and yields an empty chunk.
-        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+        match drive(self.frames.frame(), &mut self.connection).await {
+            // A trailers frame has no data and yields an empty chunk.
+            Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
+            Some(Err(error)) => Err(format_error_chain(&error)),
+            None => Ok(None),
+        }
     }
 
     /// Reads the whole body, up to `max_bytes`, and shuts the connection down.
@@ -73,9 +77,11 @@ impl Body {
     /// # Errors
     /// The connection failed, or the body is malformed or exceeds `max_bytes`.
     pub async fn collect(mut self, max_bytes: usize) -> Result<Bytes, String> {
-        let body = Limited::new(self.frames, max_bytes).collect();
-        let body = drive(body, &mut self.connection).await;
-        let body = body.map_err(|error| format_error_chain(error.as_ref()))?;
+        let read_body = Limited::new(self.frames, max_bytes).collect();
+        let body = drive(read_body, &mut self.connection)
+            .await
+            .map_err(|error| format_error_chain(error.as_ref()))?;
+
         if !self.connection.is_terminated() {
             // The body is complete, so an error while closing no longer matters.
             drop(self.connection.await);
@@ -122,6 +128,11 @@ pub fn format_io_error(error: &io::Error) -> String {
 
 /// Formats an error with its causes, outermost first.
 fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |error| error.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    let mut messages = vec![error.to_string()];
+    let mut source = error.source();
+    while let Some(cause) = source {
+        messages.push(cause.to_string());
+        source = cause.source();
+    }
+    messages.join(": ")
 }
