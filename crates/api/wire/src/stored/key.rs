@@ -27,12 +27,16 @@ pub enum KeyError {
 /// # Errors
 /// [`KeyError`].
 pub fn validate(key: &str) -> Result<(), KeyError> {
-    match key.len() {
-        0 => Err(KeyError::Missing),
-        // The request decoders replace invalid UTF-8 with U+FFFD, so rejecting that character also
-        // rejects invalid UTF-8.
-        _ if key.contains(['\0', '\u{fffd}']) => Err(KeyError::Character(quote_truncated(key))),
-        1..=MAX_KEY_BYTES => Ok(()),
-        bytes => Err(KeyError::Length(bytes)),
+    if key.is_empty() {
+        return Err(KeyError::Missing);
     }
+    // The request decoders replace invalid UTF-8 with U+FFFD, so rejecting that character also
+    // rejects invalid UTF-8.
+    if key.contains(['\0', '\u{fffd}']) {
+        return Err(KeyError::Character(quote_truncated(key)));
+    }
+    if key.len() > MAX_KEY_BYTES {
+        return Err(KeyError::Length(key.len()));
+    }
+    Ok(())
 }

@@ -57,11 +57,12 @@ impl<'a> KeyRecord<'a> {
         if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
             key::validate(&self.key).map_err(InvalidRecord::new)?;
         }
-        let value = verb.sets_value().then(|| Arc::from(&*self.value.0));
+        let value: Arc<[u8]> =
+            if verb.sets_value() { Arc::from(&*self.value.0) } else { Arc::default() };
         Ok(Operation {
             verb,
             key: (*self.key).into(),
-            value: value.unwrap_or_default(),
+            value,
             flags: self.flags,
             index: Index(self.modify_index),
             // An overlong ID stays invalid when truncated, and cannot bloat the Raft log.

@@ -112,29 +112,22 @@ impl<'a> SessionRecord<'a> {
     /// # Errors
     /// A field is missing or out of range.
     pub fn validate(&self) -> Result<Session, InvalidRecord> {
-        let invalid = InvalidRecord;
         if self.node.is_empty() {
             return Err(InvalidRecord::new("Must provide Node"));
         }
         let behavior = match &*self.behavior {
             "" => Behavior::default(),
-            text => {
-                (text.parse()).map_err(|_| invalid(format!("Invalid Behavior setting '{text}'")))?
-            }
+            text => text
+                .parse()
+                .map_err(|_| InvalidRecord(format!("Invalid Behavior setting '{text}'")))?,
         };
         if self.name.len() + self.ttl.len() > MAX_TEXT_BYTES {
-            return Err(invalid(format!(
+            return Err(InvalidRecord(format!(
                 "Invalid session: Name and TTL may have at most {MAX_TEXT_BYTES} bytes"
             )));
         }
-        // No request can end a lock-delay early, so limit its duration. Otherwise a typo could
-        // block a key for years.
-        let lock_delay = u64::try_from(self.lock_delay).map(Duration::from_nanos);
-        let Some(lock_delay) = lock_delay.ok().filter(|delay| *delay <= MAX_SESSION_TTL) else {
-            let max = duration::format(MAX_SESSION_TTL);
-            let message = format!("Invalid LockDelay: it must be from 0s to {max}");
-            return Err(invalid(message));
-        };
+        let lock_delay = parse_lock_delay(self.lock_delay)?;
+
         let services = self.service_checks.iter().flatten();
         Ok(Session {
             id: SessionId::random(),
@@ -161,20 +154,33 @@ fn list_or_nil<T>(list: Vec<T>, was_sent_empty: bool) -> Option<Vec<T>> {
     non_empty(list)
 }
 
+/// Converts a lock-delay from nanoseconds. No request can end a lock-delay early, so its duration
+/// is limited. Otherwise a typo could block a key for years.
+fn parse_lock_delay(nanoseconds: i64) -> Result<Duration, InvalidRecord> {
+    if let Ok(delay) = u64::try_from(nanoseconds).map(Duration::from_nanos)
+        && delay <= MAX_SESSION_TTL
+    {
+        return Ok(delay);
+    }
+    let max = duration::format(MAX_SESSION_TTL);
+    Err(InvalidRecord(format!("Invalid LockDelay: it must be from 0s to {max}")))
+}
+
+/// Parses a TTL. An empty one is zero.
 fn parse_ttl(text: &str) -> Result<Duration, InvalidRecord> {
+    if text.is_empty() {
+        return Ok(Duration::ZERO);
+    }
     let reason = match duration::parse(text) {
-        _ if text.is_empty() => return Ok(Duration::ZERO),
         Ok(SignedDuration::NonNegative(ttl)) => return Ok(ttl),
         Ok(SignedDuration::Negative(_)) => "it is negative".to_owned(),
         Err(error) => error.to_string(),
     };
-    let text = format!("Session TTL '{text}' invalid: {reason}");
-    Err(InvalidRecord(text))
+    Err(InvalidRecord(format!("Session TTL '{text}' invalid: {reason}")))
 }
 
 fn parse_check_ids<'a>(
     texts: impl Iterator<Item = &'a Text<'a>>,
 ) -> Result<Vec<CheckId>, InvalidRecord> {
-    let ids = texts.unique().map(|text| text.parse::<CheckId>());
-    ids.map(|id| id.map_err(InvalidRecord::new)).collect()
+    texts.unique().map(|text| text.parse::<CheckId>().map_err(InvalidRecord::new)).collect()
 }

@@ -108,8 +108,7 @@ fn parse_operation(fields: &mut Fields<'_>) -> TxnOperation<'static> {
             }
         }),
         node: fields.object("Node", |fields| {
-            let (verb, node) = (fields.get("Verb"), fields.get("Node"));
-            Box::new(NodeOperation { verb, node })
+            Box::new(NodeOperation { verb: fields.get("Verb"), node: fields.get("Node") })
         }),
         service: fields.object("Service", |fields| {
             Box::new(ServiceOperation {
@@ -119,8 +118,7 @@ fn parse_operation(fields: &mut Fields<'_>) -> TxnOperation<'static> {
             })
         }),
         check: fields.object("Check", |fields| {
-            let (verb, check) = (fields.get("Verb"), fields.get("Check"));
-            Box::new(CheckOperation { verb, check })
+            Box::new(CheckOperation { verb: fields.get("Verb"), check: fields.get("Check") })
         }),
     }
 }
@@ -129,13 +127,12 @@ impl TxnOperation<'_> {
     /// Returns whether the operation may change state.
     pub fn writes(&self) -> bool {
         let verbs = [
-            self.key.as_ref().map(|it| &it.verb),
-            self.node.as_ref().map(|it| &it.verb),
-            self.service.as_ref().map(|it| &it.verb),
-            self.check.as_ref().map(|it| &it.verb),
+            self.key.as_ref().map(|operation| &operation.verb),
+            self.node.as_ref().map(|operation| &operation.verb),
+            self.service.as_ref().map(|operation| &operation.verb),
+            self.check.as_ref().map(|operation| &operation.verb),
         ];
-        let mut verbs = verbs.into_iter().flatten();
-        verbs.any(|verb| verb.parse().is_ok_and(Verb::is_write))
+        verbs.into_iter().flatten().any(|verb| verb.parse().is_ok_and(Verb::is_write))
     }
 
     /// Converts the operation to a step.
@@ -143,68 +140,116 @@ impl TxnOperation<'_> {
     /// # Errors
     /// Why it is invalid.
     pub fn validate(self) -> Result<Step, String> {
-        // Reuse the validation of catalog requests. `register` carries the entry to write, and
-        // `identity` names the entry that the operation targets.
-        let (mut register, mut identity) =
-            (RegisterRequest::default(), DeregisterRequest::default());
-        let (kind, verb, index) = match (self.key, self.node, self.service, self.check) {
-            (Some(KeyOperation { verb, entry }), None, None, None) => {
-                let unknown = |_| format!("unknown KV verb {verb:?}");
-                let operation = entry.to_step(verb.parse::<Verb>().map_err(unknown)?);
-                return operation.map(Step::Key).map_err(|it| it.to_string());
-            }
-            (None, Some(operation), None, None) => {
-                let NodeOperation { verb, node } = *operation;
-                (register.id, register.node, register.address) = (node.id, node.node, node.address);
-                (register.tagged_addresses, register.node_meta) =
-                    (node.tagged_addresses, node.meta);
-                register.locality = node.locality;
-                ("Node", verb, node.modify_index)
-            }
-            (None, None, Some(operation), None) => {
-                let service = operation.service;
-                identity.service_id = id_or_name(&service.id, &service.service, "service")?;
-                let index = service.modify_index;
-                (register.node, register.service) = (operation.node, Some(service));
-                // A service or check operation must leave the node itself unchanged.
-                register.skip_node_update = true;
-                ("Service", operation.verb, index)
-            }
-            (None, None, None, Some(operation)) => {
-                let CheckOperation { verb, check } = *operation;
-                identity.check_id = id_or_name(&check.id, &check.name, "check")?;
-                let (index, node) = (check.modify_index, check.node.clone());
-                (register.node, register.check) = (node, Some(check));
-                register.skip_node_update = true;
-                ("Check", verb, index)
-            }
-            _ => return Err("an operation must have one of KV, Node, Service and Check".to_owned()),
-        };
-        // The lock and tree verbs apply only to keys.
-        let Ok(parsed_verb @ (Verb::Get | Verb::Set | Verb::Cas | Verb::Delete | Verb::DeleteCas)) =
-            verb.parse()
-        else {
-            return Err(format!("unknown {kind} verb {verb:?}"));
-        };
-        identity.node.clone_from(&register.node);
-        // A get or a delete needs only the entry's identity, so skip validating the rest.
-        let registration = parsed_verb.sets_value().then(|| register.validate());
-        let registration = registration.transpose();
-        Ok(Step::Catalog(Box::new(CatalogStep {
-            verb: parsed_verb,
-            // Both `validate` methods return the datacenter first, which is not needed here.
-            entry: identity.validate().map_err(|it| it.to_string())?.1,
-            index: Index(index),
-            registration: registration.map_err(|it| it.to_string())?.map(|it| it.1),
-        })))
+        match (self.key, self.node, self.service, self.check) {
+            (Some(operation), None, None, None) => key_step(&operation),
+            (None, Some(operation), None, None) => node_step(*operation),
+            (None, None, Some(operation), None) => service_step(*operation),
+            (None, None, None, Some(operation)) => check_step(*operation),
+            _ => Err("an operation must have one of KV, Node, Service and Check".to_owned()),
+        }
     }
+}
+
+fn key_step(operation: &KeyOperation<'_>) -> Result<Step, String> {
+    let Ok(verb) = operation.verb.parse::<Verb>() else {
+        return Err(format!("unknown KV verb {:?}", operation.verb));
+    };
+    operation.entry.to_step(verb).map(Step::Key).map_err(|error| error.to_string())
+}
+
+fn node_step(operation: NodeOperation<'_>) -> Result<Step, String> {
+    let node = operation.node;
+    let verb = parse_catalog_verb("Node", &operation.verb)?;
+
+    let target = DeregisterRequest { node: node.node.clone(), ..DeregisterRequest::default() };
+    let index = Index(node.modify_index);
+    let content = RegisterRequest {
+        id: node.id,
+        node: node.node,
+        address: node.address,
+        tagged_addresses: node.tagged_addresses,
+        node_meta: node.meta,
+        locality: node.locality,
+        ..RegisterRequest::default()
+    };
+    catalog_step(verb, index, target, content)
+}
+
+fn service_step(operation: ServiceOperation<'_>) -> Result<Step, String> {
+    let service = operation.service;
+    let service_id = id_or_name(&service.id, &service.service, "service")?;
+    let verb = parse_catalog_verb("Service", &operation.verb)?;
+
+    let target = DeregisterRequest {
+        node: operation.node.clone(),
+        service_id,
+        ..DeregisterRequest::default()
+    };
+    let index = Index(service.modify_index);
+    let content = RegisterRequest {
+        node: operation.node,
+        service: Some(service),
+        // The node itself must stay unchanged.
+        skip_node_update: true,
+        ..RegisterRequest::default()
+    };
+    catalog_step(verb, index, target, content)
+}
+
+fn check_step(operation: CheckOperation<'_>) -> Result<Step, String> {
+    let check = operation.check;
+    let check_id = id_or_name(&check.id, &check.name, "check")?;
+    let verb = parse_catalog_verb("Check", &operation.verb)?;
+
+    let target =
+        DeregisterRequest { node: check.node.clone(), check_id, ..DeregisterRequest::default() };
+    let index = Index(check.modify_index);
+    let content = RegisterRequest {
+        node: check.node.clone(),
+        check: Some(check),
+        // The node itself must stay unchanged.
+        skip_node_update: true,
+        ..RegisterRequest::default()
+    };
+    catalog_step(verb, index, target, content)
+}
+
+/// Parses the verb of an operation on a node, service or check. `kind` says which, for the error.
+fn parse_catalog_verb(kind: &str, text: &str) -> Result<Verb, String> {
+    match text.parse::<Verb>() {
+        // The lock and tree verbs apply only to keys.
+        Ok(verb @ (Verb::Get | Verb::Set | Verb::Cas | Verb::Delete | Verb::DeleteCas)) => Ok(verb),
+        _ => Err(format!("unknown {kind} verb {text:?}")),
+    }
+}
+
+/// Builds a step with the validation of the catalog's requests. `target` names the entry that the
+/// step applies to, and `content` is what the step writes.
+fn catalog_step(
+    verb: Verb,
+    index: Index,
+    target: DeregisterRequest<'_>,
+    content: RegisterRequest<'_>,
+) -> Result<Step, String> {
+    let (_, entry) = target.validate().map_err(|error| error.to_string())?;
+    let mut step = CatalogStep { verb, entry, index, registration: None };
+
+    // A get or a delete needs only the target, so its content is not validated.
+    if verb.sets_value() {
+        let (_, registration) = content.validate().map_err(|error| error.to_string())?;
+        step.registration = Some(registration);
+    }
+    Ok(Step::Catalog(Box::new(step)))
 }
 
 /// Returns the ID of a service or check, defaulting to its name. Fails if both are empty, because
 /// the operation would then target the node.
 fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
-    let text = [id, name].into_iter().find(|text| !text.is_empty());
-    text.cloned().ok_or_else(|| format!("Must provide {kind} ID"))
+    let text = if id.is_empty() { name } else { id };
+    if text.is_empty() {
+        return Err(format!("Must provide {kind} ID"));
+    }
+    Ok(text.clone())
 }
 
 impl<'a> TxnResult<'a> {

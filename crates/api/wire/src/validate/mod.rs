@@ -25,10 +25,11 @@ impl RegisterRequest<'_> {
         if self.address.is_empty() && !self.skip_node_update {
             return Err(RegisterError::NoAddress);
         }
+
         // Check the node ID here, because the conversion to a catalog node (`into_model`) silently
         // drops an invalid one.
         parse_non_empty::<NodeId>(&self.id)?;
-        let node = Node {
+        let node_row = Node {
             id: self.id,
             node: self.node,
             address: self.address,
@@ -37,16 +38,16 @@ impl RegisterRequest<'_> {
             locality: self.locality,
             ..Node::default()
         };
-        let node = node.into_model()?;
+        let node = node_row.into_model()?;
+
+        let service = self.service.map(validate_service).transpose()?;
         // As in Consul, a request may set both `Check` and `Checks`.
-        let checks = self.checks.into_iter().flatten().chain(self.check);
-        let checks = checks.map(|it| validate_check(it, &node.name));
-        let registration = Registration {
-            skip_node_update: self.skip_node_update,
-            service: self.service.map(validate_service).transpose()?,
-            checks: checks.collect::<Result<_, _>>()?,
-            node,
-        };
+        let check_rows = self.checks.into_iter().flatten().chain(self.check);
+        let checks =
+            check_rows.map(|row| validate_check(row, &node.name)).collect::<Result<_, _>>()?;
+
+        let registration =
+            Registration { skip_node_update: self.skip_node_update, service, checks, node };
         Ok((parse_datacenter(&self.datacenter)?, registration))
     }
 }
@@ -69,12 +70,15 @@ impl DeregisterRequest<'_> {
 }
 
 fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
-    let tagged = row.tagged_addresses.iter().flat_map(|all| &all.0);
     // Check the ports here, because `into_model` turns an invalid one into 0.
-    for port in std::iter::once(row.port).chain(tagged.map(|(_, it)| it.port)) {
-        u16::try_from(port).map_err(|_| RegisterError::Port(port))?;
+    validate_port(row.port)?;
+    if let Some(tagged_addresses) = &row.tagged_addresses {
+        for (_, address) in &tagged_addresses.0 {
+            validate_port(address.port)?;
+        }
     }
     row.validate_ports()?;
+
     if row.service.is_empty() && !row.id.is_empty() {
         return Err(RegisterError::NoServiceName);
     }
@@ -82,9 +86,12 @@ fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
         return Err(RegisterError::ServiceAddress);
     }
     // Go clients send zeros for weights that were not set.
-    if let Some(weights) = row.weights.as_ref().filter(|it| !it.is_zero()) {
+    if let Some(weights) = &row.weights
+        && !weights.is_zero()
+    {
         Weights::validated(weights.passing, weights.warning)?;
     }
+
     let service = row.into_model()?;
     service.name.reject_reserved()?;
     if service.name.is_servers() {
@@ -93,11 +100,22 @@ fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     Ok(service)
 }
 
+fn validate_port(port: i64) -> Result<(), RegisterError> {
+    if u16::try_from(port).is_err() {
+        return Err(RegisterError::Port(port));
+    }
+    Ok(())
+}
+
+/// Validates a check of `node`, after filling in the defaults of its ID, status and type.
 fn validate_check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, RegisterError> {
     if !row.node.is_empty() && !row.node.eq_ignore_ascii_case(node.as_str()) {
-        let (check, node) = (row.node.into_owned(), node.to_string());
-        return Err(RegisterError::CheckNode { check, node });
+        return Err(RegisterError::CheckNode {
+            check: row.node.into_owned(),
+            node: node.to_string(),
+        });
     }
+
     if row.id.is_empty() {
         row.id.clone_from(&row.name);
     }
@@ -127,8 +145,12 @@ fn implied_type(definition: &HealthCheckDefinition<'_>) -> CheckType {
         (CheckType::H2Ping, !definition.h2ping.is_empty()),
         (CheckType::OsService, !definition.os_service.is_empty()),
     ];
-    let found = candidates.into_iter().find(|(_, is_defined)| *is_defined);
-    found.map_or(CheckType::Unknown, |(check_type, _)| check_type)
+    for (check_type, is_defined) in candidates {
+        if is_defined {
+            return check_type;
+        }
+    }
+    CheckType::Unknown
 }
 
 fn parse_datacenter(name: &str) -> Result<Option<Datacenter>, RegisterError> {

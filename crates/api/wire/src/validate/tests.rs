@@ -8,19 +8,20 @@ fn base_request() -> RegisterRequest<'static> {
 }
 
 fn validated(request: RegisterRequest<'_>) -> Registration {
-    request.validate().unwrap().1
+    let (_, registration) = request.validate().unwrap();
+    registration
 }
 
 /// Validates a registration of this service, and returns the validated service.
 fn service(request: NodeService<'_>) -> Result<Service, RegisterError> {
-    let registration = RegisterRequest { service: Some(request), ..self::base_request() };
+    let registration = RegisterRequest { service: Some(request), ..base_request() };
     let (_, registration) = registration.validate()?;
     Ok(registration.service.unwrap())
 }
 
 /// Validates a registration of this check, and returns the validated check.
 fn check(request: HealthCheck<'_>) -> Result<Check, RegisterError> {
-    let registration = RegisterRequest { checks: Some(vec![request]), ..self::base_request() };
+    let registration = RegisterRequest { checks: Some(vec![request]), ..base_request() };
     let (_, mut registration) = registration.validate()?;
     Ok(registration.checks.remove(0))
 }
@@ -75,8 +76,7 @@ fn weights_default_to_one_and_invalid_ones_are_rejected() {
     for unset in [None, Some((0, 0))] {
         assert_eq!(validate_weights(unset).unwrap(), Weights::default());
     }
-    let (passing, warning) = (10, 0);
-    let expected = Weights { passing, warning };
+    let expected = Weights { passing: 10, warning: 0 };
     assert_eq!(validate_weights(Some((10, 0))).unwrap(), expected);
     for invalid in [(0, 1), (-1, 1), (1, -1), (65_536, 1), (1, 65_536)] {
         let error = validate_weights(Some(invalid)).unwrap_err();
@@ -102,14 +102,17 @@ fn check_defaults_to_critical_and_must_match_its_node() {
     };
     let result = check(request.clone()).unwrap();
     assert_eq!((result.id.as_str(), result.status), ("c", Status::Critical));
+
     let warning = HealthCheck { status: "warning".into(), ..request.clone() };
     assert_eq!(check(warning).unwrap().status, Status::Warning);
+
     let unknown = HealthCheck {
         // Statuses are case-sensitive.
         status: "Passing".into(),
         ..request.clone()
     };
     assert!(matches!(check(unknown), Err(RegisterError::Status(_))));
+
     let other = HealthCheck { node: "n2".into(), ..request };
     let text = check(other).unwrap_err().to_string();
     assert_eq!(text, "check node \"n2\" does not match node \"n1\"");
@@ -127,13 +130,15 @@ fn explicit_check_type_overrides_the_definition() {
         (Some(CheckType::Ttl), http, CheckType::Ttl),
     ] {
         let is_defined = definition != HealthCheckDefinition::default();
-        let result = check(HealthCheck {
+        let request = HealthCheck {
             name: "c".into(),
             check_type: explicit.unwrap_or_default().as_str().into(),
             definition,
             ..HealthCheck::default()
-        });
-        let result = result.unwrap();
+        };
+
+        let result = check(request).unwrap();
+
         assert_eq!(result.check_type, expected);
         assert_eq!(result.definition.is_some(), is_defined);
     }

@@ -117,8 +117,10 @@ impl<'a> PreparedQuery<'a> {
         // The ID and the create and modify indexes are stored beside the definition, so clear them
         // before encoding it.
         let id = std::mem::take(&mut self.id).to_ascii_lowercase();
-        (self.create_index, self.modify_index) = (0, 0);
+        self.create_index = 0;
+        self.modify_index = 0;
         let definition = encode(&self);
+
         self.validate(definition.len()).map_err(invalid)?;
         let session = parse_non_empty(&self.session).map_err(|_| {
             InvalidRecord::new(PreparedQueryError::Session(self.session.to_string()))
@@ -138,12 +140,13 @@ impl<'a> PreparedQuery<'a> {
     /// # Errors
     /// The encoded definition has more than 64 KiB.
     pub fn validate_size(&self) -> Result<(), InvalidRecord> {
-        match encode(self).len() {
-            bytes if bytes > MAX_REMOTE_DEFINITION_BYTES => Err(InvalidRecord(format!(
+        let bytes = encode(self).len();
+        if bytes > MAX_REMOTE_DEFINITION_BYTES {
+            return Err(InvalidRecord(format!(
                 "Invalid prepared query: it has {bytes} bytes, at most {MAX_REMOTE_DEFINITION_BYTES} are allowed"
-            ))),
-            _ => Ok(()),
+            )));
         }
+        Ok(())
     }
 
     /// Returns whether the query is a template.
@@ -151,11 +154,11 @@ impl<'a> PreparedQuery<'a> {
         !self.template.kind.is_empty()
     }
 
-    /// Validates everything but the template. `bytes` is the size of the encoded definition.
-    fn validate(&self, bytes: usize) -> Result<(), String> {
+    /// Validates everything but the template.
+    fn validate(&self, encoded_bytes: usize) -> Result<(), String> {
         for (field, bytes, limit) in [
             ("Name", self.name.len(), MAX_NAME_BYTES),
-            ("the definition", bytes, MAX_DEFINITION_BYTES),
+            ("the definition", encoded_bytes, MAX_DEFINITION_BYTES),
         ] {
             if bytes > limit {
                 return Err(format!("{field} has {bytes} bytes, at most {limit} are allowed"));
@@ -178,28 +181,33 @@ impl<'a> PreparedQuery<'a> {
 
 impl ServiceQuery<'_> {
     fn validate(&self) -> Result<(), String> {
-        let failover = &self.failover;
-        let has_targets = failover.targets.iter().flatten().count() > 0;
-        let datacenters = failover.datacenters.iter().flatten();
-        let has_datacenters = failover.nearest != 0 || datacenters.count() > 0;
         if self.service.is_empty() {
             return Err("Must provide a Service name to query".to_owned());
         }
         if !self.sameness_group.is_empty() {
             return Err("sameness-groups are an enterprise-only feature".to_owned());
         }
+
+        let failover = &self.failover;
         if failover.nearest < 0 {
             return Err(format!("Bad NearestN '{}', must be >= 0", failover.nearest));
         }
-        if has_targets && has_datacenters {
+        let has_targets = failover.targets.as_ref().is_some_and(|targets| !targets.is_empty());
+        let has_datacenters = failover.datacenters.as_ref().is_some_and(|names| !names.is_empty());
+        if has_targets && (failover.nearest != 0 || has_datacenters) {
             return Err("Targets cannot be populated with NearestN or Datacenters".to_owned());
         }
+
         // Users may not set metadata keys that start with `consul-`, but agents set them, so a
         // query may match on them. Exclude such keys from validation.
-        let pairs = self.node_meta.iter().flat_map(|map| &map.0);
-        let pairs = pairs.filter(|(key, _)| !key.starts_with("consul-"));
-        let meta = Meta::validated(pairs.map(|(key, value)| (key.to_string(), value.to_string())));
-        meta.map(drop).map_err(|error| error.to_string())
+        let user_meta = self
+            .node_meta
+            .iter()
+            .flat_map(|map| &map.0)
+            .filter(|(key, _)| !key.starts_with("consul-"))
+            .map(|(key, value)| (key.to_string(), value.to_string()));
+        Meta::validated(user_meta).map_err(|error| error.to_string())?;
+        Ok(())
     }
 }
 
@@ -225,13 +233,14 @@ impl QueryDns<'_> {
     /// # Errors
     /// The TTL is negative or not a duration.
     pub fn ttl(&self) -> Result<Option<Duration>, String> {
-        match &*self.ttl {
-            "" => Ok(None),
-            text => match duration::parse(text) {
-                Ok(SignedDuration::NonNegative(ttl)) => Ok(Some(ttl)),
-                Ok(SignedDuration::Negative(_)) => Err(format!("DNS TTL '{text}', must be >=0")),
-                Err(error) => Err(format!("Bad DNS TTL '{text}': {error}")),
-            },
+        let text = &*self.ttl;
+        if text.is_empty() {
+            return Ok(None);
+        }
+        match duration::parse(text) {
+            Ok(SignedDuration::NonNegative(ttl)) => Ok(Some(ttl)),
+            Ok(SignedDuration::Negative(_)) => Err(format!("DNS TTL '{text}', must be >=0")),
+            Err(error) => Err(format!("Bad DNS TTL '{text}': {error}")),
         }
     }
 }

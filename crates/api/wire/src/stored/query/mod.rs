@@ -19,8 +19,8 @@ use super::InvalidRecord;
 pub fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, InvalidRecord> {
     let query = definition.clone().into_query()?;
     if query.is_template {
-        let rendered = template::render(&mut definition, &query.name, &PatternCache::default());
-        rendered.map_err(InvalidRecord::new)?;
+        template::render(&mut definition, &query.name, &PatternCache::default())
+            .map_err(InvalidRecord::new)?;
     }
     Ok(query)
 }

@@ -43,16 +43,17 @@ pub struct PatternCache(Mutex<HashMap<String, Pattern>>);
 
 impl PatternCache {
     fn compile(&self, expression: &str) -> Result<Pattern, TemplateError> {
-        let lock_cache = || self.0.lock();
-        if let Some(pattern) = lock_cache().get(expression) {
+        if let Some(pattern) = self.0.lock().get(expression) {
             return Ok(pattern.clone());
         }
+
         // Compile without holding the lock, so that other queries are not blocked.
         let pattern = Pattern::new(expression)?;
         if pattern.group_count() > MAX_GROUPS {
             return Err(TemplateError::Groups);
         }
-        let mut cache = lock_cache();
+
+        let mut cache = self.0.lock();
         // Clearing is cruder than LRU eviction, but bounds the memory just as well.
         if cache.len() >= MAX_CACHED_PATTERNS {
             cache.clear();
@@ -74,22 +75,24 @@ pub fn render(
     if query.template.kind != PREFIX_MATCH {
         return Err(TemplateError::Type(query.template.kind.to_string()));
     }
-    let variables = Variables {
-        name,
-        prefix: &query.name,
-        groups: match &*query.template.regexp {
-            "" => Vec::new(),
-            expression => patterns.compile(expression)?.groups(name),
-        },
+
+    let groups = match &*query.template.regexp {
+        "" => Vec::new(),
+        expression => patterns.compile(expression)?.groups(name),
     };
+    let variables = Variables { name, prefix: &query.name, groups };
     for text in templated_strings(&mut query.service).filter(|text| text.contains("${")) {
-        let output = variables.substitute(text);
-        let invalid = || TemplateError::Format(text.to_string());
-        *text = output.ok_or_else(invalid)?.into();
+        let Some(output) = variables.substitute(text) else {
+            return Err(TemplateError::Format(text.to_string()));
+        };
+        *text = output.into();
     }
-    if let Some(tags) = &mut query.service.tags {
-        // Filter after substitution, because a variable may expand to an empty string.
-        tags.retain(|tag| !(query.template.remove_empty_tags && tag.is_empty()));
+
+    // Filter after substitution, because a variable may expand to an empty string.
+    if query.template.remove_empty_tags
+        && let Some(tags) = &mut query.service.tags
+    {
+        tags.retain(|tag| !tag.is_empty());
     }
     Ok(())
 }
@@ -99,15 +102,17 @@ fn templated_strings<'s, 'a>(
     service: &'s mut ServiceQuery<'a>,
 ) -> impl Iterator<Item = &'s mut Text<'a>> {
     let failover = &mut service.failover;
+    let scalars = [&mut service.service, &mut service.near, &mut service.peer];
     let lists = [&mut service.tags, &mut service.ignored_checks, &mut failover.datacenters];
     let maps = [&mut service.node_meta, &mut service.service_meta];
-    let maps = maps.into_iter().flatten();
+
+    // The first `flatten` of each line skips the lists and maps that are nil.
+    let list_items = lists.into_iter().flatten().flatten();
+    let map_values = maps.into_iter().flatten().flat_map(|map| &mut map.0).map(|(_, value)| value);
     let targets = failover.targets.iter_mut().flatten();
-    [&mut service.service, &mut service.near, &mut service.peer]
-        .into_iter()
-        .chain(lists.into_iter().flatten().flatten())
-        .chain(maps.flat_map(|map| &mut map.0).map(|(_, value)| value))
-        .chain(targets.flat_map(|target| [&mut target.peer, &mut target.datacenter]))
+    let target_names = targets.flat_map(|target| [&mut target.peer, &mut target.datacenter]);
+
+    scalars.into_iter().chain(list_items).chain(map_values).chain(target_names)
 }
 
 /// The values of the template variables for one name.
@@ -148,13 +153,18 @@ impl Variables<'_> {
             // herald has no network segments.
             "agent.segment" => "",
             call => {
-                let number = call.strip_prefix("match(")?.strip_suffix(')')?.trim();
-                let group = usize::try_from(number.parse::<i64>().ok()?).ok();
-                // A group that does not exist is empty rather than an error.
-                let text = group.and_then(|group| self.groups.get(group));
-                text.copied().unwrap_or_default()
+                let argument = call.strip_prefix("match(")?.strip_suffix(')')?;
+                self.group(argument.trim().parse().ok()?)
             }
         })
+    }
+
+    /// Returns a capture group. A group that does not exist is empty rather than an error.
+    fn group(&self, number: i64) -> &str {
+        let Ok(position) = usize::try_from(number) else {
+            return "";
+        };
+        self.groups.get(position).copied().unwrap_or_default()
     }
 }
 
@@ -192,8 +202,9 @@ mod tests {
 
     #[test]
     fn capture_groups_are_limited() {
-        let compile = |groups| PatternCache::default().compile(&"(a)".repeat(groups)).err();
-        assert_eq!([16, 17].map(compile), [None, Some(TemplateError::Groups)]);
+        let error = |groups| PatternCache::default().compile(&"(a)".repeat(groups)).err();
+        assert_eq!(error(16), None);
+        assert_eq!(error(17), Some(TemplateError::Groups));
     }
 
     #[test]
