@@ -144,7 +144,10 @@ from_field! {
     },
     Weights => |field| field.object(|fields| {
         // As in Consul, a missing weight is 1 in a file and 0 in a request body.
-        let default_weight = i64::from(fields.dialect() == Dialect::File);
+        let default_weight: i64 = match fields.dialect() {
+            Dialect::File => 1,
+            _ => 0,
+        };
         let mut weight = |name| fields.get::<Option<_>>(name).unwrap_or(default_weight);
         Self { passing: weight("Passing"), warning: weight("Warning") }
     }),
@@ -173,8 +176,7 @@ impl<T: FromField> FromField for Map<'_, T> {
 
 impl<T> From<Vec<(String, T)>> for Map<'_, T> {
     fn from(pairs: Vec<(String, T)>) -> Self {
-        let pairs = pairs.into_iter();
-        Self(pairs.map(|(key, value)| (key.into(), value)).collect())
+        Self(pairs.into_iter().map(|(key, value)| (key.into(), value)).collect())
     }
 }
 
@@ -210,8 +212,8 @@ fn node(fields: &mut Fields<'_>) -> Node<'static> {
 }
 
 fn node_tagged_addresses(fields: &mut Fields<'_>) -> Map<'static, Text<'static>> {
-    let pairs = fields.get_with("TaggedAddresses", |all| {
-        all.map(|field| {
+    let pairs = fields.get_with("TaggedAddresses", |addresses| {
+        addresses.map(|field| {
             let read_address = tagged_address_reader(field.key());
             read_address(field)
         })
@@ -317,15 +319,22 @@ fn proxy(fields: &mut Fields<'_>) -> Proxy<'static> {
         upstreams: fields.get("Upstreams"),
         expose: fields.get("Expose"),
         mesh_gateway: fields.get("MeshGateway"),
-        transparent: fields.get_with("TransparentProxy", |field| {
-            let known_fields = field.object(|fields| {
-                let names = ["DialedDirectly", "OutboundListenerPort"].into_iter();
-                let pairs = names.filter_map(|it| Some((it, fields.take(it)?.node.to_json())));
-                pairs.collect()
-            })?;
-            raw(field, &known_fields).and_then(non_zero_struct)
-        }),
+        transparent: fields.get_with("TransparentProxy", transparent_proxy),
     }
+}
+
+/// Parses the known fields of a proxy's `TransparentProxy` into an opaque struct.
+fn transparent_proxy(field: &mut Field<'_>) -> Option<RawStruct<'static>> {
+    let known_fields = field.object(|fields| {
+        let mut object = serde_json::Map::new();
+        for name in ["DialedDirectly", "OutboundListenerPort"] {
+            if let Some(member) = fields.take(name) {
+                object.insert(name.to_owned(), member.node.to_json());
+            }
+        }
+        Value::Object(object)
+    })?;
+    raw(field, &known_fields).and_then(non_zero_struct)
 }
 
 /// Parses and validates an address, and returns it as text.
@@ -352,7 +361,11 @@ fn raw(field: &Field<'_>, value: &Value) -> Option<Raw<'static>> {
 
 /// Wraps `raw` as a struct, or returns `None` if all of its fields have zero values.
 fn non_zero_struct(raw: Raw<'_>) -> Option<RawStruct<'_>> {
-    (is_zero_value(&mut Reader::new(&raw.0)) == Ok(false)).then_some(RawStruct(raw))
+    let is_zero = is_zero_value(&mut Reader::new(&raw.0)).ok()?;
+    if is_zero {
+        return None;
+    }
+    Some(RawStruct(raw))
 }
 
 #[cfg(test)]
@@ -367,9 +380,11 @@ mod tests {
     /// Parses and validates the JSON registration of a node with this service.
     fn registration(service: &Value) -> Registration {
         let body = json!({"Node": "n1", "Address": "10.0.0.1", "Service": service});
-        let body = document::json::parse_body(body.to_string().as_bytes()).unwrap();
-        let read = document::read(body, Dialect::LenientBody, RegisterRequest::from_fields);
-        read.unwrap().0.validate().unwrap().1
+        let tree = document::json::parse_body(body.to_string().as_bytes()).unwrap();
+        let (request, _) =
+            document::read(tree, Dialect::LenientBody, RegisterRequest::from_fields).unwrap();
+        let (_, registration) = request.validate().unwrap();
+        registration
     }
 
     /// If a field changed on the way to the server, the agent would re-register the service at
@@ -380,8 +395,10 @@ mod tests {
             "TransparentProxy": {"DialedDirectly": false}});
         let sent = registration(&json!({"Service": "web", "Port": 80, "Meta": {},
             "Connect": {"Native": true}, "Proxy": proxy}));
+
         let bytes = encode(&RegisterRequest::new(&sent));
         let (_, arrived) = decode::<RegisterRequest<'_>>(&bytes).unwrap().validate().unwrap();
+
         assert_eq!(arrived.service, sent.service);
         let shown = json!(NodeService::from_model(&sent.service.unwrap()));
         let expected = json!({"Config": {"a": 0}, "LocalServicePort": 1, "Mode": "", "MeshGateway": {}, "Expose": {}});

@@ -21,7 +21,7 @@ record! {
         "Rows" rows: Vec<Reported>,
     }
 
-    /// How often one client has asked one agent for one name.
+    /// The number of queries that one client has sent to one agent for one name.
     Reported {
         "Name" name: String,
         "Client" client: String,
@@ -31,8 +31,8 @@ record! {
     }
 }
 
-/// A bounded table. Names that do not exist have a part of their own, so that no flood of them can
-/// displace a service's callers.
+/// A bounded table of callers. Names that do not exist have a separate partition, so that a flood
+/// of them cannot evict a service's callers.
 #[derive(Debug)]
 pub struct Table<K, V> {
     existing: Cache<K, V>,
@@ -50,7 +50,7 @@ impl<K: Eq + Hash, V> Table<K, V> {
         self.existing.weight() >= self.existing.capacity()
     }
 
-    /// Returns the part for names that do not exist, or the part for services.
+    /// Returns the partition for names that do not exist, or the one for services.
     pub fn part(&mut self, is_missing: bool) -> &mut Cache<K, V> {
         if is_missing { &mut self.missing } else { &mut self.existing }
     }

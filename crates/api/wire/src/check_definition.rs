@@ -62,8 +62,7 @@ impl<'a> HealthCheckDefinition<'a> {
         let Some(definition) = definition else {
             return self;
         };
-        let header = definition.header.iter();
-        let header = header.map(|(name, values)| {
+        let header = definition.header.iter().map(|(name, values)| {
             let values = values.iter().map(|value| (&**value).into());
             ((&**name).into(), values.collect())
         });

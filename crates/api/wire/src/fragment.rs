@@ -32,7 +32,6 @@ impl ResponseRows {
     fn field(self) -> &'static str {
         match self {
             Self::Nodes | Self::Health => "Nodes",
-
             Self::NodeServices => "NodeServices",
             Self::Checks => "HealthChecks",
             Self::Dump => "Dump",
@@ -43,13 +42,20 @@ impl ResponseRows {
         // `NodeServices` holds a single map instead of a list.
         let is_list = self != Self::NodeServices;
         let count = if is_list { reader.array()? } else { 1 };
-        (0..count).try_for_each(|_| match self {
+        for _ in 0..count {
+            self.read_row(reader, fragment)?;
+        }
+        Ok(())
+    }
+
+    fn read_row(self, reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
+        match self {
             Self::Nodes => put_node(Node::read(reader)?, fragment).map(drop),
             Self::NodeServices => read_node(reader, fragment),
             Self::Checks => put_check(HealthCheck::read(reader)?, fragment),
             Self::Health => put_health(CheckServiceNode::read(reader)?, fragment),
             Self::Dump => put_dump(NodeInfo::read(reader)?, fragment),
-        })
+        }
     }
 }
 
@@ -68,8 +74,7 @@ pub fn read_response<'a>(
     for _ in 0..reader.map()? {
         let key = reader.bytes()?;
         if key == rows.field().as_bytes() {
-            let result = rows.read(&mut reader, fragment);
-            result.map_err(|error| error.at(rows.field()))?;
+            rows.read(&mut reader, fragment).map_err(|error| error.at(rows.field()))?;
         } else if !meta.decode_field(key, &mut reader)? {
             reader.skip()?;
         }
@@ -79,11 +84,11 @@ pub fn read_response<'a>(
 
 /// Decodes a node and its services by ID. The services may precede the node.
 fn read_node(reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
-    let mut node = None;
+    let mut node_row = None;
     let mut services_reader = None;
     for _ in 0..reader.map()? {
         match reader.bytes()? {
-            b"Node" => node = Option::<Node<'_>>::read(reader)?,
+            b"Node" => node_row = Option::<Node<'_>>::read(reader)?,
             b"Services" => {
                 // Remember the position, and decode the services once the node is known.
                 services_reader = Some(reader.clone());
@@ -92,8 +97,14 @@ fn read_node(reader: &mut Reader<'_>, fragment: &mut Fragment) -> Result<(), Dec
             _ => reader.skip()?,
         }
     }
-    let node = node.map(|node| put_node(node, fragment)).transpose()?;
-    let (Some(node), Some(mut services_reader)) = (node.flatten(), services_reader) else {
+
+    let Some(node_row) = node_row else {
+        return Ok(());
+    };
+    let Some(node) = put_node(node_row, fragment)? else {
+        return Ok(());
+    };
+    let Some(mut services_reader) = services_reader else {
         return Ok(());
     };
     for _ in 0..services_reader.map()? {
@@ -130,19 +141,25 @@ fn put_service(
 
 fn put_check(mut row: HealthCheck<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
     let indexes = row_indexes(row.create_index, row.modify_index);
-    let (name, tags) = (row.service_name.parse(), tags(row.service_tags.take()));
-    let owner = name.ok().map(|name| CheckOwner { name, tags });
-    if let (Ok(node), Ok(check)) = (row.node.parse(), row.into_model()) {
+    let service_tags = tags(row.service_tags.take());
+    // A node's check has no service name, and so no owner.
+    let owner = row.service_name.parse().ok().map(|name| CheckOwner { name, tags: service_tags });
+    if let Ok(node) = row.node.parse()
+        && let Ok(check) = row.into_model()
+    {
         fragment.put_check(&node, check, owner, indexes)?;
     }
     Ok(())
 }
 
 fn put_health(row: CheckServiceNode<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
-    let node = row.node.map(|node| put_node(node, fragment)).transpose()?;
-    let Some(node) = node.flatten() else {
+    let Some(node_row) = row.node else {
         return Ok(());
     };
+    let Some(node) = put_node(node_row, fragment)? else {
+        return Ok(());
+    };
+
     if row.unreachable {
         fragment.mark_unreachable(&node);
     }
@@ -162,7 +179,7 @@ fn put_health(row: CheckServiceNode<'_>, fragment: &mut Fragment) -> Result<(), 
 
 fn put_dump(row: NodeInfo<'_>, fragment: &mut Fragment) -> Result<(), DecodeError> {
     // A row of `Internal.NodeDump` does not have the node's create and modify indexes.
-    let node = Node {
+    let node_row = Node {
         id: row.id,
         node: row.node,
         address: row.address,
@@ -171,17 +188,19 @@ fn put_dump(row: NodeInfo<'_>, fragment: &mut Fragment) -> Result<(), DecodeErro
         locality: row.locality,
         ..Node::default()
     };
-    let Some(node) = put_node(node, fragment)? else {
+    let Some(node) = put_node(node_row, fragment)? else {
         return Ok(());
     };
+
     for service in row.services.into_iter().flatten() {
         put_service(&node, service, fragment)?;
     }
-    let mut checks = row.checks.into_iter().flatten();
-    checks.try_for_each(|check| put_check(check, fragment))
+    for check in row.checks.into_iter().flatten() {
+        put_check(check, fragment)?;
+    }
+    Ok(())
 }
 
 fn row_indexes(create: u64, modify: u64) -> RowIndexes {
-    let (create, modify) = (Index(create), Index(modify));
-    RowIndexes { create, modify }
+    RowIndexes { create: Index(create), modify: Index(modify) }
 }

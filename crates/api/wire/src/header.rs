@@ -10,6 +10,9 @@ use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 use super::{DecodeError, Encode, Text, encode, record};
 
+/// The shortest wait for which a read is sent as a blocking query.
+const MIN_BLOCKING_WAIT: Duration = Duration::from_millis(1);
+
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
 // of the msgpack (agent RPC) encoding if it is zero or empty, and `flatten` embeds the fields of
 // another record, as a Go struct does.
@@ -49,10 +52,14 @@ impl<'a> Header<'a> {
     pub fn new(context: &'a RequestContext, datacenter: &'a Datacenter, wait: Duration) -> Self {
         // A server interprets a wait of zero as its default of several minutes. So if the wait is
         // zero or nearly so, send no `MinQueryIndex`, which keeps the query from blocking.
-        let index = context.index.filter(|_| wait >= Duration::from_millis(1));
+        let index = if wait >= MIN_BLOCKING_WAIT { context.index } else { None };
+        let max_query_time = match index {
+            Some(_) => i64::try_from(wait.as_nanos()).unwrap_or(i64::MAX),
+            None => 0,
+        };
         Self {
             allow_stale: context.consistency == Consistency::Stale,
-            max_query_time: index.map_or(0, |_| wait.as_nanos().try_into().unwrap_or(i64::MAX)),
+            max_query_time,
             min_query_index: index.unwrap_or_default().0,
             peer: context.peer.as_deref().unwrap_or_default().into(),
             require_consistent: context.consistency == Consistency::Consistent,
@@ -64,19 +71,21 @@ impl<'a> Header<'a> {
     /// becomes `None`.
     pub fn into_context(self, source: IpAddr) -> RequestContext {
         let non_empty = |text: Text<'_>| (!text.is_empty()).then(|| Arc::<str>::from(text));
-        let wait = self.max_query_time.try_into().map(Duration::from_nanos);
+        let consistency = if self.require_consistent {
+            Consistency::Consistent
+        } else if self.allow_stale {
+            Consistency::Stale
+        } else {
+            Consistency::Default
+        };
         RequestContext {
             token: non_empty(self.shared.token).map(Into::into),
             crossed_wan: self.shared.crossed_wan,
             datacenter: self.shared.datacenter.parse().ok(),
             peer: non_empty(self.peer),
-            consistency: match (self.require_consistent, self.allow_stale) {
-                (true, _) => Consistency::Consistent,
-                (false, true) => Consistency::Stale,
-                (false, false) => Consistency::Default,
-            },
+            consistency,
             index: Some(Index(self.min_query_index)),
-            wait: wait.ok(),
+            wait: u64::try_from(self.max_query_time).ok().map(Duration::from_nanos),
             // Unmap IPv4-mapped addresses, so that a client has one identity on a dual-stack
             // listener.
             source: Some(source.to_canonical()),
@@ -90,13 +99,17 @@ impl<'a> Header<'a> {
 /// # Errors
 /// [`DecodeError`] if the request is not a map.
 pub fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8>, DecodeError> {
-    let (header, mut fields) = (encode(header), BTreeMap::new());
+    let header = encode(header);
+    let mut fields = BTreeMap::new();
     // The header is read last, so its fields win. The map also sorts the keys, as Go does.
     for mut reader in [request, &header].map(Reader::new) {
         for _ in 0..reader.map()? {
-            fields.insert(reader.bytes()?, reader.raw()?);
+            let key = reader.bytes()?;
+            let value = reader.raw()?;
+            fields.insert(key, value);
         }
     }
+
     let mut out = Vec::with_capacity(request.len() + header.len());
     let mut writer = Writer::old_dialect(&mut out);
     writer.map(fields.len());

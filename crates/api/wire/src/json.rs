@@ -73,7 +73,10 @@ pub fn stored_check(check: &Option<Box<HealthCheck<'_>>>) -> Option<Value> {
 
 /// Formats nanoseconds like `1m30s`, and omits zero.
 pub fn duration(nanoseconds: &i64) -> Option<String> {
-    let nanoseconds = u64::try_from(*nanoseconds).ok().filter(|it| *it > 0)?;
+    let nanoseconds = u64::try_from(*nanoseconds).ok()?;
+    if nanoseconds == 0 {
+        return None;
+    }
     let duration = Duration::from_nanos(nanoseconds);
     Some(herald_types::duration::format(duration))
 }
@@ -85,7 +88,8 @@ pub fn duration_or_zero(nanoseconds: &i64) -> Option<String> {
 
 /// Writes the number of a member's status as its name.
 pub fn member_status(number: &u8) -> Option<&'static str> {
-    Some(herald_types::MemberStatus::from_repr(usize::from(*number))?.into())
+    let status = herald_types::MemberStatus::from_repr(usize::from(*number))?;
+    Some(status.into())
 }
 
 /// Formats Unix milliseconds as an RFC 3339 time, and omits zero.
@@ -113,8 +117,13 @@ pub fn proxy(proxy: &(impl Encode + Serialize + Default + PartialEq)) -> Option<
 pub fn filled_proxy(
     fields: &(impl Encode + Serialize + Default + PartialEq),
 ) -> Option<ProxyFields> {
-    // `proxy(&())` is the form of a proxy with no field set.
-    proxy(fields).filter(|serialized| Some(serialized) != proxy(&()).as_ref())
+    let serialized = proxy(fields)?;
+    // `()` is always zero, so it has the form of a proxy with no field set.
+    let unset = proxy(&())?;
+    if serialized == unset {
+        return None;
+    }
+    Some(serialized)
 }
 
 /// A mesh proxy in JSON. Clients expect `MeshGateway` and `Expose` in every service.
@@ -131,25 +140,31 @@ pub struct ProxyFields {
 /// Removes zero-valued fields, as the HTTP API does. `Config` is opaque and left alone, since a
 /// zero there may be meaningful.
 fn without_zeros(value: Value) -> Value {
-    let is_set = |value: &Value| match value {
-        Value::Null => false,
-        Value::Bool(value) => *value,
-        Value::Number(number) => number.as_f64() != Some(0.0),
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(fields) => !fields.is_empty(),
-    };
     match value {
         Value::Array(items) => items.into_iter().map(without_zeros).collect(),
         Value::Object(fields) => {
-            let fields = fields.into_iter().map(|(name, value)| match &*name {
-                "Config" => (name, value),
-                _ => (name, without_zeros(value)),
-            });
-            // Filter after recursing, so that an object with only zero fields is dropped too.
-            fields.filter(|(_, value)| is_set(value)).collect()
+            let mut remaining = serde_json::Map::new();
+            for (name, field) in fields {
+                let stripped = if name == "Config" { field } else { without_zeros(field) };
+                // Test after recursing, so that an object with only zero fields is dropped too.
+                if !is_zero_json(&stripped) {
+                    remaining.insert(name, stripped);
+                }
+            }
+            Value::Object(remaining)
         }
-        value => value,
+        scalar => scalar,
+    }
+}
+
+fn is_zero_json(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(is_true) => !is_true,
+        Value::Number(number) => number.as_f64() == Some(0.0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
     }
 }
 
@@ -171,8 +186,11 @@ impl Serialize for Blob<'_> {
 
 impl Serialize for Raw<'_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        let value = (!self.0.is_empty()).then(|| read(&mut Reader::new(&self.0)));
-        value.transpose().map_err(S::Error::custom)?.serialize(out)
+        if self.0.is_empty() {
+            return out.serialize_none();
+        }
+        let value = read(&mut Reader::new(&self.0)).map_err(S::Error::custom)?;
+        out.serialize_some(&value)
     }
 }
 
@@ -187,10 +205,9 @@ impl Serialize for RawStruct<'_> {
 /// # Errors
 /// [`ReadError`] for malformed input, or a number that JSON cannot represent.
 pub fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
-    let read_text =
-        |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.bytes()?).into_owned());
     // The first byte of a msgpack value gives its type.
     Ok(match reader.remaining().first() {
+        // Nil.
         Some(0xc0) => {
             reader.skip()?;
             Value::Null
@@ -203,16 +220,27 @@ pub fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
         Some(0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6) => read_text(reader)?.into(),
         // Arrays.
         Some(0x90..=0x9f | 0xdc | 0xdd) => {
-            let items = (0..reader.array()?).map(|_| read(reader));
-            Value::Array(items.collect::<Result<_, _>>()?)
+            let mut items = Vec::new();
+            for _ in 0..reader.array()? {
+                items.push(read(reader)?);
+            }
+            Value::Array(items)
         }
         // Maps.
         Some(0x80..=0x8f | 0xde | 0xdf) => {
-            let pairs = (0..reader.map()?).map(|_| Ok((read_text(reader)?, read(reader)?)));
-            Value::Object(pairs.collect::<Result<_, ReadError>>()?)
+            let mut fields = serde_json::Map::new();
+            for _ in 0..reader.map()? {
+                let key = read_text(reader)?;
+                fields.insert(key, read(reader)?);
+            }
+            Value::Object(fields)
         }
         _ => reader.signed::<i64>()?.into(),
     })
+}
+
+fn read_text(reader: &mut Reader<'_>) -> Result<String, ReadError> {
+    Ok(String::from_utf8_lossy(reader.bytes()?).into_owned())
 }
 
 /// Appends `value` as msgpack.
@@ -220,11 +248,15 @@ pub fn write(value: &Value, writer: &mut Writer<'_>) {
     match value {
         Value::Null => writer.nil(),
         Value::Bool(value) => writer.boolean(*value),
-        Value::Number(number) => match (number.as_i64(), number.as_u64()) {
-            (Some(number), _) => writer.signed(number),
-            (_, Some(number)) => writer.unsigned(number),
-            _ => writer.float(number.as_f64().unwrap_or_default()),
-        },
+        Value::Number(number) => {
+            if let Some(integer) = number.as_i64() {
+                writer.signed(integer);
+            } else if let Some(integer) = number.as_u64() {
+                writer.unsigned(integer);
+            } else {
+                writer.float(number.as_f64().unwrap_or_default());
+            }
+        }
         Value::String(text) => writer.string(text),
         Value::Array(items) => {
             writer.array(items.len());

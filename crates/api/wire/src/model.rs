@@ -70,8 +70,8 @@ impl Node<'_> {
     /// # Errors
     /// [`NameError`] if the node name is invalid.
     pub fn into_model(self) -> Result<types::Node, NameError> {
-        let tagged = pairs(self.tagged_addresses);
-        let tagged = tagged.map(|(label, text)| (label.into(), Address::from_text(&text)));
+        let tagged = pairs(self.tagged_addresses)
+            .map(|(label, text)| (label.into(), Address::from_text(&text)));
         let locality = self
             .locality
             .and_then(|locality| types::Locality::new(&locality.region, &locality.zone));

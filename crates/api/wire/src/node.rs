@@ -5,8 +5,7 @@ use herald_types::{Check, CheckType, Datacenter, Service, Status};
 
 use super::check_definition::HealthCheckDefinition;
 use super::convert::{
-    locality_to_wire, meta_to_wire, non_empty, tagged_addresses_to_wire, tags_to_wire,
-    text_or_empty,
+    locality_to_wire, meta_to_wire, tagged_addresses_to_wire, tags_to_wire, text_or_empty,
 };
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
 use super::{Locality, Map, Text, record};
@@ -98,14 +97,7 @@ impl<'a> HealthCheck<'a> {
         // The passthrough fields are those that herald does not use, and stores only to return
         // them.
         let passthrough = CheckPassthrough::from_stored(check.passthrough.as_ref());
-        // A check reports its service's tags. They stay an empty list, rather than nil, if the
-        // service was registered with an empty list. Only in that case do the service's passthrough
-        // fields have tags.
-        let tags = service.and_then(|service| {
-            let empty_tags_if_registered =
-                || ServicePassthrough::from_stored(service.passthrough.as_ref()).tags;
-            non_empty(tags_to_wire(&service.tags)).or_else(empty_tags_if_registered)
-        });
+
         let definition = check.definition.as_deref();
         Self {
             id: check.id.as_str().into(),
@@ -118,7 +110,7 @@ impl<'a> HealthCheck<'a> {
             output: (&*check.output).into(),
             service_id: service_id.into(),
             service_name: service.map_or("", |service| service.name.as_str()).into(),
-            service_tags: tags,
+            service_tags: service.and_then(service_tags),
             status: check.status.as_str().into(),
             timeout: passthrough.timeout,
             check_type: match check.check_type {
@@ -128,4 +120,14 @@ impl<'a> HealthCheck<'a> {
             ..Self::default()
         }
     }
+}
+
+/// Returns the tags that the checks of `service` report. They are an empty list, rather than nil,
+/// if the service was registered with an empty list.
+fn service_tags(service: &Service) -> Option<Vec<Text<'_>>> {
+    if service.tags.is_empty() {
+        // Only the passthrough fields record whether the tags were sent empty.
+        return ServicePassthrough::from_stored(service.passthrough.as_ref()).tags;
+    }
+    Some(tags_to_wire(&service.tags))
 }

@@ -43,11 +43,15 @@ record! {
 
 /// Returns the passthrough fields of a check that an agent runs at this interval and with this timeout.
 pub fn check_schedule(interval: Duration, timeout: Duration) -> Option<PassthroughFields> {
-    let (interval, timeout) = (duration::format(interval).into(), duration::format(timeout).into());
-    CheckPassthrough { interval, timeout, ..CheckPassthrough::default() }.to_stored()
+    let fields = CheckPassthrough {
+        interval: duration::format(interval).into(),
+        timeout: duration::format(timeout).into(),
+        ..CheckPassthrough::default()
+    };
+    fields.to_stored()
 }
 
-/// Returns the part that an instance would have in a service mesh: its `Kind`, or `connect-native`.
+/// Returns the role that an instance would have in a service mesh: its `Kind`, or `connect-native`.
 /// The result is empty for an ordinary instance.
 pub fn mesh_role(service: &Service) -> Text<'_> {
     let fields = ServicePassthrough::from_stored(service.passthrough.as_ref());
@@ -60,15 +64,15 @@ pub fn mesh_role(service: &Service) -> Text<'_> {
 /// Returns `service` without those fields that `stored` lacks and that Consul's servers drop if they
 /// are too old for them: `SocketPath`, `Locality` and `Ports`.
 pub fn without_dropped_fields(service: &Service, stored: &Service) -> Service {
-    let kept = ServicePassthrough::from_stored(stored.passthrough.as_ref());
+    let on_server = ServicePassthrough::from_stored(stored.passthrough.as_ref());
     let mut fields = ServicePassthrough::from_stored(service.passthrough.as_ref());
-    if kept.socket_path.is_empty() {
+    if on_server.socket_path.is_empty() {
         fields.socket_path = Text::default();
     }
-    if kept.locality.is_none() {
+    if on_server.locality.is_none() {
         fields.locality = None;
     }
-    if kept.ports.is_empty() {
+    if on_server.ports.is_empty() {
         fields.ports.clear();
     }
     Service { passthrough: fields.to_stored(), ..service.clone() }
@@ -85,7 +89,10 @@ pub(super) trait PassthroughRecord<'a>: Decode<'a> + Encode + Default + PartialE
 
     /// Encodes the record for storage, or returns `None` if all of its fields are zero.
     fn to_stored(&self) -> Option<PassthroughFields> {
-        PassthroughFields::new((!self.is_zero()).then(|| encode(self))?)
+        if self.is_zero() {
+            return None;
+        }
+        PassthroughFields::new(encode(self))
     }
 }
 

@@ -61,6 +61,7 @@ impl NodeService<'_> {
         if self.ports.len() > MAX_PORTS {
             return Err(PortsError::TooMany(self.ports.len()));
         }
+
         for (position, named) in self.ports.iter().enumerate() {
             if named.name.trim().is_empty() || named.name.len() > MAX_NAME_BYTES {
                 return Err(PortsError::Name(named.name.to_string()));
@@ -74,6 +75,7 @@ impl NodeService<'_> {
                 return Err(PortsError::Duplicate(named.name.to_string()));
             }
         }
+
         let defaults: Vec<_> = self.ports.iter().filter(|named| named.is_default).collect();
         let [default] = defaults.as_slice() else {
             return Err(PortsError::Defaults(defaults.len()));
@@ -91,6 +93,8 @@ mod tests {
     use crate::service::ServicePort;
     use crate::{decode, encode};
 
+    /// Builds a service with this `Port`. Each of `ports` is a name, a number, and whether it is the
+    /// default.
     fn service(port: i64, ports: &[(&str, i64, bool)]) -> NodeService<'static> {
         let ports = ports.iter().map(|&(name, port, is_default)| ServicePort {
             name: name.to_owned().into(),

@@ -4,6 +4,9 @@ use herald_msgpack::{Reader, Writer};
 
 use super::value::{DecodeError, Encode, Fields};
 
+/// Initial capacity of the list in which [`write_fields`] sorts a record's fields.
+const FIELDS_CAPACITY: usize = 24;
+
 /// Defines one or more structs together with the wire names of their fields.
 ///
 /// ```text
@@ -159,7 +162,7 @@ pub fn read_fields<'a, T: Fields<'a>>(reader: &mut Reader<'a>) -> Result<T, Deco
 
 /// Encodes a record that embeds others as one map with sorted keys.
 pub fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>) {
-    let mut fields = Vec::with_capacity(24);
+    let mut fields = Vec::with_capacity(FIELDS_CAPACITY);
     record.collect_fields(&mut fields);
     fields.sort_unstable_by_key(|(key, _)| *key);
     writer.map(fields.len());
@@ -176,23 +179,29 @@ pub fn write_pairs(fields: &[(&str, &dyn Encode)], writer: &mut Writer<'_>) {
 
 /// Counts the keys that sort before `key`.
 pub const fn rank(keys: &[&str], key: &str) -> usize {
-    match keys {
-        [] => 0,
-        [first, others @ ..] => {
-            is_before(first.as_bytes(), key.as_bytes()) as usize + rank(others, key)
+    // A `const fn` cannot use iterators.
+    let mut count = 0;
+    let mut position = 0;
+    while position < keys.len() {
+        if is_before(keys[position].as_bytes(), key.as_bytes()) {
+            count += 1;
         }
+        position += 1;
     }
+    count
 }
 
 /// Compares two byte strings like `<`, which is not available in a `const fn`.
-const fn is_before(mut left: &[u8], mut right: &[u8]) -> bool {
-    while let ([a, left_rest @ ..], [b, right_rest @ ..]) = (left, right) {
-        if *a != *b {
-            return *a < *b;
+const fn is_before(left: &[u8], right: &[u8]) -> bool {
+    let mut position = 0;
+    while position < left.len() && position < right.len() {
+        if left[position] != right[position] {
+            return left[position] < right[position];
         }
-        (left, right) = (left_rest, right_rest);
+        position += 1;
     }
-    left.is_empty() && !right.is_empty()
+    // One string is a prefix of the other.
+    left.len() < right.len()
 }
 
 /// Encodes a key at compile time, so that writing it is a single fixed-size copy.
@@ -202,7 +211,9 @@ const fn is_before(mut left: &[u8], mut right: &[u8]) -> bool {
 pub const fn key<const BYTES: usize>(key: &str) -> [u8; BYTES] {
     assert!(key.len() < 32, "key is too long for a fixstr");
     // A fixstr starts with `0xa0 | length`; the other bytes are overwritten next.
-    let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; BYTES];
-    encoded.split_at_mut(1).1.copy_from_slice(key.as_bytes());
+    let marker = 0xa0 | key.len().to_le_bytes()[0];
+    let mut encoded = [marker; BYTES];
+    let (_, text) = encoded.split_at_mut(1);
+    text.copy_from_slice(key.as_bytes());
     encoded
 }

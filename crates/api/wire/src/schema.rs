@@ -29,7 +29,8 @@ pub fn record(
     fields: &[(&str, &str, Describe)],
     named: &mut NamedSchemas,
 ) -> Json {
-    let (mut properties, mut required) = (json!({}), Vec::new());
+    let mut properties = json!({});
+    let mut required = Vec::new();
     for &(key, rule, describe) in fields {
         properties[key] = match rule {
             "hidden" => continue,

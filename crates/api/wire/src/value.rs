@@ -168,7 +168,10 @@ impl<'a> Decode<'a> for Text<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let bytes = reader.bytes()?;
         // Try strict validation first, because it is faster than the lossy conversion.
-        Ok(str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Self::from))
+        match str::from_utf8(bytes) {
+            Ok(text) => Ok(Self::Borrowed(text)),
+            Err(_) => Ok(String::from_utf8_lossy(bytes)),
+        }
     }
 }
 
@@ -339,12 +342,18 @@ impl<T: Encode> Encode for Vec<T> {
 
 impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        let pairs = (0..check_length::<T>(reader.map()?, reader)?)
-            .map(|_| Ok((Text::read(reader)?, T::read(reader)?)));
-        let mut pairs = pairs.collect::<Result<Vec<_>, DecodeError>>()?;
-        if reader.entry_budget.is_some() && !pairs.is_sorted_by_key(|(key, _)| key) {
-            // Only readers of responses have a budget. Go writes maps in random order, so sort the
-            // keys: equal responses must produce equal JSON.
+        let count = check_length::<T>(reader.map()?, reader)?;
+        let mut pairs = Vec::new();
+        for _ in 0..count {
+            let key = Text::read(reader)?;
+            let value = T::read(reader)?;
+            pairs.push((key, value));
+        }
+
+        // Only readers of responses have a budget.
+        let is_response = reader.entry_budget.is_some();
+        // Go writes maps in random order, but equal responses must produce equal JSON.
+        if is_response && !pairs.is_sorted_by_key(|(key, _)| key) {
             pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
         }
         Ok(Self(pairs))
@@ -420,6 +429,7 @@ pub struct Raw<'a>(pub Cow<'a, [u8]>);
 impl Raw<'_> {
     /// Returns whether the value is nil, an empty list or an empty map.
     pub fn is_empty(&self) -> bool {
+        // `0x80` encodes the empty map, and `0x90` the empty list.
         matches!(*self.0, [] | [0x80 | 0x90])
     }
 }

@@ -16,11 +16,11 @@ impl<'a> RegisterRequest<'a> {
         let service = registration.service.as_ref();
         let to_row = |check: &'a Check| {
             // Only the service in this request can supply the check's service name and tags.
-            let owner = service.filter(|it| check.service_id.as_ref() == Some(&it.id));
+            let owner = service.filter(|service| check.service_id.as_ref() == Some(&service.id));
             HealthCheck::from_model(check, node.name.as_str(), owner)
         };
         let mut checks: Vec<_> = registration.checks.iter().map(to_row).collect();
-        let single_check = checks.pop_if(|_| registration.checks.len() == 1);
+        let single_check = if checks.len() == 1 { checks.pop() } else { None };
         Self {
             address: node.address.to_string().into(),
             check: single_check,

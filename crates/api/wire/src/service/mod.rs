@@ -8,8 +8,8 @@ use herald_types::{
 };
 
 use super::convert::{
-    locality_to_wire, meta, meta_to_wire, non_empty, pairs, parse_non_empty,
-    tagged_addresses_to_wire, tags, tags_to_wire, text_or_empty,
+    locality_to_wire, meta, meta_to_wire, non_empty, pairs, tagged_addresses_to_wire, tags,
+    tags_to_wire, text_or_empty,
 };
 use super::passthrough::{PassthroughRecord as _, ServicePassthrough};
 use super::{HealthCheck, Map, Node, Text, record};
@@ -107,6 +107,11 @@ impl<'a> NodeService<'a> {
         // The passthrough fields are those that herald does not use, and stores only to return
         // them.
         let passthrough = ServicePassthrough::from_stored(service.passthrough.as_ref());
+        let tags = if service.tags.is_empty() && !service.enable_tag_override {
+            passthrough.tags
+        } else {
+            Some(tags_to_wire(&service.tags))
+        };
         Self {
             address: service.address.to_string().into(),
             connect: passthrough.connect,
@@ -121,9 +126,7 @@ impl<'a> NodeService<'a> {
             service: service.name.as_str().into(),
             socket_path: passthrough.socket_path,
             tagged_addresses: Some(addresses(service)),
-            tags: Some(tags_to_wire(&service.tags))
-                .filter(|tags| service.enable_tag_override || !tags.is_empty())
-                .or(passthrough.tags),
+            tags,
             weights: Some(service.weights.into()),
             ..Self::default()
         }
@@ -145,22 +148,25 @@ impl<'a> NodeService<'a> {
             connect: self.connect,
             kind: self.kind,
             locality: self.locality,
-            meta: self.meta.as_ref().filter(|it| it.0.is_empty()).cloned(),
+            meta: self.meta.as_ref().filter(|meta| meta.0.is_empty()).cloned(),
             ports: self.ports,
             proxy: self.proxy,
             socket_path: self.socket_path,
             tags: has_empty_tags.then(Vec::new),
         };
-        let tagged = pairs(self.tagged_addresses).map(|(label, tagged_address)| {
-            let address = Address::from_text(&tagged_address.address);
-            let port = tagged_address.port.try_into().unwrap_or(0);
-            (label.into(), TaggedAddress { address, port })
-        });
-        let tagged: TaggedAddresses = tagged.collect();
+
+        let tagged: TaggedAddresses = pairs(self.tagged_addresses)
+            .map(|(label, tagged_address)| {
+                let address = Address::from_text(&tagged_address.address);
+                let port = tagged_address.port.try_into().unwrap_or(0);
+                (label.into(), TaggedAddress { address, port })
+            })
+            .collect();
+        let id = if self.id.is_empty() { &self.service } else { &self.id };
         let weights = self.weights.unwrap_or_default();
         Ok(Service {
             name: self.service.parse()?,
-            id: parse_non_empty(&self.id)?.map_or_else(|| self.service.parse(), Ok)?,
+            id: id.parse()?,
             tags: tags(self.tags).into(),
             address: Address::from_text(&self.address),
             port: port.try_into().unwrap_or(0),
@@ -186,7 +192,8 @@ impl<'a> NodeService<'a> {
 impl<'a> ServiceNode<'a> {
     /// Creates the row for a catalog instance and its node.
     pub fn new(entry: &'a NodeEntry, instance: &'a Instance, datacenter: &'a Datacenter) -> Self {
-        let (node, service) = (&*entry.node, &*instance.service);
+        let node = &*entry.node;
+        let service = &*instance.service;
         let passthrough = ServicePassthrough::from_stored(service.passthrough.as_ref());
         Self {
             address: node.address.to_string().into(),
@@ -210,7 +217,7 @@ impl<'a> ServiceNode<'a> {
             service_ports: passthrough.ports,
             service_proxy: passthrough.proxy,
             service_socket_path: passthrough.socket_path,
-            service_tagged_addresses: Some(addresses(service)).filter(|all| !all.0.is_empty()),
+            service_tagged_addresses: non_empty(addresses(service).0).map(Map),
             service_tags: Some(tags_to_wire(&service.tags)),
             service_weights: service.weights.into(),
             tagged_addresses: tagged_addresses_to_wire(node),
@@ -221,12 +228,11 @@ impl<'a> ServiceNode<'a> {
 impl<'a> CheckServiceNode<'a> {
     /// Creates the row for a catalog instance, with the node's checks before its own.
     pub fn new(entry: &'a NodeEntry, instance: &'a Instance, datacenter: &'a Datacenter) -> Self {
-        let node_checks = entry.node_checks().map(|check| (check, None));
-        let service_checks = instance.checks.iter().map(|check| (check, Some(instance)));
-        let checks = node_checks.chain(service_checks);
-        let checks = checks.map(|(check, owner)| HealthCheck::new(entry, check, owner));
+        let node_checks = entry.node_checks().map(|check| HealthCheck::new(entry, check, None));
+        let service_checks =
+            instance.checks.iter().map(|check| HealthCheck::new(entry, check, Some(instance)));
         Self {
-            checks: non_empty(checks.collect()),
+            checks: non_empty(node_checks.chain(service_checks).collect()),
             node: Some(Node::new(entry, datacenter)),
             service: Some(NodeService::new(instance)),
             unreachable: false,
@@ -243,8 +249,10 @@ impl<'a> CheckServiceNode<'a> {
 
 /// Converts a service's tagged addresses for a row.
 fn addresses(service: &Service) -> Map<'_, ServiceAddress<'_>> {
-    let pairs = service.tagged_addresses.iter().flat_map(|all| all.iter());
-    let pairs = pairs.map(|(name, tagged)| {
+    let Some(tagged_addresses) = &service.tagged_addresses else {
+        return Map(Vec::new());
+    };
+    let pairs = tagged_addresses.iter().map(|(name, tagged)| {
         let address =
             ServiceAddress { address: tagged.address.to_string().into(), port: tagged.port.into() };
         ((&**name).into(), address)
@@ -336,16 +344,19 @@ impl<'a> NodeInfo<'a> {
     /// Creates the row for a catalog node with its services and checks.
     pub fn new(entry: &'a NodeEntry) -> Self {
         let node = &*entry.node;
-        let to_row =
-            |check| HealthCheck::new(entry, check, entry.owner_of(check).map(AsRef::as_ref));
+        let checks = entry.checks().map(|check| {
+            let owner = entry.owner_of(check).map(AsRef::as_ref);
+            HealthCheck::new(entry, check, owner)
+        });
+        let services = entry.instances().map(|instance| NodeService::new(instance));
         Self {
             address: node.address.to_string().into(),
-            checks: non_empty(entry.checks().map(|entry| to_row(entry)).collect()),
+            checks: non_empty(checks.collect()),
             id: text_or_empty(node.id),
             locality: locality_to_wire(node),
             meta: meta_to_wire(&node.meta),
             node: node.name.as_str().into(),
-            services: non_empty(entry.instances().map(|it| NodeService::new(it)).collect()),
+            services: non_empty(services.collect()),
             tagged_addresses: tagged_addresses_to_wire(node),
         }
     }
