@@ -2,7 +2,7 @@
 //! tasks that may wait for I/O) must follow, and which queries are requests of secondary name
 //! servers.
 
-use super::Exchange;
+use super::exchange::Exchange;
 use crate::answer::state::{PendingAlias, WorkerState};
 use crate::config::settings::ZoneMatch;
 use crate::handler::Action;

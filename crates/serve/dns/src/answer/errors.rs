@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Exchange;
+use super::exchange::Exchange;
 use super::state::{Outcome, WorkerState};
 use crate::config::settings::Zone;
 use crate::handler::Action;

@@ -16,7 +16,9 @@ pub(crate) mod cache;
 mod completeness;
 mod dispatch;
 mod errors;
+mod exchange;
 pub(crate) mod instances;
+mod lookups;
 pub(crate) mod partial;
 pub(crate) mod partial_answer_log;
 pub mod precompute;
@@ -38,33 +40,24 @@ use herald_dns_tap::Tap;
 use herald_types::Datacenter;
 
 use self::errors::error_header;
+use self::exchange::Exchange;
 use self::prepared::PreparedQuestion;
 use self::query_name::{DatacenterMatch, QueryName};
 use self::records::{node, reverse, service, zone};
 use self::restriction::Access;
 pub use self::sources::Sources;
 use self::staleness::Staleness;
-use self::state::{ClientKind, Context, Outcome, WhenEmpty, WorkerState};
-use super::handler::{self, Action, Handler, ReceivedQuery, Transport};
+use self::state::{Outcome, WhenEmpty, WorkerState};
+use super::handler::{self, Action, Handler, ReceivedQuery};
 use crate::config::settings::{Settings, Zone, ZoneMatch};
 use crate::upstream::freshness::Freshness;
 use crate::upstream::remote_dc::RemoteStates;
 use crate::upstream::{LookupMiss, UpstreamResults};
 use crate::wire::compress::NameParts;
-use crate::wire::edns::{EdeCode, EdeText, Edns};
-use crate::wire::encode::{Rcode, ResponseHeader, rtype};
+use crate::wire::edns::EdeCode;
+use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::Message;
-use crate::wire::name::Name;
-use crate::wire::question::{
-    CLASS_ANY, CLASS_IN, HEADER_BYTES, Packet, Query, QuestionBuffers, decode,
-};
-
-/// Time without leader contact after which answers are marked as stale.
-const STALE_AFTER: Duration = Duration::from_secs(5);
-
-/// Maximum number of instances that a worker scans for one answer, at about 20 per microsecond.
-/// Longer scans go to the slow path, so that no name delays the others.
-const MAX_SCAN: usize = 512;
+use crate::wire::question::{CLASS_ANY, CLASS_IN, HEADER_BYTES, Packet, QuestionBuffers, decode};
 
 /// Answers the queries of one worker or connection. It is cheap to create, and owns what it needs
 /// to answer without locking or allocating: caches of catalog lookups, a random generator and
@@ -197,20 +190,6 @@ impl Handler for Responder {
     }
 }
 
-/// A well-formed query that is being answered.
-struct Exchange<'a> {
-    settings: &'a Settings,
-    freshness: &'a Freshness,
-    name: &'a Name,
-    edns: Option<&'a Edns>,
-    query: Query,
-    received: &'a ReceivedQuery,
-    /// Maximum size of the reply.
-    max_bytes: usize,
-    /// The upstream results on the slow path, or `None` on a worker.
-    results: Option<&'a UpstreamResults>,
-}
-
 impl Exchange<'_> {
     /// Routes the query by its type and its zone, and answers it if that is possible here.
     fn reply(
@@ -305,19 +284,6 @@ impl Exchange<'_> {
             return self.fail_over(state, remotes, buffer, (zone, query_name), &failover);
         }
         action
-    }
-
-    /// Finishes an answer that depends on the client's subnet, so that resolvers cache it for that subnet only.
-    #[cold]
-    fn finish_scoped(
-        &self,
-        state: &mut WorkerState,
-        message: &mut Message<'_>,
-        outcome: Outcome,
-        age: Duration,
-    ) -> Action {
-        let edns = self.edns.copied().map(Edns::scoped);
-        Exchange { edns: edns.as_ref(), ..*self }.finish(state, message, outcome, age)
     }
 
     /// Answers from the catalog in `state`. Returns [`Action::FailOver`] only if
@@ -420,75 +386,5 @@ impl Exchange<'_> {
             // The catalog does not own this address, but a recursor may know it.
             None => self.forward(buffer),
         }
-    }
-
-    fn context(&self) -> Context<'_> {
-        let client = match (self.received.transport, self.edns) {
-            (Transport::Tcp, _) => ClientKind::Tcp,
-            (Transport::Udp, None) => ClientKind::Plain,
-            (Transport::Udp, Some(edns)) => ClientKind::Edns(edns.size),
-        };
-        Context {
-            settings: self.settings,
-            qtype: self.query.qtype,
-            client,
-            origin: (&self.received.source, self.edns),
-            // A TCP client, or one that advertises an EDNS size, however small, expects as many
-            // records as fit.
-            max_answers: if client == ClientKind::Plain {
-                self.settings.udp_answer_limit
-            } else {
-                usize::MAX
-            },
-            // Only a worker limits its scans: on the slow path a long one delays no other query.
-            max_scan: self.results.map_or(MAX_SCAN, |_| usize::MAX),
-        }
-    }
-
-    /// Starts the reply in `buffer`, directly after the question.
-    fn message<'b>(&'b self, buffer: &'b mut [u8], zone: &'b Zone) -> Message<'b> {
-        let end = self.query.end;
-        let max_bytes = self.max_bytes;
-        Message::new(buffer, self.settings, zone, end, max_bytes, self.edns)
-    }
-
-    /// Writes the header and the extended errors for `outcome`, and returns the action that sends
-    /// the answer. `age` is the time since the last contact with the leader.
-    fn finish(
-        &self,
-        state: &mut WorkerState,
-        message: &mut Message<'_>,
-        outcome: Outcome,
-        age: Duration,
-    ) -> Action {
-        state.query.stale |= age > STALE_AFTER;
-        let stale_code = state.query.stale.then_some(match outcome.rcode {
-            Rcode::NxDomain => EdeCode::StaleNxdomain,
-            _ => EdeCode::StaleAnswer,
-        });
-        let header = ResponseHeader {
-            rcode: outcome.rcode,
-            authoritative: true,
-            truncated: outcome.truncated,
-        };
-        let edns = self.edns;
-        // RFC 8914 has no code for an answer that omits or adds instances, so it gets "Other" with a text.
-        let (coverage, guard) = (state.query.coverage, state.query.guard);
-        let partial_code = (coverage.is_some() || guard.is_some()).then_some(EdeCode::Other);
-        let prohibited = state.query.is_filtered.then_some(EdeCode::Prohibited);
-        let errors = [stale_code, prohibited.or(outcome.error).or(partial_code)];
-        // Extended errors travel in the OPT record, which only an EDNS client gets.
-        let length = if edns.is_none() || errors == [None, None] {
-            message.finish(header, edns, &[])
-        } else {
-            let detail = || match (guard, coverage) {
-                (Some(guard), _) => EdeText::new(format_args!("guard: {guard}")),
-                (_, Some(coverage)) => EdeText::new(format_args!("{coverage}")),
-                _ => EdeText::new(format_args!("{}", state.query.exclusions)),
-            };
-            let text = |code| (code == EdeCode::Other).then(detail);
-            message.finish(header, edns, &errors.map(|code| Some((code?, text(code?)))))
-        };
-        Action::Send(length)
     }
 }

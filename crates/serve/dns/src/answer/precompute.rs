@@ -3,29 +3,13 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use super::Responder;
+use super::exchange::STALE_AFTER;
+pub use super::lookups::Dependencies;
 use super::query_name::{DatacenterMatch, QueryName};
-use super::{Responder, STALE_AFTER};
 use crate::Freshness;
 use crate::config::settings::ZoneMatch;
 use crate::handler::{Action, Handler as _, ReceivedQuery, Transport};
-
-/// The lowercase names of the services and nodes that an answer was built from.
-pub type Dependencies = Vec<Box<[u8]>>;
-
-/// What the lookups for a precomputed answer have found.
-#[derive(Debug, Default)]
-pub(crate) struct Lookups {
-    names: Dependencies,
-    has_missed: bool,
-}
-
-impl Lookups {
-    #[cold]
-    pub(crate) fn record(&mut self, folded: &[u8], is_found: bool) {
-        self.names.push(folded.into());
-        self.has_missed |= !is_found;
-    }
-}
 
 impl Responder {
     /// Overwrites the query in `buffer[..length]` with the answer for a client on a private network.

@@ -8,7 +8,7 @@
 
 use herald_types::{Datacenter, Failover};
 
-use super::{Exchange, STALE_AFTER};
+use super::exchange::{Exchange, STALE_AFTER};
 use crate::answer::query_name::{QueryName, datacenter_label};
 use crate::answer::state::{WhenEmpty, WorkerState};
 use crate::config::settings::Zone;

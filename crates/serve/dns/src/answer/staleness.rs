@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::Exchange;
 use super::completeness::CatalogMode;
+use super::exchange::Exchange;
 use super::query_name::{DatacenterMatch, QueryName};
 use super::state::WorkerState;
 use crate::config::settings::Zone;
