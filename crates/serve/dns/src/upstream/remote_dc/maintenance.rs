@@ -15,7 +15,8 @@ use herald_store::partial::CatalogKey;
 use herald_types::{Datacenter, Failover, ServiceName};
 use tokio::time::Instant;
 
-use super::{Datacenters, LIST_TTL, WatchedDatacenter};
+use super::datacenters::{Datacenters, LIST_TTL};
+use super::watched::WatchedDatacenter;
 
 /// Delay between two rounds of this task.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);

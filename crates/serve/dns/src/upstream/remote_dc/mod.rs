@@ -10,99 +10,29 @@
 //! A service's *failover list* names the datacenters that DNS tries while the service has no usable
 //! local instance.
 //!
-//! **Invariant**: at most [`MAX_WATCHED`] datacenters are watched, and each has a bounded number of
+//! **Invariant**: at most `MAX_WATCHED` datacenters are watched, and each has a bounded number of
 //! entries.
 //!
 //! **Invariant**: a name in a known datacenter is reported as missing only after a server there has
 //! said so.
 
+mod datacenters;
 mod maintenance;
 mod remote_state;
+mod watched;
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::Arc;
 
-use arc_swap::{ArcSwap, ArcSwapOption};
-use parking_lot::Mutex;
-use smart_default::SmartDefault;
-use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, timeout_at};
-
-pub(crate) use self::remote_state::{RemoteLookup, RemoteState, RemoteStates};
-use super::cluster::{Cluster, FetchMode, NameCache, RemoteCatalog, UpstreamError};
-use super::failovers::Failovers;
-use super::freshness::Freshness;
-use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
-use herald_store::partial::{CatalogKey, Presence};
-use herald_store::{Reader, open_client};
-use herald_types::{Datacenter, Failover};
+use herald_store::Reader;
 
-/// Maximum number of watched datacenters.
-const MAX_WATCHED: usize = 64;
-/// Maximum number of queries waiting for remote datacenters, so that local names still find room in
-/// the slow path (the pool of tasks for queries that must wait).
-const MAX_WAITING: usize = 384;
-/// Maximum number of queries waiting for any one datacenter, so that an unresponsive datacenter
-/// does not starve the others.
-const MAX_WAITING_PER_DATACENTER: usize = 128;
-/// Minimum time between two fetches of the list of datacenters when a query suggests that a client
-/// agent's list is outdated.
-pub(crate) const LIST_TTL: Duration = Duration::from_secs(1);
-
-/// The remote datacenters. Clones share their state. By default there are none.
-#[derive(Clone, Debug, Default)]
-pub struct Datacenters(Arc<Shared>);
-
-#[derive(Debug, SmartDefault)]
-struct Shared {
-    list: Arc<ArcSwap<DatacenterList>>,
-    /// Held while a new list is built.
-    update_lock: Mutex<()>,
-    backend: OnceLock<Backend>,
-    /// When a client agent last fetched the list from its servers. Held during the fetch.
-    listed_at: tokio::sync::Mutex<Option<Instant>>,
-    /// Whether the last fetch of the list failed.
-    listing_failed: AtomicBool,
-    #[default(Semaphore::new(MAX_WAITING))]
-    permits: Semaphore,
-    /// Wakes the `maintenance` task when there may be work.
-    wake: Notify,
-}
-
-/// The agent components through which DNS reaches remote datacenters.
-#[derive(Debug)]
-struct Backend {
-    cluster: Arc<dyn Cluster>,
-    /// The catalog of this datacenter.
-    catalog: Reader,
-    failovers: Failovers,
-    tasks: Tasks,
-}
-
-/// The known datacenters, each with its cache if it is watched.
-#[derive(Clone, Debug, Default)]
-struct DatacenterList {
-    /// `None` until a client agent has fetched the list from its servers.
-    known: Option<BTreeMap<Datacenter, Option<Arc<WatchedDatacenter>>>>,
-}
-
-/// A remote datacenter that has a cache.
-#[derive(Debug)]
-pub(crate) struct WatchedDatacenter {
-    pub(crate) datacenter: Datacenter,
-    pub(crate) catalog: Reader,
-    pub(crate) freshness: Arc<Freshness>,
-    cache: Arc<dyn NameCache>,
-    permits: Semaphore,
-    /// Whether a read has failed since a server of this datacenter last responded.
-    is_unreachable: Arc<AtomicBool>,
-    last_used: ArcSwapOption<Instant>,
-    tasks: Tasks,
-}
+pub use self::datacenters::Datacenters;
+pub(crate) use self::datacenters::LIST_TTL;
+pub(crate) use self::remote_state::{RemoteLookup, RemoteState, RemoteStates};
+use self::watched::Backend;
+use super::cluster::Cluster;
+use super::failovers::Failovers;
 
 impl Datacenters {
     /// Lets DNS query remote datacenters through `cluster`. `catalog` and `failovers` are those of
@@ -131,247 +61,5 @@ impl Datacenters {
         let help = "DNS names in other datacenters that this agent caches and keeps up to date";
         metrics.register_gauge_fn("views_remote", help, count);
         tasks.spawn(maintenance::run(self.clone()));
-    }
-
-    /// Sets the list of datacenters, and stops the cache of any that are no longer in it.
-    pub fn set(&self, datacenters: impl IntoIterator<Item = Datacenter>) {
-        let local = self.0.backend.get().map(|backend| backend.cluster.datacenter());
-        let others = datacenters.into_iter().filter(|it| Some(it) != local);
-        self.update(|list| {
-            let mut old_entries = list.known.take().unwrap_or_default();
-            // A datacenter that is still listed retains its running cache.
-            let entry = |name| old_entries.remove_entry(&name).unwrap_or((name, None));
-            list.known = Some(others.map(entry).collect());
-            for removed in old_entries.into_values().flatten() {
-                removed.stop();
-            }
-        });
-    }
-
-    /// Returns whether the list has a datacenter whose name is the DNS label `label`.
-    pub(crate) fn contains(&self, label: &[u8]) -> bool {
-        self.0.list.load().find(label).is_some()
-    }
-
-    /// Returns whether this is a client agent, whose list of datacenters may be incomplete until it
-    /// has queried the servers.
-    pub(crate) fn is_partial(&self) -> bool {
-        let backend = self.0.backend.get();
-        backend.is_some_and(|backend| !backend.catalog.is_complete())
-    }
-
-    /// Returns the datacenter with this label, if it is watched.
-    pub(crate) fn watched(&self, label: &[u8]) -> Option<Arc<WatchedDatacenter>> {
-        self.0.list.load().find(label)?.1.clone()
-    }
-
-    /// Returns the failover list of a service, given its lowercased name. If there is none, also
-    /// tries the name with each `-` replaced by `_`.
-    pub(crate) fn failover(&self, service: &[u8]) -> Option<Failover> {
-        let failovers = &self.0.backend.get()?.failovers;
-        let service = str::from_utf8(service).ok()?;
-        failovers.get(service).or_else(|| {
-            // A stack buffer is used because a DNS worker thread must not allocate. A label has at
-            // most 63 bytes.
-            let mut underscored = [0; 63];
-            let underscored =
-                underscored.get_mut(..service.len()).filter(|_| service.contains('-'))?;
-            for (to, from) in underscored.iter_mut().zip(service.bytes()) {
-                *to = if from == b'-' { b'_' } else { from };
-            }
-            failovers.get(str::from_utf8(underscored).ok()?)
-        })
-    }
-
-    /// Awaits a client agent's `read` of a local name. On success it also waits, until `deadline`
-    /// at most, for the table of all services' failover lists to load.
-    pub(crate) async fn with_failovers<T, E>(
-        &self,
-        read: impl Future<Output = Result<T, E>>,
-        deadline: Instant,
-    ) -> Result<T, E> {
-        let result = read.await?;
-        if let Some(backend) = self.0.backend.get() {
-            drop(timeout_at(deadline, backend.cluster.load_failovers()).await);
-            self.0.wake.notify_one();
-        }
-        Ok(result)
-    }
-
-    /// Makes a client agent fetch the list of datacenters from its servers, unless it did so within
-    /// `age`. Returns whether the list is current.
-    pub async fn refresh(&self, age: Duration, deadline: Instant) -> bool {
-        let fetch_if_due = async {
-            let cluster = &self.0.backend.get()?.cluster;
-            // The lock is held during the fetch, so that concurrent callers share one request.
-            let mut listed_at = self.0.listed_at.lock().await;
-            if listed_at.is_none_or(|time| time + age <= clock::now()) {
-                let datacenters = cluster.list_datacenters().await.ok()?;
-                self.set(datacenters);
-                *listed_at = Some(clock::now());
-            }
-            Some(())
-        };
-        let is_listed = matches!(timeout_at(deadline, fetch_if_due).await, Ok(Some(())));
-        self.0.listing_failed.store(!is_listed, Ordering::Relaxed);
-        // The `maintenance` task retries in the background.
-        if !is_listed {
-            self.0.wake.notify_one();
-        }
-        is_listed
-    }
-
-    /// Returns whether the last [`Datacenters::refresh`] failed. The `maintenance` task then
-    /// retries until it succeeds.
-    pub(crate) fn listing_failed(&self) -> bool {
-        self.0.listing_failed.load(Ordering::Relaxed) && self.is_partial()
-    }
-
-    /// Looks up a name in a remote datacenter, and returns whether it exists, or `None` on failure.
-    /// With `fresh`, the result reflects the state of that datacenter's leader.
-    pub(crate) async fn fetch_name(
-        &self,
-        datacenter: &Datacenter,
-        key: CatalogKey,
-        fresh: bool,
-        deadline: Instant,
-    ) -> Option<Presence> {
-        let watched = self.watch(datacenter)?;
-        let _permits = (watched.permits.try_acquire().ok()?, self.0.permits.try_acquire().ok()?);
-        watched.last_used.store(Some(clock::now().into()));
-        let response = timeout_at(deadline, self.read(&*watched.cache, key, fresh)).await;
-        if matches!(response, Ok(Err(UpstreamError::NoPathToDatacenter))) {
-            // The datacenter may no longer exist.
-            self.refresh(LIST_TTL, deadline).await;
-        }
-        // A fresh read also fails if only the leader is missing, so it does not prove that the
-        // datacenter is down.
-        let has_failed = matches!(
-            response,
-            Err(_) | Ok(Err(UpstreamError::NoPathToDatacenter | UpstreamError::CallFailed))
-        );
-        if has_failed && !fresh {
-            watched.is_unreachable.store(true, Ordering::Relaxed);
-        }
-        response.ok()?.ok()
-    }
-
-    /// Looks up a name in `cache`. With `fresh`, the result reflects the leader's state. A service
-    /// with a failover list is watched even while it is not registered.
-    pub(super) async fn read(
-        &self,
-        cache: &dyn NameCache,
-        key: CatalogKey,
-        fresh: bool,
-    ) -> Result<Presence, UpstreamError> {
-        let mode = match &key {
-            _ if fresh => FetchMode::Fresh,
-            CatalogKey::Service(name) if self.failover(&name.folded()).is_some() => {
-                FetchMode::Watched
-            }
-            _ => FetchMode::Cached,
-        };
-        cache.fetch(key, mode).await
-    }
-
-    /// Returns the cache of a datacenter, so that the API can serve a cached read from it. Starts the
-    /// cache if necessary. Returns `None` if the datacenter is unknown, or if too many are watched.
-    pub async fn cache(&self, datacenter: &Datacenter) -> Option<Arc<dyn NameCache>> {
-        if self.is_partial() && !self.contains(datacenter.as_str().as_bytes()) {
-            self.refresh(LIST_TTL, clock::now() + LIST_TTL).await;
-        }
-        let watched = self.watch(datacenter)?;
-        watched.last_used.store(Some(clock::now().into()));
-        Some(Arc::clone(&watched.cache))
-    }
-
-    /// Returns a known datacenter, and starts its cache if necessary. Must not be called on a
-    /// DNS worker thread.
-    fn watch(&self, datacenter: &Datacenter) -> Option<Arc<WatchedDatacenter>> {
-        let (backend, label) = (self.0.backend.get()?, datacenter.as_str().as_bytes());
-        if let Some(watched) = self.watched(label) {
-            return Some(watched);
-        }
-        self.update(|list| {
-            let has_capacity = list.watched().count() < MAX_WATCHED;
-            // Check again under the lock, since another task may have started the cache in the
-            // meantime.
-            if let Some(entry @ None) = list.known.as_mut().and_then(|it| it.get_mut(datacenter))
-                && has_capacity
-            {
-                *entry = WatchedDatacenter::start(datacenter, backend).map(Arc::new);
-            }
-        });
-        self.watched(label)
-    }
-
-    /// Updates the list and publishes it. An unchanged list is not published, because publishing
-    /// makes the DNS worker threads drop their caches.
-    fn update(&self, change: impl FnOnce(&mut DatacenterList)) {
-        let _guard = self.0.update_lock.lock();
-        let old_list = self.0.list.load_full();
-        let mut list = DatacenterList::clone(&old_list);
-        change(&mut list);
-        if list.summary() != old_list.summary() {
-            self.0.list.store(Arc::new(list));
-            self.0.wake.notify_one();
-        }
-    }
-}
-
-impl DatacenterList {
-    fn find(&self, label: &[u8]) -> Option<(&Datacenter, &Option<Arc<WatchedDatacenter>>)> {
-        let mut known = self.known.iter().flatten();
-        known.find(|(datacenter, _)| datacenter.as_str().as_bytes() == label)
-    }
-
-    fn watched(&self) -> impl Iterator<Item = &Arc<WatchedDatacenter>> {
-        self.known.iter().flat_map(BTreeMap::values).flatten()
-    }
-
-    /// Lists each datacenter, and whether it is watched.
-    fn summary(&self) -> Option<Vec<(&Datacenter, bool)>> {
-        let known = self.known.as_ref()?.iter();
-        Some(known.map(|(name, entries)| (name, entries.is_some())).collect())
-    }
-}
-
-impl WatchedDatacenter {
-    fn start(datacenter: &Datacenter, backend: &Backend) -> Option<Self> {
-        let ((writer, catalog), tasks) = (open_client(), backend.tasks.child());
-        // A partial catalog fetches each name on demand, so there is no initial state to wait for.
-        let freshness = Arc::new(Freshness::fresh());
-        // `Freshness::fresh` treats this agent as the leader, whose data never ages. Record a
-        // contact, so that the age starts to count.
-        freshness.set_last_contact(Duration::ZERO);
-        let is_unreachable = Arc::<AtomicBool>::default();
-        // Each contact with the datacenter updates its freshness, and clears `is_unreachable`.
-        let shared = (Arc::clone(&freshness), Arc::clone(&is_unreachable));
-        let on_contact = move |ago: Duration| {
-            shared.0.set_last_contact(ago);
-            shared.1.store(false, Ordering::Relaxed);
-        };
-        let remote =
-            RemoteCatalog { writer, reader: catalog.clone(), on_contact: Box::new(on_contact) };
-        let cache = backend.cluster.start_cache(datacenter, remote, &tasks).ok()?;
-        Some(Self {
-            datacenter: datacenter.clone(),
-            catalog,
-            freshness,
-            cache,
-            permits: Semaphore::new(MAX_WAITING_PER_DATACENTER),
-            is_unreachable,
-            last_used: ArcSwapOption::from_pointee(clock::now()),
-            tasks,
-        })
-    }
-
-    /// Returns whether a read has failed since a server of this datacenter last responded.
-    pub(crate) fn is_unreachable(&self) -> bool {
-        self.is_unreachable.load(Ordering::Relaxed)
-    }
-
-    fn stop(&self) {
-        self.tasks.stopping().cancel();
     }
 }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use arc_swap::{ArcSwap, Cache};
 use prometheus_client::metrics::counter::Counter;
 
-use super::{DatacenterList, Datacenters, WatchedDatacenter};
+use super::datacenters::{DatacenterList, Datacenters};
+use super::watched::WatchedDatacenter;
 use crate::answer::state::WorkerState;
 use crate::config::settings::Settings;
 
