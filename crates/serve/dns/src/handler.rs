@@ -45,13 +45,14 @@ pub struct QuerySummary {
     pub partial: bool,
     /// Whether another datacenter answered because the service has no eligible local instance.
     pub failed_over: bool,
-    /// Whether the guard has added critical instances.
+    /// Whether the guard (`dns-min-healthy`) has added critical instances, because too few are
+    /// healthy.
     pub guarded: bool,
     /// How near to the client the instances are, if the answer is zone-aware.
     pub step: Option<LocalityStep>,
 }
 
-/// The instances that a zone-aware answer has.
+/// Which instances a zone-aware answer contains. A zone here is an availability zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalityStep {
     /// Those of the client's zone.
@@ -142,7 +143,10 @@ pub trait Handler: Send + 'static {
     ) -> Result<Option<(Action, Vec<u8>)>, LookupMiss> {
         match self.handle_with_upstream(received, buffer, results) {
             Action::Drop => Ok(None),
-            Action::SlowPath | Action::FailOver => self.take_miss().map_or(Ok(None), Err),
+            Action::SlowPath | Action::FailOver => match self.take_miss() {
+                Some(miss) => Err(miss),
+                None => Ok(None),
+            },
             action => Ok(Some((action, action.message(received, buffer).to_vec()))),
         }
     }

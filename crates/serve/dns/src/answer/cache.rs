@@ -20,6 +20,8 @@ const WAYS: usize = 4;
 const MIN_SLOTS: usize = 64;
 /// Maximum size of the table.
 const MAX_SLOTS: usize = 65_536;
+/// Factor by which the table grows when a set is full.
+const GROWTH_FACTOR: usize = 4;
 
 /// A view that does not change while it is held.
 pub(crate) type View<V> = Guard<Option<Arc<V>>>;
@@ -35,7 +37,11 @@ struct Entry<V> {
 }
 
 /// The current view of a name, with its cached TTL and access decision.
-pub(crate) type Found<'a, V> = (View<V>, u32, &'a mut Decision<V>);
+pub(crate) struct Found<'a, V> {
+    pub(crate) view: View<V>,
+    pub(crate) ttl: u32,
+    pub(crate) decision: &'a mut Decision<V>,
+}
 
 /// How much of one view the DNS token may read. The cache is cleared when that token changes.
 #[derive(Debug, smart_default::SmartDefault)]
@@ -84,23 +90,30 @@ impl<V> SlotCache<V> {
         find: impl FnOnce() -> Option<(Arc<Slot<V>>, u32)>,
     ) -> Option<Found<'_, V>> {
         let hash = hash(self.seed, key);
-        let (position, view) = self.load(hash, key).or_else(|| {
+        let (position, view) = if let Some(cached) = self.load(hash, key) {
+            cached
+        } else {
             let (slot, ttl) = find()?;
+            let view = slot.load();
             // The name may have been removed since `find` returned its slot.
-            let view = Some(slot.load()).filter(|view| view.is_some())?;
+            if view.is_none() {
+                return None;
+            }
             let entry = Entry { hash, key: key.into(), slot, ttl, decision: Decision::default() };
-            Some((self.insert(entry), view))
-        })?;
+            (self.insert(entry), view)
+        };
+
         let entry = self.entries.get_mut(position)?.as_mut()?;
         entry.slot.mark_used();
-        Some((view, entry.ttl, &mut entry.decision))
+        Some(Found { view, ttl: entry.ttl, decision: &mut entry.decision })
     }
 
     /// Returns the position and the current view of a cached name.
     #[inline]
     fn load(&mut self, hash: u64, key: &[u8]) -> Option<(usize, View<V>)> {
         let start = self.set_start(hash);
-        for (position, way) in (start..).zip(self.entries.get_mut(start..start + WAYS)?) {
+        let ways = self.entries.get_mut(start..start + WAYS)?;
+        for (position, way) in (start..).zip(ways) {
             let Some(entry) = way else { continue };
             if entry.hash == hash && *entry.key == *key {
                 let view = entry.slot.load();
@@ -146,16 +159,17 @@ impl<V> SlotCache<V> {
     }
 
     fn grow(&mut self) {
-        let length = (self.entries.len() * 4).clamp(MIN_SLOTS, MAX_SLOTS);
+        let length = (self.entries.len() * GROWTH_FACTOR).clamp(MIN_SLOTS, MAX_SLOTS);
         let mut larger = Vec::with_capacity(length);
         larger.resize_with(length, || None);
         let smaller = std::mem::replace(&mut self.entries, larger);
+
         for entry in smaller.into_iter().flatten() {
             let start = self.set_start(entry.hash);
-            let ways = self.entries.get_mut(start..start + WAYS);
+            let ways = self.entries.get_mut(start..start + WAYS).unwrap_or_default();
             // Each old set spreads over four new ones. An entry that does not fit is reloaded on
             // its next use.
-            if let Some(way) = ways.into_iter().flatten().find(|way| way.is_none()) {
+            if let Some(way) = ways.iter_mut().find(|way| way.is_none()) {
                 *way = Some(entry);
             }
         }
@@ -174,7 +188,8 @@ impl<V> Decision<V> {
     ) -> Option<View<V>> {
         let source = view.as_ref()?;
         if Arc::as_ptr(source) != self.source.as_ptr() {
-            (self.source, self.visible) = (Arc::downgrade(source), evaluate(source));
+            self.visible = evaluate(source);
+            self.source = Arc::downgrade(source);
         }
         match &self.visible {
             Visible::All => Some(view),
@@ -192,15 +207,20 @@ fn hash(seed: u64, key: &[u8]) -> u64 {
     let mix = |state: u64, chunk: u64| {
         // The multiplier is 2^64 divided by the golden ratio, as in Fibonacci hashing.
         let product = u128::from(state ^ chunk) * 0x9e37_79b9_7f4a_7c15_u128;
-        let (high, low) = (product >> 64, product & u128::from(u64::MAX));
+        let high = product >> 64;
+        let low = product & u128::from(u64::MAX);
         u64::try_from(high).unwrap_or(0) ^ u64::try_from(low).unwrap_or(0)
     };
+
     let (chunks, rest) = key.as_chunks();
     // Mixing in the length separates keys that differ only in zero bytes.
     let mut state = seed ^ u64::try_from(key.len()).unwrap_or(0);
     for chunk in chunks {
         state = mix(state, u64::from_le_bytes(*chunk));
     }
-    let append = |chunk: u64, byte: &u8| chunk << 8 | u64::from(*byte);
-    mix(state, rest.iter().fold(0, append))
+    let mut last_chunk: u64 = 0;
+    for byte in rest {
+        last_chunk = last_chunk << 8 | u64::from(*byte);
+    }
+    mix(state, last_chunk)
 }

@@ -1,4 +1,4 @@
-//! Whether a name that is missing from memory may exist all the same, as on a client agent.
+//! Tracks whether a name that is missing from memory may still exist, as it may on a client agent.
 
 use herald_store::Reader;
 use herald_store::partial::{AbsentNames, CatalogKey, Presence};

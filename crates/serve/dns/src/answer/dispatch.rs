@@ -13,12 +13,14 @@ const RECURSION_DESIRED: u8 = 0x01;
 /// The RA flag, in the fourth byte of a message.
 const RECURSION_AVAILABLE: u8 = 0x80;
 /// Mask of the RCODE, in the fourth byte of a message.
-const RCODE: u8 = 0x0f;
+pub(super) const RCODE_MASK: u8 = 0x0f;
 
 /// Clears RA in the answer to a client that may not use the recursors.
 #[cold]
 pub(super) fn deny_recursion(buffer: &mut [u8], action: Action) {
-    if let (Action::Send(_), Some(flags)) = (action, buffer.get_mut(3)) {
+    if matches!(action, Action::Send(_))
+        && let Some(flags) = buffer.get_mut(3)
+    {
         *flags &= !RECURSION_AVAILABLE;
     }
 }
@@ -30,7 +32,7 @@ impl Exchange<'_> {
     /// other agent.
     #[cold]
     pub(super) fn is_for_primary(&self, state: &WorkerState, zone_match: ZoneMatch<'_>) -> bool {
-        let is_published = || state.catalog.peek(|it| it.zone.version().is_some());
+        let is_published = || state.catalog.peek(|replicated| replicated.zone.version().is_some());
         self.settings.transfer_settings().is_some()
             && matches!(zone_match, ZoneMatch::Catalog(_))
             && self.name.suffix(0) == &*self.settings.primary().wire
@@ -61,20 +63,27 @@ impl Exchange<'_> {
         action: Action,
         target: PendingAlias,
     ) -> Action {
-        let (Action::Send(length), [_, _, flags, code, ..]) = (action, buffer) else {
+        let Action::Send(length) = action else {
             return action;
         };
+        let [_, _, flags, code, ..] = buffer else {
+            return action;
+        };
+
         // An external target needs the recursors, which the client must both request (RD) and be
         // allowed to use.
         let is_resolvable = target == PendingAlias::Internal
             || (flags & RECURSION_DESIRED != 0 && self.may_recurse());
         // SERVFAIL may have replaced the answer since the alias was written.
-        let is_noerror = code & RCODE == Rcode::NoError as u8;
-        match (length.try_into(), self.max_bytes.try_into()) {
-            (Ok(length), Ok(max_bytes)) if is_resolvable && is_noerror => {
-                Action::Alias { length, max_bytes, has_edns: self.edns.is_some() }
-            }
-            _ => action,
+        let is_noerror = code & RCODE_MASK == Rcode::NoError as u8;
+
+        if is_resolvable
+            && is_noerror
+            && let Ok(length) = u16::try_from(length)
+            && let Ok(max_bytes) = u16::try_from(self.max_bytes)
+        {
+            return Action::Alias { length, max_bytes, has_edns: self.edns.is_some() };
         }
+        action
     }
 }

@@ -9,6 +9,7 @@ use crate::handler::Action;
 use crate::wire::edns::EdeCode;
 use crate::wire::encode::{Rcode, ResponseHeader};
 
+/// Returns the header of a response that rejects a query.
 pub(super) fn error_header(rcode: Rcode) -> ResponseHeader {
     ResponseHeader { rcode, authoritative: false, truncated: false }
 }

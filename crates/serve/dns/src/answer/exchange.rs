@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::state::{ClientKind, Context, Outcome, WorkerState};
+use super::state::{ClientKind, Context, Outcome, QueryState, WorkerState};
 use crate::config::settings::{Settings, Zone};
 use crate::handler::{Action, ReceivedQuery, Transport};
 use crate::upstream::UpstreamResults;
@@ -35,6 +35,7 @@ pub(super) struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
+    /// Returns the settings and limits that apply to the records of this query.
     pub(super) fn context(&self) -> Context<'_> {
         let client = match (self.received.transport, self.edns) {
             (Transport::Tcp, _) => ClientKind::Tcp,
@@ -45,7 +46,8 @@ impl Exchange<'_> {
             settings: self.settings,
             qtype: self.query.qtype,
             client,
-            origin: (&self.received.source, self.edns),
+            source: &self.received.source,
+            edns: self.edns,
             // A TCP client, or one that advertises an EDNS size, however small, expects as many
             // records as fit.
             max_answers: if client == ClientKind::Plain {
@@ -54,15 +56,13 @@ impl Exchange<'_> {
                 usize::MAX
             },
             // Only a worker limits its scans: on the slow path a long one delays no other query.
-            max_scan: self.results.map_or(MAX_SCAN, |_| usize::MAX),
+            max_scan: if self.results.is_none() { MAX_SCAN } else { usize::MAX },
         }
     }
 
     /// Starts the reply in `buffer`, directly after the question.
     pub(super) fn message<'b>(&'b self, buffer: &'b mut [u8], zone: &'b Zone) -> Message<'b> {
-        let end = self.query.end;
-        let max_bytes = self.max_bytes;
-        Message::new(buffer, self.settings, zone, end, max_bytes, self.edns)
+        Message::new(buffer, self.settings, zone, self.query.end, self.max_bytes, self.edns)
     }
 
     /// Writes the header and the extended errors for `outcome`, and returns the action that sends
@@ -75,37 +75,26 @@ impl Exchange<'_> {
         age: Duration,
     ) -> Action {
         state.query.stale |= age > STALE_AFTER;
-        let stale_code = state.query.stale.then_some(match outcome.rcode {
-            Rcode::NxDomain => EdeCode::StaleNxdomain,
-            _ => EdeCode::StaleAnswer,
-        });
         let header = ResponseHeader {
             rcode: outcome.rcode,
             authoritative: true,
             truncated: outcome.truncated,
         };
-        let edns = self.edns;
-        // RFC 8914 has no code for an answer that omits or adds instances, so it gets "Other" with a text.
-        let (coverage, guard) = (state.query.coverage, state.query.guard);
-        let partial_code = (coverage.is_some() || guard.is_some()).then_some(EdeCode::Other);
-        let prohibited = state.query.is_filtered.then_some(EdeCode::Prohibited);
-        let errors = [stale_code, prohibited.or(outcome.error).or(partial_code)];
+        let codes = error_codes(&state.query, outcome);
+
         // Extended errors travel in the OPT record, which only an EDNS client gets.
-        let length = if edns.is_none() || errors == [None, None] {
-            message.finish(header, edns, &[])
+        let length = if self.edns.is_none() || codes == [None, None] {
+            message.finish(header, self.edns, &[])
         } else {
-            let detail = || match (guard, coverage) {
-                (Some(guard), _) => EdeText::new(format_args!("guard: {guard}")),
-                (_, Some(coverage)) => EdeText::new(format_args!("{coverage}")),
-                _ => EdeText::new(format_args!("{}", state.query.exclusions)),
-            };
-            let text = |code| (code == EdeCode::Other).then(detail);
-            message.finish(header, edns, &errors.map(|code| Some((code?, text(code?)))))
+            let with_text = |code| (code, error_text(code, &state.query));
+            let errors = codes.map(|code| code.map(with_text));
+            message.finish(header, self.edns, &errors)
         };
         Action::Send(length)
     }
 
-    /// Finishes an answer that depends on the client's subnet, so that resolvers cache it for that subnet only.
+    /// Finishes an answer that depends on the client's subnet, so that resolvers cache it for that
+    /// subnet only.
     #[cold]
     pub(super) fn finish_scoped(
         &self,
@@ -117,4 +106,40 @@ impl Exchange<'_> {
         let edns = self.edns.copied().map(Edns::scoped);
         Exchange { edns: edns.as_ref(), ..*self }.finish(state, message, outcome, age)
     }
+}
+
+/// Returns the extended errors of an answer: one if it is stale, and at most one about its content.
+#[inline]
+fn error_codes(query: &QueryState, outcome: Outcome) -> [Option<EdeCode>; 2] {
+    let staleness = match outcome.rcode {
+        _ if !query.stale => None,
+        Rcode::NxDomain => Some(EdeCode::StaleNxdomain),
+        _ => Some(EdeCode::StaleAnswer),
+    };
+    let content = if query.is_filtered {
+        Some(EdeCode::Prohibited)
+    } else if outcome.error.is_some() {
+        outcome.error
+    } else if query.coverage.is_some() || query.guard.is_some() {
+        // RFC 8914 has no code for an answer that omits or adds instances.
+        Some(EdeCode::Other)
+    } else {
+        None
+    };
+    [staleness, content]
+}
+
+/// Returns the text of an extended error. Only [`EdeCode::Other`] has one.
+fn error_text(code: EdeCode, query: &QueryState) -> Option<EdeText> {
+    if code != EdeCode::Other {
+        return None;
+    }
+    let text = if let Some(guard) = query.guard {
+        EdeText::new(format_args!("guard: {guard}"))
+    } else if let Some(coverage) = query.coverage {
+        EdeText::new(format_args!("{coverage}"))
+    } else {
+        EdeText::new(format_args!("{}", query.exclusions))
+    };
+    Some(text)
 }

@@ -7,10 +7,12 @@ pub type Dependencies = Vec<Box<[u8]>>;
 #[derive(Debug, Default)]
 pub(crate) struct Lookups {
     pub(super) names: Dependencies,
+    /// Whether any of those names does not exist.
     pub(super) has_missed: bool,
 }
 
 impl Lookups {
+    /// Records a lookup of the lowercase name `folded`.
     #[cold]
     pub(crate) fn record(&mut self, folded: &[u8], is_found: bool) {
         self.names.push(folded.into());

@@ -47,8 +47,8 @@ use self::records::{node, reverse, service, zone};
 use self::restriction::Access;
 pub use self::sources::Sources;
 use self::staleness::Staleness;
-use self::state::{Outcome, WhenEmpty, WorkerState};
-use super::handler::{self, Action, Handler, ReceivedQuery};
+use self::state::{Outcome, QueryState, WhenEmpty, WorkerState};
+use super::handler::{Action, Handler, QuerySummary, ReceivedQuery};
 use crate::config::settings::{Settings, Zone, ZoneMatch};
 use crate::upstream::freshness::Freshness;
 use crate::upstream::remote_dc::RemoteStates;
@@ -69,7 +69,7 @@ pub struct Responder {
     freshness: Arc<Freshness>,
     tap: Tap,
     question: QuestionBuffers,
-    summary: handler::QuerySummary,
+    summary: QuerySummary,
     state: WorkerState,
     remotes: RemoteStates,
 }
@@ -89,7 +89,7 @@ impl Responder {
             freshness: sources.freshness,
             tap: sources.tap,
             question: QuestionBuffers::default(),
-            summary: handler::QuerySummary::default(),
+            summary: QuerySummary::default(),
             state,
             remotes,
         }
@@ -116,54 +116,65 @@ impl Responder {
         self.remotes.refresh();
         let settings = &*self.settings;
         let zone = settings.primary();
-        self.summary = handler::QuerySummary::default();
-        let query = buffer.get(..received.length).unwrap_or_default();
-        self.state.start_query(query, results);
+
+        self.summary = QuerySummary::default();
+        let query_bytes = buffer.get(..received.length).unwrap_or_default();
+        self.state.start_query(query_bytes, results);
+
         let packet = decode(buffer, received.length, &mut self.question);
         let edns = self.question.edns.as_ref();
-        let edns_size = edns.map(|it| it.size);
+        let edns_size = edns.map(|edns| edns.size);
         let max_bytes = received.max_answer_bytes(edns_size, settings).into();
         // A rejected packet has no usable question to echo, so its reply ends after the header.
         let header_only = |buffer: &mut [u8], rcode| {
             let mut message = Message::new(buffer, settings, zone, HEADER_BYTES, max_bytes, edns);
             Action::Send(message.finish(error_header(rcode), edns, &[]))
         };
-        match packet {
-            Packet::Ignored => Action::Drop,
-            Packet::Malformed => header_only(buffer, Rcode::FormErr),
-            Packet::OtherOpcode => header_only(buffer, Rcode::NotImp),
-            Packet::Empty => header_only(buffer, Rcode::Refused),
-            Packet::Query(query) => {
-                self.summary.qtype = Some(query.qtype);
-                let exchange = Exchange {
-                    settings,
-                    freshness: &self.freshness,
-                    name: &self.question.name,
-                    edns,
-                    query,
-                    received,
-                    max_bytes,
-                    results,
-                };
-                let action = exchange.reply(&mut self.state, &mut self.remotes, buffer);
-                let action = exchange.check_misses(&mut self.state, buffer, action);
-                self.summary.stale = self.state.query.stale;
-                // The slow path builds a new answer, and counts that one.
-                self.summary.partial = self.state.query.is_partial && action != Action::SlowPath;
-                self.summary.guarded = self.state.query.guard.is_some();
-                self.summary.step = self.state.query.step;
-                self.summary.failed_over = self.state.query.failed_over.is_some();
-                // Answers have RA (recursion available) set whenever recursors are configured.
-                // Clear it for a client that may not use them.
-                if settings.has_recursors() && !exchange.may_recurse() {
-                    dispatch::deny_recursion(buffer, action);
-                }
-                match self.state.query.pending_alias {
-                    None => action,
-                    Some(target) => exchange.dispatch_alias(buffer, action, target),
-                }
-            }
+        let query = match packet {
+            Packet::Query(query) => query,
+            Packet::Ignored => return Action::Drop,
+            Packet::Malformed => return header_only(buffer, Rcode::FormErr),
+            Packet::OtherOpcode => return header_only(buffer, Rcode::NotImp),
+            Packet::Empty => return header_only(buffer, Rcode::Refused),
+        };
+
+        let exchange = Exchange {
+            settings,
+            freshness: &self.freshness,
+            name: &self.question.name,
+            edns,
+            query,
+            received,
+            max_bytes,
+            results,
+        };
+        let tentative = exchange.reply(&mut self.state, &mut self.remotes, buffer);
+        let action = exchange.check_misses(&mut self.state, buffer, tentative);
+        self.summary = summarize(query.qtype, &self.state.query, action);
+
+        // Answers have RA (recursion available) set whenever recursors are configured. Clear it for
+        // a client that may not use them.
+        if settings.has_recursors() && !exchange.may_recurse() {
+            dispatch::deny_recursion(buffer, action);
         }
+        match self.state.query.pending_alias {
+            None => action,
+            Some(target) => exchange.dispatch_alias(buffer, action, target),
+        }
+    }
+}
+
+/// Collects what the metrics record about a query that has resulted in `action`.
+#[inline]
+fn summarize(qtype: u16, query: &QueryState, action: Action) -> QuerySummary {
+    QuerySummary {
+        qtype: Some(qtype),
+        stale: query.stale,
+        // The slow path builds a new answer, and counts that one.
+        partial: query.is_partial && action != Action::SlowPath,
+        failed_over: query.failed_over.is_some(),
+        guarded: query.guard.is_some(),
+        step: query.step,
     }
 }
 
@@ -185,7 +196,7 @@ impl Handler for Responder {
         self.state.query.miss.take()
     }
 
-    fn summary(&self) -> handler::QuerySummary {
+    fn summary(&self) -> QuerySummary {
         self.summary
     }
 }
@@ -206,6 +217,7 @@ impl Exchange<'_> {
         if !matches!(self.query.class, CLASS_IN | CLASS_ANY) {
             return self.reject(buffer, Rcode::Refused);
         }
+
         match self.settings.match_zone(self.name) {
             zone_match
                 if matches!(self.query.qtype, rtype::SOA | rtype::AXFR | rtype::IXFR)
@@ -237,9 +249,12 @@ impl Exchange<'_> {
         if !self.freshness.is_loaded() || !(is_name_missing || state.query.lost_confirmed_name) {
             return action;
         }
+
         // Restore the query, which the reply overwrote: the slow path or the SERVFAIL needs it.
-        let query = buffer.iter_mut().zip(&state.completeness.saved_query);
-        query.for_each(|(target, byte)| *target = *byte);
+        for (target, byte) in buffer.iter_mut().zip(&state.completeness.saved_query) {
+            *target = *byte;
+        }
+
         // Fetching again cannot help if there is no upstream (no server to ask), or if a server
         // already confirmed the name and the name was then evicted from this agent's cache.
         let is_fetch_futile =
@@ -247,8 +262,10 @@ impl Exchange<'_> {
         if !is_fetch_futile {
             return Action::SlowPath;
         }
+
         // Whether the name exists is still unknown, so answer SERVFAIL, never NXDOMAIN.
-        (state.query.miss, state.query.stale) = (None, false);
+        state.query.miss = None;
+        state.query.stale = false;
         self.fail(state, buffer, self.settings.primary(), EdeCode::NotReady)
     }
 
@@ -276,12 +293,13 @@ impl Exchange<'_> {
             (DatacenterMatch::Unspecified, _) => WhenEmpty::FailOver,
             (DatacenterMatch::Local, _) => WhenEmpty::Deny,
         };
+
         let action = self.answer_local(state, buffer, zone, query_name);
         // `take` resets `when_empty` to `Deny`, so that the query fails over only once.
         if action == Action::FailOver
             && let WhenEmpty::Deferred(Some(failover)) = std::mem::take(&mut state.query.when_empty)
         {
-            return self.fail_over(state, remotes, buffer, (zone, query_name), &failover);
+            return self.fail_over(state, remotes, buffer, zone, query_name, &failover);
         }
         action
     }
@@ -310,21 +328,26 @@ impl Exchange<'_> {
             Staleness::NeedsLeader => return Action::SlowPath,
             Staleness::Unusable(code) => return self.fail(state, buffer, zone, code),
         };
-        let query =
+
+        // The reply overwrites the query, which `withhold_denial` may have to restore.
+        let saved_query =
             self.may_be_unregistered(query_name).then(|| buffer[..self.received.length].to_vec());
         let mut message = self.message(buffer, zone);
         message.reuse_question(self.name, zone_start);
-        match self.answer_name(state, &mut message, query_name) {
-            Some(outcome) if state.query.is_scoped => {
-                self.finish_scoped(state, &mut message, outcome, age)
-            }
-            Some(outcome) if outcome.rcode == Rcode::NxDomain && query.is_some() => {
-                self.withhold_denial(state, buffer, zone, &query.unwrap_or_default())
-            }
-            Some(outcome) => self.finish(state, &mut message, outcome, age),
-            None if matches!(state.query.when_empty, WhenEmpty::Deferred(_)) => Action::FailOver,
-            None => Action::SlowPath,
+        let Some(outcome) = self.answer_name(state, &mut message, query_name) else {
+            let is_deferred = matches!(state.query.when_empty, WhenEmpty::Deferred(_));
+            return if is_deferred { Action::FailOver } else { Action::SlowPath };
+        };
+
+        if state.query.is_scoped {
+            return self.finish_scoped(state, &mut message, outcome, age);
         }
+        if outcome.rcode == Rcode::NxDomain
+            && let Some(query) = &saved_query
+        {
+            return self.withhold_denial(state, buffer, zone, query);
+        }
+        self.finish(state, &mut message, outcome, age)
     }
 
     /// Writes the records for `query_name`. Returns `None`, having written nothing, if the slow
@@ -370,6 +393,7 @@ impl Exchange<'_> {
         if may_recurse && reverse::is_for_recursors(self.name, zone, self.query.qtype) {
             return Action::Forward;
         }
+
         // The query name is not in a catalog zone, so the names in the answer's records go under
         // the zone of the `domain` setting.
         let primary = self.settings.primary();
@@ -380,7 +404,9 @@ impl Exchange<'_> {
             Staleness::NeedsLeader => return Action::SlowPath,
             Staleness::Unusable(code) => return self.fail(state, buffer, primary, code),
         };
-        let (context, mut message) = (self.context(), self.message(buffer, primary));
+
+        let context = self.context();
+        let mut message = self.message(buffer, primary);
         match reverse::answer(&context, state, &mut message, self.name, zone, may_recurse) {
             Some(outcome) => self.finish(state, &mut message, outcome, age),
             // The catalog does not own this address, but a recursor may know it.

@@ -44,6 +44,7 @@ pub(crate) fn report(
     omission: Omission,
 ) {
     state.query.is_partial = true;
+
     // If the answer will have the TC (truncated) flag, the client knows that it is incomplete and
     // can retry over TCP.
     let signals_truncation = context.settings.enable_truncate
@@ -57,6 +58,7 @@ pub(crate) fn report(
     if !should_log && !ede_fits {
         return;
     }
+
     let instances = service_match.candidates.count_distinct(context, state, omission.kind);
     // `count_distinct` may undercount, but at least one instance is known to be omitted.
     let coverage =
@@ -82,6 +84,7 @@ fn log_partial_answer(
         (AnswerLimit::MessageSize, _) => "dns_config.enable_truncate",
     };
     let line = format!("{client} see {coverage} of {service}: {setting}");
+
     // Log from another thread: the log may be a full pipe, and a thread that answers queries must
     // never block.
     let write = move || tracing::info!("{line}");

@@ -29,6 +29,9 @@ const CHECK_EVERY: u32 = 64;
 /// `CHECK_EVERY`.
 const INITIAL_CHECKS: u32 = 1024;
 
+/// Mask of the lower 32 bits of a hash or a table entry.
+const LOWER_HALF: u64 = 0xffff_ffff;
+
 /// The services whose partial answers were logged in the last hour, shared by all workers of an
 /// agent.
 #[derive(Debug, smart_default::SmartDefault)]
@@ -49,30 +52,33 @@ impl PartialAnswerLog {
         let hash = hasher.finish();
         // Count from 1, because 0 marks an unused entry.
         let now = since_start.as_secs() + 1;
-        let new_entry = (hash & !u64::from(u32::MAX)) | (now & u64::from(u32::MAX));
+        let new_entry = (hash & !LOWER_HALF) | (now & LOWER_HALF);
+
         // The lower half of the hash selects a group of `WAYS` entries.
-        let start =
-            usize::try_from(hash & u64::from(u32::MAX)).unwrap_or(0) % (TABLE_SIZE / WAYS) * WAYS;
+        let group = usize::try_from(hash & LOWER_HALF).unwrap_or(0) % (TABLE_SIZE / WAYS);
+        let start = group * WAYS;
         let slots = self.entries.get(start..start + WAYS).unwrap_or_default();
+
         let is_recent = |stored: u64| {
-            let logged_at = stored & u64::from(u32::MAX);
+            let logged_at = stored & LOWER_HALF;
             logged_at != 0 && now.saturating_sub(logged_at) < LOG_INTERVAL.as_secs()
         };
         let mut free_slot = None;
         for slot in slots {
             let stored = slot.load(Ordering::Relaxed);
+            let is_same_service = stored & !LOWER_HALF == hash & !LOWER_HALF;
             if !is_recent(stored) {
                 free_slot = free_slot.or(Some((slot, stored)));
-            } else if stored >> 32 == new_entry >> 32 {
+            } else if is_same_service {
                 return false;
             }
         }
+        let Some((slot, stored)) = free_slot else {
+            return false;
+        };
+
         // If another worker claims the entry first, the current worker does not log.
-        free_slot.is_some_and(|(slot, stored)| {
-            let claimed =
-                slot.compare_exchange(stored, new_entry, Ordering::Relaxed, Ordering::Relaxed);
-            claimed.is_ok()
-        })
+        slot.compare_exchange(stored, new_entry, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 }
 
@@ -108,11 +114,16 @@ impl LogThrottle {
 mod tests {
     use super::*;
 
+    fn numbered_service(number: u32) -> ServiceName {
+        format!("web-{number}").parse().unwrap()
+    }
+
     #[test]
     fn service_is_logged_once_per_hour() {
         let log = PartialAnswerLog::default();
         let [web, db]: [ServiceName; 2] = ["web", "db"].map(|name| name.parse().unwrap());
         let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
+
         assert!(log.is_due(&web, minutes(0)));
         assert!(!log.is_due(&web, minutes(0)));
         assert!(log.is_due(&db, minutes(1)));
@@ -127,11 +138,10 @@ mod tests {
     fn worker_checks_all_initial_answers_then_samples() {
         let mut throttle = LogThrottle::new(Some(Arc::default()));
         // Counts the log lines due for one partial answer of each service in the range.
-        let mut due = |names: std::ops::Range<u32>| {
-            let names =
-                names.map(|number| -> ServiceName { format!("web-{number}").parse().unwrap() });
-            names.filter(|name| throttle.is_due(name)).count()
+        let mut due = |numbers: std::ops::Range<u32>| {
+            numbers.filter(|number| throttle.is_due(&numbered_service(*number))).count()
         };
+
         // At first every answer is checked. A few services may find their table entries taken.
         assert!(due(0..100) > 90);
         // Use up the initial credit. Afterwards only 10 of 640 answers are checked.
@@ -142,10 +152,11 @@ mod tests {
     #[test]
     fn many_services_cannot_flood_the_log() {
         let log = PartialAnswerLog::default();
-        let due = (0..10_000).filter(|number| {
-            let name = format!("web-{number}").parse().unwrap();
-            log.is_due(&name, Duration::ZERO)
-        });
-        assert!((TABLE_SIZE / 2..=TABLE_SIZE).contains(&due.count()));
+
+        let logged = (0..10_000)
+            .filter(|number| log.is_due(&numbered_service(*number), Duration::ZERO))
+            .count();
+
+        assert!((TABLE_SIZE / 2..=TABLE_SIZE).contains(&logged));
     }
 }

@@ -4,21 +4,26 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use super::Responder;
+use super::dispatch::RCODE_MASK;
 use super::exchange::STALE_AFTER;
 pub use super::lookups::Dependencies;
 use super::query_name::{DatacenterMatch, QueryName};
 use crate::Freshness;
 use crate::config::settings::ZoneMatch;
 use crate::handler::{Action, Handler as _, ReceivedQuery, Transport};
+use crate::wire::encode::Rcode;
+
+/// The TC flag, in the third byte of a message.
+const TRUNCATED: u8 = 0x02;
 
 impl Responder {
-    /// Overwrites the query in `buffer[..length]` with the answer for a client on a private network.
-    /// Returns its length and dependencies if it stays right for `lifetime`, provided that neither
-    /// those names nor the settings change.
+    /// Overwrites the query in `buffer[..length]` with the answer for a client on a private
+    /// network. Returns the answer's length and dependencies if it stays valid for `lifetime`,
+    /// provided that neither those names nor the settings change.
     ///
-    /// That holds for a complete answer about an existing service or node of this datacenter, which
-    /// has no alias and no extended error, and is the same for every client. Nothing holds while the tap
-    /// must see each answer.
+    /// That is true of a complete answer about an existing service or node of this datacenter,
+    /// which has no alias and no extended error, and is the same for every client. No answer
+    /// qualifies while the tap is active, because the tap must see each answer.
     pub fn precompute(
         &mut self,
         buffer: &mut [u8],
@@ -33,29 +38,57 @@ impl Responder {
         self.state.lookups = Some(Box::default());
         let action = self.handle(&received, buffer);
         let lookups = self.state.lookups.take()?;
-        let (Action::Send(length), Some(_)) = (action, self.summary.qtype) else {
+        let Action::Send(answer_length) = action else {
             return None;
         };
-        let (settings, name, query) = (&*self.settings, &self.question.name, &self.state.query);
-        let ZoneMatch::Catalog(zone) = settings.match_zone(name) else {
-            return None;
-        };
-        let parsed = QueryName::parse(name, name.label_count() - zone.label_count, settings);
-        let is_local_name = matches!(parsed, (QueryName::Service { .. } | QueryName::Node { .. }, datacenter) if datacenter != DatacenterMatch::Remote);
-        let stays_fresh = settings.allow_stale
-            && self.freshness.age().max(Freshness::RECENT) + lifetime
-                <= settings.max_stale.min(STALE_AFTER);
-        // No TC flag, and the RCODE NOERROR.
-        let is_success = buffer[2] & 0x02 == 0 && buffer[3].trailing_zeros() >= 4;
-        let is_plain =
-            !(query.is_partial || query.is_filtered || query.stale || query.has_no_instance)
-                && query.pending_alias.is_none()
-                && query.failed_over.is_none()
-                && (query.step, query.guard) == (None, None)
-                && !self.tap.is_active();
-        let is_known = !lookups.has_missed && !lookups.names.is_empty();
-        // Without compression, owner names are copies of the question, in the client's spelling.
-        (settings.compress && is_local_name && stays_fresh && is_success && is_plain && is_known)
-            .then_some((length, lookups.names))
+
+        let has_question = self.summary.qtype.is_some();
+        let all_names_exist = !lookups.has_missed && !lookups.names.is_empty();
+        let is_reusable = has_question
+            // Without compression, owner names copy the question, in the client's spelling.
+            && self.settings.compress
+            && self.is_local_service_or_node()
+            && self.stays_fresh(lifetime)
+            && is_complete_success(buffer)
+            && self.is_plain_answer()
+            && !self.tap.is_active()
+            && all_names_exist;
+        is_reusable.then_some((answer_length, lookups.names))
     }
+
+    /// Returns whether the last query was for a service or node of this datacenter.
+    fn is_local_service_or_node(&self) -> bool {
+        let name = &self.question.name;
+        let ZoneMatch::Catalog(zone) = self.settings.match_zone(name) else {
+            return false;
+        };
+        let zone_start = name.label_count() - zone.label_count;
+        let (query_name, datacenter) = QueryName::parse(name, zone_start, &self.settings);
+        matches!(query_name, QueryName::Service(_) | QueryName::Node { .. })
+            && datacenter != DatacenterMatch::Remote
+    }
+
+    /// Returns whether the catalog will still be fresh after `lifetime`, even without any further
+    /// contact with the leader.
+    fn stays_fresh(&self, lifetime: Duration) -> bool {
+        let max_age = self.settings.max_stale.min(STALE_AFTER);
+        self.settings.allow_stale
+            && self.freshness.age().max(Freshness::RECENT) + lifetime <= max_age
+    }
+
+    /// Returns whether the last answer has no extended error, and involves no unresolved alias,
+    /// failover or routing.
+    fn is_plain_answer(&self) -> bool {
+        let query = &self.state.query;
+        !(query.is_partial || query.is_filtered || query.stale || query.has_no_instance)
+            && query.pending_alias.is_none()
+            && query.failed_over.is_none()
+            && query.step.is_none()
+            && query.guard.is_none()
+    }
+}
+
+/// Returns whether `answer` has the RCODE NOERROR and is not truncated.
+fn is_complete_success(answer: &[u8]) -> bool {
+    answer[2] & TRUNCATED == 0 && answer[3] & RCODE_MASK == Rcode::NoError as u8
 }

@@ -40,45 +40,59 @@ pub(crate) fn answer(
     message: &mut Message<'_>,
     question: &PreparedQuestion<'_>,
 ) -> Option<Outcome> {
-    let (name, labels, results) = (question.name, question.labels, question.results);
+    let PreparedQuestion { name, labels, client, results } = *question;
     if !results.has_run_query
-        && let Some(name) = prepared_query_name(name, labels)
+        && let Some(query_name) = prepared_query_name(name, labels)
     {
         // `fresh` requires the query to run on the Raft leader's state. That is needed if the local
         // data is too stale, or if `allow_stale` is off and the datacenter is remote.
         let fresh = state.completeness.mode == CatalogMode::Outdated
             || (context.settings.is_remote && !context.settings.allow_stale);
-        let call = PreparedQueryCall::new(name, question.client, context.settings, fresh);
+        let call = PreparedQueryCall::new(query_name, client, context.settings, fresh);
         state.query.miss = Some(LookupMiss::PreparedQuery(Box::new(call)));
         return None;
     }
+
     // `Near` may sort the result by the client's address.
     state.query.is_scoped = true;
-    // A query without instances is answered like one that does not exist.
-    let selected = results.query.as_ref().filter(|it| !it.views.is_empty());
-    let Some((selected, service)) = selected.and_then(|it| Some((it, it.service.clone()?))) else {
-        // `_tcp.query` is the parent of names that may exist (RFC 8020).
-        let is_parent = labels == 1 && name.label(0).starts_with(b"_");
-        let rcode = if is_parent { Rcode::NoError } else { Rcode::NxDomain };
-        let owner = NameParts::question_suffix(name, labels);
-        return Some(zone::write_negative(message, rcode, owner));
+    let Some(selected) = &results.query else {
+        return Some(write_missing(message, name, labels));
     };
-    // A `ServiceView` (the snapshot of a service that answers are written from) sorts its instances
-    // by address. So express the query's order as a list of positions in that snapshot.
-    let view = ServiceView::untagged(service, selected.views.clone());
-    let sorted = view.all.eligible(false).instances().iter();
-    let positions: HashMap<_, _> = sorted.map(Arc::as_ptr).zip(0..).collect();
-    let position = |instance| positions.get(&Arc::as_ptr(instance)).copied();
-    let order: Vec<_> = selected.views.iter().filter_map(position).collect();
-    let service_match = ServiceMatch::in_order(
-        context,
-        &view,
-        &order,
-        ttl(context.settings, &state.catalog, selected),
-    );
-    // `false`: unlike `_web._tcp.consul`, this name is not restricted to SRV records.
-    let truncated = service::write_records(context, state, message, &service_match, false);
+    // A query without instances is answered like one that does not exist.
+    let service_name = match &selected.service {
+        Some(service_name) if !selected.views.is_empty() => service_name.clone(),
+        _ => return Some(write_missing(message, name, labels)),
+    };
+
+    let view = ServiceView::untagged(service_name, selected.views.clone());
+    let order = positions_in(&view, selected);
+    let ttl_seconds = ttl(context.settings, &state.catalog, selected);
+    let service_match = ServiceMatch::in_order(context, &view, &order, ttl_seconds);
+    // Unlike `_web._tcp.consul`, this name is not restricted to SRV records.
+    let is_srv_only = false;
+    let truncated = service::write_records(context, state, message, &service_match, is_srv_only);
     Some(zone::finish_answer(context, message, name, labels, truncated))
+}
+
+/// Writes the negative answer for a prepared query that does not exist.
+fn write_missing(message: &mut Message<'_>, name: &Name, labels: usize) -> Outcome {
+    // `_tcp.query` is the parent of names that may exist (RFC 8020).
+    let is_parent = labels == 1 && name.label(0).starts_with(b"_");
+    let rcode = if is_parent { Rcode::NoError } else { Rcode::NxDomain };
+    zone::write_negative(message, rcode, NameParts::question_suffix(name, labels))
+}
+
+/// Returns the position in `view` of each selected instance, in the query's order. The view itself
+/// loses that order, because it sorts its instances by address.
+fn positions_in(view: &ServiceView, selected: &QueryInstances) -> Vec<usize> {
+    let only_passing = false;
+    let sorted = view.all.eligible(only_passing).instances().iter();
+    let positions: HashMap<_, usize> = sorted.map(Arc::as_ptr).zip(0..).collect();
+    selected
+        .views
+        .iter()
+        .filter_map(|instance| positions.get(&Arc::as_ptr(instance)).copied())
+        .collect()
 }
 
 /// Extracts a prepared query's name: the labels joined with dots, or the `name` of
@@ -86,24 +100,29 @@ pub(crate) fn answer(
 pub(crate) fn prepared_query_name(name: &Name, labels: usize) -> Option<String> {
     let mut dotted = DottedName::default();
     let joined = str::from_utf8(dotted.join(name.wire(0, labels))?).ok()?;
-    let rfc2782 = joined.strip_prefix('_').and_then(|rest| rest.rsplit_once("._"));
-    let rfc2782 = rfc2782.filter(|(_, protocol)| !protocol.contains('.'));
-    Some(rfc2782.map_or(joined, |(query, _)| query).to_owned())
+    if let Some(rest) = joined.strip_prefix('_')
+        && let Some((query, protocol)) = rest.rsplit_once("._")
+        && !protocol.contains('.')
+    {
+        return Some(query.to_owned());
+    }
+    Some(joined.to_owned())
 }
 
 /// Returns the TTL of a prepared query's records in seconds: the query's TTL if it has one, or else
 /// the TTL of its service.
 pub(crate) fn ttl(settings: &Settings, catalog: &Reader, selected: &QueryInstances) -> u32 {
-    match (selected.ttl, &selected.service) {
-        (Some(ttl), _) => ttl.as_secs().min(MAX_TTL_SECONDS).try_into().unwrap_or(0),
-        (None, Some(service)) => {
-            // The result lacks the unhealthy instances, whose hints count too.
-            let (folded, is_local) =
-                (service.folded(), selected.datacenter.as_ref() == Some(&settings.datacenter));
-            let slot = catalog.dns().service(&folded).filter(|_| is_local);
-            let stated = slot.and_then(|it| it.load().as_ref()?.routing.hints.ttl);
-            settings.service_ttls.resolve(&folded, stated.or(selected.stated_ttl))
-        }
-        (None, None) => 0,
+    if let Some(ttl) = selected.ttl {
+        return ttl.as_secs().min(MAX_TTL_SECONDS).try_into().unwrap_or(0);
     }
+    let Some(service) = &selected.service else {
+        return 0;
+    };
+
+    // The result lacks the unhealthy instances, whose hints count too. So prefer the catalog.
+    let folded = service.folded();
+    let is_local = selected.datacenter.as_ref() == Some(&settings.datacenter);
+    let slot = if is_local { catalog.dns().service(&folded) } else { None };
+    let stated = slot.and_then(|slot| slot.load().as_ref()?.routing.hints.ttl);
+    settings.service_ttls.resolve(&folded, stated.or(selected.stated_ttl))
 }

@@ -83,6 +83,7 @@ enum Keyword {
 pub(crate) enum DatacenterMatch {
     /// No datacenter is named. The local one is used, and a service may fail over.
     Unspecified,
+    /// This agent's datacenter.
     Local,
     /// Another datacenter, which may not exist. [`datacenter_label`] returns its label.
     Remote,
@@ -96,7 +97,6 @@ impl QueryName {
         zone_start: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
-        let service = |labels, implied| Self::Service(ServiceQuery { labels, implied, port: None });
         let (datacenter_start, query_name) = match last_keyword(name, zone_start) {
             None => return without_keyword(name, zone_start, settings),
             Some((label @ 1.., Keyword::Address)) => {
@@ -106,12 +106,18 @@ impl QueryName {
             Some((_, Keyword::Unsupported)) => {
                 return (Self::Missing, DatacenterMatch::Unspecified);
             }
-            Some((label, Keyword::Implied)) => (label + 1, service(label + 1, true)),
+            Some((label, Keyword::Implied)) => {
+                let query = ServiceQuery { labels: label + 1, implied: true, port: None };
+                (label + 1, Self::Service(query))
+            }
             // A keyword with nothing before it, as in `service.consul`, is only a parent of names.
             Some((0, _)) => (1, Self::EmptyNonTerminal),
             Some((labels, Keyword::Node)) => (labels + 1, Self::Node { labels }),
             Some((labels, Keyword::Query)) => (labels + 1, Self::PreparedQuery { labels }),
-            Some((labels, Keyword::Service)) => (labels + 1, service(labels, false)),
+            Some((labels, Keyword::Service)) => {
+                let query = ServiceQuery { labels, implied: false, port: None };
+                (labels + 1, Self::Service(query))
+            }
         };
         query_name.with_datacenter(name, datacenter_start, zone_start, settings)
     }
@@ -146,35 +152,45 @@ impl QueryName {
         settings: &Settings,
     ) -> Option<(Self, DatacenterMatch)> {
         let Range { start, end } = suffix;
-        let is = |offset: usize, label: &[u8]| {
+        let has_label = |offset: usize, label: &[u8]| {
             start + offset < end && name.label(start + offset) == label
         };
         let count = end - start;
         // A suffix that starts the name may lack its first label: it is a parent of longer ones.
         let is_whole_name = start == 0;
-        let (port, datacenter) = if is(1, PORT_LABEL) {
-            // `port.dc` would also be the datacenter `port`.
-            if count == 3 && is(2, DATACENTER_LABEL) {
+
+        let (port_index, datacenter_labels) = if has_label(1, PORT_LABEL) {
+            // `<port>.port[.<datacenter>[.dc]]`. But in `<port>.port.dc`, `port.dc` would also be
+            // the datacenter `port`.
+            if count == 3 && has_label(2, DATACENTER_LABEL) {
                 return None;
             }
             (start, start + 2..end)
-        } else if count == 4 && is(1, DATACENTER_LABEL) && is(3, PORT_LABEL) {
+        } else if count == 4 && has_label(1, DATACENTER_LABEL) && has_label(3, PORT_LABEL) {
+            // `<datacenter>.dc.<port>.port`
             (start + 2, start..start + 2)
-        } else if is_whole_name && is(0, PORT_LABEL) {
+        } else if is_whole_name && has_label(0, PORT_LABEL) {
+            // `port[.<datacenter>[.dc]]`, the parent of the first form.
             (start, start + 1..end)
-        } else if is_whole_name && count == 3 && is(0, DATACENTER_LABEL) && is(2, PORT_LABEL) {
+        } else if is_whole_name
+            && count == 3
+            && has_label(0, DATACENTER_LABEL)
+            && has_label(2, PORT_LABEL)
+        {
+            // `dc.<port>.port`, the parent of the second form.
             (start + 1, end..end)
         } else {
             return None;
         };
+
         let query_name = match self {
             Self::Service(service) => {
-                Self::Service(ServiceQuery { port: Some(port.try_into().ok()?), ..service })
+                Self::Service(ServiceQuery { port: Some(port_index.try_into().ok()?), ..service })
             }
             Self::EmptyNonTerminal => self,
             _ => return None,
         };
-        Some((query_name, match_datacenter(name, datacenter, settings)?))
+        Some((query_name, match_datacenter(name, datacenter_labels, settings)?))
     }
 
     /// Returns whether the answer comes from the catalog's snapshot (view) of a node or service.
@@ -271,8 +287,7 @@ fn match_datacenter(
 
 /// Finds the last keyword before the zone, and returns it with the index of its label.
 fn last_keyword(name: &Name, zone_start: usize) -> Option<(usize, Keyword)> {
-    let mut labels = (0..zone_start).rev();
-    labels.find_map(|label| Some((label, keyword(name.label(label))?)))
+    (0..zone_start).rev().find_map(|label| Some((label, keyword(name.label(label))?)))
 }
 
 fn keyword(label: &[u8]) -> Option<Keyword> {
@@ -354,24 +369,37 @@ mod tests {
     }
 
     fn parse_name(text: &str) -> (QueryName, DatacenterMatch) {
-        let options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
-        let settings = Settings::new(options).unwrap();
-        let mut name = Name::default();
-        name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
-        QueryName::parse(&name, name.label_count() - 1, &settings)
+        let name = name(text);
+        QueryName::parse(&name, name.label_count() - 1, &settings())
     }
 
-    /// Returns a service name with `labels` labels before the keyword. `implied` means that the
-    /// `service` keyword is omitted.
-    fn service(labels: usize, implied: bool) -> QueryName {
-        QueryName::Service(ServiceQuery { labels, implied, port: None })
+    /// Returns the default settings of an agent in `dc1`.
+    fn settings() -> Settings {
+        let options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
+        Settings::new(options).unwrap()
+    }
+
+    fn name(text: &str) -> Name {
+        let mut name = Name::default();
+        name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+        name
+    }
+
+    /// Returns a service name with `labels` labels before the keyword `service`.
+    fn service(labels: usize) -> QueryName {
+        QueryName::Service(ServiceQuery { labels, implied: false, port: None })
+    }
+
+    /// Returns a service name of `labels` labels, which omits the keyword.
+    fn implied_service(labels: usize) -> QueryName {
+        QueryName::Service(ServiceQuery { labels, implied: true, port: None })
     }
 
     #[test]
     fn last_keyword_determines_the_kind_of_name() {
-        assert_eq!(parse_local("web.service.consul"), service(1, false));
-        assert_eq!(parse_local("v1.0.WEB.Service.DC1.consul"), service(3, false));
-        assert_eq!(parse_local("node.service.consul"), service(1, false));
+        assert_eq!(parse_local("web.service.consul"), service(1));
+        assert_eq!(parse_local("v1.0.WEB.Service.DC1.consul"), service(3));
+        assert_eq!(parse_local("node.service.consul"), service(1));
         assert_eq!(parse_local("service.node.consul"), QueryName::Node { labels: 1 });
         assert_eq!(parse_local("a.b.node.dc1.consul"), QueryName::Node { labels: 2 });
         assert_eq!(parse_local("_q._tcp.query.dc1.consul"), QueryName::PreparedQuery { labels: 2 });
@@ -379,27 +407,21 @@ mod tests {
 
     #[test]
     fn underscore_implies_service_keyword() {
-        assert_eq!(parse_local("_web._tcp.consul"), service(2, true));
-        assert_eq!(parse_local("_web._tcp.dc1.consul"), service(2, true));
+        assert_eq!(parse_local("_web._tcp.consul"), implied_service(2));
+        assert_eq!(parse_local("_web._tcp.dc1.consul"), implied_service(2));
         assert_eq!(parse_local("_web._tcp.dc9.consul"), QueryName::Missing);
-        assert_eq!(parse_local("_web._tcp.service.consul"), service(2, false));
+        assert_eq!(parse_local("_web._tcp.service.consul"), service(2));
     }
 
     #[test]
     fn label_before_zone_names_the_datacenter() {
+        assert_eq!(parse_name("web.service.consul"), (service(1), DatacenterMatch::Unspecified));
+        assert_eq!(parse_name("web.service.DC1.consul"), (service(1), DatacenterMatch::Local));
+        assert_eq!(parse_name("web.service.dc2.consul"), (service(1), DatacenterMatch::Remote));
         assert_eq!(
-            parse_name("web.service.consul"),
-            (service(1, false), DatacenterMatch::Unspecified)
+            parse_name("_web._tcp.dc2.consul"),
+            (implied_service(2), DatacenterMatch::Remote)
         );
-        assert_eq!(
-            parse_name("web.service.DC1.consul"),
-            (service(1, false), DatacenterMatch::Local)
-        );
-        assert_eq!(
-            parse_name("web.service.dc2.consul"),
-            (service(1, false), DatacenterMatch::Remote)
-        );
-        assert_eq!(parse_name("_web._tcp.dc2.consul"), (service(2, true), DatacenterMatch::Remote));
         assert_eq!(
             parse_name("service.dc2.consul"),
             (QueryName::EmptyNonTerminal, DatacenterMatch::Remote)
@@ -420,8 +442,7 @@ mod tests {
             ("_web._tcp.dc.consul", "dc"),
             ("dc2.dc.consul", "dc2"),
         ] {
-            let mut name = Name::default();
-            name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+            let name = name(text);
             assert_eq!(parse_name(text).1, DatacenterMatch::Remote, "{text}");
             let label = datacenter_label(&name, name.label_count() - 1);
             assert_eq!(label, expected.as_bytes(), "{text}");
@@ -430,6 +451,7 @@ mod tests {
 
     #[test]
     fn port_may_precede_or_follow_the_datacenter() {
+        // The labels after `api.service`, the index of the port's name, and the datacenter.
         for (suffix, port, datacenter) in [
             ("grpc.port", 2, DatacenterMatch::Unspecified),
             ("grpc.port.dc1", 2, DatacenterMatch::Local),
@@ -442,12 +464,12 @@ mod tests {
                 QueryName::Service(ServiceQuery { labels: 1, implied: false, port: Some(port) });
             assert_eq!(parse_name(&text), (expected, datacenter), "{text}");
             if datacenter == DatacenterMatch::Remote {
-                let mut name = Name::default();
-                name.parse(&wire_from_text(&text, 255).unwrap()).unwrap();
+                let name = name(&text);
                 assert_eq!(datacenter_label(&name, name.label_count() - 1), b"dc2");
             }
         }
-        let in_datacenter_port = (service(1, false), DatacenterMatch::Remote);
+
+        let in_datacenter_port = (service(1), DatacenterMatch::Remote);
         assert_eq!(parse_name("api.service.port.consul"), in_datacenter_port);
         for text in ["n1.node.grpc.port.consul", "api.service.a.port.b.port.consul"] {
             assert_eq!(parse_name(text).0, QueryName::Missing, "{text}");
@@ -498,12 +520,9 @@ mod tests {
     #[test]
     fn invalid_name_is_diagnosed() {
         let error = |text: &str| {
-            let options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
-            let settings = Settings::new(options).unwrap();
-            let mut name = Name::default();
-            name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+            let name = name(text);
             assert_eq!(parse_local(text), QueryName::Missing, "{text}");
-            QueryNameError::diagnose(&name, name.label_count() - 1, &settings)
+            QueryNameError::diagnose(&name, name.label_count() - 1, &settings())
         };
         for (text, expected) in [
             ("web.service.dc9.consul", QueryNameError::UnknownDatacenter),

@@ -27,6 +27,15 @@ enum Attempt {
     Unreachable,
 }
 
+/// Why a query is answered from a remote datacenter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    /// The name carries the datacenter's label.
+    Named,
+    /// The datacenter is in the service's failover list.
+    Failover,
+}
+
 impl Exchange<'_> {
     /// Answers a name that carries the label of another datacenter.
     pub(super) fn answer_remote(
@@ -59,9 +68,10 @@ impl Exchange<'_> {
                 return self.answer_unknown_datacenter(state, buffer, zone);
             }
         };
+
         match (query_name, remote) {
             (QueryName::PreparedQuery { .. }, _) => {
-                let datacenter = str::from_utf8(label).ok().and_then(|it| it.parse().ok());
+                let datacenter = str::from_utf8(label).ok().and_then(|text| text.parse().ok());
                 self.answer_prepared(state, buffer, zone, query_name, datacenter.as_ref())
             }
             // A name that needs no catalog data, such as `service.dc2.consul`, has the same answer
@@ -70,8 +80,7 @@ impl Exchange<'_> {
             (_, None) if self.results.is_none() => Action::SlowPath,
             (_, None) => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
             (_, Some(remote)) => {
-                // `false`: this is not a failover.
-                match self.try_datacenter(state, remote, buffer, (zone, query_name), false) {
+                match self.try_datacenter(state, remote, buffer, zone, query_name, Reason::Named) {
                     Attempt::Done(action) => action,
                     _ => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
                 }
@@ -101,6 +110,7 @@ impl Exchange<'_> {
         if is_list_current || self.settings.repeats_zone(self.name, zone_start) {
             return self.answer_local(state, buffer, zone, QueryName::Missing);
         }
+
         if state.datacenters.is_partial() {
             state.query.miss = Some(LookupMiss::Datacenters);
         } else if self.results.is_some() {
@@ -125,11 +135,13 @@ impl Exchange<'_> {
             return Action::SlowPath;
         };
         // A query that failed over has its instances in another datacenter than the named one.
-        let answering_datacenter = results.query.as_ref().and_then(|it| it.datacenter.as_ref());
-        let datacenter = answering_datacenter.or(named_datacenter);
-        let Some(datacenter) = datacenter.filter(|it| **it != self.settings.datacenter) else {
-            return self.answer_local(state, buffer, zone, query_name);
+        let answering_datacenter =
+            results.query.as_ref().and_then(|selected| selected.datacenter.as_ref());
+        let datacenter = match answering_datacenter.or(named_datacenter) {
+            Some(datacenter) if *datacenter != self.settings.datacenter => datacenter,
+            _ => return self.answer_local(state, buffer, zone, query_name),
         };
+
         let Some(settings) = &self.settings.for_datacenter(datacenter) else {
             return self.fail(state, buffer, zone, EdeCode::NoReachableAuthority);
         };
@@ -145,47 +157,54 @@ impl Exchange<'_> {
         state: &mut WorkerState,
         remotes: &mut RemoteStates,
         buffer: &mut [u8],
-        (zone, query_name): (&Zone, QueryName),
+        zone: &Zone,
+        query_name: QueryName,
         failover: &Failover,
     ) -> Action {
-        let (mut has_unreachable, mut has_stale) = (false, false);
-        // `allows_stale` is false in the first pass, and true in the second.
-        let rounds = [false, true].into_iter();
-        for (allows_stale, datacenter) in
-            rounds.flat_map(|stale| failover.iter().map(move |it| (stale, it)))
-        {
-            let label = datacenter.as_str().as_bytes();
-            let attempt = match remotes.find(label, self.settings, self.results.is_some()) {
-                RemoteLookup::Found(remote)
-                    if !allows_stale && remote.watched.freshness.age() > STALE_AFTER =>
-                {
-                    has_stale = true;
-                    continue;
+        let may_start = self.results.is_some();
+        let mut has_unreachable = false;
+        let mut has_stale = false;
+        for allows_stale in [false, true] {
+            for datacenter in failover.iter() {
+                let label = datacenter.as_str().as_bytes();
+                let attempt = match remotes.find(label, self.settings, may_start) {
+                    RemoteLookup::Found(remote)
+                        if !allows_stale && remote.watched.freshness.age() > STALE_AFTER =>
+                    {
+                        has_stale = true;
+                        continue;
+                    }
+                    RemoteLookup::Found(remote) => self.try_datacenter(
+                        state,
+                        remote,
+                        buffer,
+                        zone,
+                        query_name,
+                        Reason::Failover,
+                    ),
+                    // A failover list may name a datacenter that does not exist.
+                    RemoteLookup::Unknown => continue,
+                    RemoteLookup::ListPending => {
+                        state.query.miss = Some(LookupMiss::Datacenters);
+                        return Action::SlowPath;
+                    }
+                    RemoteLookup::Unwatched if self.results.is_none() => return Action::SlowPath,
+                    RemoteLookup::Unwatched => Attempt::Unreachable,
+                };
+                match attempt {
+                    Attempt::Done(action) => {
+                        // A query that goes to the slow path has no answer yet, so it must not
+                        // count as a failover.
+                        let is_answered = action != Action::SlowPath;
+                        state.query.failed_over = is_answered.then(|| datacenter.clone());
+                        return action;
+                    }
+                    Attempt::Empty => {}
+                    Attempt::Unreachable => has_unreachable = true,
                 }
-                RemoteLookup::Found(remote) => {
-                    self.try_datacenter(state, remote, buffer, (zone, query_name), true)
-                }
-                // A failover list may name a datacenter that does not exist.
-                RemoteLookup::Unknown => continue,
-                RemoteLookup::ListPending => {
-                    state.query.miss = Some(LookupMiss::Datacenters);
-                    return Action::SlowPath;
-                }
-                RemoteLookup::Unwatched if self.results.is_none() => return Action::SlowPath,
-                RemoteLookup::Unwatched => Attempt::Unreachable,
-            };
-            match attempt {
-                Attempt::Done(action) => {
-                    // A query that goes to the slow path has no answer yet, so it must not
-                    // count as a failover.
-                    let is_answered = action != Action::SlowPath;
-                    state.query.failed_over = is_answered.then(|| datacenter.clone());
-                    return action;
-                }
-                Attempt::Empty => {}
-                Attempt::Unreachable => has_unreachable = true,
             }
         }
+
         // An unreachable datacenter may have instances, so a negative answer could be wrong.
         if has_unreachable {
             return self.fail(state, buffer, zone, EdeCode::NoReachableAuthority);
@@ -196,28 +215,32 @@ impl Exchange<'_> {
     }
 
     /// Answers from the views of `remote`. Copies to `state` what must still be fetched, and the
-    /// flags for metrics. `is_failover` is true if `remote` is tried as a failover datacenter, and
-    /// false if the name itself carries its label.
+    /// flags for metrics.
     #[inline]
     fn try_datacenter(
         &self,
         state: &mut WorkerState,
         remote: &mut RemoteState,
         buffer: &mut [u8],
-        (zone, query_name): (&Zone, QueryName),
-        is_failover: bool,
+        zone: &Zone,
+        query_name: QueryName,
+        reason: Reason,
     ) -> Attempt {
-        let (watched, settings) = (&remote.watched, &remote.settings);
-        let (datacenter, remote_state) = (&watched.datacenter, &mut remote.state);
-        let results = self.results.map(|it| it.for_datacenter(datacenter));
+        let is_failover = reason == Reason::Failover;
+        let watched = &remote.watched;
+        let settings = &remote.settings;
+        let remote_state = &mut remote.state;
+        let datacenter = &watched.datacenter;
+        let results = self.results.map(|results| results.for_datacenter(datacenter));
         // Without `allow_stale`, the views of a datacenter whose leader is unreachable would
         // yield SERVFAIL, which would end the failover. Skip that datacenter instead.
         if is_failover
             && !settings.allow_stale
-            && results.is_some_and(|it| it.leader == LeaderSync::Unreachable)
+            && results.is_some_and(|results| results.leader == LeaderSync::Unreachable)
         {
             return Attempt::Unreachable;
         }
+
         let query = buffer.get(..self.received.length).unwrap_or_default();
         remote_state.start_query(query, results);
         remote_state.query.when_empty =
@@ -235,6 +258,7 @@ impl Exchange<'_> {
                 return Attempt::Done(action);
             }
         }
+
         let has_failed = results.is_some_and(UpstreamResults::is_unreachable);
         match remote_state.query.miss.take() {
             // Do not wait for a datacenter that is known to be down.

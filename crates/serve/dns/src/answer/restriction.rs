@@ -35,19 +35,21 @@ pub struct Restriction {
     pub(crate) visibility: Visibility,
     /// Whether any instance can be hidden by its node.
     hides_nodes: bool,
+    /// Whether the warning about filtered answers has been logged.
     has_logged: AtomicBool,
 }
 
 impl Access {
     /// Reveals only the names in `visibility`, or all for `None`.
     pub fn new(visibility: Option<Visibility>) -> Self {
-        visibility.map_or(Self::All, |visibility| {
-            Self::Only(Arc::new(Restriction {
-                hides_nodes: !visibility.nodes.allows_all(),
-                visibility,
-                has_logged: AtomicBool::new(false),
-            }))
-        })
+        let Some(visibility) = visibility else {
+            return Self::All;
+        };
+        Self::Only(Arc::new(Restriction {
+            hides_nodes: !visibility.nodes.allows_all(),
+            visibility,
+            has_logged: AtomicBool::new(false),
+        }))
     }
 
     /// Returns the restriction, unless everything is visible.
@@ -61,13 +63,13 @@ impl Access {
 
     /// Returns whether an instance of `service` on `node` is hidden.
     pub(crate) fn hides(&self, service: &ServiceName, node: &NodeName) -> bool {
-        self.restriction().is_some_and(|it| {
-            let Visibility { services, nodes } = &it.visibility;
+        self.restriction().is_some_and(|restriction| {
+            let Visibility { services, nodes } = &restriction.visibility;
             !(services.allows(service.as_str()) && nodes.allows(node.as_str()))
         })
     }
 
-    /// Says why a service or node is hidden, if it is.
+    /// Explains why a service or node is hidden, if it is.
     pub(crate) fn explain(&self, service: Option<&str>, node: Option<&str>) -> Option<String> {
         let Restriction { visibility, hides_nodes, .. } = match self {
             Self::All => return None,
@@ -78,7 +80,8 @@ impl Access {
                 );
             }
         };
-        let lacks = match (service, node) {
+
+        let permission = match (service, node) {
             (Some(name), _) if !visibility.services.allows(name) => {
                 format!("'service:read' on {name:?}")
             }
@@ -94,7 +97,7 @@ impl Access {
             }
             _ => return None,
         };
-        Some(format!("the agent's DNS token (acl.tokens.dns) lacks permission {lacks}"))
+        Some(format!("the agent's DNS token (acl.tokens.dns) lacks permission {permission}"))
     }
 }
 
@@ -108,14 +111,17 @@ impl Restriction {
         found: Option<Found<'_, ServiceView>>,
         is_filtered: &mut bool,
     ) -> Option<(View<ServiceView>, u32)> {
-        if let Some((view, ttl, decision)) = found
+        if let Some(Found { view, ttl, decision }) = found
             && let Some(visible) =
                 decision.apply(view, is_filtered, |service| self.evaluate_service(service))
         {
             return Some((visible, ttl));
         }
         // Only the rules decide, so that a hidden service gets the same answer as a missing one.
-        *is_filtered |= self.hides_queried_service(folded) || self.note(self.hides_nodes);
+        if self.hides_queried_service(folded) || self.hides_nodes {
+            self.warn_once();
+            *is_filtered = true;
+        }
         None
     }
 
@@ -131,7 +137,7 @@ impl Restriction {
         let evaluate = |node: &NodeView| {
             if self.hides_node(node.name.as_str()) { Visible::Nothing } else { Visible::All }
         };
-        if let Some((view, _, decision)) = found
+        if let Some(Found { view, decision, .. }) = found
             && let Some(visible) = decision.apply(view, is_filtered, evaluate)
         {
             return Some(visible);
@@ -140,8 +146,8 @@ impl Restriction {
         None
     }
 
-    /// Returns the visible owner of `ip`, whose first owner is `first`. That is all that a client agent
-    /// knows, but there the servers have chosen among the visible ones already.
+    /// Returns the visible owner of `ip`, given its `first` owner. A client agent knows no other
+    /// owners, but its servers have already chosen among the visible ones.
     pub(crate) fn owner_of(
         &self,
         ip: IpAddr,
@@ -166,7 +172,7 @@ impl Restriction {
         state.visible_owner_of(ip, is_node_visible, is_service_visible)
     }
 
-    /// Returns whether `folded`, which is the suffix of a node's name, is that of a visible one.
+    /// Returns whether `folded`, a suffix of some node's name, is a suffix of a visible one.
     #[cold]
     pub(crate) fn shows_node_suffix(&self, folded: &[u8], dns: &DnsIndex) -> bool {
         !self.hides_nodes
@@ -177,10 +183,11 @@ impl Restriction {
     fn evaluate_service(&self, service: &ServiceView) -> Visible<ServiceView> {
         if self.hides_service(service.name.as_str()) {
             return Visible::Nothing;
-        } else if !self.hides_nodes {
+        }
+        if !self.hides_nodes {
             return Visible::All;
         }
-        match service.filtered(|it| !self.hides_node(it.node.name.as_str())) {
+        match service.filtered(|instance| !self.hides_node(instance.node.name.as_str())) {
             Some(part) if part.all.registered() == service.all.registered() => Visible::All,
             Some(part) => Visible::Part(Arc::new(part)),
             None => Visible::Nothing,
@@ -190,13 +197,21 @@ impl Restriction {
     /// Returns whether the node `name` is hidden.
     #[cold]
     pub(crate) fn hides_node(&self, name: &str) -> bool {
-        self.note(!self.visibility.nodes.allows(name))
+        let is_hidden = !self.visibility.nodes.allows(name);
+        if is_hidden {
+            self.warn_once();
+        }
+        is_hidden
     }
 
     /// Returns whether the service `name` is hidden.
     #[cold]
     pub(crate) fn hides_service(&self, name: &str) -> bool {
-        self.note(!self.visibility.services.allows(name))
+        let is_hidden = !self.visibility.services.allows(name);
+        if is_hidden {
+            self.warn_once();
+        }
+        is_hidden
     }
 
     /// Returns whether the service that a query names as `folded` is hidden.
@@ -204,19 +219,17 @@ impl Restriction {
         self.hides_service(as_text(folded))
     }
 
-    /// Logs the first time that something `is_hidden`, and returns that argument.
-    fn note(&self, is_hidden: bool) -> bool {
-        let has_logged = &self.has_logged;
-        if is_hidden
-            && !has_logged.load(Ordering::Relaxed)
-            && !has_logged.swap(true, Ordering::Relaxed)
+    /// Warns that something was hidden, unless that has been logged before.
+    fn warn_once(&self) {
+        // Load first, so that the workers do not write to the shared flag for every query.
+        if !self.has_logged.load(Ordering::Relaxed)
+            && !self.has_logged.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
                 "a DNS answer was filtered, because the DNS token (acl.tokens.dns) may not read \
                  every service and node; `herald explain NAME` shows what it lacks"
             );
         }
-        is_hidden
     }
 }
 

@@ -24,7 +24,7 @@ pub struct Sources {
     pub settings: Arc<ArcSwap<Settings>>,
     /// How far the catalog may lag behind the leader.
     pub freshness: Arc<Freshness>,
-    /// Gets each answer that is sent, while anyone listens.
+    /// Receives each answer that is sent, while it has a listener.
     pub tap: Tap,
     /// Counts the records that are omitted because they cannot be encoded (`dns_unencodable`).
     pub unencodable: Counter,

@@ -31,8 +31,8 @@ impl Exchange<'_> {
         matches!(name, QueryName::Service { .. }) && self.freshness.is_incomplete()
     }
 
-    /// Discards the NXDOMAIN in `buffer` for such a name. The slow path waits a moment for the agents, and
-    /// then answers SERVFAIL.
+    /// Replaces the NXDOMAIN in `buffer` by `query`, for a service that may not be registered yet.
+    /// The slow path waits briefly for the agents to register, and then answers SERVFAIL.
     #[cold]
     pub(super) fn withhold_denial(
         &self,
@@ -59,17 +59,19 @@ impl Exchange<'_> {
     ) -> Action {
         let zone_start = self.name.label_count() - zone.label_count;
         let (query_name, datacenter) = QueryName::parse(self.name, zone_start, self.settings);
-        // An `addr` name reveals nothing. Nor do its parents, which a resolver may ask for first (RFC 9156).
+        // An `addr` name reveals nothing. Nor do its parents, which a resolver may query first
+        // (RFC 9156).
         let is_parent =
             query_name == QueryName::EmptyNonTerminal && datacenter != DatacenterMatch::Remote;
         if is_parent || matches!(query_name, QueryName::Address(_)) {
             return self.answer_local(state, buffer, zone, query_name);
         }
-        match (self.results, self.freshness.is_loaded()) {
-            (None, _) => Action::SlowPath,
-            (Some(_), false) => self.fail(state, buffer, zone, EdeCode::NotReady),
-            (Some(_), true) => self.fail(state, buffer, zone, EdeCode::Prohibited),
+
+        if self.results.is_none() {
+            return Action::SlowPath;
         }
+        let code = if self.freshness.is_loaded() { EdeCode::Prohibited } else { EdeCode::NotReady };
+        self.fail(state, buffer, zone, code)
     }
 
     /// Decides whether the catalog is fresh enough to answer from. On a client agent with stale
@@ -87,6 +89,7 @@ impl Exchange<'_> {
         if allows_stale && age <= self.settings.max_stale {
             return Staleness::Usable(age);
         }
+
         match self.results.map(|results| results.leader) {
             // `results` is what the slow path has fetched. It is `None` on a worker thread, which
             // cannot wait.

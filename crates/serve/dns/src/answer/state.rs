@@ -79,7 +79,7 @@ pub(crate) struct QueryState {
     pub(crate) pending_alias: Option<PendingAlias>,
     /// Why no instance of the queried service is eligible.
     pub(crate) exclusions: Exclusions,
-    /// Whether that is the case.
+    /// Whether the queried service exists, but has no eligible instance.
     pub(crate) has_no_instance: bool,
     /// Whether the answer is marked as stale.
     pub(crate) stale: bool,
@@ -94,6 +94,7 @@ pub(crate) struct QueryState {
     pub(crate) miss: Option<LookupMiss>,
     /// Whether a name that a server confirmed was evicted from memory during this query.
     pub(crate) lost_confirmed_name: bool,
+    /// What to do if the service has no eligible instance.
     pub(crate) when_empty: WhenEmpty,
     /// The datacenter that the query failed over to, if any.
     pub(crate) failed_over: Option<Datacenter>,
@@ -135,8 +136,10 @@ pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) qtype: u16,
     pub(crate) client: ClientKind,
-    /// The query's source address, and its OPT record.
-    pub(crate) origin: (&'a SocketAddr, Option<&'a Edns>),
+    /// The query's source address.
+    pub(crate) source: &'a SocketAddr,
+    /// The query's OPT record.
+    pub(crate) edns: Option<&'a Edns>,
     /// Maximum number of answer records for a service: `udp_answer_limit` for a UDP client without
     /// EDNS.
     pub(crate) max_answers: usize,
@@ -181,6 +184,7 @@ impl Outcome {
         Self { rcode: Rcode::NoError, truncated, error: None }
     }
 
+    /// Returns SERVFAIL with the extended error `code`.
     pub(crate) fn failed(code: EdeCode) -> Self {
         Self { rcode: Rcode::ServFail, truncated: false, error: Some(code) }
     }
@@ -230,9 +234,8 @@ impl WorkerState {
         folded: &[u8],
         settings: &Settings,
     ) -> Option<(View<ServiceView>, u32)> {
-        // Names are short, and `contains` would call a function that is made for long ones.
-        #[expect(clippy::manual_contains, reason = "see above")]
-        if folded.iter().any(|it| *it == b'.') {
+        #[expect(clippy::manual_contains, reason = "`contains` is made for long slices")]
+        if folded.iter().any(|byte| *byte == b'.') {
             return None;
         }
         // In an outdated catalog even a cached name is unusable until a server has confirmed it.
@@ -242,29 +245,29 @@ impl WorkerState {
             self.record_miss(parse(folded).map(CatalogKey::Service));
             return None;
         }
+
         let dns = self.catalog.dns();
-        let found = self
-            .caches
-            .services
-            .view(folded, || Some((dns.service(folded)?, settings.service_ttls.get(folded))));
+        let find = || Some((dns.service(folded)?, settings.service_ttls.get(folded)));
+        let found = self.caches.services.view(folded, find);
         let is_missing = found.is_none();
         if let Some(lookups) = &mut self.lookups {
             lookups.record(folded, !is_missing);
         }
         let visible = match &self.restriction {
-            None => found.map(|(view, ttl, _)| (view, ttl)),
+            None => found.map(|found| (found.view, found.ttl)),
             Some(restriction) => restriction.service(folded, found, &mut self.query.is_filtered),
         };
         if is_missing && self.completeness.mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(CatalogKey::Service));
         }
-        visible.map(|(view, configured)| {
-            let ttl = match view.as_ref().and_then(|it| it.routing.hints.ttl) {
-                None => configured,
-                stated => settings.service_ttls.resolve(folded, stated),
-            };
-            (view, ttl)
-        })
+
+        let (view, configured_ttl) = visible?;
+        // The instances may state a TTL of their own, in the meta key `dns-ttl`.
+        let ttl = match view.as_ref().and_then(|service| service.routing.hints.ttl) {
+            None => configured_ttl,
+            stated => settings.service_ttls.resolve(folded, stated),
+        };
+        Some((view, ttl))
     }
 
     /// Looks up a node by lowercased name.
@@ -275,6 +278,7 @@ impl WorkerState {
             self.record_miss(parse(folded).map(CatalogKey::Node));
             return None;
         }
+
         let dns = self.catalog.dns();
         // The cache also stores a TTL, which is used only for services, so nodes store 0.
         let found = self.caches.nodes.view(folded, || Some((dns.node(folded)?, 0)));
@@ -299,7 +303,7 @@ impl WorkerState {
             || was_resolved(&self.completeness.resolved_names, |key| is_node(key, folded));
         // An outdated view must not be served, so treat it as a miss.
         let find = || Some((dns.node(folded)?, 0));
-        let found = is_usable.then(|| self.caches.nodes.view(folded, find)).flatten();
+        let found = if is_usable { self.caches.nodes.view(folded, find) } else { None };
         let exists = found.is_some();
         if let Some(lookups) = &mut self.lookups {
             lookups.record(folded, exists);
@@ -308,6 +312,7 @@ impl WorkerState {
         if let Some(view) = visible {
             return Ok(view);
         }
+
         let restriction = self.restriction.as_deref();
         let is_suffix = dns.is_node_suffix(folded)
             && restriction.is_none_or(|restriction| restriction.shows_node_suffix(folded, dns));
@@ -327,10 +332,12 @@ impl WorkerState {
             self.record_miss(Some(CatalogKey::Address(ip)));
             return None;
         }
+
         let owner = self.catalog.dns().owner_of(ip);
         if owner.is_none() && self.completeness.mode != CatalogMode::Complete {
             self.record_miss(Some(CatalogKey::Address(ip)));
         }
+
         // No extended error here: it would reveal that the address has an owner.
         match &self.restriction {
             None => owner,
@@ -339,8 +346,8 @@ impl WorkerState {
     }
 
     /// Returns whether any instance has this tag. Always true if the in-memory catalog is
-    /// incomplete, since a name that may exist must not be reported as missing. Also always true with a
-    /// restriction, since the tag may be that of a hidden service.
+    /// incomplete, since a name that may exist must not be reported as missing. Also always true
+    /// with a restriction, since the tag may be that of a hidden service.
     pub(crate) fn is_tag(&self, folded: &[u8]) -> bool {
         self.completeness.mode != CatalogMode::Complete
             || self.restriction.is_some()
@@ -359,9 +366,9 @@ impl WorkerState {
         {
             return;
         }
-        let mut resolved = self.completeness.resolved_names.iter();
+
         // A name that a server has already resolved for this query is never fetched again.
-        match resolved.find(|(name, _)| *name == key) {
+        match self.completeness.resolved_names.iter().find(|(name, _)| *name == key) {
             Some((_, Presence::Missing)) => {}
             Some((_, Presence::Present)) => self.query.lost_confirmed_name = true,
             None => {
@@ -376,11 +383,12 @@ impl WorkerState {
     /// whether it did.
     #[cold]
     pub(crate) fn try_defer(&mut self, service: &[u8]) -> bool {
-        // The outcome of a failover would show that a hidden service has a list.
+        // The outcome of a failover would reveal that a hidden service has a failover list.
         let hides = |restriction: &Restriction| restriction.hides_queried_service(service);
         if self.query.is_filtered && self.restriction.as_deref().is_some_and(hides) {
             return false;
         }
+
         let failover = match self.query.when_empty {
             // The service may still have instances in this datacenter that have yet to be fetched.
             _ if self.query.miss.is_some() => return false,
@@ -406,8 +414,9 @@ impl WorkerState {
             self.completeness.saved_query.clear();
             self.completeness.saved_query.extend_from_slice(query);
             self.completeness.resolved_names.clear();
-            let names = results.into_iter().flat_map(|results| &results.names);
-            self.completeness.resolved_names.extend(names.cloned());
+            if let Some(results) = results {
+                self.completeness.resolved_names.extend_from_slice(&results.names);
+            }
         }
     }
 
@@ -426,11 +435,12 @@ fn visible_node(
     query: &mut QueryState,
 ) -> Option<View<NodeView>> {
     match restriction {
-        None => found.map(|(view, ..)| view),
+        None => found.map(|found| found.view),
         Some(restriction) => restriction.node(folded, found, &mut query.is_filtered),
     }
 }
 
+/// Parses a name from a query as a service or node name.
 fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
     std::str::from_utf8(folded).ok()?.parse().ok()
 }

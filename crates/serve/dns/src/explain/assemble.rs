@@ -42,7 +42,8 @@ impl Explainer {
             settings: &settings,
             qtype: question.qtype(),
             client: ClientKind::Tcp,
-            origin: (&question.client, None),
+            source: &question.client,
+            edns: None,
             max_answers: usize::MAX,
             max_scan: usize::MAX,
         };

@@ -43,7 +43,7 @@ pub(super) fn find(
         let mut effects =
             Routed { notes: found.view.routing.hints.problems().collect(), ..Routed::default() };
         if let Some(step) = state.query.step {
-            let client = context.origin.0.ip();
+            let client = context.source.ip();
             let locality =
                 state.caches.localities.get(client, &context.settings.routing, &state.catalog);
             let locality = locality.map_or("an unknown locality".to_owned(), ToString::to_string);

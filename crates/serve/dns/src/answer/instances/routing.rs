@@ -98,9 +98,14 @@ fn nearest<'v>(
 
 /// Returns the client subnet if a trusted resolver has sent one, and otherwise the source address.
 fn client_address(context: &Context<'_>, state: &mut WorkerState) -> IpAddr {
-    let ((source, edns), trusted) = (context.origin, &context.settings.routing.trusted_resolvers);
-    let subnet = edns.and_then(|it| it.subnet.as_ref()?.address());
-    let subnet = subnet.filter(|_| trusted.iter().any(|it| it.contains(source.ip())));
-    state.query.is_scoped = subnet.is_some();
-    subnet.unwrap_or(source.ip())
+    let source = context.source.ip();
+    let trusted = &context.settings.routing.trusted_resolvers;
+    if let Some(subnet) = context.edns.and_then(|edns| edns.subnet.as_ref()?.address())
+        && trusted.iter().any(|network| network.contains(source))
+    {
+        state.query.is_scoped = true;
+        return subnet;
+    }
+    state.query.is_scoped = false;
+    source
 }
