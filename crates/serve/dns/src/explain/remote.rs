@@ -76,7 +76,7 @@ pub(super) fn failover_note(
     else {
         return None;
     };
-    let (service, _) = lookup::split_service_name(name, labels);
+    let service = lookup::split_service_name(name, labels).service;
     let failover = sources.datacenters.failover(service)?;
     let describe = |it: &Datacenter| {
         if sources.datacenters.contains(it.as_str().as_bytes()) {

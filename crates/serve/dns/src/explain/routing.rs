@@ -107,7 +107,7 @@ impl Explainer {
             _ if settings.repeats_zone(&name, zone_start) => return None,
             (_, DatacenterMatch::Remote) => Called::Service(dotted(name.wire(0, zone_start))),
             (QueryName::Service(ServiceQuery { labels, .. }), _) if labels > 0 => Called::Service(
-                lookup::split_service_name(&name, labels).0.escape_ascii().to_string(),
+                lookup::split_service_name(&name, labels).service.escape_ascii().to_string(),
             ),
             (QueryName::PreparedQuery { labels }, _) => Called::Service(format!(
                 "{}.query",

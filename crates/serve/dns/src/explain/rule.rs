@@ -302,7 +302,7 @@ fn service_name(
                 let note = "without the word service in the name there are only SRV records";
                 rule.notes.push(note.to_owned());
             }
-            let queried = lossy_string(lookup::split_service_name(name, labels).0);
+            let queried = lossy_string(lookup::split_service_name(name, labels).service);
             // A `-` in a query also matches a `_` in the service name. Point that out if it
             // happened.
             if queried.contains('-') && queried.replace('-', "_").eq_ignore_ascii_case(service) {
@@ -335,9 +335,9 @@ fn missing_service(
     labels: usize,
     implied: bool,
 ) -> Rule {
-    let (service, tags) = lookup::split_service_name(name, labels);
-    let service = lossy_string(service);
-    let tags: Vec<String> = tags().into_iter().map(lossy_string).collect();
+    let parts = lookup::split_service_name(name, labels);
+    let service = lossy_string(parts.service);
+    let tags: Vec<String> = parts.tags().into_iter().map(lossy_string).collect();
     // The name failed to match, so distinguish an unknown service from unknown tags.
     let found = service.parse().ok().and_then(|name| state.service(&name));
     let Some(entry) = found else {

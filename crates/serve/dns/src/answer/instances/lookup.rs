@@ -13,20 +13,21 @@ use std::sync::Arc;
 use herald_store::catalog::index::{Eligible, InstanceView, ServiceView, Subset};
 use herald_types::ServiceName;
 
-use super::select::{RecordKind, Selection, Spans};
+use super::select::{DrawFrom, RecordKind, Selection, Spans};
 use super::tags::{self, Exclusions, TagMatch, Tags};
 use super::unreachable;
 use crate::answer::query_name;
 use crate::answer::state::{Context, WorkerState};
 use crate::wire::name::{self, Name};
 
-/// Building the routes or the port's view for an instance takes as long as scanning this many.
+/// The cost per instance of building a service's routes or the view of one of its ports, as a
+/// multiple of the cost of scanning that instance.
 pub(super) const BUILD_COST: usize = 8;
 
 /// The labels of a service query name, split into service and tags.
 #[derive(Clone, Copy, Debug)]
-struct ServiceLabels<'n> {
-    service: &'n [u8],
+pub(crate) struct ServiceLabels<'n> {
+    pub(crate) service: &'n [u8],
     tags: TagLabels<'n>,
 }
 
@@ -56,13 +57,13 @@ impl<'n> ServiceLabels<'n> {
             return None;
         }
         let service = name.label(labels.start).strip_prefix(b"_")?;
-        let tag = name.label(labels.start + 1).strip_prefix(b"_")?;
-        let tag: &[u8] = if tag == b"tcp" { b"" } else { tag };
+        let protocol = name.label(labels.start + 1).strip_prefix(b"_")?;
+        let tag: &[u8] = if protocol == b"tcp" { b"" } else { protocol };
         Some(Self { service, tags: TagLabels::One(tag) })
     }
 
     /// Returns the tag labels.
-    fn tags(self) -> Vec<&'n [u8]> {
+    pub(crate) fn tags(self) -> Vec<&'n [u8]> {
         match self.tags {
             TagLabels::One(b"") => Vec::new(),
             TagLabels::One(tag) => vec![tag],
@@ -102,14 +103,10 @@ impl<'v> Candidates<'v> {
         // The instances on reachable nodes and those on unreachable nodes (whose agents the servers
         // cannot reach) form two groups. Usually all nodes are reachable, so there is no group to
         // choose.
-        let eligible = subset.if_all_reachable();
-        Self {
-            subset,
-            eligible: eligible
-                .unwrap_or_else(|| unreachable::prefer_reachable(context, subset, tags)),
-            tags,
-            order: None,
-        }
+        let eligible = subset
+            .if_all_reachable()
+            .unwrap_or_else(|| unreachable::prefer_reachable(context, subset, tags));
+        Self { subset, eligible, tags, order: None }
     }
 
     /// Selects among the instances that can produce a record of `kind`. See [`Selection`].
@@ -122,17 +119,21 @@ impl<'v> Candidates<'v> {
     ) -> Selection<'v, 't> {
         let eligible = self.eligible;
         let spans = Spans::for_kind(eligible, kind, context.settings.only_passing);
-        let (scratch, random) = (&mut state.buffers.scratch, &mut state.random);
+        let scratch = &mut state.buffers.scratch;
+        let random = &mut state.random;
         if let Some(order) = self.order {
             return Selection::in_order(eligible, kind, order, scratch, random);
         }
+
         // A subset exists only for a single tag. For several tags, first list the instances that
         // have them all.
-        if let Some(tags) = self.tags {
+        let draw_from = if let Some(tags) = self.tags {
             scratch.list(eligible, &spans, |view| tags.matches(view));
-        }
-        let is_listed = self.tags.is_some();
-        Selection::new(eligible, kind, spans, is_listed, capacity, scratch, random)
+            DrawFrom::List
+        } else {
+            DrawFrom::Spans
+        };
+        Selection::new(eligible, kind, spans, draw_from, capacity, scratch, random)
     }
 
     /// Returns the only instance, if there is exactly one and it can produce a record of `kind`.
@@ -191,7 +192,7 @@ impl<'v> Candidates<'v> {
         if self.subset.registered() > max_scan {
             return NoMatch::TooExpensive;
         }
-        if self.subset.has(|it| it.has_address(ip)) {
+        if self.subset.has(|instance| instance.has_address(ip)) {
             NoMatch::Address(ip)
         } else {
             NoMatch::Missing
@@ -237,13 +238,13 @@ impl<'v> ServiceMatch<'v> {
         order: &'v [usize],
         ttl: u32,
     ) -> Self {
-        let (order, tags) = (Some(order), TagLabels::One(b""));
+        let all = Candidates::new(context, &view.all, None);
         Self {
             view,
-            candidates: Candidates { order, ..Candidates::new(context, &view.all, None) },
+            candidates: Candidates { order: Some(order), ..all },
             ttl,
             target_parent: None,
-            form: ServiceLabels { service: b"", tags },
+            form: ServiceLabels { service: b"", tags: TagLabels::One(b"") },
         }
     }
 
@@ -262,8 +263,8 @@ impl<'v> ServiceMatch<'v> {
         let Some(port) = port else {
             return Ok(());
         };
-        let view = view_of_port(context, self.view, port)?.ok_or(NoMatch::Missing)?;
-        let view: &'v ServiceView = port_view.insert(view);
+        let shared_view = view_of_port(context, self.view, port)?.ok_or(NoMatch::Missing)?;
+        let view: &'v ServiceView = port_view.insert(shared_view);
         *self = self.within(context, state, view)?;
         Ok(())
     }
@@ -276,8 +277,9 @@ impl<'v> ServiceMatch<'v> {
         view: &'v ServiceView,
     ) -> Result<Self, NoMatch> {
         let tag_match = match self.form.tags {
-            TagLabels::One(b"") => TagMatch::Subset(&view.all),
-            TagLabels::One(tag) => view.tagged(tag).map_or(TagMatch::Missing, TagMatch::Subset),
+            TagLabels::One(tag) => {
+                subset_for_tag(view, tag).map_or(TagMatch::Missing, TagMatch::Subset)
+            }
             TagLabels::Dotted(wire) => match_tags(context, state, view, wire),
         };
         let candidates = match tag_match {
@@ -370,15 +372,17 @@ fn resolve_with_underscores<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> 
     mut on_match: F,
 ) -> Result<R, (NoMatch, F)> {
     let last = labels.end.saturating_sub(1);
-    let (service, tags) = (last..labels.end, labels.start..last);
+    let service_labels = last..labels.end;
+    let tag_labels = labels.start..last;
     // A service registered with the hyphens takes precedence.
     let exact = state.service(name.label(last), context.settings);
     let has_exact_match = exact.is_some_and(|(view, _)| view.is_some());
-    let with_service = (!has_exact_match).then(|| name.with_underscores(service)).flatten();
-    let with_both = with_service.as_ref();
-    let with_both = with_both.and_then(|name| name.with_underscores(tags.clone()));
+
     // The service and the tags may each be registered with either spelling.
-    let spellings = [with_service, name.with_underscores(tags), with_both];
+    let in_service = if has_exact_match { None } else { name.with_underscores(service_labels) };
+    let in_both = in_service.as_ref().and_then(|name| name.with_underscores(tag_labels.clone()));
+    let in_tags = name.with_underscores(tag_labels);
+    let spellings = [in_service, in_tags, in_both];
     for spelling in spellings.iter().flatten() {
         on_match = match resolve_exact(context, state, spelling, labels, on_match) {
             Err((NoMatch::Missing, on_match)) => on_match,
@@ -401,60 +405,79 @@ fn resolve_prefixed<R>(
     has_port: bool,
     on_match: impl FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R,
 ) -> Result<R, NoMatch> {
-    let is_protocol = |label: &[u8]| matches!(label, b"_tcp" | b"_udp");
-    let (first, second) = (name.label(0), name.label(1));
-    if labels > 2 && first.starts_with(b"_") && is_protocol(second) {
-        let outcome = resolve_any_spelling(context, state, name, &(2..labels), |state, found| {
-            let mut found = ServiceMatch { target_parent: Some(name.suffix(2)), ..found };
-            // `_udp` acts as a filter only if the service has instances tagged `udp`.
-            if labels == 3
-                && second == b"_udp"
-                && let Some(subset) = found.view.tagged(b"udp")
-            {
-                found.candidates = Candidates::new(context, subset, None);
-                found.form.tags = TagLabels::One(b"udp");
-            }
-            // With two ports, the view of each could save a view of every other.
-            if has_port {
-                return Ok(on_match(state, found));
-            }
-            // The first label selects a port only if the service has one of that name.
-            let port_view = view_of_port(context, found.view, &first[1..])?;
-            let found = match &port_view {
-                Some(view) => found.within(context, state, view)?,
-                None => found,
-            };
-            Ok(on_match(state, found))
-        });
-        match outcome {
-            Ok(result) => return result,
-            // Without the full scan the name might exist, so it must not be reported as missing.
-            Err((NoMatch::TooExpensive, _)) => return Err(NoMatch::TooExpensive),
-            Err(_) => {}
-        }
+    let first = name.label(0);
+    let second = name.label(1);
+    let has_srv_prefix = labels > 2 && first.starts_with(b"_") && is_protocol(second);
+    if !has_srv_prefix {
+        return Err(classify_prefixed(context, state, name, labels));
     }
-    // Two forms remain: `<hex>.<service>`, which is an SRV target, and `_tcp.<service>`, which is
-    // the parent of `_mongodb._tcp.<service>`.
-    let ip = query_name::parse_hex_address(first);
-    if ip.is_none() && !is_protocol(first) {
-        return Err(NoMatch::Missing);
-    }
-    let outcome = resolve_any_spelling(context, state, name, &(1..labels), |_, found| match ip {
-        Some(ip)
-            if found.view.all.excluded() <= context.max_scan
-                && found.view.routing.may_guard(ip) =>
+
+    let outcome = resolve_any_spelling(context, state, name, &(2..labels), |state, unprefixed| {
+        let mut found = ServiceMatch { target_parent: Some(name.suffix(2)), ..unprefixed };
+        // `_udp` acts as a filter only if the service has instances tagged `udp`.
+        if labels == 3
+            && second == b"_udp"
+            && let Some(subset) = found.view.tagged(b"udp")
         {
-            NoMatch::Address(ip)
+            found.candidates = Candidates::new(context, subset, None);
+            found.form.tags = TagLabels::One(b"udp");
         }
-        Some(ip) => found.candidates.find_address(ip, context.max_scan),
-        // RFC 8020: the parent of existing names exists.
-        None => NoMatch::EmptyNonTerminal,
+        // A name selects at most one port. Otherwise the view of each port could cache a view of
+        // every other port.
+        if has_port {
+            return Ok(on_match(state, found));
+        }
+
+        // The first label selects a port only if the service has one of that name.
+        let port_view = view_of_port(context, found.view, &first[1..])?;
+        let selected = match &port_view {
+            Some(view) => found.within(context, state, view)?,
+            None => found,
+        };
+        Ok(on_match(state, selected))
     });
-    Err(match outcome {
+    match outcome {
+        Ok(result) => result,
+        // Without the full scan the name might exist, so it must not be reported as missing.
+        Err((NoMatch::TooExpensive, _)) => Err(NoMatch::TooExpensive),
+        Err(_) => Err(classify_prefixed(context, state, name, labels)),
+    }
+}
+
+/// Recognizes the two prefixed forms that match no instances: `<hex>.<service>`, which is an SRV
+/// target, and `_tcp.<service>`, which is the parent of `_mongodb._tcp.<service>`.
+fn classify_prefixed(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    name: &Name,
+    labels: usize,
+) -> NoMatch {
+    let first = name.label(0);
+    let address = query_name::parse_hex_address(first);
+    if address.is_none() && !is_protocol(first) {
+        return NoMatch::Missing;
+    }
+
+    let outcome = resolve_any_spelling(context, state, name, &(1..labels), |_, found| {
+        let Some(ip) = address else {
+            // RFC 8020: the parent of existing names exists.
+            return NoMatch::EmptyNonTerminal;
+        };
+        // An instance that the guard may add is not eligible, but can be an SRV target too.
+        if found.view.all.excluded() <= context.max_scan && found.view.routing.may_guard(ip) {
+            return NoMatch::Address(ip);
+        }
+        found.candidates.find_address(ip, context.max_scan)
+    });
+    match outcome {
         Ok(no_match) => no_match,
         Err((NoMatch::TooExpensive, _)) => NoMatch::TooExpensive,
         Err(_) => NoMatch::Missing,
-    })
+    }
+}
+
+fn is_protocol(label: &[u8]) -> bool {
+    matches!(label, b"_tcp" | b"_udp")
 }
 
 /// Looks up exactly these labels. If nothing matches, `on_match` is handed back for another
@@ -473,10 +496,7 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
         && let TagLabels::One(tag) = form.tags
         && let Some((guard, ttl)) = state.service(form.service, context.settings)
         && let Some(view) = guard.as_deref()
-        && let Some(subset) = match tag {
-            b"" => Some(&view.all),
-            tag => view.tagged(tag),
-        }
+        && let Some(subset) = subset_for_tag(view, tag)
     {
         let service_match = ServiceMatch {
             view,
@@ -487,6 +507,7 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
         };
         return Ok(on_match(state, service_match));
     }
+
     let form = ServiceLabels::plain(name, labels);
     let cached_service = state.service(form.service, context.settings);
     let Some((view, ttl)) =
@@ -496,6 +517,7 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
         let no_match = if is_tag { NoMatch::EmptyNonTerminal } else { NoMatch::Missing };
         return Err((no_match, on_match));
     };
+
     let tag_labels = name.wire(labels.start, labels.end - 1);
     let candidates = match match_tags(context, state, view, tag_labels) {
         TagMatch::Missing => return Err((NoMatch::Missing, on_match)),
@@ -509,6 +531,12 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     };
     let service_match = ServiceMatch { view, candidates, ttl, target_parent: None, form };
     Ok(on_match(state, service_match))
+}
+
+/// Returns the instances that have `tag`, or all instances if `tag` is empty.
+#[inline]
+fn subset_for_tag<'v>(view: &'v ServiceView, tag: &[u8]) -> Option<&'v Subset> {
+    if tag.is_empty() { Some(&view.all) } else { view.tagged(tag) }
 }
 
 /// Returns the view of those instances of `service` that have the port `lowercase`, or `None` if
@@ -593,12 +621,16 @@ pub(crate) fn describe(
     port: Option<&[u8]>,
 ) -> Result<NameMeaning, NoMatch> {
     resolve(context, state, name, labels, port.is_some(), |_, found| {
-        let prefix = name.label(0).strip_prefix(b"_");
-        let prefix_port = prefix.filter(|prefix| {
-            port.is_none()
-                && found.target_parent.is_some()
-                && matches!(view_of_port(context, found.view, prefix), Ok(Some(_)))
-        });
+        // In `_mongodb._tcp.<service>`, the first label may name a port.
+        let prefix_port = if port.is_none()
+            && found.target_parent.is_some()
+            && let Some(prefix) = name.label(0).strip_prefix(b"_")
+            && matches!(view_of_port(context, found.view, prefix), Ok(Some(_)))
+        {
+            Some(prefix)
+        } else {
+            None
+        };
         NameMeaning {
             service: found.view.name.clone(),
             tags: found.tags(),
@@ -610,14 +642,9 @@ pub(crate) fn describe(
     })
 }
 
-/// Splits `[<tag>.]<service>` or `_<service>._<tag>` into the service label and a closure that
-/// returns the tags.
-pub(crate) fn split_service_name<'n>(
-    name: &'n Name,
-    labels: usize,
-) -> (&'n [u8], impl FnOnce() -> Vec<&'n [u8]>) {
-    let labels = 0..labels;
-    let form = ServiceLabels::rfc2782(name, &labels)
-        .unwrap_or_else(|| ServiceLabels::plain(name, &labels));
-    (form.service, move || form.tags())
+/// Splits the first `labels` labels of `name`, which are `[<tag>.]<service>` or
+/// `_<service>._<tag>`, into service and tags.
+pub(crate) fn split_service_name(name: &Name, labels: usize) -> ServiceLabels<'_> {
+    let range = 0..labels;
+    ServiceLabels::rfc2782(name, &range).unwrap_or_else(|| ServiceLabels::plain(name, &range))
 }

@@ -1,5 +1,6 @@
-//! Applies the guard and zone-aware answers to the instances that a name matches. The store's `Routes`
-//! has the rules.
+//! Applies two routing rules to the instances that a name matches. The guard adds critical
+//! instances if too few are healthy, and a zone-aware answer keeps only the instances near the
+//! client. The store's `Routes` has the details.
 //!
 //! **Invariant**: locality never empties an answer.
 
@@ -21,12 +22,13 @@ pub(crate) fn applies(context: &Context<'_>, found: &ServiceMatch<'_>) -> bool {
     mode(context, found) != LocalityMode::Off || found.view.routing.hints.has_guard()
 }
 
+/// Returns the service's own locality mode, or else the configured one.
 #[inline]
 fn mode(context: &Context<'_>, found: &ServiceMatch<'_>) -> LocalityMode {
     found.view.routing.hints.locality.unwrap_or(context.settings.routing.mode)
 }
 
-/// Narrows or widens the candidates of `found`. They may then borrow from `routes`.
+/// Narrows or widens the candidates of `found`. They may then borrow from `held_routes`.
 ///
 /// # Errors
 /// [`NoMatch::TooExpensive`] if the routes must first be built on the slow path.
@@ -34,24 +36,31 @@ pub(crate) fn apply<'v>(
     context: &Context<'_>,
     state: &mut WorkerState,
     found: &mut ServiceMatch<'v>,
-    routes: &'v mut Option<Arc<Routes>>,
+    held_routes: &'v mut Option<Arc<Routes>>,
 ) -> Result<(), NoMatch> {
-    let (settings, view) = (context.settings, found.view);
-    let needed =
+    let settings = context.settings;
+    let view = found.view;
+    let required_mode =
         if context.qtype == rtype::SRV { LocalityMode::ZoneAndSrv } else { LocalityMode::Zone };
-    let is_zone_aware = mode(context, found) >= needed && !settings.is_remote;
-    if !is_zone_aware && (view.all.critical == 0 || !view.routing.hints.has_guard()) {
+    let is_zone_aware = mode(context, found) >= required_mode && !settings.is_remote;
+    let may_add_critical = view.all.critical > 0 && view.routing.hints.has_guard();
+    if !is_zone_aware && !may_add_critical {
         return Ok(());
     }
-    let subset = found.candidates.whole_subset();
-    let key = subset.map_or_else(|| RouteKey::tags(&found.tags()), RouteKey::subset);
-    let routes: &Routes = routes.insert(match view.routes(key, &settings.route_policy) {
+
+    let key = match found.candidates.whole_subset() {
+        Some(subset) => RouteKey::subset(subset),
+        None => RouteKey::tags(&found.tags()),
+    };
+    let shared_routes = match view.routes(key, &settings.route_policy) {
         Some(saved) => saved,
         None if view.all.registered() > context.max_scan / BUILD_COST => {
             return Err(NoMatch::TooExpensive);
         }
         None => view.build_routes(key, &found.tags(), settings.route_policy),
-    });
+    };
+    let routes: &Routes = held_routes.insert(shared_routes);
+
     if let Some(guard) = &routes.guard {
         found.candidates = Candidates::new(context, &guard.subset, None);
         state.query.guard = Some(guard.reason);
@@ -77,6 +86,7 @@ fn nearest<'v>(
     else {
         return (LocalityStep::Unknown, None);
     };
+
     let kind = match context.qtype {
         rtype::A => RecordKind::V4,
         rtype::AAAA => RecordKind::V6,
@@ -84,16 +94,19 @@ fn nearest<'v>(
     };
     // Instances with host names answer only if none has an address.
     let has_only_hosts = || !all.has(context, RecordKind::V4) && !all.has(context, RecordKind::V6);
-    let can_answer = |near: &Candidates<'_>| near.has(context, kind) || has_only_hosts();
-    let answering =
-        |subset: &'v Subset| Some(Candidates::new(context, subset, None)).filter(can_answer);
-    if let Some(zone) = routes.zone(locality).and_then(answering) {
+    let if_sufficient = |subset: &'v Subset| {
+        let near = Candidates::new(context, subset, None);
+        let can_answer = near.has(context, kind) || has_only_hosts();
+        can_answer.then_some(near)
+    };
+
+    if let Some(zone) = routes.zone(locality).and_then(if_sufficient) {
         return (LocalityStep::Zone, Some(zone));
     }
-    match routes.region(locality).and_then(answering) {
-        Some(region) => (LocalityStep::Region, Some(region)),
-        None => (LocalityStep::All, None),
+    if let Some(region) = routes.region(locality).and_then(if_sufficient) {
+        return (LocalityStep::Region, Some(region));
     }
+    (LocalityStep::All, None)
 }
 
 /// Returns the client subnet if a trusted resolver has sent one, and otherwise the source address.

@@ -84,8 +84,9 @@ fn rarest_subset<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
     let mut rarest: Option<&Subset> = None;
     for label in labels(wire) {
         let subset = view.tagged(label)?;
-        let is_rarer = rarest.is_none_or(|rarest| subset.registered() < rarest.registered());
-        rarest = if is_rarer { Some(subset) } else { rarest };
+        if rarest.is_none_or(|rarest| subset.registered() < rarest.registered()) {
+            rarest = Some(subset);
+        }
     }
     rarest
 }
@@ -127,7 +128,8 @@ impl Exclusions {
         }
     }
 
-    /// Counts the exclusions among the visible instances that have all `tags`. Scans the whole service.
+    /// Counts the exclusions among the visible instances that have all `tags`. Scans the whole
+    /// service.
     pub(crate) fn from_tags(
         state: &Catalog,
         service: &ServiceName,
@@ -135,29 +137,34 @@ impl Exclusions {
         restriction: Option<&Restriction>,
     ) -> Self {
         let mut reasons = Self::default();
-        let instances = state.service(service).into_iter();
-        for instance in instances.flat_map(|entry| entry.instances()) {
+        let Some(service_entry) = state.service(service) else {
+            return reasons;
+        };
+        for instance in service_entry.instances() {
             let hides = |restriction: &Restriction| restriction.hides_node(instance.node.as_str());
             if !tags.is_subset_of(&instance.service.tags) || restriction.is_some_and(hides) {
                 continue;
             }
-            let node = state.node(&instance.node).into_iter();
-            let checks = node.flat_map(|node| node.node_checks());
-            let (mut worst, mut maintenance) = (Status::Passing, false);
-            for entry in checks.chain(instance.checks.iter()) {
+
+            let node_checks =
+                state.node(&instance.node).into_iter().flat_map(|node| node.node_checks());
+            let mut worst = Status::Passing;
+            let mut is_in_maintenance = false;
+            for entry in node_checks.chain(instance.checks.iter()) {
                 worst = worst.max(entry.check.status);
-                maintenance |=
+                is_in_maintenance |=
                     entry.check.status == Status::Critical && entry.check.is_maintenance();
             }
+
             reasons.instances += 1;
-            *match worst {
+            match worst {
                 // Maintenance is a critical check too, so it must be tested first.
-                _ if maintenance => &mut reasons.maintenance,
-                Status::Critical => &mut reasons.critical,
-                Status::Warning => &mut reasons.warning,
+                _ if is_in_maintenance => reasons.maintenance += 1,
+                Status::Critical => reasons.critical += 1,
+                Status::Warning => reasons.warning += 1,
                 // A passing instance can be excluded only because its record cannot be encoded.
-                Status::Passing => &mut reasons.unencodable,
-            } += 1;
+                Status::Passing => reasons.unencodable += 1,
+            }
         }
         reasons
     }
@@ -172,6 +179,7 @@ impl fmt::Display for Exclusions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plural = if self.instances == 1 { "" } else { "s" };
         write!(formatter, "{} instance{plural}", self.instances)?;
+
         let reasons = [
             (self.critical, "critical"),
             (self.maintenance, "in maintenance"),
@@ -196,6 +204,7 @@ mod tests {
         let reasons =
             Exclusions { instances: 2, critical: 1, maintenance: 1, ..Exclusions::default() };
         assert_eq!(reasons.to_string(), "2 instances: 1 critical, 1 in maintenance");
+
         let reasons = Exclusions { instances: 1, warning: 1, ..Exclusions::default() };
         assert_eq!(reasons.to_string(), "1 instance: 1 warning");
     }

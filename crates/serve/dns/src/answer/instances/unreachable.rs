@@ -23,17 +23,17 @@ pub(crate) fn prefer_reachable<'v>(
     // `eligible_for` returns the group of reachable instances, unless only the group of unreachable
     // ones satisfies the closure.
     let preferred_group = subset.eligible_for(|group| group.has(qualifies));
+
     let has_address = |view: &InstanceView| qualifies(view) && view.family() != Family::Host;
     let has_queried_family = |view: &InstanceView| match context.qtype {
-        rtype::A => view.v4.is_some(),
-        _ => view.v6.is_some(),
+        rtype::A => qualifies(view) && view.v4.is_some(),
+        _ => qualifies(view) && view.v6.is_some(),
     };
     // A CNAME covers all types, so it cannot be mixed with addresses from the other group
     // (RFC 2181 §10.1).
     if matches!(context.qtype, rtype::A | rtype::AAAA) && preferred_group.has(has_address) {
-        let group_with_family = subset
-            .eligible_for(|group| group.has(|view| qualifies(view) && has_queried_family(view)));
-        if group_with_family.has(|view| qualifies(view) && has_queried_family(view)) {
+        let group_with_family = subset.eligible_for(|group| group.has(has_queried_family));
+        if group_with_family.has(has_queried_family) {
             return group_with_family;
         }
     }

@@ -36,7 +36,7 @@ pub(crate) fn answer(
     // `try_defer` leaves the query to a failover datacenter. That also applies to a service that is
     // not registered here.
     if matches!(outcome, Ok(None) | Err(NoMatch::Missing))
-        && state.try_defer(lookup::split_service_name(name, labels).0)
+        && state.try_defer(lookup::split_service_name(name, labels).service)
     {
         return None;
     }

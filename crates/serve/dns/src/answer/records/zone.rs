@@ -10,7 +10,7 @@ use herald_runtime::clock;
 use herald_store::catalog::index::NodeView;
 use herald_types::is_dns_label;
 
-use crate::answer::instances::select::{RecordKind, Selection, Spans};
+use crate::answer::instances::select::{DrawFrom, RecordKind, Selection, Spans};
 use crate::answer::state::{Context, Outcome, WorkerState, matches_qtype};
 use crate::wire::compress::{NameParts, NameSpan};
 use crate::wire::encode::{Rcode, rtype};
@@ -151,11 +151,15 @@ fn pick_servers(
     };
     let only_passing = context.settings.only_passing;
     let eligible = view.all.eligible(only_passing);
-    let (kind, capacity) = (RecordKind::Target, MAX_NAME_SERVERS);
-    let spans = Spans::for_kind(eligible, kind, only_passing);
-    let (scratch, random) = (&mut state.buffers.scratch, &mut state.random);
-    // `false`: draw from `spans`, and not from a filtered list.
-    let selection = Selection::new(eligible, kind, spans, false, capacity, scratch, random);
+    let selection = Selection::new(
+        eligible,
+        RecordKind::Target,
+        Spans::for_kind(eligible, RecordKind::Target, only_passing),
+        DrawFrom::Spans,
+        MAX_NAME_SERVERS,
+        &mut state.buffers.scratch,
+        &mut state.random,
+    );
     for (_, instance) in selection {
         let node = &instance.node;
         let is_same_node = |other: &Arc<NodeView>| other.name == node.name;

@@ -5,8 +5,8 @@
 //! Duplicate records are drawn only once: drawing an instance removes all that would produce the
 //! same record. The instances are sorted, so those are adjacent, and are removed as one interval.
 //!
-//! A position is an instance's place among all eligible instances. An index (called `number` in the
-//! code) is its place among those that the selection draws from.
+//! A position is an instance's place among all eligible instances. An index is its place among
+//! those that the selection draws from.
 //!
 //! This file is long because the ways of drawing share one scratch space.
 
@@ -28,6 +28,15 @@ const MIN_LISTED_DRAWS: usize = 8;
 const MAX_LISTED_RATIO: usize = 16;
 /// Maximum number of ranges that a selection draws from: one per address family.
 const MAX_SPANS: usize = 4;
+
+/// Hash namespace of node names, which keeps them apart from equal host names.
+const NODE_NAMES: u8 = 0;
+/// Hash namespace of host names.
+const HOST_NAMES: u8 = 1;
+/// The initial state of a 128-bit FNV hash.
+const FNV_OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+/// The multiplier of a 128-bit FNV hash.
+const FNV_PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
 
 /// The kind of record that each instance produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,12 +117,12 @@ impl Spans {
         self.list.iter().flat_map(Clone::clone)
     }
 
-    /// Returns the position with index `number`, counting through the ranges in order.
-    fn position(&self, mut number: usize) -> Option<usize> {
+    /// Returns the position at `index`, counting through the ranges in order.
+    fn position(&self, mut index: usize) -> Option<usize> {
         for range in &self.list {
-            match number.checked_sub(range.len()) {
-                None => return Some(range.start + number),
-                Some(rest) => number = rest,
+            match index.checked_sub(range.len()) {
+                None => return Some(range.start + index),
+                Some(rest) => index = rest,
             }
         }
         None
@@ -166,6 +175,15 @@ impl Scratch {
     }
 }
 
+/// Where a selection finds the positions to draw from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DrawFrom {
+    /// All positions in its [`Spans`].
+    Spans,
+    /// The positions that [`Scratch::list`] has stored.
+    List,
+}
+
 /// The algorithm used to draw the shuffle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DrawMethod {
@@ -181,12 +199,28 @@ enum DrawMethod {
     InOrder,
 }
 
+impl DrawMethod {
+    /// Chooses the cheapest method for `draws` draws from `total` instances. All give the same
+    /// distribution.
+    #[inline]
+    fn cheapest(draws: usize, total: usize, may_repeat: bool) -> Self {
+        if !may_repeat && draws >= MIN_LISTED_DRAWS && total / MAX_LISTED_RATIO <= draws {
+            Self::Listed
+        } else if draws <= MAX_FEW_DRAWS {
+            Self::Few
+        } else if may_repeat {
+            Self::Runs
+        } else {
+            Self::Many
+        }
+    }
+}
+
 /// A selection in progress. Yields eligible instances with their positions.
 pub(crate) struct Selection<'v, 't> {
     instances: &'v Sequence<Arc<InstanceView>>,
     spans: Spans,
-    /// Whether the positions come from `scratch.listed` instead of `spans`.
-    is_listed: bool,
+    draw_from: DrawFrom,
     kind: RecordKind,
     /// Whether two instances may produce the same record.
     may_repeat: bool,
@@ -200,35 +234,30 @@ pub(crate) struct Selection<'v, 't> {
 }
 
 impl<'v, 't> Selection<'v, 't> {
-    /// Starts a selection from `spans`, or from the positions listed in `scratch` if `is_listed`.
+    /// Starts a selection from `spans`, or from the positions listed in `scratch`.
     /// The caller is expected to take at most `capacity` records.
     pub(crate) fn new(
         eligible: &'v Eligible,
         kind: RecordKind,
         spans: Spans,
-        is_listed: bool,
+        draw_from: DrawFrom,
         capacity: usize,
         scratch: &'t mut Scratch,
         random: &'t mut Random,
     ) -> Self {
-        let total = if is_listed { scratch.listed.len() } else { spans.total() };
-        let may_repeat = total > 1 && eligible.duplicates() > 0;
-        let draws = capacity.min(total);
-        // Choose the method that is cheapest for this many draws; all give the same distribution.
-        let method = match (may_repeat, draws > MAX_FEW_DRAWS) {
-            (false, _) if draws >= MIN_LISTED_DRAWS && total / MAX_LISTED_RATIO <= draws => {
-                DrawMethod::Listed
-            }
-            (true, true) => DrawMethod::Runs,
-            (false, true) => DrawMethod::Many,
-            (_, false) => DrawMethod::Few,
+        let total = match draw_from {
+            DrawFrom::Spans => spans.total(),
+            DrawFrom::List => scratch.listed.len(),
         };
+        let may_repeat = total > 1 && eligible.duplicates() > 0;
+        let method = DrawMethod::cheapest(capacity.min(total), total, may_repeat);
+
         scratch.drawn.clear();
         scratch.seen.clear();
         let mut selection = Self {
             instances: eligible.instances(),
             spans,
-            is_listed,
+            draw_from,
             kind,
             may_repeat,
             scratch,
@@ -259,13 +288,14 @@ impl<'v, 't> Selection<'v, 't> {
         random: &'t mut Random,
     ) -> Self {
         let instances = eligible.instances();
-        let produces_record =
-            |at: &usize| instances.get(*at).is_some_and(|it| kind.is_produced_by(it));
+        let produces_record = |position: &usize| {
+            instances.get(*position).is_some_and(|view| kind.is_produced_by(view))
+        };
         scratch.listed = positions.iter().copied().filter(produces_record).collect();
         scratch.seen_many.clear();
         Self {
             method: DrawMethod::InOrder,
-            ..Self::new(eligible, kind, Spans::default(), true, 0, scratch, random)
+            ..Self::new(eligible, kind, Spans::default(), DrawFrom::List, 0, scratch, random)
         }
     }
 
@@ -275,16 +305,15 @@ impl<'v, 't> Selection<'v, 't> {
     }
 
     /// Maps a drawn index, which is below `total`, to a position among the eligible instances.
-    fn position_of(&self, number: usize) -> Option<usize> {
-        if self.is_listed {
-            self.scratch.listed.get(number).copied()
-        } else {
-            self.spans.position(number)
+    fn position_of(&self, index: usize) -> Option<usize> {
+        match self.draw_from {
+            DrawFrom::Spans => self.spans.position(index),
+            DrawFrom::List => self.scratch.listed.get(index).copied(),
         }
     }
 
-    fn instance(&self, number: usize) -> Option<&'v InstanceView> {
-        let position = self.position_of(number)?;
+    fn instance(&self, index: usize) -> Option<&'v InstanceView> {
+        let position = self.position_of(index)?;
         self.instances.get(position).map(|view| &**view)
     }
 
@@ -296,15 +325,16 @@ impl<'v, 't> Selection<'v, 't> {
         match self.method {
             DrawMethod::Few => self.draw_few(),
             DrawMethod::Listed => {
-                // `undrawn` holds exactly `remaining` numbers.
-                let index = self.random.below(self.remaining);
+                // `undrawn` holds exactly `remaining` indexes.
+                let chosen = self.random.below(self.remaining);
                 self.remaining -= 1;
-                Some(self.scratch.undrawn.swap_remove(index))
+                Some(self.scratch.undrawn.swap_remove(chosen))
             }
             DrawMethod::Many => Some(self.draw_many()),
             DrawMethod::InOrder => {
+                let index = self.total - self.remaining;
                 self.remaining -= 1;
-                Some(self.total - self.remaining - 1)
+                Some(index)
             }
             DrawMethod::Runs => {
                 self.remaining -= 1;
@@ -315,24 +345,25 @@ impl<'v, 't> Selection<'v, 't> {
     }
 
     fn draw_few(&mut self) -> Option<usize> {
-        let mut number = self.random.below(self.remaining);
+        let mut index = self.random.below(self.remaining);
         let mut intervals_below = 0;
-        // `number` is a rank among the undrawn indexes. Convert it to an index by skipping each
-        // drawn interval that starts at or below it.
+        // The random value is a rank among the undrawn indexes. Convert it to an index by skipping
+        // each drawn interval that starts at or below it.
         for (start, length) in &self.scratch.drawn {
-            if number < *start {
+            if index < *start {
                 break;
             }
-            number += length;
+            index += length;
             intervals_below += 1;
         }
-        let run = if self.may_repeat { self.run(number)? } else { number..number + 1 };
+
+        let run = if self.may_repeat { self.run(index)? } else { index..index + 1 };
         self.remaining -= run.len();
         // After the last draw the list is never read again.
         if self.remaining > 0 {
             self.scratch.drawn.insert(intervals_below, (run.start, run.len()));
         }
-        Some(number)
+        Some(index)
     }
 
     fn draw_many(&mut self) -> usize {
@@ -342,7 +373,10 @@ impl<'v, 't> Selection<'v, 't> {
         // This is the swap of a Fisher-Yates shuffle; an index without an entry still holds itself.
         let current = moved.remove(&first).unwrap_or(first);
         self.remaining -= 1;
-        if chosen == first { current } else { moved.insert(chosen, current).unwrap_or(chosen) }
+        if chosen == first {
+            return current;
+        }
+        moved.insert(chosen, current).unwrap_or(chosen)
     }
 
     /// Orders the runs as their first members would appear in a shuffle of all instances: a run
@@ -352,13 +386,14 @@ impl<'v, 't> Selection<'v, 't> {
         self.scratch.seen_many.clear();
         let mut start = 0;
         while start < self.total {
-            let length =
-                1 + self.count_equal_neighbours(start, self.total - start - 1, |step| start + step);
+            let following = self.total - start - 1;
+            let length = 1 + self.count_equal_neighbours(start, following, |step| start + step);
             let weight = f64::from(u32::try_from(length).unwrap_or(u32::MAX));
             let key = self.random.fraction().ln() / weight;
             self.scratch.runs.push((key, start));
             start += length;
         }
+
         // Runs are drawn from the end of the list, so the run with the greatest key is drawn first.
         self.scratch.runs.sort_unstable_by(|left, right| {
             left.0.partial_cmp(&right.0).unwrap_or(Ordering::Equal)
@@ -366,36 +401,38 @@ impl<'v, 't> Selection<'v, 't> {
         self.remaining = self.scratch.runs.len();
     }
 
-    /// Returns the range around `number` whose instances produce the same record.
-    fn run(&self, number: usize) -> Option<Range<usize>> {
-        self.instance(number)?;
-        let before = self.count_equal_neighbours(number, number, |step| number - step);
-        let after =
-            self.count_equal_neighbours(number, self.total - number - 1, |step| number + step);
-        Some(number - before..number + after + 1)
+    /// Returns the range around `index` whose instances produce the same record.
+    fn run(&self, index: usize) -> Option<Range<usize>> {
+        self.instance(index)?;
+        let before = self.count_equal_neighbours(index, index, |step| index - step);
+        let after = self.count_equal_neighbours(index, self.total - index - 1, |step| index + step);
+        Some(index - before..index + after + 1)
     }
 
-    /// Counts the neighbours of `number` that produce the same record, up to `limit`, by
+    /// Counts the neighbours of `index` that produce the same record, up to `limit`, by
     /// exponential and then binary search. `index_at` maps a distance to an index.
     fn count_equal_neighbours(
         &self,
-        number: usize,
+        index: usize,
         limit: usize,
         index_at: impl Fn(usize) -> usize,
     ) -> usize {
-        let Some(instance) = self.instance(number) else {
+        let Some(instance) = self.instance(index) else {
             return 0;
         };
         let is_equal_at = |step: usize| {
             let other = self.instance(index_at(step));
             other.is_some_and(|other| is_same_run(self.kind, instance, other))
         };
+
         // Most runs are short, so doubling finds a bound sooner than bisecting the whole range.
-        let (mut low, mut step) = (0, 1);
+        let mut low = 0;
+        let mut step = 1;
         while step <= limit && is_equal_at(step) {
             low = step;
             step *= 2;
         }
+
         let mut high = step.min(limit + 1);
         while low + 1 < high {
             let middle = low.midpoint(high);
@@ -431,8 +468,8 @@ impl<'v> Iterator for Selection<'v, '_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let number = self.draw()?;
-            let position = self.position_of(number)?;
+            let index = self.draw()?;
+            let position = self.position_of(index)?;
             let instance = self.instances.get(position)?;
             if !self.may_repeat || self.is_new(instance) {
                 return Some((position, instance));
@@ -448,14 +485,16 @@ fn is_same_run(kind: RecordKind, instance: &InstanceView, other: &InstanceView) 
     let same_group = instance.family() == other.family()
         && instance.warning == other.warning
         && instance.v4 == other.v4;
-    same_group
-        && match kind {
-            RecordKind::V4 => true,
-            RecordKind::V6 => instance.v6 == other.v6,
-            RecordKind::Any | RecordKind::Host | RecordKind::Target => {
-                instance.v6 == other.v6 && key(kind, instance) == key(kind, other)
-            }
+    if !same_group {
+        return false;
+    }
+    match kind {
+        RecordKind::V4 => true,
+        RecordKind::V6 => instance.v6 == other.v6,
+        RecordKind::Any | RecordKind::Host | RecordKind::Target => {
+            instance.v6 == other.v6 && key(kind, instance) == key(kind, other)
         }
+    }
 }
 
 /// Returns the identity of the record of `kind` that `instance` produces, if it produces one.
@@ -464,25 +503,25 @@ fn key(kind: RecordKind, instance: &InstanceView) -> Option<Key> {
         RecordKind::V4 => instance.v4.map(|ip| Key::Address(ip.into())),
         RecordKind::V6 => instance.v6.map(|ip| Key::Address(ip.into())),
         RecordKind::Any => instance.any().map(Key::Address),
-        RecordKind::Host => instance.host().map(|host| Key::HashedName(hash(1, host), 0)),
+        RecordKind::Host => instance.host().map(|host| Key::HashedName(hash(HOST_NAMES, host), 0)),
         RecordKind::Target => Some(match &instance.target {
             Target::V4(ip) => Key::Endpoint((*ip).into(), instance.port),
             Target::V6(ip) => Key::Endpoint((*ip).into(), instance.port),
             Target::Node => {
                 let name = instance.node.name.as_str().as_bytes();
-                Key::HashedName(hash(0, name), instance.port)
+                Key::HashedName(hash(NODE_NAMES, name), instance.port)
             }
-            Target::Host(host) => Key::HashedName(hash(1, host), instance.port),
+            Target::Host(host) => Key::HashedName(hash(HOST_NAMES, host), instance.port),
         }),
     }
 }
 
-/// A case-insensitive 128-bit FNV-1a hash. `namespace` is 0 for node names and 1 for host names.
+/// A case-insensitive 128-bit FNV-1a hash.
 fn hash(namespace: u8, name: &[u8]) -> u128 {
-    let mut state = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
+    let mut state = FNV_OFFSET_BASIS;
     for byte in [namespace].iter().chain(name) {
         state ^= u128::from(byte.to_ascii_lowercase());
-        state = state.wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+        state = state.wrapping_mul(FNV_PRIME);
     }
     state
 }

@@ -5,13 +5,17 @@ use herald_types::{Address, Status};
 use super::*;
 use crate::tests::fixture::Fixture;
 
+/// The setting `only_passing` in these tests.
+const ONLY_PASSING: bool = false;
+
 /// Builds the service `web` with one instance per item of `addresses`. Each number stands for an
 /// address in 10.1.x.x, so equal numbers give instances with the same address.
 fn service(addresses: impl IntoIterator<Item = usize>) -> Fixture {
     let mut fixture = Fixture::new();
     fixture.node("n1", "10.0.0.1");
     for (number, address) in addresses.into_iter().enumerate() {
-        let (high, low) = (address / 250, address % 250);
+        let high = address / 250;
+        let low = address % 250;
         fixture.instance("n1", &format!("web-{number}"), |service| {
             service.address = Address::from_text(&format!("10.1.{high}.{low}"));
         });
@@ -22,17 +26,23 @@ fn service(addresses: impl IntoIterator<Item = usize>) -> Fixture {
 /// Calls `action` with the instances of `web` that may appear in answers.
 fn with_eligible<R>(fixture: &Fixture, action: impl FnOnce(&Eligible) -> R) -> R {
     let slot = fixture.sources.catalog.dns().service(b"web").unwrap();
-    // `false` means that `only_passing` is off, here and in the calls of `Spans::for_kind` below.
-    action(slot.load().as_ref().unwrap().all.eligible(false))
+    action(slot.load().as_ref().unwrap().all.eligible(ONLY_PASSING))
 }
 
 /// Draws until no instance is left, and returns the method used and the addresses in the order
 /// drawn. `capacity` is the expected number of draws, which determines the method.
 fn draw(eligible: &Eligible, capacity: usize, random: &mut Random) -> (DrawMethod, Vec<IpAddr>) {
     let mut scratch = Scratch::default();
-    let spans = Spans::for_kind(eligible, RecordKind::V4, false);
-    let selection =
-        Selection::new(eligible, RecordKind::V4, spans, false, capacity, &mut scratch, random);
+    let spans = Spans::for_kind(eligible, RecordKind::V4, ONLY_PASSING);
+    let selection = Selection::new(
+        eligible,
+        RecordKind::V4,
+        spans,
+        DrawFrom::Spans,
+        capacity,
+        &mut scratch,
+        random,
+    );
     let method = selection.method;
     (method, selection.filter_map(|(_, view)| view.any()).collect())
 }
@@ -84,11 +94,17 @@ fn shared_address_comes_first_more_often() {
     let mut random = Random::from_seed(5);
     let shared = std::iter::repeat_n(1, 300);
     let fixture = service(shared.chain(2..102));
+    let shared_address = IpAddr::from([10, 1, 0, 1]);
+
     with_eligible(&fixture, |eligible| {
         for capacity in [3, 4000] {
-            let first = |random: &mut Random| draw(eligible, capacity, random).1[0];
-            let shared = IpAddr::from([10, 1, 0, 1]);
-            let count = (0..400).filter(|_| first(&mut random) == shared).count();
+            let mut count = 0;
+            for _ in 0..400 {
+                let (_, drawn) = draw(eligible, capacity, &mut random);
+                if drawn[0] == shared_address {
+                    count += 1;
+                }
+            }
             assert!((260..340).contains(&count), "{count} of 400, 300 expected");
         }
     });
@@ -118,12 +134,19 @@ fn filtered_selection_draws_only_matching_instances() {
     let fixture = service(0..50);
     with_eligible(&fixture, |eligible| {
         let mut scratch = Scratch::default();
-        let spans = Spans::for_kind(eligible, RecordKind::Target, false);
+        let spans = Spans::for_kind(eligible, RecordKind::Target, ONLY_PASSING);
         let count = scratch.list(eligible, &spans, |view| view.v4.unwrap().octets()[3] < 10);
         assert_eq!(count, 10);
-        // `true` makes the selection draw from the positions that `list` has just stored.
-        let selection =
-            Selection::new(eligible, RecordKind::Target, spans, true, 3, &mut scratch, &mut random);
+
+        let selection = Selection::new(
+            eligible,
+            RecordKind::Target,
+            spans,
+            DrawFrom::List,
+            3,
+            &mut scratch,
+            &mut random,
+        );
         let drawn: BTreeSet<usize> = selection.map(|(position, _)| position).collect();
         assert_eq!(drawn, (0..10).collect());
     });
