@@ -33,6 +33,14 @@ pub(crate) enum AddressOutcome {
     Alias(NameSpan),
 }
 
+/// The point at which a limit stopped the writing of addresses.
+#[derive(Clone, Copy, Debug)]
+struct Cutoff {
+    /// Number of addresses that were written.
+    written: usize,
+    limit: AnswerLimit,
+}
+
 /// Writes the address records of the queried type or, if all instances have host names, a single
 /// CNAME. RFC 2181 §10.1 forbids a CNAME alongside other records.
 pub(crate) fn write_service_addresses(
@@ -54,33 +62,36 @@ pub(crate) fn write_service_addresses(
         if let Some(instance) = candidates.single(context, kind) {
             // The 0 stands in for the instance's position, which `write_addresses` ignores.
             let selection = std::iter::once((0, instance));
-            let (_, limit) = write_addresses(context, message, destination, kind, selection);
-            let truncated = limit.is_some();
-            return AddressOutcome::Done { truncated };
+            let cutoff = write_addresses(context, message, destination, kind, selection);
+            return AddressOutcome::Done { truncated: cutoff.is_some() };
         }
+
         // `capacity` is an upper bound on the number of records that fit. The selection chooses its
         // algorithm by it.
         let capacity = (message.remaining() / MIN_ADDRESS_RECORD_BYTES)
             .min(context.max_answers.saturating_add(1));
         let selection = candidates.select(context, state, kind, capacity);
         if selection.has_remaining() {
-            let (answered, limit) = write_addresses(context, message, destination, kind, selection);
+            let cutoff = write_addresses(context, message, destination, kind, selection);
+            let Some(Cutoff { written, limit }) = cutoff else {
+                return AddressOutcome::Done { truncated: false };
+            };
             // Report omitted instances only for the answer section, not for the additional section.
-            if let Some(limit) = limit
-                && destination.section == Section::Answer
-            {
-                let omission = Omission { kind, answered, limit, remaining: message.remaining() };
+            if destination.section == Section::Answer {
+                let omission =
+                    Omission { kind, answered: written, limit, remaining: message.remaining() };
                 partial::report(context, state, service_match, omission);
             }
             // Do not set TC for `a_record_limit`: a retry over TCP would return no more records.
-            let truncated = limit.is_some_and(|limit| limit != AnswerLimit::Addresses);
-            return AddressOutcome::Done { truncated };
+            return AddressOutcome::Done { truncated: limit != AnswerLimit::Addresses };
         }
     }
+
     // The name has records of another type, which rules out a CNAME.
     if candidates.count(context, state, RecordKind::Any) > 0 {
         return AddressOutcome::Done { truncated: false };
     }
+
     // A name can have only one CNAME, so pick one of the host names at random.
     let mut hosts = candidates.select(context, state, RecordKind::Host, 1);
     let Some((_, instance)) = hosts.next() else {
@@ -96,23 +107,22 @@ pub(crate) fn write_service_addresses(
     }
 }
 
-/// Writes one address per instance. Returns the number written, and the limit that stopped it, if
-/// any.
+/// Writes one address per instance. Returns `None` if all were written.
 fn write_addresses<'v>(
     context: &Context<'_>,
     message: &mut Message<'_>,
     destination: RecordTarget<'_>,
     kind: RecordKind,
     selection: impl Iterator<Item = (usize, &'v InstanceView)>,
-) -> (usize, Option<AnswerLimit>) {
-    let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
+) -> Option<Cutoff> {
+    let RecordTarget { section, owner, ttl } = destination;
     let mut written = 0;
     for (_, instance) in selection {
         if written == context.settings.a_record_limit {
-            return (written, Some(AnswerLimit::Addresses));
+            return Some(Cutoff { written, limit: AnswerLimit::Addresses });
         }
         if section == Section::Answer && message.answer_count() >= context.max_answers {
-            return (written, Some(AnswerLimit::Answers));
+            return Some(Cutoff { written, limit: AnswerLimit::Answers });
         }
         let ip = match kind {
             RecordKind::V4 => instance.v4.map(IpAddr::V4),
@@ -121,11 +131,11 @@ fn write_addresses<'v>(
         };
         let Some(ip) = ip else { continue };
         if message.write_address(section, owner, ttl, ip).is_err() {
-            return (written, Some(AnswerLimit::MessageSize));
+            return Some(Cutoff { written, limit: AnswerLimit::MessageSize });
         }
         written += 1;
     }
-    (written, None)
+    None
 }
 
 /// Writes the node's address of the queried type, or a CNAME if its address is a host name.
@@ -143,10 +153,11 @@ pub(crate) fn write_node_address(
         _ => None,
     };
     if let Some(ip) = ip {
-        let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
+        let RecordTarget { section, owner, ttl } = destination;
         let truncated = message.write_address(section, owner, ttl, ip).is_err();
         return AddressOutcome::Done { truncated };
     }
+
     let wants_address = matches!(context.qtype, rtype::A | rtype::AAAA | rtype::ANY | rtype::CNAME);
     match &node.host {
         Some(host) if wants_address && node.any.is_none() => {
@@ -163,7 +174,7 @@ fn write_cname(
     destination: RecordTarget<'_>,
     host: &[u8],
 ) -> AddressOutcome {
-    let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
+    let RecordTarget { section, owner, ttl } = destination;
     match message.write_name_record(section, owner, rtype::CNAME, ttl, NameParts::Whole(host)) {
         Ok(span) => AddressOutcome::Alias(span),
         Err(WriteError::Full) => AddressOutcome::Done { truncated: true },

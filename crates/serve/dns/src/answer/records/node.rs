@@ -29,6 +29,7 @@ pub(crate) fn answer(
     let Some(node) = guard.as_deref() else {
         return negative(message, Rcode::NxDomain);
     };
+
     let destination = RecordTarget {
         section: Section::Answer,
         owner: NameParts::Question,
@@ -41,6 +42,7 @@ pub(crate) fn answer(
     if matches!(context.qtype, rtype::TXT | rtype::ANY) {
         truncated |= write_metadata(message, destination, node).is_err();
     }
+
     // Finish first: the authority section must precede the additional section.
     let outcome = zone::finish_answer(context, message, name, labels, truncated);
     let allows_additional = matches!(context.qtype, rtype::A | rtype::AAAA) && !truncated;
@@ -60,7 +62,7 @@ fn write_metadata(
     destination: RecordTarget<'_>,
     node: &NodeView,
 ) -> Result<(), WriteError> {
-    let (section, owner, ttl) = (destination.section, destination.owner, destination.ttl);
+    let RecordTarget { section, owner, ttl } = destination;
     for rdata in &node.txt {
         message.write_raw_record(section, owner, rtype::TXT, ttl, rdata)?;
     }

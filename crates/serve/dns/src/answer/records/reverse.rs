@@ -11,7 +11,7 @@ use crate::config::settings::Zone;
 use crate::wire::compress::{NameParts, NameSpan};
 use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section, WriteError};
-use crate::wire::name::{MAX_LABEL_BYTES, Name};
+use crate::wire::name::{MAX_LABEL_BYTES, MAX_NAME_BYTES, Name};
 
 /// Number of labels in `in-addr.arpa` and `ip6.arpa`.
 const APEX_LABELS: usize = 2;
@@ -43,6 +43,7 @@ pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
     if name.label_count() == V6_LABELS || (name.label_count() == V4_LABELS && is_v4()) {
         return false;
     }
+
     // In a zone that is listed in the setting `dns_config.reverse_zones`, the names above the
     // catalog's addresses must exist. A recursor would answer NXDOMAIN for such names in private
     // ranges (RFC 6303).
@@ -65,6 +66,7 @@ pub(crate) fn answer(
     if apex_label == 0 && matches!(context.qtype, rtype::SOA | rtype::NS) {
         return Some(zone::answer_apex(context, state, message));
     }
+
     let apex = NameParts::question_suffix(name, apex_label);
     let owner = match parse(name) {
         ReverseName::Prefix => return Some(zone::write_negative(message, Rcode::NoError, apex)),
@@ -73,8 +75,12 @@ pub(crate) fn answer(
         ReverseName::Other => None,
     };
     let Some(owner) = owner else {
-        return (!may_recurse).then(|| zone::write_negative(message, Rcode::NxDomain, apex));
+        if may_recurse {
+            return None;
+        }
+        return Some(zone::write_negative(message, Rcode::NxDomain, apex));
     };
+
     // The name exists, so other types get NODATA and not NXDOMAIN.
     if !matches!(context.qtype, rtype::PTR | rtype::ANY) {
         return Some(zone::write_negative(message, Rcode::NoError, apex));
@@ -96,16 +102,16 @@ fn write_ptr(
     message: &mut Message<'_>,
     owner: &AddressOwner,
 ) -> Result<NameSpan, WriteError> {
-    let mut wire = [0; 256];
-    let target = match owner {
+    let mut wire = [0; MAX_NAME_BYTES + 1];
+    let encoded = match owner {
         AddressOwner::Node(name) => encode_labels(name.as_str(), &mut wire).map(NameParts::Node),
         AddressOwner::Service(name) => {
             encode_labels(name.as_str(), &mut wire).map(NameParts::Service)
         }
     };
-    let target = target.ok_or(WriteError::Unencodable)?;
-    let (name, ttl) = (NameParts::Question, context.settings.node_ttl);
-    message.write_name_record(Section::Answer, name, rtype::PTR, ttl, target)
+    let target = encoded.ok_or(WriteError::Unencodable)?;
+    let ttl = context.settings.node_ttl;
+    message.write_name_record(Section::Answer, NameParts::Question, rtype::PTR, ttl, target)
 }
 
 /// Encodes the labels of a dotted name into `wire`, without the root.
@@ -128,7 +134,7 @@ fn encode_labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
 /// Parses a name below `arpa.`.
 pub(crate) fn parse(name: &Name) -> ReverseName {
     let labels = name.label_count();
-    match name.suffix(labels.saturating_sub(2)) {
+    match name.suffix(labels.saturating_sub(APEX_LABELS)) {
         b"\x07in-addr\x04arpa\0" => match labels {
             V4_LABELS => parse_v4(name).map_or(ReverseName::Other, ReverseName::Address),
             ..V4_LABELS => ReverseName::Prefix,
@@ -151,9 +157,10 @@ fn parse_v4(name: &Name) -> Option<IpAddr> {
         let digits = name.label(label);
         let is_padded = digits.len() > 1 && digits.starts_with(b"0");
         // Check the digits explicitly, because `parse` would accept `+1` and `01`.
-        let is_number = digits.iter().all(u8::is_ascii_digit) && !is_padded;
-        let text = str::from_utf8(digits).ok().filter(|_| is_number)?;
-        *byte = text.parse().ok()?;
+        if is_padded || !digits.iter().all(u8::is_ascii_digit) {
+            return None;
+        }
+        *byte = str::from_utf8(digits).ok()?.parse().ok()?;
     }
     Some(Ipv4Addr::from(bytes).into())
 }

@@ -13,6 +13,15 @@ use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section};
 use crate::wire::name::Name;
 
+/// What was written for a service that exists.
+#[derive(Clone, Copy)]
+enum Written {
+    /// Its records. `truncated` is set if some did not fit.
+    Records { truncated: bool },
+    /// Nothing, because no instance is eligible.
+    NoInstance,
+}
+
 /// Answers a query for the service `name`, which has the parts `query`.
 ///
 /// Returns `None`, having written nothing, if the lookup is too expensive for this thread or
@@ -24,28 +33,32 @@ pub(crate) fn answer(
     name: &Name,
     query: ServiceQuery,
 ) -> Option<Outcome> {
-    let ServiceQuery { labels, implied, .. } = query;
+    let ServiceQuery { labels, implied: is_srv_only, .. } = query;
     let has_port = query.has_port();
-    let outcome = lookup::resolve(context, state, name, labels, has_port, |state, found| {
+    let resolved = lookup::resolve(context, state, name, labels, has_port, |state, found| {
         if has_port || routing::applies(context, &found) {
-            return write_routed(context, state, message, &found, implied, query.port(name));
+            return write_routed(context, state, message, &found, is_srv_only, query.port(name));
         }
-        Ok(write_any(context, state, message, &found, implied))
+        Ok(write_if_eligible(context, state, message, &found, is_srv_only))
     });
-    let outcome = outcome.flatten();
+    let outcome = resolved.flatten();
+
     // `try_defer` leaves the query to a failover datacenter. That also applies to a service that is
     // not registered here.
-    if matches!(outcome, Ok(None) | Err(NoMatch::Missing))
+    if matches!(outcome, Ok(Written::NoInstance) | Err(NoMatch::Missing))
         && state.try_defer(lookup::split_service_name(name, labels).service)
     {
         return None;
     }
+
     let owner = || NameParts::question_suffix(name, labels);
     Some(match outcome {
-        Ok(Some(truncated)) => zone::finish_answer(context, message, name, labels, truncated),
+        Ok(Written::Records { truncated }) => {
+            zone::finish_answer(context, message, name, labels, truncated)
+        }
         // The service exists but no instance is eligible: NODATA, with the reasons in an extended
         // error.
-        Ok(None) => Outcome {
+        Ok(Written::NoInstance) => Outcome {
             error: Some(EdeCode::Other),
             ..zone::write_negative(message, Rcode::NoError, owner())
         },
@@ -56,7 +69,8 @@ pub(crate) fn answer(
     })
 }
 
-/// Like [`write_any`], for a named port, or a service with the guard or with zone-aware answers.
+/// Like [`write_if_eligible`], for a named port, or a service with the guard or with zone-aware
+/// answers.
 #[cold]
 #[inline(never)]
 fn write_routed(
@@ -64,46 +78,48 @@ fn write_routed(
     state: &mut WorkerState,
     message: &mut Message<'_>,
     found: &ServiceMatch<'_>,
-    implied: bool,
+    is_srv_only: bool,
     port: Option<&[u8]>,
-) -> Result<Option<bool>, NoMatch> {
+) -> Result<Written, NoMatch> {
     let mut port_view = None;
-    let (mut routes, mut found) = (None, *found);
+    let mut routes = None;
+    let mut found = *found;
     found.select_port(context, state, port, &mut port_view)?;
     routing::apply(context, state, &mut found, &mut routes)?;
-    Ok(write_any(context, state, message, &found, implied))
+    Ok(write_if_eligible(context, state, message, &found, is_srv_only))
 }
 
-/// Like [`write_records`], but returns `None` if no instance is eligible.
+/// Like [`write_records`], but if no instance is eligible, it records the reasons instead.
 #[inline]
-fn write_any(
+fn write_if_eligible(
     context: &Context<'_>,
     state: &mut WorkerState,
     message: &mut Message<'_>,
     found: &ServiceMatch<'_>,
-    implied: bool,
-) -> Option<bool> {
+    is_srv_only: bool,
+) -> Written {
     // Every eligible instance has an SRV record, so this counts them all.
     if found.candidates.count(context, state, RecordKind::Target) == 0 {
         state.query.exclusions = found.exclusions(state);
         state.query.has_no_instance = true;
-        return None;
+        return Written::NoInstance;
     }
-    Some(write_records(context, state, message, found, implied))
+    let truncated = write_records(context, state, message, found, is_srv_only);
+    Written::Records { truncated }
 }
 
 /// Writes the records of a service that has eligible instances. Returns whether any were omitted
-/// for lack of space.
+/// for lack of space. With `is_srv_only`, the name has no records of other types.
 pub(crate) fn write_records(
     context: &Context<'_>,
     state: &mut WorkerState,
     message: &mut Message<'_>,
     service_match: &ServiceMatch<'_>,
-    implied: bool,
+    is_srv_only: bool,
 ) -> bool {
     match context.qtype {
         rtype::SRV => srv::write_answer(context, state, message, service_match),
-        _ if implied => false,
+        _ if is_srv_only => false,
         _ => {
             let destination = RecordTarget {
                 section: Section::Answer,

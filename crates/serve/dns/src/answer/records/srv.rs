@@ -32,24 +32,26 @@ pub(crate) fn write_answer(
     message: &mut Message<'_>,
     service_match: &ServiceMatch<'_>,
 ) -> bool {
-    let (candidates, ttl) = (service_match.candidates, service_match.ttl);
+    let ttl = service_match.ttl;
     // Move the scratch vector out, so that it can be used while the worker state is borrowed
     // mutably.
     let mut glue = std::mem::take(&mut state.buffers.glue);
     glue.clear();
     let limit = write_srv_records(context, state, message, service_match, &mut glue);
+
     // A message that could not hold all SRV records has no space for additional ones.
     if limit != Some(AnswerLimit::MessageSize) {
         let glue_result = write_glue(message, &glue, ttl)
             .and_then(|()| write_cname_chains(context, state, message, ttl, &glue));
         // Metadata is the least important, so it is added only if nothing else was omitted.
-        if glue_result.is_ok() && limit.is_none() && glue.iter().any(|glue| glue.has_txt) {
+        if glue_result.is_ok() && limit.is_none() && glue.iter().any(|entry| entry.has_txt) {
             let mark = message.mark();
-            if write_metadata(message, candidates, ttl, &mut glue).is_err() {
+            if write_metadata(message, service_match.candidates, ttl, &mut glue).is_err() {
                 message.rewind(mark); // Partial metadata would be mistaken for all of it.
             }
         }
     }
+
     state.buffers.glue = glue;
     limit.is_some()
 }
@@ -78,8 +80,11 @@ fn write_srv_records(
         let capacity = (writer.message.remaining() / MIN_SRV_RECORD_BYTES)
             .min(context.max_answers.saturating_add(1));
         let mut selection = candidates.select(context, state, RecordKind::Target, capacity);
-        selection.any(|(position, instance)| writer.write_instance(position, instance).is_break())
+        selection
+            .try_for_each(|(position, instance)| writer.write_instance(position, instance))
+            .is_break()
     };
+
     // Unencodable records are counted only now, because the selection borrowed `state` while the
     // records were written.
     for _ in 0..writer.unencodable {
@@ -88,6 +93,7 @@ fn write_srv_records(
     if !truncated {
         return None;
     }
+
     let answered = message.answer_count();
     let limit = if answered >= context.max_answers {
         AnswerLimit::Answers
@@ -120,21 +126,23 @@ impl SrvWriter<'_, '_> {
         if self.message.answer_count() >= self.context.max_answers {
             return ControlFlow::Break(());
         }
-        let by_address = self.target_parent.and_then(|parent| target_below(parent, instance));
-        let (target, addresses) = by_address.unwrap_or_else(|| target(self.message, instance));
-        let written = match target {
-            Some(target) => {
-                self.message.write_srv(self.ttl, instance.weight, instance.port, target)
-            }
+
+        let SrvTarget { name, addresses } = self
+            .target_parent
+            .and_then(|parent| target_below(parent, instance))
+            .unwrap_or_else(|| target(self.message, instance));
+        let written = match name {
+            Some(name) => self.message.write_srv(self.ttl, instance.weight, instance.port, name),
             None => Err(WriteError::Unencodable),
         };
+
         match written {
             Ok(span) => self.glue.push(Glue {
                 target: span,
                 addresses,
                 position,
                 node: Arc::as_ptr(&instance.node).addr(),
-                is_node: matches!(target, Some(UncompressedName::Node(_))),
+                is_node: matches!(name, Some(UncompressedName::Node(_))),
                 has_txt: self.context.settings.additional_txt && !instance.node.txt.is_empty(),
             }),
             Err(WriteError::Full) => return ControlFlow::Break(()),
@@ -145,39 +153,52 @@ impl SrvWriter<'_, '_> {
     }
 }
 
-/// Returns the target of an instance's SRV record, and the target's IPv4 and IPv6 addresses. The
-/// target is `None` if the node's name cannot be encoded.
-fn target<'v>(
-    message: &Message<'_>,
-    instance: &'v InstanceView,
-) -> (Option<UncompressedName<'v>>, [Option<IpAddr>; 2]) {
-    let by_address = |ip: IpAddr| (Some(UncompressedName::Address(ip)), [Some(ip), None]);
-    let by_node = |node: &'v NodeView| {
-        let name = node.labels.as_deref().map(UncompressedName::Node);
-        (name, [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)])
-    };
-    match &instance.target {
-        Target::V4(ip) => by_address((*ip).into()),
-        Target::V6(ip) => by_address((*ip).into()),
-        Target::Node => by_node(&instance.node),
-        // An instance whose host name is the query name itself resolves to its node.
-        Target::Host(host) if message.is_question(host) => match instance.node.alias() {
-            Some(host) => (Some(UncompressedName::Host(host)), [None, None]),
-            None => by_node(&instance.node),
-        },
-        Target::Host(host) => (Some(UncompressedName::Host(host)), [None, None]),
+/// The target of an SRV record.
+struct SrvTarget<'v> {
+    /// `None` if the node's name cannot be encoded.
+    name: Option<UncompressedName<'v>>,
+    /// The target's addresses, IPv4 first.
+    addresses: [Option<IpAddr>; 2],
+}
+
+impl<'v> SrvTarget<'v> {
+    fn address(ip: IpAddr) -> Self {
+        Self { name: Some(UncompressedName::Address(ip)), addresses: [Some(ip), None] }
+    }
+
+    fn node(node: &'v NodeView) -> Self {
+        Self {
+            name: node.labels.as_deref().map(UncompressedName::Node),
+            addresses: [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)],
+        }
+    }
+
+    fn host(host: &'v [u8]) -> Self {
+        Self { name: Some(UncompressedName::Host(host)), addresses: [None, None] }
     }
 }
 
-/// Returns the target `<hex address>.<parent>` and its address, or `None` if the instance has only
-/// a host name. IPv4 is preferred, because most clients can reach it.
-fn target_below<'v>(
-    parent: &'v [u8],
-    instance: &InstanceView,
-) -> Option<(Option<UncompressedName<'v>>, [Option<IpAddr>; 2])> {
+/// Returns the target of an instance's SRV record.
+fn target<'v>(message: &Message<'_>, instance: &'v InstanceView) -> SrvTarget<'v> {
+    match &instance.target {
+        Target::V4(ip) => SrvTarget::address((*ip).into()),
+        Target::V6(ip) => SrvTarget::address((*ip).into()),
+        Target::Node => SrvTarget::node(&instance.node),
+        // An instance whose host name is the query name itself resolves to its node.
+        Target::Host(host) if message.is_question(host) => match instance.node.alias() {
+            Some(node_host) => SrvTarget::host(node_host),
+            None => SrvTarget::node(&instance.node),
+        },
+        Target::Host(host) => SrvTarget::host(host),
+    }
+}
+
+/// Returns the target `<hex address>.<parent>`, or `None` if the instance has only a host name.
+/// IPv4 is preferred, because most clients can reach it.
+fn target_below<'v>(parent: &'v [u8], instance: &InstanceView) -> Option<SrvTarget<'v>> {
     let v4 = instance.v4.map(IpAddr::V4);
     let ip = v4.or(instance.v6.map(IpAddr::V6))?;
-    Some((Some(UncompressedName::Below(ip, parent)), [Some(ip), None]))
+    Some(SrvTarget { name: Some(UncompressedName::Below(ip, parent)), addresses: [Some(ip), None] })
 }
 
 /// Writes the addresses of all targets.
@@ -188,20 +209,20 @@ fn target_below<'v>(
 /// to a different SRV record.
 fn write_glue(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(), WriteError> {
     let mut has_both = false;
-    for glue in glue {
-        let [v4, v6] = glue.addresses;
+    for entry in glue {
+        let [v4, v6] = entry.addresses;
         has_both |= v4.is_some() && v6.is_some();
         if let Some(ip) = v4.or(v6) {
-            let owner = NameParts::Existing(glue.target);
+            let owner = NameParts::Existing(entry.target);
             message.write_address(Section::Additional, owner, ttl, ip)?;
         }
     }
     if !has_both {
         return Ok(());
     }
-    for glue in glue {
-        if let [Some(_), Some(ip)] = glue.addresses {
-            let owner = NameParts::Existing(glue.target);
+    for entry in glue {
+        if let [Some(_), Some(ip)] = entry.addresses {
+            let owner = NameParts::Existing(entry.target);
             message.write_address(Section::Additional, owner, ttl, ip)?;
         }
     }
@@ -216,17 +237,17 @@ fn write_cname_chains(
     ttl: u32,
     glue: &[Glue],
 ) -> Result<(), WriteError> {
-    for glue in glue.iter().filter(|glue| glue.addresses == [None, None]) {
+    for entry in glue.iter().filter(|entry| entry.addresses == [None, None]) {
         let destination = RecordTarget {
             section: Section::Additional,
-            owner: NameParts::Existing(glue.target),
+            owner: NameParts::Existing(entry.target),
             ttl,
         };
         // The client needs the target's address of either family, not its SRV records.
         let context = Context { qtype: rtype::ANY, ..*context };
         let mark = message.mark();
-        // `follow` returns whether it ran out of space.
-        if cname::follow(&context, state, message, destination, glue.target) {
+        let truncated = cname::follow(&context, state, message, destination, entry.target);
+        if truncated {
             message.rewind(mark); // An alias without its address is useless.
             return Err(WriteError::Full);
         }
@@ -243,14 +264,15 @@ fn write_metadata(
 ) -> Result<(), WriteError> {
     // Group the records by node. Within a group, a record whose target is the node's name comes
     // first, so that the TXT records can use a compression pointer to that name.
-    glue.sort_unstable_by_key(|glue| (glue.node, !glue.is_node));
+    glue.sort_unstable_by_key(|entry| (entry.node, !entry.is_node));
     let mut previous_node = None;
-    for glue in glue {
-        if previous_node.replace(glue.node) == Some(glue.node) {
+    for entry in glue {
+        if previous_node == Some(entry.node) {
             continue;
         }
-        if let Some(instance) = candidates.instance(glue.position) {
-            let target = glue.is_node.then_some(glue.target);
+        previous_node = Some(entry.node);
+        if let Some(instance) = candidates.instance(entry.position) {
+            let target = entry.is_node.then_some(entry.target);
             write_node_metadata(message, &instance.node, target, ttl)?;
         }
     }

@@ -15,12 +15,14 @@ use crate::answer::state::{Context, Outcome, WorkerState, matches_qtype};
 use crate::wire::compress::{NameParts, NameSpan};
 use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section, WriteError};
-use crate::wire::name::Name;
+use crate::wire::name::{MAX_LABEL_BYTES, Name};
 
 /// The service whose instances are the servers.
 pub(crate) const SERVER_SERVICE: &[u8] = b"consul";
 /// Maximum number of name servers in one answer.
 const MAX_NAME_SERVERS: usize = 3;
+/// Maximum size of a label in wire format, with its length byte.
+const MAX_WIRE_LABEL_BYTES: usize = 1 + MAX_LABEL_BYTES;
 
 /// Writes a NODATA or NXDOMAIN answer. The authority section gets an SOA (RFC 2308 §2.1, §2.2),
 /// which sets how long resolvers cache it (§5).
@@ -68,8 +70,7 @@ pub(crate) fn answer_name_server(
     state: &mut WorkerState,
     message: &mut Message<'_>,
 ) -> Outcome {
-    let (section, owner) = (Section::Answer, NameParts::Question);
-    write_server_addresses(context, state, message, section, owner);
+    write_server_addresses(context, state, message, Section::Answer, NameParts::Question);
     match message.answer_count() {
         0 => write_negative(message, Rcode::NoError, NameParts::Apex),
         _ => Outcome::answered(false),
@@ -86,12 +87,13 @@ pub(crate) fn write_server_addresses(
 ) {
     let has_address = |node: &NodeView| node.v4.is_some() || node.v6.is_some();
     let servers = pick_servers(context, state, has_address);
-    let local_node = match servers {
+    let local_view = match servers {
         // No server was found, so fall back to this agent's node.
         [None, ..] => state.node(&context.settings.node_folded),
         _ => None,
     };
-    let local_node = local_node.as_deref().and_then(Option::as_ref);
+    let local_node = local_view.as_deref().and_then(Option::as_ref);
+
     for node in servers.iter().flatten().chain(local_node) {
         for ip in addresses(node).filter(|ip| matches_qtype(context.qtype, *ip)) {
             // Skip what does not fit, since any one server will do.
@@ -111,11 +113,12 @@ fn write_name_servers(
     let ttl = context.settings.node_ttl;
     // Only a node whose name is a single valid label can be a name server's target.
     let servers = pick_servers(context, state, |node| is_dns_label(node.name.as_str()));
+
     let mut targets: [Option<(NameSpan, &NodeView)>; MAX_NAME_SERVERS] = [None; MAX_NAME_SERVERS];
     let mut truncated = false;
     for (target, node) in targets.iter_mut().zip(servers.iter().flatten()) {
-        let mut label = [0; 64];
-        let Some(label) = lowercase_label(node, &mut label) else {
+        let mut buffer = [0; MAX_WIRE_LABEL_BYTES];
+        let Some(label) = lowercase_label(node, &mut buffer) else {
             continue;
         };
         let target_name = NameParts::Node(label);
@@ -125,6 +128,7 @@ fn write_name_servers(
             Err(WriteError::Unencodable) => state.count_unencodable(),
         }
     }
+
     // The glue (the targets' addresses) is written last, because sections must be in order. It is
     // optional, so errors are ignored.
     for (span, node) in targets.into_iter().flatten() {
@@ -149,6 +153,7 @@ fn pick_servers(
     let Some(view) = view.as_deref() else {
         return servers;
     };
+
     let only_passing = context.settings.only_passing;
     let eligible = view.all.eligible(only_passing);
     let selection = Selection::new(
@@ -175,16 +180,20 @@ fn pick_servers(
     servers
 }
 
+/// Iterates over the node's IP addresses, IPv4 first.
 pub(crate) fn addresses(node: &NodeView) -> impl Iterator<Item = IpAddr> {
     let v4 = node.v4.map(IpAddr::V4).into_iter();
     v4.chain(node.v6.map(IpAddr::V6))
 }
 
-/// Copies the node's name, in wire format, into `label` and lowercases it. Returns `None` if the
+/// Copies the node's name, in wire format, into `buffer` and lowercases it. Returns `None` if the
 /// name cannot be encoded or does not fit.
-fn lowercase_label<'l>(node: &NodeView, label: &'l mut [u8; 64]) -> Option<&'l [u8]> {
+fn lowercase_label<'l>(
+    node: &NodeView,
+    buffer: &'l mut [u8; MAX_WIRE_LABEL_BYTES],
+) -> Option<&'l [u8]> {
     let wire = node.labels.as_deref()?;
-    let label = label.get_mut(..wire.len())?;
+    let label = buffer.get_mut(..wire.len())?;
     label.copy_from_slice(wire);
     label.make_ascii_lowercase();
     Some(label)
@@ -232,13 +241,13 @@ pub(crate) fn finish_answer(
     labels: usize,
     truncated: bool,
 ) -> Outcome {
-    match (message.answer_count(), truncated) {
-        (0, false) => {
-            let owner = NameParts::question_suffix(name, labels);
-            write_negative(message, Rcode::NoError, owner)
-        }
-        // An empty answer without TC would mean that there are no records.
-        (0, true) => Outcome::answered(true),
-        (_, truncated) => Outcome::answered(truncated && context.settings.enable_truncate),
+    if message.answer_count() > 0 {
+        return Outcome::answered(truncated && context.settings.enable_truncate);
     }
+    // An empty answer without TC would mean that there are no records, so `enable_truncate` does
+    // not apply.
+    if truncated {
+        return Outcome::answered(true);
+    }
+    write_negative(message, Rcode::NoError, NameParts::question_suffix(name, labels))
 }
