@@ -11,10 +11,14 @@ use herald_store::catalog::index::AnswerCopies;
 
 /// Sentinel stored instead of a time while this server is the leader.
 const LEADING: i64 = i64::MAX;
-/// The bit for the catalog.
+/// The bit of [`Freshness::missing`] for the catalog.
 const STATE: u8 = 1;
-/// The bit for the permissions of the DNS token.
+/// The bit of [`Freshness::missing`] for the permissions of the DNS token.
 const ACCESS: u8 = 2;
+/// Maximum time that a query waits for the agents of a new cluster to register their services.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which such a query checks whether they have.
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The time of the last contact with a leader. The agent writes it and DNS workers read it, without
 /// locks.
@@ -32,7 +36,8 @@ pub struct Freshness {
     last_contact: AtomicI64,
     #[default(clock::monotonic())]
     start: Instant,
-    /// Set if answers are copied to where they can outlive their freshness.
+    /// Set if copies of answers are kept elsewhere, as in the kernel. They must be invalidated when
+    /// the age jumps.
     pub copies: OnceLock<Arc<dyn AnswerCopies>>,
 }
 
@@ -61,11 +66,11 @@ impl Freshness {
 
     /// Marks the initial catalog state as loaded. Until then, queries for names wait.
     pub fn set_loaded(&self) {
-        self.arrive(STATE);
+        self.mark_ready(STATE);
     }
 
-    /// Says whether services may exist that are not registered yet, as in a new cluster. A query for a
-    /// missing service then waits, and may get SERVFAIL.
+    /// Sets whether services may exist that are not registered yet, as in a new cluster. A query
+    /// for a missing service then waits, and may get SERVFAIL.
     pub fn set_incomplete(&self, is_incomplete: bool) {
         self.is_incomplete.store(is_incomplete, Ordering::Release);
     }
@@ -74,11 +79,11 @@ impl Freshness {
         self.is_incomplete.load(Ordering::Acquire)
     }
 
-    /// Gives the agents a moment to register, at most until `deadline`.
+    /// Waits briefly for the agents to register their services, at most until `deadline`.
     pub(crate) async fn wait_until_complete(&self, deadline: tokio::time::Instant) {
-        let deadline = deadline.min(clock::now() + Duration::from_secs(1));
+        let deadline = deadline.min(clock::now() + REGISTRATION_TIMEOUT);
         while self.is_incomplete() && clock::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
         }
     }
 
@@ -89,11 +94,17 @@ impl Freshness {
 
     /// Reports that the settings have the permissions of the DNS token.
     pub fn set_access_known(&self) {
-        self.arrive(ACCESS);
+        self.mark_ready(ACCESS);
     }
 
-    fn arrive(&self, part: u8) {
-        if !self.is_loaded() && self.missing.fetch_and(!part, Ordering::AcqRel) & !part == 0 {
+    /// Clears the bit `part` in `missing`, and marks the state as loaded if no other bit is left.
+    fn mark_ready(&self, part: u8) {
+        if self.is_loaded() {
+            return;
+        }
+        let was_missing = self.missing.fetch_and(!part, Ordering::AcqRel);
+        let still_missing = was_missing & !part;
+        if still_missing == 0 {
             // Another thread may have set it first.
             drop(self.loaded.set(()));
         }
@@ -117,7 +128,7 @@ impl Freshness {
         let then = self.now().saturating_sub(millis(ago.min(Self::MAX_AGE)));
         let store = || self.last_contact.store(then, Ordering::Relaxed);
         match self.copies.get() {
-            // The copies allow only for the age that passing time adds.
+            // Copies stay valid only while the age grows no faster than time passes.
             Some(copies) if ago > self.age().max(Self::RECENT) => {
                 copies.invalidate(None, Box::new(store));
             }
@@ -125,6 +136,7 @@ impl Freshness {
         }
     }
 
+    /// Returns the milliseconds since `start`.
     fn now(&self) -> i64 {
         millis(clock::monotonic().duration_since(self.start))
     }
@@ -166,12 +178,16 @@ mod tests {
         let freshness = Freshness::new();
         assert!(!freshness.is_loaded());
         assert_eq!(freshness.age(), Duration::ZERO);
+
         freshness.set_last_contact(Duration::from_secs(6));
         assert!(freshness.age() >= Duration::from_secs(6));
+
         freshness.set_last_contact(Duration::MAX);
         assert!(freshness.age() < 2 * Freshness::MAX_AGE);
+
         freshness.set_leader();
         assert_eq!(freshness.age(), Duration::ZERO);
+
         assert!(Freshness::fresh().is_loaded());
     }
 }

@@ -184,8 +184,10 @@ impl UpstreamResults {
     /// Returns the results from a remote datacenter.
     pub(super) fn for_datacenter(&self, datacenter: &Datacenter) -> &Self {
         static NONE: LazyLock<UpstreamResults> = LazyLock::new(UpstreamResults::default);
-        let found = self.remote.iter().find(|(name, _)| name == datacenter);
-        found.map_or(&NONE, |(_, results)| results)
+        match self.remote.iter().find(|(name, _)| name == datacenter) {
+            Some((_, results)) => results,
+            None => &NONE,
+        }
     }
 
     /// Returns whether the datacenter failed to respond. It is not tried again for this query.
@@ -200,28 +202,32 @@ impl UpstreamResults {
         name: RemoteName,
         deadline: Instant,
     ) {
-        let (datacenter, key, fresh) = (name.datacenter, name.key, name.fresh);
+        let RemoteName { datacenter, key, fresh, is_failover } = name;
         // During failover, one unresponsive datacenter must not use up the time that is left for
         // the other failover datacenters.
         let deadline =
-            if name.is_failover { deadline.min(clock::now() + FAILOVER_TIMEOUT) } else { deadline };
+            if is_failover { deadline.min(clock::now() + FAILOVER_TIMEOUT) } else { deadline };
+
         let fetch = |key| datacenters.fetch_name(&datacenter, key, fresh, deadline);
         // If this name is missing, the next name to try is its spelling with `_` in place of `-`.
         // Prefetch that spelling, which saves a second round trip.
-        let prefetch = OptionFuture::from(with_underscores(&key).filter(|_| !fresh).map(fetch));
+        let other_spelling = if fresh { None } else { with_underscores(&key) };
+        let prefetch = OptionFuture::from(other_spelling.map(fetch));
         // The prefetch runs only as long as the main lookup, and never decides the result.
         let presence = tokio::select! {
             biased;
             presence = fetch(key.clone()) => presence,
             never = prefetch.then(|_| future::pending()) => never,
         };
+
         let mut results = self.for_datacenter(&datacenter).clone();
         match presence {
             Some(presence) => results.names.push((key, presence)),
             // A fresh read needs that datacenter's leader. Without the leader, start over and
             // settle for stale data.
             None if fresh => {
-                (results.leader, results.names) = (LeaderSync::Unreachable, Vec::new());
+                results.leader = LeaderSync::Unreachable;
+                results.names.clear();
             }
             None => {
                 results.is_unreachable = true;
@@ -252,42 +258,30 @@ impl Upstream {
             Self::Leader(..) | Self::Servers(..) => UpstreamResults::default(),
         };
         let wan_deadline = deadline + WAN_EXTRA_TIME;
+
         for _ in 0..MAX_LOOKUPS {
             match attempt(&results) {
                 Ok(answer) => return answer.ok_or(no_answer),
                 Err(LookupMiss::Freshness) => results.leader = self.catch_up(deadline).await,
-                Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TTL, deadline).await => {
-                    results.has_datacenters = true;
-                }
-                // The list of datacenters cannot be refreshed. Try once more with the last known
-                // list. That is enough to answer a name like `web.consul`, which most likely comes
-                // from a resolver's search list.
                 Err(LookupMiss::Datacenters) => {
-                    let error = if clock::now() < deadline {
-                        ResolveError::Failed(EdeCode::NotReady)
-                    } else {
-                        ResolveError::Timeout(EdeCode::NotReady)
-                    };
-                    return attempt(&results).ok().flatten().ok_or(error);
+                    let is_current = datacenters.refresh(LIST_TTL, deadline).await;
+                    if !is_current {
+                        let error = if clock::now() < deadline {
+                            ResolveError::Failed(EdeCode::NotReady)
+                        } else {
+                            ResolveError::Timeout(EdeCode::NotReady)
+                        };
+                        // Try once more with the last known list. That is enough to answer a name
+                        // like `web.consul`, which most likely comes from a resolver's search list.
+                        return answer_or(attempt(&results), error);
+                    }
+                    results.has_datacenters = true;
                 }
                 Err(LookupMiss::Remote(name)) => {
                     results.fetch_remote(datacenters, name, wan_deadline).await;
                 }
-                // If a stale result is allowed, reserve half the time for fetching a stale result.
-                // Otherwise give the fresh read all the time, because a prepared query that fails
-                // over spends a second on each unresponsive datacenter.
-                Err(LookupMiss::PreparedQuery(call)) if call.fresh => {
-                    let now = clock::now();
-                    let attempts = if call.allow_stale { 2 } else { 1 };
-                    let fresh_deadline = now + (wan_deadline - now) / attempts;
-                    match self.execute_prepared(&call, fresh_deadline).await {
-                        Ok(result) => (results.has_run_query, results.query) = (true, result),
-                        Err(_) => results.leader = LeaderSync::Unreachable,
-                    }
-                }
                 Err(LookupMiss::PreparedQuery(call)) => {
-                    (results.has_run_query, results.query) =
-                        (true, self.execute_prepared(&call, wan_deadline).await?);
+                    self.fetch_prepared(&call, &mut results, wan_deadline).await?;
                 }
                 Err(LookupMiss::Name { key, fresh }) => {
                     // Later queries for the name are answered from memory, without the slow path.
@@ -306,7 +300,7 @@ impl Upstream {
                         // server is needed.
                         Err(error) if with_underscores(&key).is_some() => {
                             results.names.push((key, Presence::Missing));
-                            return attempt(&results).ok().flatten().ok_or(error);
+                            return answer_or(attempt(&results), error);
                         }
                         Err(error) => return Err(error),
                     }
@@ -314,6 +308,35 @@ impl Upstream {
             }
         }
         Err(no_answer)
+    }
+
+    /// Executes a prepared query, and records the outcome in `results`. If a fresh read fails, the
+    /// leader is recorded as unreachable, so that the next attempt may settle for a stale result.
+    async fn fetch_prepared(
+        &self,
+        call: &PreparedQueryCall,
+        results: &mut UpstreamResults,
+        deadline: Instant,
+    ) -> Result<(), ResolveError> {
+        // If a stale result is allowed, reserve half the time for fetching it. Otherwise give the
+        // fresh read all the time, because a prepared query that fails over spends a second on each
+        // unresponsive datacenter.
+        let call_deadline = if call.fresh && call.allow_stale {
+            let now = clock::now();
+            now + (deadline - now) / 2
+        } else {
+            deadline
+        };
+
+        match self.execute_prepared(call, call_deadline).await {
+            Ok(instances) => {
+                results.has_run_query = true;
+                results.query = instances;
+            }
+            Err(_) if call.fresh => results.leader = LeaderSync::Unreachable,
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Executes a prepared query on a server. Returns `None` if there is no such query.
@@ -333,6 +356,7 @@ impl Upstream {
         } else {
             (&limiter.remote_permits, EdeCode::NoReachableAuthority)
         };
+
         // Fail instead of waiting, because a waiting query would hold its slow path permit.
         let Ok(_permit) = permits.try_acquire() else {
             return Err(ResolveError::Busy(failure));
@@ -379,6 +403,17 @@ impl Upstream {
             }),
             Err(_) => Err(ResolveError::Timeout(EdeCode::NotReady)),
         }
+    }
+}
+
+/// Returns the answer of a last attempt, or `error` if it has none.
+fn answer_or<T>(
+    attempt: Result<Option<T>, LookupMiss>,
+    error: ResolveError,
+) -> Result<T, ResolveError> {
+    match attempt {
+        Ok(Some(answer)) => Ok(answer),
+        Ok(None) | Err(_) => Err(error),
     }
 }
 

@@ -17,11 +17,12 @@ use herald_types::{Datacenter, Failover};
 
 use super::watched::{Backend, WatchedDatacenter};
 use crate::upstream::cluster::{FetchMode, NameCache, UpstreamError};
+use crate::wire::name::MAX_LABEL_BYTES;
 
 /// Maximum number of watched datacenters.
 const MAX_WATCHED: usize = 64;
-/// Maximum number of queries waiting for remote datacenters, so that local names still find room in
-/// the slow path (the pool of tasks for queries that must wait).
+/// Maximum number of queries waiting for remote datacenters, so that local names still get a permit
+/// for the slow path (the pool of tasks for queries that must wait).
 const MAX_WAITING: usize = 384;
 /// Minimum time between two fetches of the list of datacenters when a query suggests that a client
 /// agent's list is outdated.
@@ -31,6 +32,7 @@ pub(crate) const LIST_TTL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default)]
 pub struct Datacenters(pub(super) Arc<Shared>);
 
+/// The state that the clones of [`Datacenters`] share.
 #[derive(Debug, SmartDefault)]
 pub(super) struct Shared {
     pub(super) list: Arc<ArcSwap<DatacenterList>>,
@@ -41,6 +43,7 @@ pub(super) struct Shared {
     listed_at: tokio::sync::Mutex<Option<Instant>>,
     /// Whether the last fetch of the list failed.
     listing_failed: AtomicBool,
+    /// Limits the queries that wait for remote datacenters.
     #[default(Semaphore::new(MAX_WAITING))]
     permits: Semaphore,
     /// Wakes the `maintenance` task when there may be work.
@@ -58,7 +61,7 @@ impl Datacenters {
     /// Sets the list of datacenters, and stops the cache of any that are no longer in it.
     pub fn set(&self, datacenters: impl IntoIterator<Item = Datacenter>) {
         let local = self.0.backend.get().map(|backend| backend.cluster.datacenter());
-        let others = datacenters.into_iter().filter(|it| Some(it) != local);
+        let others = datacenters.into_iter().filter(|datacenter| Some(datacenter) != local);
         self.update(|list| {
             let mut old_entries = list.known.take().unwrap_or_default();
             // A datacenter that is still listed retains its running cache.
@@ -84,7 +87,9 @@ impl Datacenters {
 
     /// Returns the datacenter with this label, if it is watched.
     pub(crate) fn watched(&self, label: &[u8]) -> Option<Arc<WatchedDatacenter>> {
-        self.0.list.load().find(label)?.1.clone()
+        let list = self.0.list.load();
+        let (_, watched) = list.find(label)?;
+        watched.clone()
     }
 
     /// Returns the failover list of a service, given its lowercased name. If there is none, also
@@ -92,17 +97,20 @@ impl Datacenters {
     pub(crate) fn failover(&self, service: &[u8]) -> Option<Failover> {
         let failovers = &self.0.backend.get()?.failovers;
         let service = str::from_utf8(service).ok()?;
-        failovers.get(service).or_else(|| {
-            // A stack buffer is used because a DNS worker thread must not allocate. A label has at
-            // most 63 bytes.
-            let mut underscored = [0; 63];
-            let underscored =
-                underscored.get_mut(..service.len()).filter(|_| service.contains('-'))?;
-            for (to, from) in underscored.iter_mut().zip(service.bytes()) {
-                *to = if from == b'-' { b'_' } else { from };
-            }
-            failovers.get(str::from_utf8(underscored).ok()?)
-        })
+        if let Some(failover) = failovers.get(service) {
+            return Some(failover);
+        }
+        if !service.contains('-') {
+            return None;
+        }
+
+        // A stack buffer is used because a DNS worker thread must not allocate.
+        let mut buffer = [0; MAX_LABEL_BYTES];
+        let underscored = buffer.get_mut(..service.len())?;
+        for (to, from) in underscored.iter_mut().zip(service.bytes()) {
+            *to = if from == b'-' { b'_' } else { from };
+        }
+        failovers.get(str::from_utf8(underscored).ok()?)
     }
 
     /// Awaits a client agent's `read` of a local name. On success it also waits, until `deadline`
@@ -134,6 +142,7 @@ impl Datacenters {
             }
             Some(())
         };
+
         let is_listed = matches!(timeout_at(deadline, fetch_if_due).await, Ok(Some(())));
         self.0.listing_failed.store(!is_listed, Ordering::Relaxed);
         // The `maintenance` task retries in the background.
@@ -159,13 +168,16 @@ impl Datacenters {
         deadline: Instant,
     ) -> Option<Presence> {
         let watched = self.watch(datacenter)?;
-        let _permits = (watched.permits.try_acquire().ok()?, self.0.permits.try_acquire().ok()?);
+        let _datacenter_permit = watched.permits.try_acquire().ok()?;
+        let _overall_permit = self.0.permits.try_acquire().ok()?;
         watched.last_used.store(Some(clock::now().into()));
+
         let response = timeout_at(deadline, self.read(&*watched.cache, key, fresh)).await;
         if matches!(response, Ok(Err(UpstreamError::NoPathToDatacenter))) {
             // The datacenter may no longer exist.
             self.refresh(LIST_TTL, deadline).await;
         }
+
         // A fresh read also fails if only the leader is missing, so it does not prove that the
         // datacenter is down.
         let has_failed = matches!(
@@ -210,16 +222,20 @@ impl Datacenters {
     /// Returns a known datacenter, and starts its cache if necessary. Must not be called on a
     /// DNS worker thread.
     pub(super) fn watch(&self, datacenter: &Datacenter) -> Option<Arc<WatchedDatacenter>> {
-        let (backend, label) = (self.0.backend.get()?, datacenter.as_str().as_bytes());
+        let backend = self.0.backend.get()?;
+        let label = datacenter.as_str().as_bytes();
         if let Some(watched) = self.watched(label) {
             return Some(watched);
         }
+
         self.update(|list| {
             let has_capacity = list.watched().count() < MAX_WATCHED;
             // Check again under the lock, since another task may have started the cache in the
             // meantime.
-            if let Some(entry @ None) = list.known.as_mut().and_then(|it| it.get_mut(datacenter))
-                && has_capacity
+            if has_capacity
+                && let Some(known) = &mut list.known
+                && let Some(entry) = known.get_mut(datacenter)
+                && entry.is_none()
             {
                 *entry = WatchedDatacenter::start(datacenter, backend).map(Arc::new);
             }
@@ -242,6 +258,7 @@ impl Datacenters {
 }
 
 impl DatacenterList {
+    /// Finds the datacenter whose name is the DNS label `label`, with its cache if it is watched.
     pub(super) fn find(
         &self,
         label: &[u8],
@@ -257,6 +274,6 @@ impl DatacenterList {
     /// Lists each datacenter, and whether it is watched.
     fn summary(&self) -> Option<Vec<(&Datacenter, bool)>> {
         let known = self.known.as_ref()?.iter();
-        Some(known.map(|(name, entries)| (name, entries.is_some())).collect())
+        Some(known.map(|(name, watched)| (name, watched.is_some())).collect())
     }
 }

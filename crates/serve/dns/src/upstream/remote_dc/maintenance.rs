@@ -38,7 +38,8 @@ pub(super) async fn run(datacenters: Datacenters) {
         return;
     };
     loop {
-        let (failovers, list) = (backend.failovers.all(), datacenters.0.list.load_full());
+        let failovers = backend.failovers.all();
+        let list = datacenters.0.list.load_full();
         let is_used = list.watched().next().is_some() || !failovers.is_empty();
         // `is_partial` is true on a client agent, and false on a server.
         let has_work = if datacenters.is_partial() {
@@ -47,12 +48,13 @@ pub(super) async fn run(datacenters: Datacenters) {
             // `consul` service is always cached.
             is_used || datacenters.listing_failed() || backend.catalog.catalog().service_count() > 1
         } else {
-            list.known.iter().flatten().next().is_some()
+            list.known.as_ref().is_some_and(|known| !known.is_empty())
         };
         if !has_work {
             datacenters.0.wake.notified().await;
             continue;
         }
+
         let deadline = clock::now() + ROUND_TIMEOUT;
         // If the last fetch of the list of datacenters failed, retry it on every round. Otherwise
         // refresh the list only occasionally.
@@ -61,27 +63,47 @@ pub(super) async fn run(datacenters: Datacenters) {
         } else if datacenters.is_partial() && is_used {
             datacenters.refresh(LIST_INTERVAL, deadline).await;
         }
-        let prefetch = async |(datacenter, services): (Datacenter, Vec<ServiceName>)| {
-            let (datacenters, datacenter) = (&datacenters, &datacenter);
-            let services = stream::iter(services.into_iter().take(MAX_PREFETCHED));
-            let fetch = async |service| {
-                // The round's deadline only stops new reads. Each started read gets its full
-                // timeout, because a read that times out marks the datacenter as unreachable.
-                if clock::now() < deadline {
-                    let (key, timeout) =
-                        (CatalogKey::Service(service), clock::now() + ROUND_TIMEOUT);
-                    // `false`: the read need not reflect the leader's state.
-                    let fetch = datacenters.fetch_name(datacenter, key, false, timeout);
-                    fetch.await;
-                }
-            };
-            services.for_each_concurrent(MAX_CONCURRENT_READS, fetch).await;
-        };
+
         let by_datacenter = services_to_prefetch(failovers, &backend.catalog.catalog());
-        future::join_all(by_datacenter.into_iter().map(prefetch)).await;
+        let prefetches = by_datacenter
+            .into_iter()
+            .map(|(target, services)| prefetch_all(&datacenters, target, services, deadline));
+        future::join_all(prefetches).await;
+
         stop_unused(&datacenters);
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
+}
+
+/// Prefetches `services` from one datacenter, several at a time.
+async fn prefetch_all(
+    datacenters: &Datacenters,
+    datacenter: Datacenter,
+    services: Vec<ServiceName>,
+    round_deadline: Instant,
+) {
+    stream::iter(services.into_iter().take(MAX_PREFETCHED))
+        .for_each_concurrent(MAX_CONCURRENT_READS, |service| {
+            prefetch(datacenters, &datacenter, service, round_deadline)
+        })
+        .await;
+}
+
+/// Prefetches one service, unless the round is over.
+async fn prefetch(
+    datacenters: &Datacenters,
+    datacenter: &Datacenter,
+    service: ServiceName,
+    round_deadline: Instant,
+) {
+    // The round's deadline only stops new reads. Each started read gets its full timeout, because a
+    // read that times out marks the datacenter as unreachable.
+    if clock::now() >= round_deadline {
+        return;
+    }
+    let deadline = clock::now() + ROUND_TIMEOUT;
+    let fresh = false;
+    datacenters.fetch_name(datacenter, CatalogKey::Service(service), fresh, deadline).await;
 }
 
 /// Lists, for each datacenter, the services in this agent's `catalog` that fail over to that
@@ -94,13 +116,15 @@ fn services_to_prefetch(
     for (name, failover) in failovers {
         // Prefetch only for services in the local catalog. On a client agent, those are the
         // services that have been queried.
-        if !name.parse().is_ok_and(|it| catalog.service(&it).is_some()) {
+        if !name.parse().is_ok_and(|service| catalog.service(&service).is_some()) {
             continue;
         }
+
         // A DNS client may spell `_` as `-`. That spelling is prefetched too, because a service
         // that is registered under it would take precedence.
         let spellings = [name.replace('_', "-"), name].into_iter().dedup();
-        let services: Vec<ServiceName> = spellings.filter_map(|it| it.parse().ok()).collect();
+        let services: Vec<ServiceName> =
+            spellings.filter_map(|spelling| spelling.parse().ok()).collect();
         for datacenter in failover.iter() {
             let list: &mut Vec<_> = by_datacenter.entry(datacenter.clone()).or_default();
             list.extend_from_slice(&services);
@@ -109,15 +133,19 @@ fn services_to_prefetch(
     by_datacenter
 }
 
+/// Stops watching the datacenters that are not in use.
 fn stop_unused(datacenters: &Datacenters) {
-    // The entry of the `consul` service always exists, so it does not count as use.
-    let is_unused = |it: &WatchedDatacenter| {
-        let is_idle = |time: &Instant| *time + IDLE_TIMEOUT < clock::now();
-        it.cache.count() <= 1 && it.last_used.load().as_deref().is_none_or(is_idle)
-    };
     datacenters.update(|list| {
         for entry in list.known.iter_mut().flat_map(BTreeMap::values_mut) {
-            entry.take_if(|it| is_unused(it)).inspect(|it| it.stop());
+            if let Some(unused) = entry.take_if(|watched| is_unused(watched)) {
+                unused.stop();
+            }
         }
     });
+}
+
+fn is_unused(watched: &WatchedDatacenter) -> bool {
+    let is_idle = |last_used: &Instant| *last_used + IDLE_TIMEOUT < clock::now();
+    // The entry of the `consul` service always exists, so it does not count as use.
+    watched.cache.count() <= 1 && watched.last_used.load().as_deref().is_none_or(is_idle)
 }

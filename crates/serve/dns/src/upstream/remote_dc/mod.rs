@@ -51,15 +51,17 @@ impl Datacenters {
             failovers,
             tasks: tasks.clone(),
         });
+
         let list = Arc::clone(&self.0.list);
         #[expect(clippy::cast_precision_loss, reason = "only displayed as a metric")]
         let count = move || {
             let list = list.load();
-            let counts = list.watched().map(|it| it.cache.count());
+            let counts = list.watched().map(|watched| watched.cache.count());
             counts.sum::<usize>() as f64
         };
         let help = "DNS names in other datacenters that this agent caches and keeps up to date";
         metrics.register_gauge_fn("views_remote", help, count);
+
         tasks.spawn(maintenance::run(self.clone()));
     }
 }

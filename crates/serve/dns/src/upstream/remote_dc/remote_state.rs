@@ -90,7 +90,7 @@ impl RemoteStates {
     /// Builds and caches the state of a datacenter that is not in `cached` yet.
     #[cold]
     fn load(&mut self, label: &[u8], settings: &Settings, may_start: bool) -> RemoteLookup<'_> {
-        let watched = match self.list.find(label) {
+        let entry = match self.list.find(label) {
             // A client agent that has not fetched the list yet does not know whether the datacenter
             // exists. (`is_partial` is true on a client agent.)
             None if self.list.known.is_none() && self.datacenters.is_partial() => {
@@ -100,20 +100,19 @@ impl RemoteStates {
             Some((datacenter, None)) if may_start => self.datacenters.watch(datacenter),
             Some((_, watched)) => watched.clone(),
         };
-        let remote = watched.and_then(|watched| {
-            let mut state =
-                WorkerState::new(watched.catalog.clone(), self.unencodable.clone(), None);
-            // With the negative cache, the worker can answer for names that are known to be
-            // missing, without another remote lookup.
-            state.completeness.negative_cache = Some(watched.cache.absent().clone());
-            let settings = settings.for_datacenter(&watched.datacenter)?;
-            Some(RemoteState { watched, settings, state })
-        });
-        let Some(remote) = remote else {
+        let Some(watched) = entry else {
             return RemoteLookup::Unwatched;
         };
+        let Some(settings) = settings.for_datacenter(&watched.datacenter) else {
+            return RemoteLookup::Unwatched;
+        };
+
+        let mut state = WorkerState::new(watched.catalog.clone(), self.unencodable.clone(), None);
+        // With the negative cache, the worker can answer for names that are known to be missing,
+        // without another remote lookup.
+        state.completeness.negative_cache = Some(watched.cache.absent().clone());
         let index = self.cached.len();
-        self.cached.push(remote);
+        self.cached.push(RemoteState { watched, settings, state });
         RemoteLookup::Found(&mut self.cached[index])
     }
 }

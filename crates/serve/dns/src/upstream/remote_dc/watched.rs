@@ -38,6 +38,7 @@ pub(crate) struct WatchedDatacenter {
     pub(crate) catalog: Reader,
     pub(crate) freshness: Arc<Freshness>,
     pub(super) cache: Arc<dyn NameCache>,
+    /// Limits the queries that wait for this datacenter.
     pub(super) permits: Semaphore,
     /// Whether a read has failed since a server of this datacenter last responded.
     pub(super) is_unreachable: Arc<AtomicBool>,
@@ -46,20 +47,27 @@ pub(crate) struct WatchedDatacenter {
 }
 
 impl WatchedDatacenter {
+    /// Starts the cache of `datacenter`. Returns `None` if there is no route to it.
     pub(super) fn start(datacenter: &Datacenter, backend: &Backend) -> Option<Self> {
-        let ((writer, catalog), tasks) = (open_client(), backend.tasks.child());
+        let (writer, catalog) = open_client();
+        let tasks = backend.tasks.child();
         // A partial catalog fetches each name on demand, so there is no initial state to wait for.
         let freshness = Arc::new(Freshness::fresh());
         // `Freshness::fresh` treats this agent as the leader, whose data never ages. Record a
         // contact, so that the age starts to count.
         freshness.set_last_contact(Duration::ZERO);
+
         let is_unreachable = Arc::<AtomicBool>::default();
         // Each contact with the datacenter updates its freshness, and clears `is_unreachable`.
-        let shared = (Arc::clone(&freshness), Arc::clone(&is_unreachable));
-        let on_contact = move |ago: Duration| {
-            shared.0.set_last_contact(ago);
-            shared.1.store(false, Ordering::Relaxed);
+        let on_contact = {
+            let freshness = Arc::clone(&freshness);
+            let is_unreachable = Arc::clone(&is_unreachable);
+            move |ago: Duration| {
+                freshness.set_last_contact(ago);
+                is_unreachable.store(false, Ordering::Relaxed);
+            }
         };
+
         let remote =
             RemoteCatalog { writer, reader: catalog.clone(), on_contact: Box::new(on_contact) };
         let cache = backend.cluster.start_cache(datacenter, remote, &tasks).ok()?;
