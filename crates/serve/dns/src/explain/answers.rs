@@ -43,25 +43,33 @@ const CLIENTS: [ClientProfile; 3] = [
     ClientProfile { name: "TCP", transport: Transport::Tcp, edns: Some(EDNS_BYTES) },
 ];
 
-/// Sends the question as each kind of client, and returns the responses. Also returns the
-/// datacenter that the query failed over to, if any.
+/// The replies to one question.
+pub(super) struct Replies {
+    /// One encoded message for each of the [`CLIENTS`]. An empty one stands for SERVFAIL.
+    pub(super) messages: Vec<Vec<u8>>,
+    /// The datacenter that the query failed over to, if any.
+    pub(super) failed_over: Option<Datacenter>,
+}
+
+/// Sends the question as each kind of client.
 pub(super) async fn query_all(
     sources: &Sources,
     slow_sources: &SlowPathSources,
     question: &Question,
-) -> (Vec<Vec<u8>>, Option<Datacenter>) {
+) -> Replies {
     let mut responder = Responder::new(sources.clone());
     // CNAME targets are resolved by separate responders, so that the state of `responder` still
     // describes the queried name afterwards.
     let sources = sources.clone();
     let target_responders = HandlerPool::new(Arc::new(move || Responder::new(sources.clone())));
-    let mut replies = Vec::with_capacity(CLIENTS.len());
+
+    let mut messages = Vec::with_capacity(CLIENTS.len());
     for client in &CLIENTS {
-        replies.push(
-            query_as(&mut responder, &target_responders, slow_sources, question, client).await,
-        );
+        let message =
+            query_as(&mut responder, &target_responders, slow_sources, question, client).await;
+        messages.push(message);
     }
-    (replies, responder.failed_over().cloned())
+    Replies { messages, failed_over: responder.failed_over().cloned() }
 }
 
 /// Answers as a DNS worker thread and the slow path would. Returns an empty message where they
@@ -79,6 +87,7 @@ async fn query_as(
     let mut buffer = query.clone();
     buffer.resize(MAX_MESSAGE_BYTES, 0);
     let settings = sources.settings.load_full();
+
     let (action, message) = match responder.handle(&received, &mut buffer) {
         // Try the sources in the same order as the slow path: the zones from files first, and then
         // memory, with any missing data fetched from the upstream.
@@ -86,15 +95,17 @@ async fn query_as(
             if let Some(zone_answer) = sources.zones.answer(&query, &received, &settings) {
                 zone_answer
             } else {
-                let attempt =
-                    |it: &UpstreamResults| responder.try_answer(&received, &mut buffer, it);
-                let (upstream, deadline) = (&sources.upstream, clock::now() + UPSTREAM_TIMEOUT);
-                let resolved = upstream.resolve(&sources.datacenters, deadline, attempt);
+                let attempt = |results: &UpstreamResults| {
+                    responder.try_answer(&received, &mut buffer, results)
+                };
+                let deadline = clock::now() + UPSTREAM_TIMEOUT;
+                let resolved = sources.upstream.resolve(&sources.datacenters, deadline, attempt);
                 resolved.await.unwrap_or((Action::Drop, Vec::new()))
             }
         }
         action => (action, action.message(&received, &buffer).to_vec()),
     };
+
     match action {
         Action::Forward | Action::Alias { .. } => {
             let answer = sources.complete(target_responders, action, &message, &received);
@@ -139,8 +150,9 @@ pub(super) fn describe(
 ) -> (Vec<ClientAnswer>, Records) {
     let decode = |reply: &Vec<u8>| Message::from_vec(reply).ok();
     let messages: Vec<_> = replies.iter().map(decode).collect();
-    let max_records = messages.iter().flatten().map(|it| it.answers.len()).max();
+    let max_records = messages.iter().flatten().map(|message| message.answers.len()).max();
     let unlimited_count = unlimited_count.or(max_records).unwrap_or(0);
+
     let answers = izip!(&CLIENTS, replies, &messages).map(|(client, reply, message)| {
         let Some(message) = message else {
             // The slow path sends SERVFAIL for a query that nothing answers.
@@ -161,8 +173,11 @@ pub(super) fn describe(
             limit: describe_limit(client, settings, qtype, message, unlimited_count),
         }
     });
-    let shown = messages.get(SHOWN_CLIENT).and_then(Option::as_ref);
-    (answers.collect(), shown.map(records).unwrap_or_default())
+    let shown_records = match messages.get(SHOWN_CLIENT) {
+        Some(Some(message)) => records(message),
+        _ => Records::default(),
+    };
+    (answers.collect(), shown_records)
 }
 
 fn error_text(code: u16, text: &str) -> String {
@@ -184,6 +199,7 @@ fn describe_limit(
     if written >= unlimited_count {
         return None;
     }
+
     let is_address = matches!(qtype, rtype::A | rtype::AAAA | rtype::ANY);
     let is_plain = client.transport == Transport::Udp && client.edns.is_none();
     // The response does not say which limit applied, so infer it from the record count.
@@ -198,6 +214,7 @@ fn describe_limit(
         };
         format!("the message is limited to {size} bytes")
     };
+
     let omitted = unlimited_count - written;
     Some(format!("{omitted} of {unlimited_count}: {reason}"))
 }

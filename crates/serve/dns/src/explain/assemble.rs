@@ -29,14 +29,13 @@ impl Explainer {
         };
         // Run the queries first, so that whatever they fetch from the servers is in memory
         // afterwards.
-        let (replies, failed_over) =
-            answers::query_all(&sources, &self.slow_sources, question).await;
+        let replies = answers::query_all(&sources, &self.slow_sources, question).await;
         let name = question.name();
-        let failover_note = remote::failover_note(&sources, &name, failed_over.as_ref());
+        let failover_note = remote::failover_note(&sources, &name, replies.failed_over.as_ref());
         // If another datacenter answered, the explanation must use its catalog and settings.
-        let sources =
-            remote::remote_sources(&sources, &name, &replies, failed_over).unwrap_or(sources);
+        let sources = remote::remote_sources(&sources, &name, &replies).unwrap_or(sources);
         let settings = sources.settings.load_full();
+
         // Lift the limits, so that the lookup considers every instance.
         let context = Context {
             settings: &settings,
@@ -54,7 +53,8 @@ impl Explainer {
         let loaded_catalog = sources.freshness.is_loaded().then_some(&*state.catalog);
         let mut rule = rule::find(&context, &mut worker_state, loaded_catalog, &name);
         let upstream = &self.slow_sources.upstream;
-        rule::run_prepared_query(&mut rule, (&settings, &sources.catalog), upstream).await;
+        rule::run_prepared_query(&mut rule, &settings, &sources.catalog, upstream).await;
+
         let instances = rule.service.as_ref().and_then(|named_service| {
             let service_question = instances::ServiceQuestion {
                 service: named_service,
@@ -67,19 +67,22 @@ impl Explainer {
         });
         let unlimited_records = instances.as_ref().map(instances::record_count);
         let (answers, records) =
-            answers::describe(&replies, &settings, question.qtype(), unlimited_records);
+            answers::describe(&replies.messages, &settings, question.qtype(), unlimited_records);
         // RFC 2308 §5: the SOA record determines how long a negative answer may be cached.
         let is_negative = records.answer.is_empty() && !records.authority.is_empty();
         let ttl = match rule.ttl {
             Some(_) if is_negative => Some(negative_ttl(&settings)),
             ttl => ttl,
         };
+
         let mut notes = [rule.notes, rule.routed.notes].concat();
         notes.extend(failover_note);
-        let service = rule.service.as_ref().map(|it| it.name.as_str());
-        let access_note = settings.access.explain(service, rule.node.as_deref());
-        notes.extend(access_note.filter(|_| !settings.is_remote));
+        if !settings.is_remote {
+            let service = rule.service.as_ref().map(|service| service.name.as_str());
+            notes.extend(settings.access.explain(service, rule.node.as_deref()));
+        }
         notes.extend(data_notes(&sources, &settings));
+
         Explanation {
             name: dotted(&question.wire) + ".",
             record_type: question.record_type.to_string(),
@@ -99,12 +102,14 @@ impl Explainer {
 }
 
 /// Returns the notes on the data that the answer was built from.
-fn data_notes(sources: &Sources, settings: &Settings) -> impl Iterator<Item = String> {
-    let omitted = (sources.unencodable.get() > 0)
-        .then(|| "records that cannot be encoded were omitted".to_owned());
-    [omitted, staleness_note(sources, settings), origin_note(sources, settings)]
-        .into_iter()
-        .flatten()
+fn data_notes(sources: &Sources, settings: &Settings) -> Vec<String> {
+    let mut notes = Vec::new();
+    if sources.unencodable.get() > 0 {
+        notes.push("records that cannot be encoded were omitted".to_owned());
+    }
+    notes.extend(staleness_note(sources, settings));
+    notes.extend(origin_note(sources, settings));
+    notes
 }
 
 /// Returns a note on how current the data is, or `None` on the leader.
@@ -116,15 +121,18 @@ fn staleness_note(sources: &Sources, settings: &Settings) -> Option<String> {
     if freshness.is_leader() {
         return None;
     }
+    if !settings.allow_stale {
+        return Some("dns_config.allow_stale is off, so the leader is consulted first".to_owned());
+    }
+
     let age = freshness.age();
     let limit = settings.max_stale;
-    Some(match settings.allow_stale {
-        false => "dns_config.allow_stale is off, so the leader is consulted first".to_owned(),
-        true if age > limit => format!(
+    if age > limit {
+        return Some(format!(
             "the leader was last heard from {age:?} ago, longer than dns_config.max_stale ({limit:?})"
-        ),
-        true => format!("the leader was last heard from {age:?} ago"),
-    })
+        ));
+    }
+    Some(format!("the leader was last heard from {age:?} ago"))
 }
 
 /// Returns a note if the data comes from another datacenter, or from a client agent's cache of the

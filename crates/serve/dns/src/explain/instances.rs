@@ -54,44 +54,66 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
             Some(Candidate { node, instance })
         })
     };
-    let eligible =
-        || candidates().filter_map(|it| question.eligible_view(it.node, it.instance).ok());
+    let eligible = || {
+        candidates()
+            .filter_map(|candidate| question.eligible_view(candidate.node, candidate.instance).ok())
+    };
+
     // One instance with an address rules out a CNAME for the whole service (RFC 2181 §10.1).
     let has_addresses = eligible().any(|view| view.family() != Family::Host);
-    // An instance on an unreachable node is included only if no instance on a reachable node has a
-    // record.
     let has_reachable =
-        eligible().any(|it| !it.unreachable && question.record(&it, has_addresses).is_ok());
-    let mut first_by_record: HashMap<Record, Candidate<'_>> = HashMap::new();
+        eligible().any(|view| !view.unreachable && question.record(&view, has_addresses).is_ok());
+
+    let mut inclusion =
+        Inclusion { question, has_addresses, has_reachable, first_by_record: HashMap::new() };
     let mut instances = Instances {
         aliases: question.qtype != rtype::SRV && !has_addresses,
         ..Instances::default()
     };
     for candidate in candidates() {
-        let view = question.eligible_view(candidate.node, candidate.instance);
-        let result = view.and_then(|view| {
-            if view.unreachable && has_reachable {
-                return Err(format!(
-                    "unreachable: {UNREACHABLE_REASON}, so other instances are preferred"
-                ));
-            }
-            let record = question.record(&view, has_addresses)?;
-            // Answers contain each record once, so only its first instance counts as included.
-            if let Some(first) = first_by_record.get(&record) {
-                return Err(format!("same record as {first}: {record}"));
-            }
-            let text = candidate.describe_included(&view, &record);
-            first_by_record.insert(record, candidate);
-            Ok(text)
-        });
+        let result = inclusion.decide(candidate);
         instances.registered += 1;
-        instances.included += usize::from(result.is_ok());
+        if result.is_ok() {
+            instances.included += 1;
+        }
         // Instances beyond the limit are still counted, just not listed.
         if instances.shown.len() < MAX_INSTANCES {
             instances.shown.push(candidate.report(result));
         }
     }
     Some(instances)
+}
+
+/// Decides for one instance after another whether the answer includes it.
+struct Inclusion<'a> {
+    question: &'a ServiceQuestion<'a>,
+    /// Whether any eligible instance has an IP address.
+    has_addresses: bool,
+    /// Whether any instance on a reachable node has a record.
+    has_reachable: bool,
+    /// The first instance that produced each record.
+    first_by_record: HashMap<Record, Candidate<'a>>,
+}
+
+impl<'a> Inclusion<'a> {
+    /// Describes the record of `candidate`, or else the reason why it is excluded.
+    fn decide(&mut self, candidate: Candidate<'a>) -> Result<String, String> {
+        let view = self.question.eligible_view(candidate.node, candidate.instance)?;
+        if view.unreachable && self.has_reachable {
+            return Err(format!(
+                "unreachable: {UNREACHABLE_REASON}, so other instances are preferred"
+            ));
+        }
+        let record = self.question.record(&view, self.has_addresses)?;
+        // Answers contain each record once, so only its first instance counts as included.
+        if let Some(first) = self.first_by_record.get(&record) {
+            return Err(format!("same record as {first}: {record}"));
+        }
+
+        let description = candidate.describe_included(&view, &record);
+        self.first_by_record.insert(record, candidate);
+        Ok(description)
+    }
 }
 
 /// An instance on its node.
@@ -123,13 +145,9 @@ impl Candidate<'_> {
                 "unreachable: {UNREACHABLE_REASON}, but no other instance is available"
             ));
         }
-        parts.extend(
-            self.instance
-                .service
-                .meta
-                .get(herald_types::source::META_KEY)
-                .map(|it| format!("from {it}")),
-        );
+        if let Some(source) = self.instance.service.meta.get(herald_types::source::META_KEY) {
+            parts.push(format!("from {source}"));
+        }
         parts.join(", ")
     }
 
@@ -196,22 +214,18 @@ impl ServiceQuestion<'_> {
                 tags => format!("tag: no {missing} among {tags}"),
             });
         }
-        let mut added = self.routed.added.iter();
-        let added =
-            added.find(|it| it.id == instance.service.id && it.node.name == instance.node).cloned();
-        let mut view =
-            added.map_or_else(|| eligibility(node, instance), Ok).map_err(|exclusion| {
-                match exclusion {
-                    Exclusion::Maintenance => describe_maintenance(node, instance),
-                    Exclusion::Critical => {
-                        let checks = describe_checks(node, instance, Status::Critical);
-                        format!("critical: {checks}")
-                    }
-                    Exclusion::Unencodable => {
-                        format!("not encodable: {}", describe_unencodable(node, instance))
-                    }
-                }
-            })?;
+
+        let added_by_guard = self
+            .routed
+            .added
+            .iter()
+            .find(|view| view.id == instance.service.id && view.node.name == instance.node);
+        let mut view = match added_by_guard {
+            Some(view) => Arc::clone(view),
+            None => eligibility(node, instance)
+                .map_err(|exclusion| describe_exclusion(exclusion, node, instance))?,
+        };
+
         if let Some(name) = &self.service.port {
             let ports = NamedPort::list(&instance.service);
             let Some(port) = ports.iter().find(|port| port.name == *name) else {
@@ -224,7 +238,7 @@ impl ServiceQuestion<'_> {
             return Err(format!("only_passing: warning: {warnings}"));
         }
         let key = (instance.node.clone(), instance.service.id.clone());
-        if self.routed.near.as_ref().is_some_and(|it| !it.contains(&key)) {
+        if self.routed.near.as_ref().is_some_and(|near| !near.contains(&key)) {
             let locality = view.locality.as_ref().map_or("unknown".to_owned(), ToString::to_string);
             return Err(format!("locality: {locality}, and there are enough nearer ones"));
         }
@@ -241,6 +255,7 @@ impl ServiceQuestion<'_> {
         if self.service.implied {
             return Err(format!("only SRV records have this name, {type_name} was queried"));
         }
+
         let ip = match self.qtype {
             rtype::A => view.v4.map(IpAddr::V4),
             rtype::AAAA => view.v6.map(IpAddr::V6),
@@ -274,34 +289,49 @@ fn service_record(view: &InstanceView) -> Record {
         Target::Node => format!("node {}", view.node.name),
         Target::Host(host) => dotted(host),
     };
-    let port = view.port;
-    Record::Service { target, port }
+    Record::Service { target, port: view.port }
+}
+
+/// Describes why the catalog excludes an instance from answers.
+fn describe_exclusion(exclusion: Exclusion, node: &NodeEntry, instance: &Instance) -> String {
+    match exclusion {
+        Exclusion::Maintenance => describe_maintenance(node, instance),
+        Exclusion::Critical => {
+            format!("critical: {}", describe_checks(node, instance, Status::Critical))
+        }
+        Exclusion::Unencodable => {
+            format!("not encodable: {}", describe_unencodable(node, instance))
+        }
+    }
 }
 
 /// Lists the checks that have this status, node checks first.
 fn describe_checks(node: &NodeEntry, instance: &Instance, status: Status) -> String {
     let has_status = |entry: &&Arc<CheckEntry>| entry.check.status == status;
     let text = |scope: &str, entry: &CheckEntry| {
-        let (id, index) = (&entry.check.id, entry.modify_index);
-        format!("{scope}check {id} (as of index {index})")
+        format!("{scope}check {} (as of index {})", entry.check.id, entry.modify_index)
     };
     let of_node = node.node_checks().filter(has_status);
     let of_instance = instance.checks.iter().filter(has_status);
     let mut descriptions =
         of_node.map(|entry| text("node ", entry)).chain(of_instance.map(|entry| text("", entry)));
+
     let mut named: Vec<String> = descriptions.by_ref().take(MAX_CHECKS).collect();
-    match descriptions.count() {
-        0 => {}
-        more => named.push(format!("and {more} more")),
+    let unnamed = descriptions.count();
+    if unnamed > 0 {
+        named.push(format!("and {unnamed} more"));
     }
     named.join(", ")
 }
 
 /// Describes whether the node or the instance is in maintenance, and why.
 fn describe_maintenance(node: &NodeEntry, instance: &Instance) -> String {
-    let checks = node.node_checks().chain(&instance.checks);
-    let mut checks = checks.map(|entry| &entry.check);
-    let Some(check) = checks.find(|it| it.is_maintenance() && it.status == Status::Critical) else {
+    let maintenance = node
+        .node_checks()
+        .chain(&instance.checks)
+        .map(|entry| &entry.check)
+        .find(|check| check.is_maintenance() && check.status == Status::Critical);
+    let Some(check) = maintenance else {
         return "in maintenance".to_owned();
     };
     let is_node_check = check.id.as_str() == NODE_MAINTENANCE;

@@ -40,6 +40,12 @@ pub const MAX_INSTANCES: usize = 1_000;
 /// Maximum length of a string about one instance, in characters.
 const MAX_CHARACTERS: usize = 512;
 
+/// Maximum number of characters of an unknown record type that its error repeats.
+const MAX_ECHOED_CHARACTERS: usize = 64;
+
+/// The source address of the simulated queries, which determines the UDP size limit.
+const CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
 /// The note that explains SERVFAIL before the catalog is loaded.
 const NOT_LOADED: &str = "the catalog is not loaded yet: queries that need it fail (not ready) \
                           until a server has been reached";
@@ -80,8 +86,7 @@ pub enum QuestionError {
 
 /// Describes a TTL. `source` names the setting that it comes from.
 fn describe_ttl(seconds: u32, source: impl Into<String>) -> Ttl {
-    let source = source.into();
-    Ttl { seconds, source }
+    Ttl { seconds, source: source.into() }
 }
 
 fn negative_ttl(settings: &Settings) -> Ttl {
@@ -98,9 +103,10 @@ impl Question {
             return Err(QuestionError::Empty);
         }
         let wire = wire_from_text(name, MAX_NAME_BYTES)?;
-        let record_type = parse_type(record_type)
-            // The input is echoed in the error, so its length is limited.
-            .ok_or_else(|| QuestionError::Type(record_type.chars().take(64).collect()))?;
+        let Some(record_type) = parse_type(record_type) else {
+            let echoed = record_type.chars().take(MAX_ECHOED_CHARACTERS).collect();
+            return Err(QuestionError::Type(echoed));
+        };
         Ok(Self { wire, record_type, client: CLIENT_ADDRESS })
     }
 
@@ -145,6 +151,3 @@ fn dotted(wire: &[u8]) -> String {
     let lower = wire.to_ascii_lowercase();
     labels(&lower).map(<[u8]>::escape_ascii).join(".")
 }
-
-/// The source address of the simulated queries, which determines the UDP size limit.
-const CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);

@@ -1,4 +1,4 @@
-//! Explains the guard and zone-aware answers, and says which service a name calls.
+//! Explains the guard and zone-aware answers, and determines which service a name refers to.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -35,39 +35,26 @@ pub(super) fn find(
     port: Option<&[u8]>,
 ) -> Option<Routed> {
     let has_port = port.is_some();
-    let routed = lookup::resolve(context, state, name, labels, has_port, |state, found| {
+    let resolved = lookup::resolve(context, state, name, labels, has_port, |state, matched| {
         let mut port_view = None;
-        let (mut routes, mut found) = (None, found);
+        let mut routes = None;
+        // The match will borrow from those two, so it needs a copy with a shorter lifetime.
+        let mut found = matched;
         found.select_port(context, state, port, &mut port_view).ok()?;
         routing::apply(context, state, &mut found, &mut routes).ok()?;
+
         let mut effects =
             Routed { notes: found.view.routing.hints.problems().collect(), ..Routed::default() };
         if let Some(step) = state.query.step {
-            let client = context.source.ip();
-            let locality =
-                state.caches.localities.get(client, &context.settings.routing, &state.catalog);
-            let locality = locality.map_or("an unknown locality".to_owned(), ToString::to_string);
-            let result = match step {
-                LocalityStep::Zone => "the instances of its zone",
-                LocalityStep::Region => {
-                    "the instances of its region, since its zone has too few healthy ones"
-                }
-                LocalityStep::All => {
-                    "all instances, since its zone and its region have too few healthy ones"
-                }
-                LocalityStep::Unknown => "all instances",
-            };
-            effects
-                .notes
-                .push(format!("locality: the client {client} is in {locality}, and gets {result}"));
-            let near = found
-                .candidates
-                .whole_subset()
-                .filter(|_| matches!(step, LocalityStep::Zone | LocalityStep::Region));
-            effects.near =
-                near.map(|it| it.views().map(|it| (it.node.name.clone(), it.id.clone())).collect());
+            effects.notes.push(locality_note(context, state, step));
+            if matches!(step, LocalityStep::Zone | LocalityStep::Region)
+                && let Some(subset) = found.candidates.whole_subset()
+            {
+                let near = subset.views().map(|view| (view.node.name.clone(), view.id.clone()));
+                effects.near = Some(near.collect());
+            }
         }
-        if let Some(guard) = routes.as_ref().and_then(|it| it.guard.as_ref()) {
+        if let Some(guard) = routes.as_ref().and_then(|routes| routes.guard.as_ref()) {
             effects.notes.push(format!(
                 "guard: {}, and dns-min-healthy keeps {} of them",
                 guard.reason,
@@ -77,16 +64,37 @@ pub(super) fn find(
         }
         Some(effects)
     });
-    routed.ok()?
+    resolved.ok()?
+}
+
+/// Describes where the client is, and which instances it gets as a result.
+fn locality_note(context: &Context<'_>, state: &mut WorkerState, step: LocalityStep) -> String {
+    let client = context.source.ip();
+    let locality = state
+        .caches
+        .localities
+        .get(client, &context.settings.routing, &state.catalog)
+        .map_or("an unknown locality".to_owned(), ToString::to_string);
+    let result = match step {
+        LocalityStep::Zone => "the instances of its zone",
+        LocalityStep::Region => {
+            "the instances of its region, since its zone has too few healthy ones"
+        }
+        LocalityStep::All => {
+            "all instances, since its zone and its region have too few healthy ones"
+        }
+        LocalityStep::Unknown => "all instances",
+    };
+    format!("locality: the client {client} is in {locality}, and gets {result}")
 }
 
 impl Explainer {
     /// Returns the services to whose answers the guard adds instances. A client agent knows only the
     /// services that it has cached.
     pub fn guarded(&self) -> Vec<(ServiceName, GuardReason)> {
-        let (policy, views) =
-            (self.sources.settings.load().route_policy, self.sources.catalog.dns().service_views());
-        views.iter().filter_map(|it| Some((it.name.clone(), it.guard(policy)?))).collect()
+        let policy = self.sources.settings.load().route_policy;
+        let views = self.sources.catalog.dns().service_views();
+        views.iter().filter_map(|view| Some((view.name.clone(), view.guard(policy)?))).collect()
     }
 
     /// Returns the tap that gets this agent's answers.
@@ -96,24 +104,32 @@ impl Explainer {
 
     /// Returns what a query for the name `wire` asks for, or `None` if the name is not one of the catalog.
     pub fn classify(&self, wire: &[u8]) -> Option<Called> {
-        let (settings, mut name) = (self.sources.settings.load(), Name::default());
+        let settings = self.sources.settings.load();
+        let mut name = Name::default();
         name.parse(wire)?;
         let ZoneMatch::Catalog(zone) = settings.match_zone(&name) else {
             return None;
         };
         let zone_start = name.label_count() - zone.label_count;
-        Some(match QueryName::parse(&name, zone_start, &settings) {
-            // Resolvers with a search list ask for such names all the time.
-            _ if settings.repeats_zone(&name, zone_start) => return None,
-            (_, DatacenterMatch::Remote) => Called::Service(dotted(name.wire(0, zone_start))),
-            (QueryName::Service(ServiceQuery { labels, .. }), _) if labels > 0 => Called::Service(
-                lookup::split_service_name(&name, labels).service.escape_ascii().to_string(),
-            ),
-            (QueryName::PreparedQuery { labels }, _) => Called::Service(format!(
-                "{}.query",
-                prepared_query_name(&name, labels)?.as_bytes().escape_ascii()
-            )),
-            _ => Called::Other,
-        })
+        // Resolvers with a search list query such names all the time.
+        if settings.repeats_zone(&name, zone_start) {
+            return None;
+        }
+
+        let (query_name, datacenter) = QueryName::parse(&name, zone_start, &settings);
+        if datacenter == DatacenterMatch::Remote {
+            return Some(Called::Service(dotted(name.wire(0, zone_start))));
+        }
+        match query_name {
+            QueryName::Service(ServiceQuery { labels, .. }) if labels > 0 => {
+                let service = lookup::split_service_name(&name, labels).service;
+                Some(Called::Service(service.escape_ascii().to_string()))
+            }
+            QueryName::PreparedQuery { labels } => {
+                let query = prepared_query_name(&name, labels)?;
+                Some(Called::Service(format!("{}.query", query.as_bytes().escape_ascii())))
+            }
+            _ => Some(Called::Other),
+        }
     }
 }

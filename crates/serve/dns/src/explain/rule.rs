@@ -12,7 +12,7 @@ use herald_types::NodeName;
 use super::answers::UPSTREAM_TIMEOUT;
 use super::routing::{self, Routed};
 use super::{CLIENT_ADDRESS, Ttl, describe_ttl, truncate};
-use crate::answer::instances::lookup::{self, NoMatch};
+use crate::answer::instances::lookup::{self, NameMeaning, NoMatch};
 use crate::answer::prepared;
 use crate::answer::query_name::{
     DatacenterMatch, QueryName, QueryNameError, ServiceQuery, datacenter_label,
@@ -130,6 +130,7 @@ fn catalog_name(
         }
         (query_name, _) => query_name,
     };
+
     match (query_name, state) {
         (QueryName::Apex, _) => {
             let rule = Rule::new("apex", "the zone itself: SOA and NS, nothing else");
@@ -179,14 +180,16 @@ fn catalog_name(
 /// Completes the rule for a prepared query name by executing the query.
 pub(super) async fn run_prepared_query(
     rule: &mut Rule,
-    (settings, catalog): (&Settings, &Reader),
+    settings: &Settings,
+    catalog: &Reader,
     upstream: &Upstream,
 ) {
     let Some(name) = rule.query.take() else {
         return;
     };
-    // `false`: a stale result is acceptable.
-    let call = PreparedQueryCall::new(name.clone(), CLIENT_ADDRESS.ip(), settings, false);
+
+    let fresh = false;
+    let call = PreparedQueryCall::new(name.clone(), CLIENT_ADDRESS.ip(), settings, fresh);
     let deadline = clock::now() + UPSTREAM_TIMEOUT;
     rule.meaning = match upstream.execute_prepared(&call, deadline).await {
         Err(_) => format!("no server could execute the prepared query {name:?}"),
@@ -200,7 +203,8 @@ pub(super) async fn run_prepared_query(
             });
             let note = format!("/v1/query/{name}/explain shows the conditions of the query");
             rule.notes.push(note);
-            let (instances, count) = (describe_instances(service, &[]), selected.views.len());
+            let instances = describe_instances(service, &[]);
+            let count = selected.views.len();
             format!("{instances} that the query {name:?} selects: {count}")
         }
     };
@@ -238,8 +242,7 @@ fn node_name(
     let mut dotted = DottedName::default();
     let joined = dotted.join(wire).map(lossy_string);
     let queried = joined.unwrap_or_default();
-    let found = queried.parse::<NodeName>().ok();
-    let found = found.and_then(|name| state.node(&name));
+    let found = queried.parse::<NodeName>().ok().and_then(|name| state.node(&name));
     let Some(entry) = found else {
         let (keyword, meaning) = match worker_state.node_by_labels(wire) {
             Err(Rcode::NoError) => (
@@ -250,11 +253,13 @@ fn node_name(
         };
         return Rule::new(keyword, meaning).with_negative_ttl(settings);
     };
+
     let node = &entry.node;
     let name = node.name.as_str();
     let meaning = format!("node {name:?}, whose health does not matter");
     let mut rule = Rule::new("node", meaning).with_node_ttl(settings);
     rule.node = Some(node.name.to_string());
+
     let tagged = ["lan_ipv4", "lan_ipv6"].into_iter().filter_map(|label| {
         let address = node.tagged_addresses.get(label)?;
         Some(format!("{label} {address}"))
@@ -278,41 +283,8 @@ fn service_name(
 ) -> Rule {
     let settings = context.settings;
     let ServiceQuery { labels, implied, .. } = query;
-    let port = query.port(name);
-    match lookup::describe(context, worker_state, name, labels, port) {
-        Ok(matched) => {
-            let tags: Vec<String> = matched.tags.iter().map(|tag| lossy_string(tag)).collect();
-            let keyword = match (matched.is_rfc2782, tags.as_slice()) {
-                (true, _) => "RFC 2782",
-                (false, []) => "service",
-                (false, [_]) => "tag",
-                (false, _) => "several tags",
-            };
-            let service = matched.service.as_str();
-            let instances = describe_instances(service, &tags);
-            let meaning = match &matched.port {
-                Some(port) => format!("{instances} that have the port {:?}", lossy_string(port)),
-                None => instances,
-            };
-            let mut rule = Rule::new(keyword, meaning);
-            rule.ttl = Some(service_ttl(settings, &matched.service.folded(), matched.ttl));
-            rule.routed =
-                routing::find(context, worker_state, name, labels, port).unwrap_or_default();
-            if implied {
-                let note = "without the word service in the name there are only SRV records";
-                rule.notes.push(note.to_owned());
-            }
-            let queried = lossy_string(lookup::split_service_name(name, labels).service);
-            // A `-` in a query also matches a `_` in the service name. Point that out if it
-            // happened.
-            if queried.contains('-') && queried.replace('-', "_").eq_ignore_ascii_case(service) {
-                let note = format!("no service is named {queried:?}: - is read as _");
-                rule.notes.push(note);
-            }
-            rule.service =
-                Some(NamedService { name: service.to_owned(), tags, port: matched.port, implied });
-            rule
-        }
+    match lookup::describe(context, worker_state, name, labels, query.port(name)) {
+        Ok(matched) => matched_service(context, worker_state, name, query, matched),
         Err(NoMatch::EmptyNonTerminal) => {
             let meaning = "no instances, but longer names match some (RFC 8020)";
             Rule::new("empty non-terminal", meaning).with_negative_ttl(settings)
@@ -325,6 +297,49 @@ fn service_name(
             missing_service(settings, state, name, labels, implied)
         }
     }
+}
+
+/// Explains a name that matches instances of a service.
+fn matched_service(
+    context: &Context<'_>,
+    worker_state: &mut WorkerState,
+    name: &Name,
+    query: ServiceQuery,
+    matched: NameMeaning,
+) -> Rule {
+    let ServiceQuery { labels, implied, .. } = query;
+    let service = matched.service.as_str();
+    let tags: Vec<String> = matched.tags.iter().map(|tag| lossy_string(tag)).collect();
+    let keyword = match tags.as_slice() {
+        _ if matched.is_rfc2782 => "RFC 2782",
+        [] => "service",
+        [_] => "tag",
+        _ => "several tags",
+    };
+    let instances = describe_instances(service, &tags);
+    let meaning = match &matched.port {
+        Some(port) => format!("{instances} that have the port {:?}", lossy_string(port)),
+        None => instances,
+    };
+
+    let mut rule = Rule::new(keyword, meaning);
+    rule.ttl = Some(service_ttl(context.settings, &matched.service.folded(), matched.ttl));
+    rule.routed =
+        routing::find(context, worker_state, name, labels, query.port(name)).unwrap_or_default();
+
+    if implied {
+        let note = "without the word service in the name there are only SRV records";
+        rule.notes.push(note.to_owned());
+    }
+    let queried = lossy_string(lookup::split_service_name(name, labels).service);
+    // A `-` in a query also matches a `_` in the service name. Point that out if it happened.
+    if queried.contains('-') && queried.replace('-', "_").eq_ignore_ascii_case(service) {
+        rule.notes.push(format!("no service is named {queried:?}: - is read as _"));
+    }
+
+    rule.service =
+        Some(NamedService { name: service.to_owned(), tags, port: matched.port, implied });
+    rule
 }
 
 /// Explains a name whose service does not exist, or has no instance with the tags.
@@ -344,6 +359,7 @@ fn missing_service(
         let meaning = format!("no service named {service:?} is registered");
         return Rule::new("service", meaning).with_negative_ttl(settings);
     };
+
     let meaning = format!("{}: there are none", describe_instances(&service, &tags));
     let mut rule = Rule::new("tag", meaning).with_negative_ttl(settings);
     rule.service = Some(NamedService { name: entry.name.to_string(), tags, port: None, implied });
@@ -358,7 +374,7 @@ fn describe_instances(service: &str, tags: &[String]) -> String {
     }
 }
 
-/// Says where the TTL `seconds` of a service comes from.
+/// Describes where the TTL `seconds` of a service comes from.
 fn service_ttl(settings: &Settings, folded: &[u8], seconds: u32) -> Ttl {
     if seconds != settings.service_ttls.get(folded) {
         return describe_ttl(
@@ -386,6 +402,7 @@ fn reverse_name(
     if !is_loaded {
         return rule(NOT_LOADED.to_owned());
     }
+
     let negative = |meaning: &str| Rule::new("reverse", meaning).with_negative_ttl(settings);
     let ip = match reverse::parse(name) {
         _ if name.label_count() == zone.label_count => return negative("a reverse zone itself"),
@@ -393,6 +410,7 @@ fn reverse_name(
         ReverseName::Prefix => return negative("part of an address: longer names may exist"),
         ReverseName::Other => return negative("no address"),
     };
+
     match worker_state.owner_of(ip) {
         Some(AddressOwner::Node(node)) => {
             let mut rule = rule(format!("{ip}, the address of node {:?}", node.as_str()));
