@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use itertools::{EitherOrBoth, Itertools as _};
 
 use herald_store::catalog::Catalog;
-use herald_store::zone::{Serial, Zone};
+use herald_store::zone::{Revision, Serial, Zone};
 use herald_types::ServiceName;
 
 use super::records::{Origin, Record, ServiceRecords};
@@ -52,68 +52,98 @@ struct ServiceSummary {
     omitted: usize,
 }
 
+/// How many of the changed services target one address.
+#[derive(Debug, Default)]
+struct References {
+    before: usize,
+    now: usize,
+}
+
 impl Content<'_> {
     /// Iterates over the records that a full transfer has between its opening and closing SOA.
     /// `targets` are the addresses that need an `addr` name. Only one service's records are in
     /// memory at a time.
     pub(super) fn all_records(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
         let origin = self.origin;
-        let nodes = self.catalog.nodes().filter(|it| origin.settings.shows_node(&it.node.name));
-        let nodes = nodes.flat_map(|it| origin.node(it.view()));
-        let services = self.catalog.services();
-        let services = services.flat_map(|it| self.service(&it.name).records);
-        let targets = targets.into_iter().flat_map(|ip| origin.address(ip));
-        let name_server = once(origin.name_server());
-        name_server.chain(nodes).chain(services).chain(targets)
+        let nodes = self
+            .catalog
+            .nodes()
+            .filter(|entry| origin.settings.shows_node(&entry.node.name))
+            .flat_map(|entry| origin.node(entry.view()));
+        let services = self.catalog.services().flat_map(|entry| self.service(&entry.name).records);
+        let addresses = targets.into_iter().flat_map(|ip| origin.address(ip));
+        once(origin.name_server()).chain(nodes).chain(services).chain(addresses)
     }
 
     /// Computes the changes since `serial`. Returns `None` if that serial is unknown, or if the
     /// changes have more records than the whole zone.
     pub(super) fn difference(&self, serial: Serial, summary: &Summary) -> Option<Difference> {
         // The zone keeps a journal of recent changes. `revision` holds those since `serial`.
-        let (revision, origin) = (self.zone.since(serial)?, self.origin);
+        let revision = self.zone.since(serial)?;
         let mut difference = Difference::default();
-        for (name, old_node) in revision.nodes() {
-            let new_node = self.catalog.node(name).map(|it| &**it.view());
-            let new_node = new_node.filter(|it| origin.settings.shows_node(&it.name));
-            let [old, new] =
-                [old_node, new_node].map(|it| it.map(|it| origin.node(it)).unwrap_or_default());
-            difference.add(old.into_iter().sorted(), new.into_iter().sorted());
-        }
-        // How many of the changed services targeted each address before, and how many do now.
-        let mut references = BTreeMap::<IpAddr, (usize, usize)>::new();
-        for name in revision.services() {
-            let instances = origin.settings.instances(self.catalog, name);
-            let ttl = origin.settings.stated_ttl(self.catalog, name);
-            // `undo` reconstructs the instances as they were at `serial`.
-            let old = origin.service(
-                name,
-                &revision.undo(name, &instances),
-                revision.undo_ttl(name, ttl),
-            );
-            let new = origin.service(name, &instances, ttl);
-            for ip in old.targets {
-                references.entry(ip).or_default().0 += 1;
-            }
-            for ip in new.targets {
-                references.entry(ip).or_default().1 += 1;
-            }
-            difference.add(old.records, new.records);
-        }
-        for (ip, (old_count, new_count)) in references {
-            // An unchanged service that targets the address keeps it in the zone.
-            let has_other_user = summary.targets.get(&ip).is_some_and(|total| *total > new_count);
-            // Whether the address was in the zone before, and whether it is now.
-            match (has_other_user || old_count > 0, has_other_user || new_count > 0) {
-                (true, false) => difference.removed.extend(origin.address(ip)),
-                (false, true) => difference.added.extend(origin.address(ip)),
-                _ => {}
-            }
-        }
+        self.add_node_changes(&revision, &mut difference);
+        self.add_service_changes(&revision, summary, &mut difference);
+
         // An estimate of the zone's size is enough. Each node counts twice, because it has one name
         // with the datacenter label and one without.
         let zone_size = summary.records + summary.targets.len() + 2 * self.catalog.node_count();
-        (difference.removed.len() + difference.added.len() <= zone_size).then_some(difference)
+        let changed_records = difference.removed.len() + difference.added.len();
+        (changed_records <= zone_size).then_some(difference)
+    }
+
+    /// Adds the changes to the records of nodes.
+    fn add_node_changes(&self, revision: &Revision, difference: &mut Difference) {
+        let origin = self.origin;
+        for (name, old_node) in revision.nodes() {
+            let new_node = self
+                .catalog
+                .node(name)
+                .map(|entry| entry.view())
+                .filter(|node| origin.settings.shows_node(&node.name));
+            let old = old_node.map(|node| origin.node(node)).unwrap_or_default();
+            let new = new_node.map(|node| origin.node(node)).unwrap_or_default();
+            difference.add(old.into_iter().sorted(), new.into_iter().sorted());
+        }
+    }
+
+    /// Adds the changes to the records of services, and to the `addr` names that they target.
+    fn add_service_changes(
+        &self,
+        revision: &Revision,
+        summary: &Summary,
+        difference: &mut Difference,
+    ) {
+        let origin = self.origin;
+        let mut by_address = BTreeMap::<IpAddr, References>::new();
+        for name in revision.services() {
+            let instances = origin.settings.instances(self.catalog, name);
+            let ttl = origin.settings.stated_ttl(self.catalog, name);
+            // `undo` reconstructs the instances as they were at the earlier serial.
+            let old_instances = revision.undo(name, &instances);
+            let old = origin.service(name, &old_instances, revision.undo_ttl(name, ttl));
+            let new = origin.service(name, &instances, ttl);
+            for ip in old.targets {
+                by_address.entry(ip).or_default().before += 1;
+            }
+            for ip in new.targets {
+                by_address.entry(ip).or_default().now += 1;
+            }
+            difference.add(old.records, new.records);
+        }
+
+        for (ip, references) in by_address {
+            // An unchanged service that targets the address keeps it in the zone.
+            let has_other_user =
+                summary.targets.get(&ip).is_some_and(|total| *total > references.now);
+            if has_other_user {
+                continue;
+            }
+            if references.now == 0 {
+                difference.removed.extend(origin.address(ip));
+            } else if references.before == 0 {
+                difference.added.extend(origin.address(ip));
+            }
+        }
     }
 
     /// Builds the current records of a service.
@@ -144,16 +174,18 @@ impl Summary {
     /// Advances to the serial of `content`, incrementally if the zone's journal of changes reaches
     /// back far enough.
     pub(super) fn advance(&mut self, content: &Content<'_>) {
-        let revision = self.serial.and_then(|it| content.zone.since(it));
+        let revision = self.serial.and_then(|serial| content.zone.since(serial));
         let changed: BTreeSet<_> = if let Some(revision) = revision {
             revision.services().cloned().collect()
         } else {
             // Rebuild everything, including the services that are gone and must be removed.
-            let all = content.catalog.services().map(|it| &it.name);
+            let all = content.catalog.services().map(|entry| &entry.name);
             all.chain(self.services.keys()).cloned().collect()
         };
+
         for name in changed {
-            let (built, old_summary) = (content.service(&name), self.remove(&name));
+            let built = content.service(&name);
+            let old_summary = self.remove(&name);
             // Warn only when a service first exceeds the limit on records of one type, not on every
             // transfer.
             if built.omitted > 0 && old_summary.omitted == 0 {
@@ -194,8 +226,11 @@ impl Summary {
     fn remove(&mut self, name: &ServiceName) -> ServiceSummary {
         let service = self.services.remove(name).unwrap_or_default();
         for ip in &service.targets {
-            if let Some(others @ 1..) = self.targets.remove(ip).map(|count| count - 1) {
-                self.targets.insert(*ip, others);
+            match self.targets.get_mut(ip) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => {
+                    self.targets.remove(ip);
+                }
             }
         }
         self.records -= service.records;

@@ -75,6 +75,31 @@ struct Shared {
     metrics: TransferMetrics,
 }
 
+/// The version of the zone that a leader has published.
+struct Published {
+    serial: Serial,
+    origin: Origin,
+}
+
+impl Published {
+    /// Returns `None` until a leader has published the zone.
+    fn from_state(state: &State, settings: &Settings) -> Option<Self> {
+        let version = state.zone.version()?;
+        let origin = Origin::new(&settings.primary().wire, &settings.datacenter, &version.settings);
+        Some(Self { serial: version.serial, origin })
+    }
+
+    /// Returns whether the zone was published with the permissions `access`. It may instead date
+    /// from before ACLs were enabled, or from before the DNS token was changed or deleted.
+    fn respects(&self, access: &Access) -> bool {
+        match access {
+            Access::All => true,
+            Access::Only(own) => self.origin.settings.visibility.as_ref() == Some(&own.visibility),
+            Access::Unavailable => false,
+        }
+    }
+}
+
 /// How to respond to a request.
 enum Plan {
     Fail(ResponseCode),
@@ -109,10 +134,13 @@ impl Primary {
         let (sender, messages) = mpsc::channel(2);
         let Ok(request) = Message::from_vec(query) else {
             let id = query.first_chunk().copied().map_or(0, u16::from_be_bytes);
-            let error = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr).to_vec();
-            drop(error.map(|message| sender.try_send(message)));
+            let error = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
+            if let Ok(message) = error.to_vec() {
+                drop(sender.try_send(message));
+            }
             return messages;
         };
+
         let signer = Signer::for_request(&request, query, tsig::key(&settings.transfer));
         let plan = self.plan(&request, signer.as_ref(), received, &settings);
         let response = Response::new(&request, &settings, signer);
@@ -124,8 +152,8 @@ impl Primary {
                 response.single(origin.soa(serial), max_bytes)
             }
             Plan::Transfer(from) => {
-                let permit = Arc::clone(&self.0.permits).acquire_owned();
-                if let Ok(Ok(permit)) = tokio::time::timeout(PERMIT_TIMEOUT, permit).await {
+                let acquire = Arc::clone(&self.0.permits).acquire_owned();
+                if let Ok(Ok(permit)) = tokio::time::timeout(PERMIT_TIMEOUT, acquire).await {
                     let primary = self.clone();
                     // The thread exits when the connection closes, because its next send fails.
                     drop(spawn_blocking(move || {
@@ -138,8 +166,10 @@ impl Primary {
                 response.failure(ResponseCode::ServFail)
             }
         };
-        // The channel is still empty, so there is capacity for the message.
-        drop(single_message.map(|message| sender.try_send(message)));
+        if let Some(message) = single_message {
+            // The channel is still empty, so there is capacity for the message.
+            drop(sender.try_send(message));
+        }
         messages
     }
 
@@ -151,13 +181,15 @@ impl Primary {
         received: &ReceivedQuery,
         settings: &Settings,
     ) -> Plan {
-        let (options, client) = (&settings.transfer, received.source.ip());
-        let query_type = request.queries.first().map(|it| it.query_type);
+        let options = &settings.transfer;
+        let client = received.source.ip();
+        let query_type = request.queries.first().map(|query| query.query_type);
         let is_udp = received.transport == Transport::Udp;
         let reject = |code, reason: &str| {
             self.record_rejection(client, reason);
             Plan::Fail(code)
         };
+
         if let Some(error) = signer.and_then(Signer::error) {
             let reason = format!("its signature failed verification with {error:?}");
             return reject(ResponseCode::NotAuth, &reason);
@@ -173,19 +205,15 @@ impl Primary {
                 return reject(ResponseCode::Refused, "its request is not signed");
             }
         }
-        let published = origin(&self.0.reader.state(), settings);
-        // The zone may still be the one from before ACLs were enabled, or from before the DNS token
-        // was changed or deleted.
-        let is_current = |(_, origin): &(Serial, Origin)| match &settings.access {
-            Access::All => true,
-            Access::Only(own) => origin.settings.visibility.as_ref() == Some(&own.visibility),
-            Access::Unavailable => false,
-        };
-        let Some((serial, origin)) = published.filter(is_current) else {
+
+        let published = Published::from_state(&self.0.reader.state(), settings)
+            .filter(|zone| zone.respects(&settings.access));
+        let Some(Published { serial, origin }) = published else {
             self.count("unpublished");
             return Plan::Fail(ResponseCode::ServFail);
         };
-        let secondary_serial = request.authorities.iter().find_map(|it| match &it.data {
+
+        let secondary_serial = request.authorities.iter().find_map(|record| match &record.data {
             RData::SOA(soa) => Some(Serial(soa.serial)),
             _ => None,
         });
@@ -218,18 +246,20 @@ impl Primary {
         // never moves back to an older serial.
         let mut summary = self.0.summary.lock();
         let state = self.0.reader.state();
-        let Some((serial, origin)) = origin(&state, settings) else {
+        let Some(Published { serial, origin }) = Published::from_state(&state, settings) else {
             return;
         };
         let content =
             Content { origin: &origin, catalog: &state.catalog, zone: &state.zone, serial };
         summary.advance(&content);
         set_count(&self.0.metrics.omitted, summary.omitted);
+
         // If the changes since `from` are unknown or larger than the zone, an IXFR is answered with
         // the whole zone (RFC 1995 §4).
-        let difference = from.and_then(|from| Some((from, content.difference(from, &summary)?)));
         let soa = |serial| once(origin.soa(serial));
-        let body: Box<dyn Iterator<Item = _>> = if let Some((from, difference)) = difference {
+        let body: Box<dyn Iterator<Item = _>> = if let Some(from) = from
+            && let Some(difference) = content.difference(from, &summary)
+        {
             self.count("incremental");
             let removed = soa(from).chain(difference.removed);
             Box::new(removed.chain(soa(serial)).chain(difference.added))
@@ -239,10 +269,14 @@ impl Primary {
         };
         // Release the lock before sending, or one slow secondary would block all other transfers.
         drop(summary);
+
         // A transfer starts and ends with the current SOA (RFC 5936 §2.2).
-        let mut messages = response.stream(soa(serial).chain(body).chain(soa(serial)));
-        if messages.any(|message| sender.blocking_send(message).is_err()) {
-            self.count("broken");
+        let all_records = soa(serial).chain(body).chain(soa(serial));
+        for message in response.stream(all_records) {
+            if sender.blocking_send(message).is_err() {
+                self.count("broken");
+                break;
+            }
         }
     }
 
@@ -260,15 +294,6 @@ impl Primary {
             tracing::warn!("{client} was denied a zone transfer: {reason}");
         }
     }
-}
-
-/// Returns the zone's serial and its [`Origin`] (name and settings), or `None` until a leader has
-/// published the zone.
-fn origin(state: &State, settings: &Settings) -> Option<(Serial, Origin)> {
-    let version = state.zone.version()?;
-    let zone = &settings.primary().wire;
-    let origin = Origin::new(zone, &settings.datacenter, &version.settings);
-    Some((version.serial, origin))
 }
 
 #[cfg(test)]

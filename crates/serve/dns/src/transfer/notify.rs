@@ -22,7 +22,7 @@ use herald_runtime::clock;
 use herald_runtime::task::Tasks;
 use herald_store::zone::Versions;
 
-use super::{Primary, origin, records, tsig};
+use super::{Primary, Published, records, tsig};
 use crate::config::settings::Settings;
 
 /// Timeout for the response to a NOTIFY, and the initial retry delay.
@@ -30,6 +30,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time between NOTIFY messages, even if the zone has not changed. After failed transfers,
 /// Knot and NSD back off until a NOTIFY arrives.
 const MAX_NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
+/// Size of the buffer for the response to a NOTIFY.
+const MAX_RESPONSE_BYTES: usize = 1_232;
 
 impl Primary {
     /// Starts notifying the secondaries in `settings`, from one of the `local` addresses. Notifying
@@ -60,19 +62,21 @@ impl Primary {
 
     /// Notifies one secondary, forever.
     async fn notify_loop(&self, from: IpAddr, to: SocketAddr, settings: &Settings) {
-        // `scope` is the part of the replicated state to watch. The empty prefix covers every
-        // change of the zone's version.
-        let (reader, scope) = (&self.0.reader, Versions::prefix_scope("").into());
+        let reader = &self.0.reader;
+        // The empty prefix covers every change of the zone's version.
+        let scope = Versions::prefix_scope("").into();
         // The delay after a failed NOTIFY, or `None` while the secondary accepts them.
         let mut retry_delay: Option<Duration> = None;
         loop {
             // Watch before reading the serial, or a change in between would be missed.
             let mut watcher = reader.watch(&scope);
-            let Some(soa) = origin(&reader.state(), settings).map(|(serial, it)| it.soa(serial))
-            else {
+            let current_soa = Published::from_state(&reader.state(), settings)
+                .map(|zone| zone.origin.soa(zone.serial));
+            let Some(soa) = current_soa else {
                 watcher.changed().await;
                 continue;
             };
+
             let sent_at = clock::now();
             let answer = timeout(RESPONSE_TIMEOUT, exchange(from, to, &soa, settings)).await;
             let (outcome, failure) = match answer {
@@ -82,6 +86,7 @@ impl Primary {
                 Err(_) => ("unanswered", Some("no response".to_owned())),
             };
             self.0.metrics.notifies.with([outcome]).inc();
+
             // Log only transitions, so that a dead secondary does not flood the log.
             match (&failure, retry_delay) {
                 (Some(reason), None) => {
@@ -91,9 +96,12 @@ impl Primary {
                 _ => {}
             }
             // Back off exponentially while the secondary keeps failing.
-            retry_delay = failure.map(|_| {
-                retry_delay.map_or(RESPONSE_TIMEOUT, |wait| MAX_NOTIFY_INTERVAL.min(wait * 2))
-            });
+            retry_delay = match retry_delay {
+                _ if failure.is_none() => None,
+                None => Some(RESPONSE_TIMEOUT),
+                Some(delay) => Some(MAX_NOTIFY_INTERVAL.min(delay * 2)),
+            };
+
             // Changes during the delay still wake the watcher, and are coalesced into the next
             // NOTIFY.
             sleep_until(sent_at + settings.transfer.notify_interval).await;
@@ -109,10 +117,10 @@ impl Primary {
 fn source_address(local: &[IpAddr], to: SocketAddr) -> IpAddr {
     let reaches =
         |ip: &&IpAddr| ip.is_ipv4() == to.is_ipv4() && (to.ip().is_loopback() || !ip.is_loopback());
-    let local = local.iter().filter(reaches);
     // Prefer an address of the same kind: loopback for a loopback secondary, and routable
     // otherwise.
-    let best = local.min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback());
+    let best =
+        local.iter().filter(reaches).min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback());
     match (best, to) {
         (Some(ip), _) => *ip,
         (None, SocketAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
@@ -132,11 +140,14 @@ async fn exchange(
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.connect(to).await?;
     socket.send(&message).await?;
-    let mut buffer = [0; 1_232];
+
+    let mut buffer = [0; MAX_RESPONSE_BYTES];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        let answer = Message::from_vec(buffer.get(..length).unwrap_or_default());
-        if let Some(answer) = answer.ok().filter(|it| it.id == id) {
+        let datagram = buffer.get(..length).unwrap_or_default();
+        if let Ok(answer) = Message::from_vec(datagram)
+            && answer.id == id
+        {
             return Ok(answer.response_code);
         }
     }
@@ -146,6 +157,7 @@ fn encode_notify(id: u16, soa: &records::Record, settings: &Settings) -> Option<
     let zone = Name::from_bytes(&settings.primary().wire).ok()?;
     let length = Restrict::new(u16::try_from(soa.rdata.len()).ok()?);
     let data = RData::read(&mut BinDecoder::new(&soa.rdata), RecordType::SOA, length).ok()?;
+
     let mut message = Message::new(id, MessageType::Query, OpCode::Notify);
     message.metadata.authoritative = true;
     message.add_query(Query::query(zone.clone(), RecordType::SOA));
@@ -172,7 +184,7 @@ mod tests {
             ("10.0.0.1 fd00::1", "[fd00::53]:53", "fd00::1"),
             ("0.0.0.0", "[fd00::53]:53", "::"),
         ] {
-            let local: Vec<_> = local.split(' ').map(|it| it.parse().unwrap()).collect();
+            let local: Vec<_> = local.split(' ').map(|ip| ip.parse().unwrap()).collect();
             assert_eq!(source_address(&local, to.parse().unwrap()).to_string(), expected);
         }
     }

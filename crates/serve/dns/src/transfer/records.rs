@@ -49,7 +49,25 @@ pub(super) struct ServiceRecords {
 }
 
 /// A record type and its RDATA, which several names can share.
-type Data = (u16, Arc<[u8]>);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Data {
+    rtype: u16,
+    rdata: Arc<[u8]>,
+}
+
+/// The names of a service, or of one of its tags.
+struct ServiceNames {
+    /// The names that have address and SRV records.
+    plain: [String; 2],
+    /// The RFC 2782 names, which have only SRV records.
+    srv_only: Vec<String>,
+}
+
+/// What is left of a list after the record limit has been applied.
+struct Limited<T> {
+    kept: Vec<T>,
+    omitted: usize,
+}
 
 /// The zone's name and settings, from which all records are built.
 #[derive(Debug)]
@@ -73,16 +91,16 @@ impl Origin {
 
     pub(super) fn soa(&self, serial: Serial) -> Record {
         let names = [b"\x02ns", &*self.zone, b"\x0ahostmaster", &*self.zone].concat();
-        let (serial, timers) = (serial.0.to_be_bytes(), self.settings.timers());
-        let rdata = [&names, &serial[..], timers.as_flattened()].concat();
-        at_apex((rtype::SOA, rdata.into()), self.settings.negative_ttl)
+        let timers = self.settings.timers();
+        let rdata = [&names[..], &serial.0.to_be_bytes()[..], timers.as_flattened()].concat();
+        at_apex(rtype::SOA, rdata.into(), self.settings.negative_ttl)
     }
 
     /// Builds the zone's only NS record. It names the same host as the SOA record's MNAME field.
     /// Secondaries never notify that host, so none of them sends a NOTIFY to herald.
     pub(super) fn name_server(&self) -> Record {
         let rdata = [b"\x02ns", &*self.zone].concat();
-        at_apex((rtype::NS, rdata.into()), self.settings.node_ttl)
+        at_apex(rtype::NS, rdata.into(), self.settings.node_ttl)
     }
 
     /// Builds the record of `<hex>.addr.<datacenter>`.
@@ -93,13 +111,15 @@ impl Origin {
 
     /// Builds the records of `<node>.node`, with and without the datacenter.
     pub(super) fn node(&self, node: &NodeView) -> Vec<Record> {
+        if !is_literal(node.name.as_str()) {
+            return Vec::new();
+        }
         let mut data: Vec<_> = zone::addresses(node).map(address).collect();
         // A CNAME is allowed only if the name has no addresses.
         if data.is_empty() {
             data.extend(node.host.as_deref().map(alias));
         }
         let names = self.with_datacenter(format!("{}.node", node.name));
-        let names = names.into_iter().filter(|_| is_literal(node.name.as_str()));
         self.records(names, &data, self.settings.node_ttl)
     }
 
@@ -116,24 +136,27 @@ impl Origin {
         if !is_literal(&name) || name.contains('.') {
             return built;
         }
+
         let ttl = self.ttls.resolve(name.as_bytes(), stated_ttl);
-        let own_names = self.with_datacenter(format!("{name}.service"));
-        let own_names = own_names.map(|it| self.full_name(&it));
-        let endpoint = |view| self.endpoint(view, &own_names);
-        let endpoints: Vec<_> = instances.iter().map(|view| endpoint(view)).collect();
+        let own_names =
+            self.with_datacenter(format!("{name}.service")).map(|dotted| self.full_name(&dotted));
+        let endpoints: Vec<_> =
+            instances.iter().map(|view| self.endpoint(view, &own_names)).collect();
+
         for (tag, group) in by_tag(&name, &endpoints) {
-            let (srv, omitted) = self.srv(&group, &mut built.targets);
+            let srv = self.srv(&group, &mut built.targets);
             let addresses = self.addresses(&group);
-            let is_alias = addresses.iter().any(|(rtype, _)| *rtype == rtype::CNAME);
-            let (plain, srv_only) = self.names(&name, tag.as_deref());
+            let is_alias = addresses.iter().any(|data| data.rtype == rtype::CNAME);
+            let ServiceNames { plain, srv_only } = self.names(&name, tag.as_deref());
+
             // A name with a CNAME may have no other records, so in that case only the RFC 2782
             // names get the SRV records.
-            let srv_unless_alias = if is_alias { &[][..] } else { &srv };
-            let data = [&addresses, srv_unless_alias].concat();
+            let srv_unless_alias: &[Data] = if is_alias { &[] } else { &srv.kept };
+            let data = [addresses.as_slice(), srv_unless_alias].concat();
             built.records.extend(self.records(plain, &data, ttl));
-            built.records.extend(self.records(srv_only, &srv, ttl));
+            built.records.extend(self.records(srv_only, &srv.kept, ttl));
             if tag.is_none() {
-                built.omitted = omitted;
+                built.omitted = srv.omitted;
             }
             // `ns.<zone>`, the target of the NS record, resolves to the servers. It must not be an
             // alias (RFC 2181 §10.3).
@@ -142,15 +165,15 @@ impl Origin {
                 built.records.extend(records);
             }
         }
+
         // Incremental transfers compare old and new records in `Difference::add`, which needs
         // sorted lists.
         built.records.sort_unstable();
         built
     }
 
-    /// Lists the names of a service or of one of its tags. Returns the names that have address and
-    /// SRV records, and the RFC 2782 names, which have only SRV records.
-    fn names(&self, service: &str, tag: Option<&str>) -> ([String; 2], Vec<String>) {
+    /// Lists the names of a service or of one of its tags.
+    fn names(&self, service: &str, tag: Option<&str>) -> ServiceNames {
         let mut srv_only = Vec::new();
         let plain = match tag {
             Some(tag) => format!("{tag}.{service}.service"),
@@ -165,8 +188,10 @@ impl Origin {
             let short = format!("_{service}._{}", tag.unwrap_or("tcp"));
             srv_only.extend([format!("{short}.service"), short]);
         }
-        let srv_only = srv_only.into_iter().flat_map(|it| self.with_datacenter(it));
-        (self.with_datacenter(plain), srv_only.collect())
+        ServiceNames {
+            plain: self.with_datacenter(plain),
+            srv_only: srv_only.into_iter().flat_map(|name| self.with_datacenter(name)).collect(),
+        }
     }
 
     /// Returns the name with and without the datacenter label. One DNAME record could map one form
@@ -182,13 +207,10 @@ impl Origin {
         view: &'a InstanceView,
         own_names: &[Option<Vec<u8>>; 2],
     ) -> Endpoint<'a> {
-        let own_names = || own_names.iter().flatten();
-        let is_service_name = |host: &[u8]| own_names().any(|it| it.eq_ignore_ascii_case(host));
+        let is_service_name =
+            |host: &[u8]| own_names.iter().flatten().any(|name| name.eq_ignore_ascii_case(host));
         let node = &view.node;
-        let node_name = || {
-            let name = format!("{}.node.{}", node.name, self.datacenter);
-            self.full_name(&name).filter(|_| is_literal(node.name.as_str()))
-        };
+
         let mut endpoint = Endpoint {
             view,
             ips: [view.v4.map(IpAddr::V4), view.v6.map(IpAddr::V6)],
@@ -206,51 +228,70 @@ impl Origin {
                 endpoint.ips = [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)];
                 endpoint.host = node.host.as_deref();
                 let alias = node.alias().map(<[u8]>::to_ascii_lowercase);
-                alias.or_else(node_name)
+                alias.or_else(|| self.node_name(node))
             }
             Target::Host(host) => Some(host.to_ascii_lowercase()),
-            Target::Node => node_name(),
+            Target::Node => self.node_name(node),
         };
+
         let numbers = [PRIORITY, view.weight, view.port].map(u16::to_be_bytes);
         endpoint.srv = target.map(|name| [numbers.as_flattened(), &name].concat().into());
         endpoint
     }
 
+    /// Encodes `<node>.node.<datacenter>.<zone>`, if the zone can have that name.
+    fn node_name(&self, node: &NodeView) -> Option<Vec<u8>> {
+        if !is_literal(node.name.as_str()) {
+            return None;
+        }
+        self.full_name(&format!("{}.node.{}", node.name, self.datacenter))
+    }
+
     /// Selects the SRV records of a group of instances, and adds the addresses that they target to
-    /// `targets`. Also returns how many records the record limit omitted.
-    fn srv(&self, group: &[&Endpoint<'_>], targets: &mut BTreeSet<IpAddr>) -> (Vec<Data>, usize) {
-        let candidates = reachable_first(group, |it| Some((it.srv.clone()?, it.target_address)));
-        let (chosen, omitted) = self.limit(candidates, |(rdata, _)| rdata);
-        targets.extend(chosen.iter().filter_map(|(_, target)| *target));
-        let data = chosen.into_iter().map(|(rdata, _)| (rtype::SRV, rdata));
-        (data.collect(), omitted)
+    /// `targets`.
+    fn srv(&self, group: &[&Endpoint<'_>], targets: &mut BTreeSet<IpAddr>) -> Limited<Data> {
+        let candidates = reachable_first(group, |endpoint| {
+            Some((endpoint.srv.clone()?, endpoint.target_address))
+        });
+        let chosen = self.limit(candidates, |(rdata, _)| rdata);
+
+        let mut kept = Vec::with_capacity(chosen.kept.len());
+        for (rdata, target_address) in chosen.kept {
+            targets.extend(target_address);
+            kept.push(Data { rtype: rtype::SRV, rdata });
+        }
+        Limited { kept, omitted: chosen.omitted }
     }
 
     /// Selects a group's A and AAAA records, or its CNAME if it has only host names.
     fn addresses(&self, group: &[&Endpoint<'_>]) -> Vec<Data> {
-        let has_ip = reachable_first(group, |it| Some(it.ips != [None, None]));
+        let has_ip = reachable_first(group, |endpoint| Some(endpoint.ips != [None, None]));
         if !has_ip.contains(&true) {
             // The hosts are sorted, so every server picks the same one.
-            let hosts = reachable_first(group, |it| it.host.map(alias));
+            let hosts = reachable_first(group, |endpoint| endpoint.host.map(alias));
             return hosts.into_iter().take(1).collect();
         }
+
         // The record limit applies per type, so each family is limited separately.
-        let family = |index: usize| reachable_first(group, |it| it.ips[index].map(address));
-        let chosen = [0, 1].map(|index| self.limit(family(index), |(_, rdata)| rdata).0);
-        chosen.concat()
+        let mut chosen = Vec::new();
+        for family in [0, 1] {
+            let all = reachable_first(group, |endpoint| endpoint.ips[family].map(address));
+            chosen.extend(self.limit(all, |data| &data.rdata).kept);
+        }
+        chosen
     }
 
-    /// Applies the record limit, and returns the remaining items and the number omitted.
+    /// Applies the record limit.
     ///
     /// Items are chosen by a hash of their RDATA. That spreads the selection across networks, and
     /// adding or removing one instance replaces at most one record.
-    fn limit<T>(&self, mut all: Vec<T>, rdata: impl Fn(&T) -> &[u8]) -> (Vec<T>, usize) {
+    fn limit<T>(&self, mut all: Vec<T>, rdata: impl Fn(&T) -> &[u8]) -> Limited<T> {
         let omitted = all.len().saturating_sub(self.settings.max_records.into());
         if omitted > 0 {
             all.sort_by_key(|record| crc32c::crc32c(rdata(record)));
             all.truncate(all.len() - omitted);
         }
-        (all, omitted)
+        Limited { kept: all, omitted }
     }
 
     /// Builds a record for each combination of `names` and `data`, skipping names that cannot be
@@ -261,19 +302,22 @@ impl Origin {
         data: &[Data],
         ttl: u32,
     ) -> Vec<Record> {
-        let owners = names.into_iter().filter_map(|name| self.labels(&name));
-        let pairs = owners.map(Arc::<[u8]>::from).cartesian_product(data);
-        let record = |(owner, (rtype, rdata)): (_, &Data)| Record {
-            owner,
-            rtype: *rtype,
-            ttl,
-            rdata: Arc::clone(rdata),
-        };
-        pairs.map(record).collect()
+        let mut records = Vec::new();
+        for name in names {
+            let Some(labels) = self.labels(&name) else { continue };
+            let owner = Arc::<[u8]>::from(labels);
+            records.extend(data.iter().map(|data| Record {
+                owner: Arc::clone(&owner),
+                rtype: data.rtype,
+                ttl,
+                rdata: Arc::clone(&data.rdata),
+            }));
+        }
+        records
     }
 
     fn address_name(&self, ip: IpAddr) -> String {
-        let hex = HEXLOWER.encode(&address(ip).1);
+        let hex = HEXLOWER.encode(&address(ip).rdata);
         format!("{hex}.addr.{}", self.datacenter)
     }
 
@@ -286,8 +330,10 @@ impl Origin {
     fn labels(&self, dotted: &str) -> Option<Vec<u8>> {
         let mut wire = Vec::with_capacity(dotted.len() + 1);
         for label in dotted.split('.') {
-            let fits = (1..=MAX_LABEL_BYTES).contains(&label.len());
-            wire.push(u8::try_from(label.len()).ok().filter(|_| fits)?);
+            if !(1..=MAX_LABEL_BYTES).contains(&label.len()) {
+                return None;
+            }
+            wire.push(u8::try_from(label.len()).ok()?);
             wire.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
         }
         (wire.len() + self.zone.len() <= MAX_NAME_BYTES).then_some(wire)
@@ -316,10 +362,10 @@ fn by_tag<'a, 'v>(
         |tag: &str| is_literal(tag) && !(tag.starts_with('_') && service.starts_with('_'));
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for endpoint in endpoints {
-        let tags = endpoint.view.tags.iter().filter(|tag| is_usable(tag));
-        for tag in tags.map(|tag| Some(tag.to_ascii_lowercase())).chain([None]) {
-            groups.entry(tag).or_default().push(endpoint);
+        for tag in endpoint.view.tags.iter().filter(|tag| is_usable(tag)) {
+            groups.entry(Some(tag.to_ascii_lowercase())).or_default().push(endpoint);
         }
+        groups.entry(None).or_default().push(endpoint);
     }
     groups
 }
@@ -331,13 +377,17 @@ fn reachable_first<'v, T: Ord>(
     group: &[&Endpoint<'v>],
     value: impl Fn(&Endpoint<'v>) -> Option<T>,
 ) -> Vec<T> {
-    let values = |is_unreachable| -> Vec<T> {
-        let members = group.iter();
-        let members = members.filter(|it| it.view.unreachable == is_unreachable);
-        let values = members.filter_map(|it| value(it));
-        values.sorted().dedup().collect()
+    let distinct_values = |is_unreachable: bool| -> Vec<T> {
+        group
+            .iter()
+            .filter(|endpoint| endpoint.view.unreachable == is_unreachable)
+            .filter_map(|endpoint| value(endpoint))
+            .sorted()
+            .dedup()
+            .collect()
     };
-    Some(values(false)).filter(|it| !it.is_empty()).unwrap_or_else(|| values(true))
+    let of_reachable = distinct_values(false);
+    if of_reachable.is_empty() { distinct_values(true) } else { of_reachable }
 }
 
 /// Returns whether a node name, service name or tag is free of empty labels and `*` labels.
@@ -347,15 +397,15 @@ fn is_literal(name: &str) -> bool {
 
 fn address(ip: IpAddr) -> Data {
     match ip {
-        IpAddr::V4(ip) => (rtype::A, ip.octets().into()),
-        IpAddr::V6(ip) => (rtype::AAAA, ip.octets().into()),
+        IpAddr::V4(ip) => Data { rtype: rtype::A, rdata: ip.octets().into() },
+        IpAddr::V6(ip) => Data { rtype: rtype::AAAA, rdata: ip.octets().into() },
     }
 }
 
 fn alias(host: &[u8]) -> Data {
-    (rtype::CNAME, host.to_ascii_lowercase().into())
+    Data { rtype: rtype::CNAME, rdata: host.to_ascii_lowercase().into() }
 }
 
-fn at_apex((rtype, rdata): Data, ttl: u32) -> Record {
+fn at_apex(rtype: u16, rdata: Arc<[u8]>, ttl: u32) -> Record {
     Record { owner: Arc::default(), rtype, ttl, rdata }
 }

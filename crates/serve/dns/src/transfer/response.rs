@@ -1,7 +1,5 @@
 //! Writes the messages that answer one request of a secondary (RFC 5936 §2.2).
 
-use std::iter::Peekable;
-
 use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
 
 use super::records::Record;
@@ -17,6 +15,8 @@ const POINTER: u16 = 0xc000;
 /// Header offsets of the answer count and the additional count.
 const ANSWER_COUNT_OFFSET: usize = 6;
 const ADDITIONAL_COUNT_OFFSET: usize = 10;
+/// Size of an OPT record without options.
+const OPT_RECORD_BYTES: usize = 11;
 
 /// The response to one request. Each of its messages repeats the question, whose name is the zone.
 pub(super) struct Response {
@@ -48,7 +48,7 @@ impl Response {
 
     /// Encodes a message with one record, or an empty one with TC if that would exceed `max_bytes`.
     pub(super) fn single(mut self, record: Record, max_bytes: u16) -> Option<Vec<u8>> {
-        let message = self.encode_unsigned(&mut std::iter::once(record).peekable())?;
+        let message = self.encode_unsigned(&mut std::iter::once(record))?;
         // The signature is appended afterwards, so its size must be counted now.
         let signature_bytes = self.signer.as_ref().map_or(0, Signer::max_record_len);
         if message.len() + signature_bytes <= max_bytes.into() {
@@ -73,15 +73,18 @@ impl Response {
 
     /// Fills one message from `records`. It does not use the hickory library's encoder, which would
     /// search all earlier names for each name that it compresses.
-    fn encode_unsigned(
-        &self,
-        records: &mut Peekable<impl Iterator<Item = Record>>,
-    ) -> Option<Vec<u8>> {
+    fn encode_unsigned(&self, records: &mut impl Iterator<Item = Record>) -> Option<Vec<u8>> {
         let mut message = self.empty.to_vec().ok()?;
-        // An OPT record without options is 11 bytes long, and must come after the answers.
-        let opt = message.split_off(message.len() - self.empty.edns.as_ref().map_or(0, |_| 11));
-        let (mut count, mut previous) = (0_u16, None);
-        while let Some(record) = records.next_if(|_| message.len() < MESSAGE_BYTES) {
+        // The OPT record must come after the answers, so take it out until they are written.
+        let opt_bytes = if self.empty.edns.is_some() { OPT_RECORD_BYTES } else { 0 };
+        let opt = message.split_off(message.len() - opt_bytes);
+
+        let mut count: u16 = 0;
+        // The last owner name that was written as labels, and its offset.
+        let mut previous = None;
+        while message.len() < MESSAGE_BYTES
+            && let Some(record) = records.next()
+        {
             // A repeated owner name is written as a pointer to its previous occurrence. A new owner
             // name is written as its labels, followed by a pointer to the zone name in the
             // question.
@@ -103,6 +106,7 @@ impl Response {
             message.extend_from_slice(&record.rdata);
             count += 1;
         }
+
         message.extend(opt);
         add_to_count(&mut message, ANSWER_COUNT_OFFSET, count)?;
         Some(message)

@@ -11,6 +11,8 @@ use crate::config::options::TransferOptions;
 
 /// Permitted clock skew, in seconds (RFC 8945 §10).
 const FUDGE: u16 = 300;
+/// Size of the fixed fields, the algorithm name and the MAC of a TSIG record.
+const FIXED_RECORD_BYTES: usize = 71;
 
 /// Builds the configured key, if there is one.
 pub(super) fn key(options: &TransferOptions) -> Option<TSigner> {
@@ -37,11 +39,13 @@ impl Signer {
     ) -> Option<Self> {
         let mut previous = request.signature()?.clone();
         let tsig = &mut previous.data;
-        let key = key
-            .filter(|it| *it.signer_name() == previous.name && *it.algorithm() == tsig.algorithm);
+        let matching_key = key.filter(|key| {
+            *key.signer_name() == previous.name && *key.algorithm() == tsig.algorithm
+        });
         let is_in_time = now().abs_diff(tsig.time) <= tsig.fudge.into();
+
         // RFC 8945 §5.2 gives the order: key, MAC, time.
-        let (key, error) = match key {
+        let (signing_key, error) = match matching_key {
             None => (None, Some(TsigError::BadKey)),
             // The hickory library subtracts the fudge (the permitted clock skew) from the time,
             // which would underflow here. No real clock is this early.
@@ -50,10 +54,11 @@ impl Signer {
             Some(key) if key.verify_message_byte(bytes, None, true).is_err() => {
                 (None, Some(TsigError::BadSig))
             }
-            Some(key) => (Some(key), (!is_in_time).then_some(TsigError::BadTime)),
+            Some(key) if is_in_time => (Some(key), None),
+            Some(key) => (Some(key), Some(TsigError::BadTime)),
         };
         tsig.error = error;
-        Some(Self { key, previous, is_first: true })
+        Some(Self { key: signing_key, previous, is_first: true })
     }
 
     /// Returns why the request failed verification, if it did.
@@ -63,19 +68,23 @@ impl Signer {
 
     /// Returns the maximum number of bytes that the TSIG record adds to a message.
     pub(super) fn max_record_len(&self) -> usize {
-        // The fixed fields, the algorithm name and the MAC take 71 bytes.
-        self.previous.name.len() + 1 + 71
+        self.previous.name.len() + 1 + FIXED_RECORD_BYTES
     }
 
     /// Encodes the TSIG record to append to `message`.
     pub(super) fn sign(&mut self, message: &[u8]) -> Option<Vec<u8>> {
-        let (name, previous_tsig) = (self.previous.name.clone(), &self.previous.data);
+        let name = self.previous.name.clone();
+        let previous_tsig = &self.previous.data;
         let mut tsig = previous_tsig.clone().set_mac(Vec::new());
-        (tsig.time, tsig.fudge, tsig.other) = (now(), FUDGE, Vec::new());
+        tsig.time = now();
+        tsig.fudge = FUDGE;
+        tsig.other = Vec::new();
         if tsig.error == Some(TsigError::BadTime) {
             // RFC 8945 §5.2.3: sign the client's time, and report the server's.
-            (tsig.time, tsig.other) = (previous_tsig.time, encode_time(now()).to_vec());
+            tsig.time = previous_tsig.time;
+            tsig.other = encode_time(now()).to_vec();
         }
+
         if let Some(key) = &self.key {
             let to_sign = if self.is_first {
                 key.encode_response_tbs(&previous_tsig.mac, message, &tsig).ok()?
@@ -83,13 +92,17 @@ impl Signer {
                 // RFC 8945 §5.3.1: later messages sign the previous MAC, their own bytes and the
                 // timers.
                 let length = u16::try_from(previous_tsig.mac.len()).ok()?.to_be_bytes();
-                let (time, fudge) = (encode_time(tsig.time), FUDGE.to_be_bytes());
+                let time = encode_time(tsig.time);
+                let fudge = FUDGE.to_be_bytes();
                 [&length[..], &previous_tsig.mac, message, &time, &fudge].concat()
             };
             tsig.mac = key.sign(&to_sign).ok()?;
         }
+
         // The MAC of the next message covers the MAC of this message.
-        (self.previous, self.is_first) = (make_tsig_record(name, tsig), false);
+        self.previous = make_tsig_record(name, tsig);
+        self.is_first = false;
+
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);
         // The algorithm name in a TSIG record must not be compressed (RFC 8945 §4.2).
