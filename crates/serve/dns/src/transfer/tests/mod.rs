@@ -69,7 +69,7 @@ impl Server {
     /// Sends `request` over TCP from the allowed secondary, and returns all answer records.
     async fn transfer(&self, request: &Message) -> Vec<Record> {
         let messages = self.exchange(request, SECONDARY, Transport::Tcp).await;
-        messages.iter().flat_map(|it| Message::from_vec(it).unwrap().answers).collect()
+        messages.iter().flat_map(|message| Message::from_vec(message).unwrap().answers).collect()
     }
 
     /// Transfers the whole zone, and returns its serial and all records except the SOA.
@@ -86,8 +86,9 @@ impl Server {
 
     /// Returns the records of the zone whose owner name ends in `suffix`.
     async fn records_below(&self, suffix: &str) -> Vec<String> {
-        let is_below = |it: &String| it.split(' ').next().unwrap().ends_with(suffix);
-        self.zone().await.1.into_iter().filter(is_below).collect()
+        let is_below = |line: &String| line.split(' ').next().unwrap().ends_with(suffix);
+        let (_, zone) = self.zone().await;
+        zone.into_iter().filter(is_below).collect()
     }
 }
 
@@ -97,10 +98,10 @@ fn request(query_type: RecordType, secondary_serial: Option<u32>) -> Message {
     let zone: Name = "consul.".parse().unwrap();
     let mut message = Message::query();
     message.add_query(Query::query(zone.clone(), query_type));
-    message.add_authorities(secondary_serial.map(|serial| {
+    if let Some(serial) = secondary_serial {
         let soa = SOA::new(Name::root(), Name::root(), serial, 0, 0, 0, 0);
-        Record::from_rdata(zone, 0, RData::SOA(soa))
-    }));
+        message.add_authority(Record::from_rdata(zone, 0, RData::SOA(soa)));
+    }
     message
 }
 
@@ -118,27 +119,38 @@ fn serial(record: &Record) -> Option<u32> {
 /// Makes one random change among a few nodes, services, addresses and tags.
 fn apply_random_change(fixture: &mut Fixture, random: &mut SmallRng) {
     let mut pick = |all: &[&'static str]| *all.choose(random).unwrap();
-    let (node, id) = (pick(&["n1", "N2", "n.3"]), pick(&["web-1", "web-2", "Db-1", "consul-1"]));
+    let node = pick(&["n1", "N2", "n.3"]);
+    let id = pick(&["web-1", "web-2", "Db-1", "consul-1"]);
     let address =
         pick(&["", "", "10.1.0.1", "10.1.0.2", "fd00::1", "Host.example", "web.service.consul"]);
     let host = pick(&["10.0.0.1", "10.0.0.2", "fd00::2", "node.example"]);
     let tag_names = [pick(&["v1", "V1", "tcp"]), pick(&["v2", "a.b", "*", "k=v"])];
+
     if fixture.sources.catalog.state().catalog.node(&node.parse().unwrap()).is_none() {
         fixture.node(node, host);
     }
     let status = *[Status::Passing, Status::Warning, Status::Critical].choose(random).unwrap();
     match random.random_range(0..12) {
-        0 => _ = fixture.node(node, host),
+        0 => {
+            fixture.node(node, host);
+        }
         1 => {
             fixture.apply(vec![Operation::Deregister(Deregistration::Node(node.parse().unwrap()))]);
         }
-        2 => _ = fixture.remove(node, id),
+        2 => {
+            fixture.remove(node, id);
+        }
         3 => fixture.apply(vec![Operation::SetUnreachable(node.parse().unwrap(), random.random())]),
-        4 => _ = fixture.check(node, "of-node", None, status),
+        4 => {
+            fixture.check(node, "of-node", None, status);
+        }
         _ => {
-            let (port, is_dual_stack) = (random.random_range(80..82), random.random_ratio(1, 6));
+            let port = random.random_range(80..82);
+            let is_dual_stack = random.random_ratio(1, 6);
             fixture.instance(node, id, |service| {
-                (service.port, service.tags, service.weights.warning) = (port, tags(&tag_names), 7);
+                service.port = port;
+                service.tags = tags(&tag_names);
+                service.weights.warning = 7;
                 service.address = Address::from_text(address);
                 if is_dual_stack {
                     add_tagged_address(service, "lan_ipv6", "fd00::6");
@@ -155,13 +167,15 @@ async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
         options.service_ttl = [("w*".to_owned(), Duration::from_secs(3))].into();
     });
     let fixture = server.fixture.node("N1", "10.0.0.1").instance("n1", "consul", |_| {});
-    fixture.instance("n1", "Web-1", |it| {
-        (it.address, it.tags) = (Address::from_text("10.1.0.1"), tags(&["V1"]));
+    fixture.instance("n1", "Web-1", |service| {
+        service.address = Address::from_text("10.1.0.1");
+        service.tags = tags(&["V1"]);
     });
-    fixture.instance("n1", "web-2", |it| {
-        it.address = Address::from_text("10.1.0.2");
+    fixture.instance("n1", "web-2", |service| {
+        service.address = Address::from_text("10.1.0.2");
     });
     fixture.check("n1", "c", Some("web-2"), Status::Critical);
+
     let srv = "SRV 1 1 80 0a010001.addr.dc1.consul.";
     let mut expected = Records::from([
         "consul. NS ns.consul.".to_owned(),
@@ -182,26 +196,28 @@ async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
         ];
         expected.extend(short.map(|name| format!("{name}.{zone} {srv}")));
     }
+
     let (serial, mut zone) = server.zone().await;
-    zone.retain(|it| !it.contains("consul.service") && !it.contains("_consul"));
+    zone.retain(|line| !line.contains("consul.service") && !line.contains("_consul"));
     // Each of the five catalog changes above raised the serial by one, from 100.
-    assert_eq!((serial, zone), (105, expected));
+    assert_eq!(serial, 105);
+    assert_eq!(zone, expected);
+
     for record in server.transfer(&request(RecordType::AXFR, None)).await {
         let line = text(&record);
         // Records of `web` have the service TTL of 3 s. The SOA and the records of the `consul`
         // service have a TTL of 0, and all others have the node TTL.
-        let ttl = match () {
-            () if line.contains("web") => 3,
-            () if line.contains("SOA")
-                || line.contains("SRV")
-                || line.starts_with("consul.service") =>
-            {
-                0
-            }
-            () => 9,
+        let ttl = if line.contains("web") {
+            3
+        } else if line.contains("SOA") || line.contains("SRV") || line.starts_with("consul.service")
+        {
+            0
+        } else {
+            9
         };
         assert_eq!(record.ttl, ttl, "{line}");
     }
+
     let soa = server.transfer(&request(RecordType::SOA, None)).await;
     assert_eq!(text(&soa[0]), "consul. SOA ns.consul. hostmaster.consul. 105 10 5 2419200 0");
 }
@@ -212,18 +228,21 @@ async fn zone_matches_live_answers() {
     for seed in 0..40 {
         let mut server = Server::with_options(|options| options.only_passing = seed % 2 == 0);
         let random = &mut SmallRng::seed_from_u64(seed);
-        (0..30).for_each(|_| apply_random_change(&mut server.fixture, random));
+        for _ in 0..30 {
+            apply_random_change(&mut server.fixture, random);
+        }
+
         let records = server.transfer(&request(RecordType::AXFR, None)).await;
         // The hickory library escapes the `=` of the tag `k=v` as `\075`.
         let by_name =
-            records.iter().into_group_map_by(|it| it.name.to_ascii().replace("\\075", "="));
+            records.iter().into_group_map_by(|record| record.name.to_ascii().replace("\\075", "="));
         for (name, records) in by_name {
-            let has_alias = records.iter().any(|it| it.record_type() == RecordType::CNAME);
+            let has_alias = records.iter().any(|record| record.record_type() == RecordType::CNAME);
             assert!(!has_alias || records.len() == 1, "seed {seed}: {records:?}");
             // Skip names whose live answer (the answer to an ordinary query) may differ from the
             // zone. A live answer picks one of several CNAME targets at random, and has a special
             // case for an address that is the service's own name.
-            let targets_web = |it: &&Record| it.data.to_string().contains("web.service");
+            let targets_web = |record: &&Record| record.data.to_string().contains("web.service");
             let is_special_name =
                 name.starts_with(['*', '_']) || ["consul.", "ns.consul."].contains(&&*name);
             if has_alias
@@ -234,22 +253,26 @@ async fn zone_matches_live_answers() {
                 continue;
             }
             for query_type in [RecordType::A, RecordType::AAAA, RecordType::SRV] {
-                let data = |all: &mut dyn Iterator<Item = &Record>| -> Records {
-                    let all = all.filter(|it| it.record_type() == query_type);
-                    all.map(|it| it.data.to_string().to_lowercase()).collect()
-                };
-                let live = server
-                    .fixture
-                    .send(&new_query(&name.replace('\\', ""), &query_type.to_string()).over_tcp());
-                let (transferred, answered) =
-                    (data(&mut records.iter().copied()), data(&mut live.message.answers.iter()));
+                let query = new_query(&name.replace('\\', ""), &query_type.to_string()).over_tcp();
+                let live = server.fixture.send(&query);
+                let transferred = data_of_type(records.iter().copied(), query_type);
+                let answered = data_of_type(live.message.answers.iter(), query_type);
                 assert_eq!(transferred, answered, "seed {seed}: {name} {query_type}");
                 compared += 1;
             }
         }
     }
+
     // Make sure that enough names were compared, despite those that were skipped.
     assert!(compared > 1_000, "{compared}");
+}
+
+/// Returns the data of those `records` that have `record_type`, as text in lower case.
+fn data_of_type<'a>(records: impl Iterator<Item = &'a Record>, record_type: RecordType) -> Records {
+    records
+        .filter(|record| record.record_type() == record_type)
+        .map(|record| record.data.to_string().to_lowercase())
+        .collect()
 }
 
 /// Returns whether an instance of `web` has `web.service.consul` as its address. The live answer
@@ -257,8 +280,8 @@ async fn zone_matches_live_answers() {
 fn points_to_itself(fixture: &Fixture) -> bool {
     let state = fixture.sources.catalog.state();
     let web = state.catalog.service(&"web".parse().unwrap());
-    let mut instances = web.into_iter().flat_map(|it| it.instances());
-    instances.any(|it| it.service.address.host() == Some("web.service.consul"))
+    let mut instances = web.into_iter().flat_map(|entry| entry.instances());
+    instances.any(|instance| instance.service.address.host() == Some("web.service.consul"))
 }
 
 #[tokio::test]
@@ -267,32 +290,37 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
     for seed in 0..12 {
         let mut server = Server::with_options(|options| {
             options.only_passing = seed % 2 == 0;
-            options.transfer.max_records_per_type =
-                [2, 100, 100][usize::try_from(seed).unwrap() % 3];
+            options.transfer.max_records_per_type = if seed % 3 == 0 { 2 } else { 100 };
         });
-        let (random, mut zones_by_serial) = (&mut SmallRng::seed_from_u64(seed), BTreeMap::new());
+        let random = &mut SmallRng::seed_from_u64(seed);
+        let mut zones_by_serial = BTreeMap::new();
+
         for _ in 0..40 {
             apply_random_change(&mut server.fixture, random);
             let (new_serial, zone) = server.zone().await;
-            assert_eq!(
-                *zones_by_serial.entry(new_serial).or_insert(zone.clone()),
-                zone,
-                "seed {seed}: the zone changed but its serial did not"
-            );
+            let first_seen = zones_by_serial.entry(new_serial).or_insert(zone.clone());
+            assert_eq!(*first_seen, zone, "seed {seed}: the zone changed but its serial did not");
+
             for (old_serial, old) in zones_by_serial.range(new_serial.saturating_sub(5)..new_serial)
             {
                 let records = server.transfer(&request(RecordType::IXFR, Some(*old_serial))).await;
                 // An incremental transfer is: new SOA, old SOA, removed records, new SOA, added
                 // records, new SOA. Otherwise the whole zone lies between two SOAs.
-                let parts: Vec<_> = records.split(|it| serial(it).is_some()).collect();
+                let parts: Vec<_> = records.split(|record| serial(record).is_some()).collect();
                 let mut copy = old.clone();
                 if let [[], [], removed, added, []] = parts[..] {
                     assert_eq!(
                         records.iter().filter_map(serial).collect_vec(),
                         [new_serial, *old_serial, new_serial, new_serial]
                     );
-                    assert!(removed.iter().all(|it| copy.remove(&text(it))), "seed {seed}");
-                    assert!(added.iter().all(|it| copy.insert(text(it))), "seed {seed}");
+                    for record in removed {
+                        let was_present = copy.remove(&text(record));
+                        assert!(was_present, "seed {seed}");
+                    }
+                    for record in added {
+                        let is_new = copy.insert(text(record));
+                        assert!(is_new, "seed {seed}");
+                    }
                     incremental += 1;
                 } else {
                     copy = parts[1].iter().map(text).collect();
@@ -309,6 +337,7 @@ async fn ixfr_falls_back_to_soa_or_whole_zone() {
     let mut server = Server::with_options(|_| {});
     server.fixture.node("n1", "10.0.0.1").instance("n1", "web", |_| {}).remove("n1", "web");
     let whole = server.transfer(&request(RecordType::AXFR, None)).await;
+
     // The current serial is 103, so 103 and 104 get only the SOA. Two serials get the whole zone:
     // 99 is unknown, and the changes since 102 are larger than the zone. The changes since 101
     // cancel out, which leaves only the four SOA records of an incremental transfer.
@@ -316,8 +345,10 @@ async fn ixfr_falls_back_to_soa_or_whole_zone() {
         [(103, 1), (104, 1), (99, whole.len()), (102, whole.len()), (101, 4)]
     {
         let records = server.transfer(&request(RecordType::IXFR, Some(secondary_serial))).await;
-        assert_eq!((records.len(), serial(&records[0])), (length, Some(103)), "{secondary_serial}");
+        assert_eq!(records.len(), length, "{secondary_serial}");
+        assert_eq!(serial(&records[0]), Some(103), "{secondary_serial}");
     }
+
     // Over UDP an IXFR gets only the SOA.
     let udp =
         server.exchange(&request(RecordType::IXFR, Some(101)), SECONDARY, Transport::Udp).await;
@@ -332,15 +363,21 @@ async fn records_kept_under_the_limit_do_not_depend_on_registration_order() {
         server.fixture.node("n1", "10.0.0.1");
         for host in hosts {
             let address = Address::from_text(&format!("10.1.0.{host}"));
-            server.fixture.instance("n1", &format!("web-{host}"), |it| it.address = address);
+            server
+                .fixture
+                .instance("n1", &format!("web-{host}"), |service| service.address = address);
         }
+
         // By default a name has at most 100 records of one type.
         assert_eq!(server.records_below("addr.dc1.consul.").await.len(), 100);
         assert_eq!(server.primary.0.metrics.omitted.get(), 50);
-        zones.push(server.zone().await.1);
+        let (_, zone) = server.zone().await;
+        zones.push(zone);
     }
-    let sizes = zones[0].iter().counts_by(|it| it.split(' ').take(2).join(" "));
-    assert_eq!((sizes.values().max(), sizes["web.service.consul. A"]), (Some(&100), 100));
+
+    let sizes = zones[0].iter().counts_by(|line| line.split(' ').take(2).join(" "));
+    assert_eq!(sizes.values().max(), Some(&100));
+    assert_eq!(sizes["web.service.consul. A"], 100);
     assert_eq!(zones[0], zones[1]);
 }
 
@@ -351,10 +388,12 @@ async fn host_names_yield_one_cname_and_no_wildcards() {
         server.fixture.node("n1", "10.0.0.1").node("*", "10.0.0.2").instance("n1", "*", |_| {});
     for (id, host) in [("db-1", "B.example"), ("db-2", "a.example"), ("own", "own.service.consul")]
     {
-        fixture.instance("n1", id, |it| {
-            (it.address, it.tags) = (Address::from_text(host), tags(&["*", "*.a"]));
+        fixture.instance("n1", id, |service| {
+            service.address = Address::from_text(host);
+            service.tags = tags(&["*", "*.a"]);
         });
     }
+
     let db = server.records_below("db.service.consul.").await;
     let expected = [
         "*._tcp.db.service.consul. SRV 1 1 80 a.example.",
@@ -362,7 +401,11 @@ async fn host_names_yield_one_cname_and_no_wildcards() {
         "db.service.consul. CNAME a.example.",
     ];
     assert_eq!(db, expected);
-    let zone = server.zone().await.1;
+
+    let (_, zone) = server.zone().await;
     assert!(zone.contains("own.service.consul. A 10.0.0.1"));
-    assert!(zone.iter().all(|it| !it.contains('*') || it.starts_with("*._tcp.")), "{zone:#?}");
+    assert!(
+        zone.iter().all(|line| !line.contains('*') || line.starts_with("*._tcp.")),
+        "{zone:#?}"
+    );
 }
