@@ -6,24 +6,22 @@
 mod autopilot;
 mod health;
 mod peers;
+mod periodic;
 mod report;
 mod upgrade;
 
 use std::time::Duration;
 
-use prometheus_client::metrics::gauge::Gauge;
-
 use herald_acl::Access;
 use herald_gossip::tags;
 use herald_raft::ServerId;
-use herald_runtime::metrics::{Metrics, metrics, set_count};
-use herald_runtime::task::Tasks;
 use herald_store::{State, cluster};
 use herald_types::{MemberStatus, RequestContext};
 
 pub use self::autopilot::{AutopilotChange, GetAutopilot, SetAutopilot};
 pub use self::health::{ClusterHealth, GetHealth, ServerHealth};
 pub use self::peers::{RemovePeerByAddress, RemovePeerById, TransferLeader};
+pub(super) use self::periodic::start;
 pub use self::report::{Backup, GetReport, GetUsage, ServerReport, Summary, Usage};
 pub use self::upgrade::{FinalizeUpgrade, GetUpgrade, Upgrade};
 use crate::method::Write;
@@ -31,9 +29,6 @@ use crate::server::Server;
 pub use crate::wire::stored::autopilot::AutopilotConfig;
 use crate::wire::{Decode, Encode, decode, encode};
 use crate::{Api, MethodError, Permission, Resource};
-
-/// The interval at which a server does the periodic work of this module.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request that only the leader can execute.
 pub trait LeaderCall: for<'a> Decode<'a> + Encode + Send + Sync + 'static {
@@ -124,49 +119,6 @@ impl GossipServers {
         let matching = self.0.iter().filter(|it| it.id.map(ServerId::from) == Some(id));
         matching.max_by_key(|it| it.status == MemberStatus::Alive)
     }
-}
-
-metrics! {
-    /// Autopilot's view of the cluster. Only the leader has one; the other servers report 0.
-    struct AutopilotMetrics {
-        unhealthy: Gauge = "autopilot_unhealthy_servers",
-            "Servers that are dead, slow to respond or behind; 0 except on the leader";
-        tolerance: Gauge = "autopilot_failure_tolerance",
-            "Voters that may fail without a loss of the quorum; 0 except on the leader";
-        removed: Gauge = "autopilot_removed_servers",
-            "Dead servers that were removed from the voters and have not left; 0 except on the leader";
-    }
-}
-
-/// Starts a server's periodic work: tracking health, raising the format, and cleaning up after
-/// restores.
-pub(super) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
-    let Ok(server) = api.server().cloned() else {
-        return;
-    };
-    let metrics = AutopilotMetrics::new(metrics);
-    tasks.spawn(upgrade::initialize_format_as_leader(server.clone()));
-    tasks.spawn(async move {
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let is_leader = server.raft.status().is_leader();
-            let health = if is_leader { server.health() } else { ClusterHealth::default() };
-            set_count(
-                &metrics.unhealthy,
-                health.servers.iter().filter(|it| !it.is_healthy).count(),
-            );
-            set_count(&metrics.removed, health.removed.len());
-            metrics.tolerance.set(health.failure_tolerance);
-            // Followers keep track of this too, so that an election does not restart the wait.
-            let is_due = server.time_until_finalized() == Some(Duration::ZERO);
-            if is_leader {
-                server.discard_staged().await;
-                if is_due && let Err(error) = server.finalize_upgrade().await {
-                    tracing::warn!("cannot switch to the new data format, will retry: {error}");
-                }
-            }
-        }
-    });
 }
 
 /// Converts a duration to nanoseconds, as the agent RPC has them.
