@@ -11,19 +11,19 @@ use rand::seq::SliceRandom as _;
 use herald_rpc::{Call, CallResult};
 use herald_store::catalog::index::InstanceView;
 use herald_store::catalog::{Instance, NodeEntry};
-use herald_store::query::QueryRow;
 use herald_store::{QueryInstances, State};
 use herald_types::{Datacenter, NodeName, RequestContext, RoutingHints, ServiceName, Status};
 
+use super::failover;
+use super::lookup::{find, read_permission, resolve};
 use super::messages::{ExecuteRemoteRequest, ExecuteRequest, QueryResult};
-use super::{failover, read_permission};
 use crate::call::Route;
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use crate::error::QueryLookupError;
 use crate::methods::redact::{can_read_instance, can_read_node};
 use crate::rpc::{self, RpcService};
 use crate::selection::{HealthFilter, Selection, instances_of};
-use crate::wire::stored::query::template::{self, PatternCache};
+use crate::wire::stored::query::template::PatternCache;
 use crate::wire::stored::query::{PreparedQuery, ServiceQuery};
 use crate::wire::{
     CheckServiceNode, QueryMeta, QuerySource, decode, decode_response, encode, with_header,
@@ -218,31 +218,6 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     let execution = Execution::new(&state, query, &local_request, datacenter, permissions);
     let encoder = move |result: QueryResult<'_>| encode_result(&result, meta);
     Ok(execution.run(&service.limiter, encoder).await??.into())
-}
-
-/// Finds a query by ID, or else by name.
-pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryLookupError> {
-    match state.queries.find(name) {
-        Some(row) if row.value.0.is_template => Err(QueryLookupError::TemplateById),
-        // The empty name would match the catch-all template, the one whose own name is empty.
-        None if name.is_empty() => Err(QueryLookupError::NotFound),
-        by_id => {
-            by_id.or_else(|| state.queries.find_by_name(name)).ok_or(QueryLookupError::NotFound)
-        }
-    }
-}
-
-/// Returns the definition that a name or ID resolves to, with its template rendered.
-pub(super) fn resolve<'a>(
-    state: &'a State,
-    name: &str,
-    patterns: &PatternCache,
-) -> Result<PreparedQuery<'a>, MethodError> {
-    let mut query = PreparedQuery::from_row(find(state, name)?);
-    if query.is_template() {
-        template::render(&mut query, name, patterns).map_err(MethodError::invalid)?;
-    }
-    Ok(query)
 }
 
 /// One execution of a query in the local datacenter.

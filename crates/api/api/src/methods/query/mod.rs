@@ -1,14 +1,17 @@
 //! `PreparedQuery.*` methods: stored service queries that clients execute by name or ID.
 //!
-//! `execute` selects the instances, and `failover` tries other datacenters. `messages` has the
-//! requests and the result of an execution. Definitions and templates are in `wire::stored::query`.
+//! `lookup` finds a query, `execute` selects the instances, and `failover` tries other datacenters.
+//! `messages` has the requests and the result of an execution. Definitions and templates are in
+//! `wire::stored::query`.
 
 mod execute;
 mod failover;
+mod lookup;
 mod messages;
 
 pub(super) use self::execute::{EXECUTE, serve_execute, serve_execute_remote};
 pub(super) use self::failover::EXECUTE_REMOTE;
+use self::lookup::read_permission;
 pub use self::messages::ExecuteRequest;
 use crate::error::QueryLookupError;
 use crate::method::{Read, Row, Write};
@@ -18,7 +21,7 @@ use crate::wire::stored::query::template::PatternCache;
 use crate::wire::stored::query::{HIDDEN_TOKEN, validate};
 use crate::wire::{DatacenterRequest, QueryOptions, Text, encode, record, text_or_empty};
 use crate::{MethodError, Permission, Resource, Viewer};
-use herald_store::query::{MAX_QUERIES, Operation, PreparedQueryError, Queries, Query, QueryRow};
+use herald_store::query::{MAX_QUERIES, Operation, PreparedQueryError, Queries, Query};
 use herald_store::{self as store, Scope, State};
 use herald_types::{Datacenter, RequestContext};
 
@@ -268,7 +271,7 @@ impl Read for Explain {
     }
 
     fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
-        let needed = read_permission(execute::find(state, &self.0)?);
+        let needed = read_permission(lookup::find(state, &self.0)?);
         // Unlike an ID, a name can be guessed, so a refusal would confirm it.
         if needed.is_some_and(|needed| !permissions.allows(needed)) {
             return Err(QueryLookupError::NotFound.into());
@@ -286,7 +289,7 @@ impl Read for Explain {
         _: &'a Datacenter,
         _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        execute::resolve(state, &self.0, &PatternCache::default()).into_iter()
+        lookup::resolve(state, &self.0, &PatternCache::default()).into_iter()
     }
 }
 
@@ -300,10 +303,4 @@ impl Row for PreparedQuery<'_> {
         }
         true
     }
-}
-
-/// Returns the permission to read a query. Anyone who knows its ID may read an unnamed query.
-fn read_permission(row: &QueryRow) -> Option<Permission<'_>> {
-    let query = &row.value.0;
-    query.is_named().then(|| Resource::Query.read(&query.name).stored())
 }
