@@ -14,7 +14,7 @@ use crate::wire::record;
 use crate::wire::stored::autopilot::AutopilotConfig;
 
 /// The index that is reported for settings that come from the leader's configuration.
-const CONFIGURED: Index = Index(1);
+const CONFIGURED_INDEX: Index = Index(1);
 
 record! {
     /// The settings to change; durations are in nanoseconds. `ModifyIndex` is for check-and-set.
@@ -42,13 +42,26 @@ record! {
     }
 }
 
+/// The settings in effect, with the indexes of their creation and their last change. Both indexes
+/// are 0 if no settings are stored.
+pub(super) struct EffectiveSettings {
+    pub(super) settings: Autopilot,
+    create_index: Index,
+    modify_index: Index,
+}
+
 impl Server {
-    /// Returns the settings in effect, with the indexes of their creation and their last change.
-    /// Those are 0 if no settings are stored.
-    pub(super) fn autopilot(&self) -> (Autopilot, Index, Index) {
-        let stored = self.reader.peek(|state| state.cluster.autopilot().cloned());
-        let configured = (self.config.autopilot.clone(), Index::ZERO, Index::ZERO);
-        stored.map_or(configured, |row| (row.value.0, row.value.1, row.modify_index))
+    /// Returns the stored settings, or else those of this server's configuration.
+    pub(super) fn autopilot(&self) -> EffectiveSettings {
+        let Some(row) = self.reader.peek(|state| state.cluster.autopilot().cloned()) else {
+            return EffectiveSettings {
+                settings: self.config.autopilot.clone(),
+                create_index: Index::ZERO,
+                modify_index: Index::ZERO,
+            };
+        };
+        let (settings, create_index) = row.value;
+        EffectiveSettings { settings, create_index, modify_index: row.modify_index }
     }
 }
 
@@ -62,7 +75,7 @@ impl LeaderCall for GetAutopilot {
         leader: &Server,
         _: &RequestContext,
     ) -> Result<AutopilotConfig, MethodError> {
-        let (settings, created, modified) = leader.autopilot();
+        let EffectiveSettings { settings, create_index, modify_index } = leader.autopilot();
         Ok(AutopilotConfig {
             cleanup_dead_servers: settings.cleanup_dead_servers,
             last_contact_threshold: nanoseconds(settings.last_contact_threshold),
@@ -72,8 +85,8 @@ impl LeaderCall for GetAutopilot {
             redundancy_zone_tag: settings.redundancy_zone_tag,
             disable_upgrade_migration: settings.disable_upgrade_migration,
             upgrade_version_tag: settings.upgrade_version_tag,
-            create_index: created.max(CONFIGURED).0,
-            modify_index: modified.max(CONFIGURED).0,
+            create_index: create_index.max(CONFIGURED_INDEX).0,
+            modify_index: modify_index.max(CONFIGURED_INDEX).0,
         })
     }
 }
@@ -86,14 +99,16 @@ impl LeaderCall for SetAutopilot {
     async fn run(self, leader: &Server, context: &RequestContext) -> Result<bool, MethodError> {
         let server_count = leader.raft.status().servers.len().max(leader.gossip_servers().0.len());
         loop {
-            let (settings, _, modified) = leader.autopilot();
-            let settings = self.change.apply_to(settings);
-            if self.is_conditional && self.change.modify_index != modified.max(CONFIGURED).0 {
+            let current = leader.autopilot();
+            let reported_index = current.modify_index.max(CONFIGURED_INDEX);
+            if self.is_conditional && self.change.modify_index != reported_index.0 {
                 return Ok(false);
             }
+
+            let settings = self.change.apply_to(current.settings);
             warn_about(&settings, server_count);
-            match leader.commit_cluster(context, Operation::SetAutopilot(settings, modified)).await
-            {
+            let operation = Operation::SetAutopilot(settings, current.modify_index);
+            match leader.commit_cluster(context, operation).await {
                 // Start again from the other request's result, so that both changes are kept.
                 Err(MethodError::Rejected(StoreError::Cluster(ClusterError::Conflict))) => {}
                 result => return result.map(|()| true),

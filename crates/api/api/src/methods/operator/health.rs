@@ -10,7 +10,7 @@ use herald_acl::object::Time;
 use herald_raft::{Contact, ServerId};
 use herald_runtime::clock;
 use herald_store::cluster::Autopilot;
-use herald_types::{MemberStatus, NodeId, RequestContext, duration};
+use herald_types::{Index, MemberStatus, NodeId, RequestContext, duration};
 
 use super::{GossipServers, LeaderCall, nanoseconds};
 use crate::MethodError;
@@ -55,8 +55,26 @@ record! {
     }
 }
 
-/// For each server, whether it was healthy in a term when last looked at, and since when.
-type Stability = BTreeMap<ServerId, ((u64, bool), Time)>;
+/// The outcome of the last evaluation of a server's health.
+struct Verdict {
+    term: u64,
+    is_healthy: bool,
+    /// When `term` or `is_healthy` last changed.
+    stable_since: Time,
+}
+
+/// What the leader knows about the servers at one moment.
+struct LeaderView {
+    leader_id: ServerId,
+    term: u64,
+    /// The index of the leader's last log entry.
+    last_index: Index,
+    heartbeat_interval: Duration,
+    /// The contact with each server, including the leader itself.
+    contacts: BTreeMap<ServerId, Contact>,
+    gossip: GossipServers,
+    rules: Autopilot,
+}
 
 impl LeaderCall for GetHealth {
     const METHOD: &'static str = "Operator.ServerHealth";
@@ -69,88 +87,126 @@ impl LeaderCall for GetHealth {
 }
 
 impl Server {
-    /// Judges the health of all servers. Call this on the leader.
+    /// Evaluates the health of all servers. Call this on the leader.
     pub(super) fn health(&self) -> ClusterHealth {
-        let (status, contacts, gossip) =
-            (self.raft.status(), self.raft.contacts(), self.gossip_servers());
-        let (rules, ..) = self.autopilot();
+        let status = self.raft.status();
+        let view = LeaderView::new(self, &status);
+
+        let shared_verdicts = self.unreplicated_state::<Mutex<BTreeMap<ServerId, Verdict>>>();
+        let mut verdicts = shared_verdicts.lock();
+        // Rebuild the map, which drops the servers that have left the Raft configuration.
+        let previous_verdicts = std::mem::take(&mut *verdicts);
+
+        let term = status.term;
+        let mut servers = Vec::new();
+        for server in &status.servers {
+            let health = view.evaluate(server);
+            let is_healthy = health.is_healthy;
+            let stable_since = match previous_verdicts.get(&server.id) {
+                Some(old) if old.term == term && old.is_healthy == is_healthy => old.stable_since,
+                _ => clock::timestamp().into(),
+            };
+            verdicts.insert(server.id, Verdict { term, is_healthy, stable_since });
+            servers.push(ServerHealth { stable_since, ..health });
+        }
+
+        servers.sort_by(|left, right| left.name.cmp(&right.name));
+        ClusterHealth::new(servers, &view.gossip)
+    }
+}
+
+impl LeaderView {
+    fn new(leader: &Server, status: &herald_raft::Status) -> Self {
+        let mut contacts = leader.raft.contacts();
         // The status is published at intervals, so a follower can appear to be ahead of it.
-        let matched = contacts.values().filter_map(|it| it.matched);
-        let last_index = matched.fold(status.last_log, Ord::max);
+        let matched_indexes = contacts.values().filter_map(|contact| contact.matched);
+        let last_index = matched_indexes.max().unwrap_or_default().max(status.last_log);
         let own_contact = Contact {
             responsive: true,
             since_response: Some(Duration::ZERO),
             matched: Some(last_index),
             cannot_call: false,
         };
-        let stability = self.unreplicated_state::<Mutex<Stability>>();
-        let mut stability = stability.lock();
-        let previous = std::mem::take(&mut *stability);
-        let judge = |server: &herald_raft::Server| {
-            let (is_leader, member) = (server.id == self.raft.id(), gossip.find(server.id));
-            let contact = if is_leader { Some(&own_contact) } else { contacts.get(&server.id) };
-            let silence = contact.and_then(|it| it.since_response);
-            let index = contact.and_then(|it| it.matched).unwrap_or_default();
-            let member_status = member.map_or(MemberStatus::None, |it| it.status);
-            let lag = last_index.0 - index.0;
-            let overdue = silence.map(|it| it.saturating_sub(self.raft.heartbeat_interval()));
-            let problem = if is_leader {
-                None
-            } else if contact.is_some_and(|contact| contact.cannot_call) {
-                Some("it cannot call the leader".to_owned())
-            } else {
-                find_problem(&rules, member_status, overdue, lag)
-            };
-            let verdict = (status.term, problem.is_none());
-            let unchanged = previous.get(&server.id).filter(|(old, _)| *old == verdict);
-            let stable_since =
-                unchanged.map_or_else(|| clock::timestamp().into(), |(_, since)| *since);
-            stability.insert(server.id, (verdict, stable_since));
-            ServerHealth {
-                id: server.id.to_string(),
-                name: server.peer.name.clone(),
-                address: server.peer.address.to_string(),
-                status: member_status as u8,
-                version: member.map(|member| member.build.to_string()).unwrap_or_default(),
-                herald_version: member
-                    .and_then(|it| it.implementation.rsplit('/').next())
-                    .unwrap_or_default()
-                    .to_owned(),
-                is_leader,
-                last_contact: silence.map_or(0, nanoseconds),
-                // A server acknowledges this leader only in its term.
-                last_term: silence.map_or(0, |_| status.term),
-                last_index: index.0,
-                is_healthy: problem.is_none(),
-                is_voter: server.voter,
-                stable_since,
-                lag,
-                problem: problem.unwrap_or_default(),
-            }
+        contacts.insert(leader.raft.id(), own_contact);
+
+        Self {
+            leader_id: leader.raft.id(),
+            term: status.term,
+            last_index,
+            heartbeat_interval: leader.raft.heartbeat_interval(),
+            contacts,
+            gossip: leader.gossip_servers(),
+            rules: leader.autopilot().settings,
+        }
+    }
+
+    /// Returns the health of one server. The caller sets `stable_since`.
+    fn evaluate(&self, server: &herald_raft::Server) -> ServerHealth {
+        let is_leader = server.id == self.leader_id;
+        let member = self.gossip.find(server.id);
+        let member_status = member.map_or(MemberStatus::None, |member| member.status);
+
+        let contact = self.contacts.get(&server.id);
+        let since_response = contact.and_then(|contact| contact.since_response);
+        let matched_index = contact.and_then(|contact| contact.matched).unwrap_or_default();
+        let lag = self.last_index.0 - matched_index.0;
+
+        let problem = if is_leader {
+            None
+        } else if contact.is_some_and(|contact| contact.cannot_call) {
+            Some("it cannot call the leader".to_owned())
+        } else {
+            let overdue =
+                since_response.map(|elapsed| elapsed.saturating_sub(self.heartbeat_interval));
+            find_problem(&self.rules, member_status, overdue, lag)
         };
-        let mut servers: Vec<_> = status.servers.iter().map(judge).collect();
-        servers.sort_by(|left, right| left.name.cmp(&right.name));
-        ClusterHealth::new(servers, &gossip)
+
+        // The implementation has the form `herald/0.2.0`.
+        let herald_version = member.and_then(|member| member.implementation.rsplit('/').next());
+        ServerHealth {
+            id: server.id.to_string(),
+            name: server.peer.name.clone(),
+            address: server.peer.address.to_string(),
+            status: member_status as u8,
+            version: member.map(|member| member.build.to_string()).unwrap_or_default(),
+            herald_version: herald_version.unwrap_or_default().to_owned(),
+            is_leader,
+            last_contact: since_response.map_or(0, nanoseconds),
+            // A server acknowledges this leader only in its term.
+            last_term: if since_response.is_some() { self.term } else { 0 },
+            last_index: matched_index.0,
+            is_healthy: problem.is_none(),
+            is_voter: server.voter,
+            stable_since: Time::default(),
+            lag,
+            problem: problem.unwrap_or_default(),
+        }
     }
 }
 
 impl ClusterHealth {
     fn new(servers: Vec<ServerHealth>, gossip: &GossipServers) -> Self {
-        let voters = || servers.iter().filter(|it| it.is_voter);
-        let healthy = voters().filter(|it| it.is_healthy).count();
-        let spare = healthy.saturating_sub(voters().count() / 2 + 1);
-        let failed = gossip
-            .0
-            .iter()
-            .filter(|server| server.status == MemberStatus::Failed && !server.is_left_out);
-        let left_out = gossip.0.iter().filter(|server| server.is_left_out);
-        let is_peer = |id: NodeId| servers.iter().any(|it| it.id == id.to_string());
-        let removed = failed.filter(|it| !it.id.is_some_and(is_peer));
+        let voters = || servers.iter().filter(|server| server.is_voter);
+        let quorum = voters().count() / 2 + 1;
+        let healthy_voters = voters().filter(|voter| voter.is_healthy).count();
+        let failure_tolerance = healthy_voters.saturating_sub(quorum);
+
+        let is_peer = |id: NodeId| servers.iter().any(|server| server.id == id.to_string());
+        let mut removed = Vec::new();
+        let mut left_out = Vec::new();
+        for member in &gossip.0 {
+            if member.is_left_out {
+                left_out.push(member.name.clone());
+            } else if member.status == MemberStatus::Failed && !member.id.is_some_and(is_peer) {
+                removed.push(member.name.clone());
+            }
+        }
+
         Self {
-            is_healthy: servers.iter().all(|it| it.is_healthy),
-            failure_tolerance: spare.try_into().unwrap_or_default(),
-            removed: removed.map(|it| it.name.clone()).collect(),
-            left_out: left_out.map(|server| server.name.clone()).collect(),
+            is_healthy: servers.iter().all(|server| server.is_healthy),
+            failure_tolerance: failure_tolerance.try_into().unwrap_or_default(),
+            removed,
+            left_out,
             servers,
         }
     }
@@ -166,7 +222,7 @@ fn find_problem(
 ) -> Option<String> {
     let threshold = rules.max_overdue();
     let max_lag = rules.max_lag();
-    Some(match (status, overdue) {
+    let problem = match (status, overdue) {
         (MemberStatus::None, _) => "gossip does not know it".to_owned(),
         (MemberStatus::Failed, _) => "it has failed".to_owned(),
         (MemberStatus::Leaving | MemberStatus::Left, _) => "it has left".to_owned(),
@@ -181,7 +237,8 @@ fn find_problem(
             format!("it is {lag} entries behind, more than MaxTrailingLogs ({max_lag})")
         }
         _ => return None,
-    })
+    };
+    Some(problem)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `Operator.*` methods: autopilot, the Raft peers, upgrades, and reports about the servers.
 //!
 //! Most of them need what only the leader knows, such as how far each server has replicated the log.
-//! They implement [`LeaderCall`], and any other server passes them on.
+//! They implement [`LeaderCall`], and any other server forwards them to the leader.
 
 mod autopilot;
 mod health;
@@ -104,9 +104,16 @@ impl Server {
 
     /// Returns the servers that gossip lists in this datacenter.
     fn gossip_servers(&self) -> GossipServers {
-        let members = self.membership.as_ref().map(|it| it.lan.members()).unwrap_or_default();
-        let servers = members.iter().filter_map(tags::Server::from_member);
-        GossipServers(servers.filter(|it| it.datacenter == self.config.datacenter).collect())
+        let Some(membership) = &self.membership else {
+            return GossipServers(Vec::new());
+        };
+        let members = membership.lan.members();
+        let servers = members
+            .iter()
+            .filter_map(tags::Server::from_member)
+            .filter(|server| server.datacenter == self.config.datacenter)
+            .collect();
+        GossipServers(servers)
     }
 }
 
@@ -116,12 +123,12 @@ struct GossipServers(Vec<tags::Server>);
 impl GossipServers {
     /// Finds a server by ID. A renamed machine appears twice, and its live member is preferred.
     fn find(&self, id: ServerId) -> Option<&tags::Server> {
-        let matching = self.0.iter().filter(|it| it.id.map(ServerId::from) == Some(id));
-        matching.max_by_key(|it| it.status == MemberStatus::Alive)
+        let matching = self.0.iter().filter(|server| server.id.map(ServerId::from) == Some(id));
+        matching.max_by_key(|server| server.status == MemberStatus::Alive)
     }
 }
 
-/// Converts a duration to nanoseconds, as the agent RPC has them.
+/// Converts a duration to nanoseconds, the unit of the agent RPC.
 fn nanoseconds(duration: Duration) -> i64 {
     duration.as_nanos().try_into().unwrap_or(i64::MAX)
 }

@@ -4,9 +4,10 @@ use itertools::Itertools as _;
 
 use herald_acl::Access;
 use herald_document::quote_truncated;
+use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_raft::{MembershipChange, Server as Peer, ServerId};
-use herald_types::{MemberStatus, RequestContext};
+use herald_types::{Member, MemberStatus, RequestContext};
 
 use super::LeaderCall;
 use crate::server::Server;
@@ -39,7 +40,7 @@ impl LeaderCall for RemovePeerById {
     type Reply = ();
 
     async fn run(self, leader: &Server, _: &RequestContext) -> Result<(), MethodError> {
-        let peer = leader.find_peer("id", &self.id, |it| it.id.to_string())?;
+        let peer = leader.find_peer_by_id(&self.id)?;
         leader.remove_peer(&peer, self.force).await
     }
 }
@@ -50,7 +51,7 @@ impl LeaderCall for RemovePeerByAddress {
     type Reply = ();
 
     async fn run(self, leader: &Server, _: &RequestContext) -> Result<(), MethodError> {
-        let peer = leader.find_peer("address", &self.address, |it| it.peer.address.to_string())?;
+        let peer = leader.find_peer_by_address(&self.address)?;
         leader.remove_peer(&peer, self.force).await
     }
 }
@@ -61,63 +62,80 @@ impl LeaderCall for TransferLeader {
     type Reply = String;
 
     async fn run(self, leader: &Server, _: &RequestContext) -> Result<String, MethodError> {
+        let raft = &leader.raft;
         let target =
-            (!self.id.is_empty()).then(|| leader.find_peer("id", &self.id, |it| it.id.to_string()));
-        let (target, raft) = (target.transpose()?.map(|it| it.id), &leader.raft);
-        if target != Some(raft.id()) && !raft.transfer_leadership(target).await {
-            let reason = "cannot find peer: leadership can only go to another voter that responds";
-            return Err(MethodError::InvalidAs500(reason.to_owned()));
+            if self.id.is_empty() { None } else { Some(leader.find_peer_by_id(&self.id)?.id) };
+
+        if target != Some(raft.id()) {
+            let is_transferred = raft.transfer_leadership(target).await;
+            if !is_transferred {
+                let reason =
+                    "cannot find peer: leadership can only go to another voter that responds";
+                return Err(MethodError::InvalidAs500(reason.to_owned()));
+            }
         }
+
         let status = raft.status();
-        let successor = status.servers.iter().find(|it| Some(it.id) == status.leader);
-        Ok(successor.map(|it| it.peer.name.clone()).unwrap_or_default())
+        let successor = status.servers.iter().find(|server| Some(server.id) == status.leader);
+        Ok(successor.map(|server| server.peer.name.clone()).unwrap_or_default())
     }
 }
 
 impl Server {
-    /// Finds the peer whose `field`, which `what` names, is `value`. A node name stands for its ID.
-    fn find_peer(
-        &self,
-        what: &str,
-        value: &str,
-        field: fn(&Peer) -> String,
-    ) -> Result<Peer, MethodError> {
+    /// Finds a peer by its ID or its node name.
+    fn find_peer_by_id(&self, id: &str) -> Result<Peer, MethodError> {
         let status = self.raft.status();
-        let peer = status.servers.iter().find(|it| {
-            field(it).eq_ignore_ascii_case(value) || what == "id" && it.peer.name == value
+        let found = status.servers.iter().find(|server| {
+            server.id.to_string().eq_ignore_ascii_case(id) || server.peer.name == id
         });
-        peer.cloned().ok_or_else(|| {
-            let value = quote_truncated(value);
-            MethodError::InvalidAs500(format!(
-                "{what} {value} was not found in the Raft configuration"
-            ))
-        })
+        found.cloned().ok_or_else(|| peer_not_found("id", id))
+    }
+
+    fn find_peer_by_address(&self, address: &str) -> Result<Peer, MethodError> {
+        let status = self.raft.status();
+        let found = status
+            .servers
+            .iter()
+            .find(|server| server.peer.address.to_string().eq_ignore_ascii_case(address));
+        found.cloned().ok_or_else(|| peer_not_found("address", address))
     }
 
     async fn remove_peer(&self, peer: &Peer, force: bool) -> Result<(), MethodError> {
-        let (name, contacts) = (&peer.peer.name, self.raft.contacts());
-        let is_alive = |it: &Peer| {
-            it.id == self.raft.id() || contacts.get(&it.id).is_some_and(|it| it.responsive)
+        if let Some(reason) = self.objection_to_removal(peer, force) {
+            return Err(MethodError::InvalidAs500(reason));
+        }
+        let change = MembershipChange::Remove([peer.id].into());
+        let result = self.raft.change_membership(change).await;
+        result.map_err(|error| MethodError::InvalidAs500(error.to_string()))?;
+        tracing::warn!("servers: {} is removed on request", peer.peer.name);
+        Ok(())
+    }
+
+    /// Returns why `peer` must not be removed, if there is a reason.
+    fn objection_to_removal(&self, peer: &Peer, force: bool) -> Option<String> {
+        let contacts = self.raft.contacts();
+        let is_alive = |id: ServerId| {
+            id == self.raft.id() || contacts.get(&id).is_some_and(|contact| contact.responsive)
         };
         let status = self.raft.status();
-        let others = status.servers.iter().filter(|it| it.voter && it.id != peer.id);
-        let (alive, dead): (Vec<_>, Vec<_>) = others.partition(|it| is_alive(it));
-        let refusal = if alive.is_empty() && dead.is_empty() {
-            "Need at least one voter in configuration".to_owned()
+        let (alive, dead): (Vec<_>, Vec<_>) = status
+            .servers
+            .iter()
+            .filter(|server| server.voter && server.id != peer.id)
+            .partition(|voter| is_alive(voter.id));
+
+        let name = &peer.peer.name;
+        if alive.is_empty() && dead.is_empty() {
+            Some("Need at least one voter in configuration".to_owned())
         } else if alive.len() <= dead.len() {
-            format!("without {name}, the voters that are alive would not be a majority")
-        } else if is_alive(peer) && !force {
-            format!(
+            Some(format!("without {name}, the voters that are alive would not be a majority"))
+        } else if is_alive(peer.id) && !force {
+            Some(format!(
                 "{name} is alive, and would be added again: run `herald leave` there, or pass -force"
-            )
+            ))
         } else {
-            let removed =
-                self.raft.change_membership(MembershipChange::Remove([peer.id].into())).await;
-            removed.map_err(|error| MethodError::InvalidAs500(error.to_string()))?;
-            tracing::warn!("servers: {name} is removed on request");
-            return Ok(());
-        };
-        Err(MethodError::InvalidAs500(refusal))
+            None
+        }
     }
 }
 
@@ -125,40 +143,59 @@ impl Api {
     /// Returns why this agent should not leave: it is a voter, and the others would have no quorum.
     pub async fn objection_to_leave(&self) -> Option<String> {
         let server = self.server().ok()?;
-        let (status, own_id, lan) =
-            (server.raft.status(), server.raft.id(), &server.membership.as_ref()?.lan);
-        let voters = || status.servers.iter().filter(|it| it.voter);
-        voters().find(|it| it.id == own_id)?;
-        // Gossip lists a server as alive for several seconds after its death, so ask each one.
-        let members = lan.members();
-        let responds = async |peer: &Peer| {
-            let mut alive = members.iter().filter(|it| it.status == MemberStatus::Alive);
-            match alive.find(|it| tags::node_id(it).map(ServerId::from) == Some(peer.id)) {
-                Some(member) => lan.responds_to_ping(member).await,
-                None => false,
-            }
-        };
-        let (mut alive, mut dead) = (Vec::new(), Vec::new());
-        let others = voters().filter(|it| it.id != own_id).collect_vec();
-        if others.is_empty() && status.servers.len() > 1 {
+        let lan = &server.membership.as_ref()?.lan;
+        let status = server.raft.status();
+        let own_id = server.raft.id();
+        let is_voter = status.servers.iter().any(|peer| peer.voter && peer.id == own_id);
+        if !is_voter {
+            return None;
+        }
+
+        let other_voters =
+            status.servers.iter().filter(|peer| peer.voter && peer.id != own_id).collect_vec();
+        if other_voters.is_empty() && status.servers.len() > 1 {
             let reason = "this is the only voter, and the other servers cannot take over; add servers until three vote, or pass -force";
             return Some(reason.to_owned());
         }
-        for peer in others {
-            if responds(peer).await {
-                alive.push(peer);
+
+        // Gossip lists a server as alive for several seconds after its death, so ping each one.
+        let members = lan.members();
+        let mut alive = Vec::new();
+        let mut dead = Vec::new();
+        for voter in other_voters {
+            if responds_to_ping(lan, &members, voter.id).await {
+                alive.push(voter);
             } else {
-                dead.push(peer);
+                dead.push(voter);
             }
         }
-        (!dead.is_empty() && alive.len() <= dead.len()).then(|| {
-            format!(
-                "without this server, {} of {} voters would be alive, which is no quorum; bring back or \
-                 remove {} first, or pass -force",
-                alive.len(),
-                alive.len() + dead.len(),
-                dead.iter().map(|it| &it.peer.name).join(", ")
-            )
-        })
+        if dead.is_empty() || alive.len() > dead.len() {
+            return None;
+        }
+
+        Some(format!(
+            "without this server, {} of {} voters would be alive, which is no quorum; bring back or \
+             remove {} first, or pass -force",
+            alive.len(),
+            alive.len() + dead.len(),
+            dead.iter().map(|voter| &voter.peer.name).join(", ")
+        ))
     }
+}
+
+/// Returns whether the server `id` is a live member of the pool and responds to a ping.
+async fn responds_to_ping(lan: &Pool, members: &[Member], id: ServerId) -> bool {
+    let live_member = members.iter().find(|member| {
+        member.status == MemberStatus::Alive
+            && tags::node_id(member).map(ServerId::from) == Some(id)
+    });
+    match live_member {
+        Some(member) => lan.responds_to_ping(member).await,
+        None => false,
+    }
+}
+
+fn peer_not_found(field: &str, value: &str) -> MethodError {
+    let value = quote_truncated(value);
+    MethodError::InvalidAs500(format!("{field} {value} was not found in the Raft configuration"))
 }

@@ -11,6 +11,7 @@ use herald_runtime::task::Tasks;
 use super::health::ClusterHealth;
 use super::upgrade;
 use crate::Api;
+use crate::server::Server;
 
 /// The interval at which a server does the periodic work of this module.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,6 +28,15 @@ metrics! {
     }
 }
 
+impl AutopilotMetrics {
+    fn update(&self, health: &ClusterHealth) {
+        let unhealthy_count = health.servers.iter().filter(|server| !server.is_healthy).count();
+        set_count(&self.unhealthy, unhealthy_count);
+        set_count(&self.removed, health.removed.len());
+        self.tolerance.set(health.failure_tolerance);
+    }
+}
+
 /// Starts a server's periodic work: tracking health, raising the format, and cleaning up after
 /// restores.
 pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
@@ -38,22 +48,24 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     tasks.spawn(async move {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let is_leader = server.raft.status().is_leader();
-            let health = if is_leader { server.health() } else { ClusterHealth::default() };
-            set_count(
-                &metrics.unhealthy,
-                health.servers.iter().filter(|it| !it.is_healthy).count(),
-            );
-            set_count(&metrics.removed, health.removed.len());
-            metrics.tolerance.set(health.failure_tolerance);
-            // Followers keep track of this too, so that an election does not restart the wait.
-            let is_due = server.time_until_finalized() == Some(Duration::ZERO);
-            if is_leader {
-                server.discard_staged().await;
-                if is_due && let Err(error) = server.finalize_upgrade().await {
-                    tracing::warn!("cannot switch to the new data format, will retry: {error}");
-                }
-            }
+            run_once(&server, &metrics).await;
         }
     });
+}
+
+async fn run_once(server: &Server, metrics: &AutopilotMetrics) {
+    let is_leader = server.raft.status().is_leader();
+    let health = if is_leader { server.health() } else { ClusterHealth::default() };
+    metrics.update(&health);
+
+    // Followers keep track of this too, so that an election does not restart the wait.
+    let is_upgrade_due = server.time_until_finalized() == Some(Duration::ZERO);
+    if !is_leader {
+        return;
+    }
+
+    server.discard_staged().await;
+    if is_upgrade_due && let Err(error) = server.finalize_upgrade().await {
+        tracing::warn!("cannot switch to the new data format, will retry: {error}");
+    }
 }

@@ -97,20 +97,18 @@ impl Lookup for GetReport {
     }
 
     fn respond(server: &Server) -> ServerReport {
-        let (status, backup) =
-            (server.raft.status(), server.unreplicated_state::<Mutex<Option<Backup>>>());
-        let backup = backup.lock().clone();
+        let status = server.raft.status();
+        let backup = server.unreplicated_state::<Mutex<Option<Backup>>>().lock().clone();
         let name = server.membership.as_ref().map_or("", |pools| pools.lan.name());
         let role = if status.is_leader() { ", the leader" } else { "" };
-        let mut problems: Vec<_> = server
-            .raft
-            .problems()
-            .into_iter()
-            .map(|problem| ServerProblem {
+
+        let mut problems = Vec::new();
+        for problem in server.raft.problems() {
+            problems.push(ServerProblem {
                 text: format!("{name}{role}: {problem}"),
                 fix: problem.remedy().to_owned(),
-            })
-            .collect();
+            });
+        }
         if let Some(reason) = server.replicas().outage_reason() {
             problems.push(ServerProblem {
                 text: format!("{name}{role}: ACL replication fails: {reason}"),
@@ -118,12 +116,13 @@ impl Lookup for GetReport {
                     .to_owned(),
             });
         }
+
         ServerReport {
             name: name.to_owned(),
             address: server.config.address.to_string(),
             time: clock::timestamp().0,
             is_disk_low: server.capacity.is_disk_low() || server.raft.is_disk_full(),
-            is_outside: !status.servers.iter().any(|it| it.id == server.raft.id()),
+            is_outside: !status.servers.iter().any(|peer| peer.id == server.raft.id()),
             backup,
             problems,
             ..ServerReport::default()
@@ -163,6 +162,7 @@ impl Lookup for GetUsage {
                 _ => billable_instances += 1,
             }
         }
+
         Usage {
             services: catalog.service_count() as u64,
             instances: catalog.instance_count(),
@@ -194,33 +194,49 @@ impl Api {
             deadline: Some(TIMEOUT),
             ..RequestContext::with_token(caller.token.clone())
         };
-        let from_leader = async {
-            // Without a leader, the calls below would wait for an election.
-            self.lookup::<Leader>(context).await.ok().filter(|it| !it.is_empty())?;
-            let health = self.on_leader(context, GetHealth::default()).await.ok();
-            Some((health, self.on_leader(context, GetUpgrade::default()).await.ok()))
-        };
-        let (mut servers, mut calls) = (Vec::new(), Vec::new());
+
+        let mut servers = Vec::new();
+        let mut calls = Vec::new();
         if !self.is_remote(context) {
-            servers.extend(self.server().map(GetReport::respond));
+            if let Ok(server) = self.server() {
+                servers.push(GetReport::respond(server));
+            }
             if let Some(others) = self.other_servers() {
-                calls.extend(
-                    others.addresses().into_iter().map(|it| fetch_report(others, it, context)),
-                );
+                for address in others.addresses() {
+                    calls.push(fetch_report(others, address, context));
+                }
             }
         }
-        let (from_leader, reports) =
-            tokio::join!(tokio::time::timeout(2 * TIMEOUT, from_leader), join_all(calls));
-        let (health, upgrade) = from_leader.ok().flatten().unwrap_or_default();
+
+        let leader_calls = tokio::time::timeout(2 * TIMEOUT, self.summary_from_leader(context));
+        let (from_leader, reports) = tokio::join!(leader_calls, join_all(calls));
+        let Summary { health, upgrade, .. } = from_leader.unwrap_or_default();
         servers.extend(reports.into_iter().flatten());
+
         // A server with the log of another cluster believes that it is a member.
         if let Some(health) = &health {
-            for report in servers.iter_mut().filter(|it| it.error.is_empty()) {
-                report.is_outside |= !health.servers.iter().any(|it| it.name == report.name);
+            for report in &mut servers {
+                let is_known_to_leader = health.servers.iter().any(|peer| peer.name == report.name);
+                if report.error.is_empty() && !is_known_to_leader {
+                    report.is_outside = true;
+                }
             }
         }
+
         servers.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(Summary { health, upgrade, servers })
+    }
+
+    /// Returns a summary with only the parts that come from the leader.
+    async fn summary_from_leader(&self, context: &RequestContext) -> Summary {
+        // Without a leader, the calls below would wait for an election.
+        let leader_address = self.lookup::<Leader>(context).await.unwrap_or_default();
+        if leader_address.is_empty() {
+            return Summary::default();
+        }
+        let health = self.on_leader(context, GetHealth::default()).await.ok();
+        let upgrade = self.on_leader(context, GetUpgrade::default()).await.ok();
+        Summary { health, upgrade, servers: Vec::new() }
     }
 }
 
@@ -234,11 +250,12 @@ async fn fetch_report(
     let sent = clock::timestamp().0;
     let reply = servers.read_at(address, &context, GetReport::METHOD, &encode(&())).await;
     let received = clock::timestamp().0.max(sent);
-    match reply.and_then(|it| Ok(decode::<ServerReport>(&it)?)) {
+
+    match reply.and_then(|bytes| Ok(decode::<ServerReport>(&bytes)?)) {
         Ok(report) => {
             // The server read its clock at some time between the two readings here.
-            let clock_offset =
-                report.time.wrapping_sub(report.time.clamp(sent, received)).cast_signed();
+            let nearest_own_time = report.time.clamp(sent, received);
+            let clock_offset = report.time.wrapping_sub(nearest_own_time).cast_signed();
             Some(ServerReport { clock_offset, ..report })
         }
         Err(error) if error.is_unknown_method() => None,

@@ -24,8 +24,8 @@ use crate::wire::record;
 
 /// Delay between attempts to store the format of a new cluster.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The format that every server reads which can be in a cluster with this one. A new cluster gets it
-/// if one of its servers is older, or is not known to gossip.
+/// The format of the oldest release that can share a cluster with this one. A new cluster gets it if
+/// one of its servers is older, or is not known to gossip.
 const OLDEST_FORMAT: u16 = 41;
 /// The release that has introduced [`OLDEST_FORMAT`].
 const OLDEST_RELEASE: &str = "0.2.0";
@@ -66,15 +66,15 @@ impl LeaderCall for GetUpgrade {
 
     async fn run(self, leader: &Server, _: &RequestContext) -> Result<Upgrade, MethodError> {
         let state = leader.reader.state();
+        let release = state.cluster.format().map(|format| format.release.to_string());
+        let seconds_left = leader.time_until_finalized().unwrap_or_default().as_secs();
         Ok(Upgrade {
             format: state.cluster.format_kind(),
-            release: state.cluster.format().map(|it| it.release.to_string()).unwrap_or_default(),
+            release: release.unwrap_or_default(),
             latest_format: LATEST_KIND,
             can_go_back: leader.has_old_format(),
             outdated: leader.outdated_servers(),
-            finalize_in: leader
-                .time_until_finalized()
-                .map_or(0, |it| nanoseconds(Duration::from_secs(it.as_secs()))),
+            finalize_in: nanoseconds(Duration::from_secs(seconds_left)),
         })
     }
 }
@@ -97,24 +97,36 @@ impl Server {
 
     /// Returns the names of the other servers that are not known to read the latest format.
     fn outdated_servers(&self) -> Vec<String> {
-        let (status, gossip) = (self.raft.status(), self.gossip_servers());
-        let others = status.servers.iter().filter(|it| it.id != self.raft.id());
-        let outdated = others
-            .filter(|it| gossip.find(it.id).and_then(|it| it.max_command_kind) < Some(LATEST_KIND));
-        outdated.map(|it| it.peer.name.clone()).collect()
+        let status = self.raft.status();
+        let gossip = self.gossip_servers();
+        let mut outdated = Vec::new();
+        for server in &status.servers {
+            let max_kind = gossip.find(server.id).and_then(|member| member.max_command_kind);
+            let reads_latest = max_kind.is_some_and(|kind| kind >= LATEST_KIND);
+            if server.id != self.raft.id() && !reads_latest {
+                outdated.push(server.peer.name.clone());
+            }
+        }
+        outdated
     }
 
     /// Returns the time until the format is due to be raised, or `None` if it is not going to be.
+    /// The first call that finds all servers upgraded starts the wait.
     pub(super) fn time_until_finalized(&self) -> Option<Duration> {
         let delay = self.config.finalize_after;
         let is_ready = !delay.is_zero()
             && self.has_old_format()
             && self.raft.status().is_initialized()
             && self.outdated_servers().is_empty();
-        let since = self.unreplicated_state::<UpgradedSince>();
-        let mut since = since.0.lock();
-        *since = is_ready.then(|| since.unwrap_or_else(clock::now));
-        since.map(|it| delay.saturating_sub(clock::now() - it))
+
+        let shared_since = self.unreplicated_state::<UpgradedSince>();
+        let mut upgraded_since = shared_since.0.lock();
+        if !is_ready {
+            *upgraded_since = None;
+            return None;
+        }
+        let start = *upgraded_since.get_or_insert_with(clock::now);
+        Some(delay.saturating_sub(clock::now() - start))
     }
 
     /// Raises the format to the latest, unless it is that already.
@@ -128,6 +140,7 @@ impl Server {
                 "Invalid request: upgrade or remove {outdated} first, which may not read format {LATEST_KIND}"
             )));
         }
+
         self.store_format(latest_format()).await?;
         tracing::info!(
             "the cluster now has format {LATEST_KIND}, which earlier releases cannot read"
@@ -141,11 +154,12 @@ impl Server {
         if self.has_stored_format() {
             return Ok(());
         }
-        // This server may just not have the entry yet.
+        // The cluster may have a format that this server has not applied yet.
         self.raft.wait_until_fresh(Consistency::Default).await?;
         if self.has_stored_format() {
             return Ok(());
         }
+
         if self.outdated_servers().is_empty() {
             return self.store_format(latest_format()).await;
         }
