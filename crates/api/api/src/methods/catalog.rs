@@ -73,8 +73,8 @@ impl Read for ListNodes {
             let node = &entry.node;
             self.0.matches_node(node) && self.0.matches_row(&NodeRow { node, datacenter })
         });
-        let nodes = self.0.sort_by_distance(state, viewer, nodes, |entry| entry);
-        nodes.map(|entry| Node::new(entry, datacenter))
+        let sorted = self.0.sort_by_distance(state, viewer, nodes, |entry| entry);
+        sorted.map(|entry| Node::new(entry, datacenter))
     }
 }
 
@@ -122,18 +122,19 @@ impl Read for ListServices {
     ) -> impl Iterator<Item = Self::Row<'a>> {
         // If the request does not filter instances, use the tags that the catalog already tracks
         // for each service.
-        let mut services: Vec<(Text<'a>, Vec<_>)> = if self.0.depends_on_instances() {
-            let services = self.0.matching_service_tags(state, datacenter, viewer).into_iter();
-            services
-                .map(|(name, tags)| (name.into(), tags.into_iter().map(Text::from).collect()))
-                .collect()
+        let mut services: Vec<(Text<'a>, Vec<Text<'a>>)> = Vec::new();
+        if self.0.depends_on_instances() {
+            for (name, tags) in self.0.matching_service_tags(state, datacenter, viewer) {
+                services.push((name.into(), tags.into_iter().map(Text::from).collect()));
+            }
         } else {
-            let rows = state.catalog.services().map(|entry| {
-                let tags = entry.tags().into_iter().map(Text::from);
-                (entry.name.as_str().into(), tags.collect())
-            });
-            rows.collect()
-        };
+            services.reserve(state.catalog.service_count());
+            for entry in state.catalog.services() {
+                let tags = entry.tags().into_iter().map(Text::from).collect();
+                services.push((entry.name.as_str().into(), tags));
+            }
+        }
+
         // The rotation of a service's tags depends on the tags of the services before it.
         services.retain(|(name, _)| can_read_service(viewer, name));
         let rotated = state.catalog.rotate_tags(services.into_iter());
@@ -197,17 +198,19 @@ impl Read for ServiceNodes {
     type Row<'a> = ServiceNode<'a>;
 
     fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
-        let address = Some(&request.service_address).filter(|text| !text.is_empty());
+        if request.service_address.is_empty() {
+            let service = ServiceSelector::new(request, RowKind::Catalog)?;
+            return Ok(Self { service, address: None });
+        }
+
         // A lookup by address searches all services, so it needs no name.
-        let service = match address {
-            Some(_) => ServiceSelector::with_optional_name(request, RowKind::Catalog)?,
-            None => ServiceSelector::new(request, RowKind::Catalog)?,
-        };
+        let service = ServiceSelector::with_optional_name(request, RowKind::Catalog)?;
         // herald has no service mesh, so a request for proxies or gateways must match nothing, even
         // if it has an address.
-        let address =
-            address.filter(|_| !service.is_mesh_request).map(|text| Address::from_text(text));
-        Ok(Self { service, address })
+        if service.is_mesh_request {
+            return Ok(Self { service, address: None });
+        }
+        Ok(Self { service, address: Some(Address::from_text(&request.service_address)) })
     }
 
     fn shared_by(&self) -> Option<&'static [Resource]> {
@@ -250,13 +253,13 @@ impl Read for ServiceNodes {
         viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let selection = &self.service.selection;
-        let rows: Box<dyn Iterator<Item = _>> = match &self.address {
-            Some(address) => {
-                Box::new(all_instances(state).filter(|(_, it)| it.service.address == *address))
-            }
+        let instances: Box<dyn Iterator<Item = _>> = match &self.address {
+            Some(address) => Box::new(
+                all_instances(state).filter(|(_, instance)| instance.service.address == *address),
+            ),
             None => Box::new(self.service.instances(state)),
         };
-        let rows = rows.filter(|(entry, instance)| {
+        let matching = instances.filter(|(entry, instance)| {
             let node = &entry.node;
             let row = CatalogRow {
                 node: NodeRow { node, datacenter },
@@ -264,8 +267,8 @@ impl Read for ServiceNodes {
             };
             selection.matches_instance(node, instance) && selection.matches_row(&row)
         });
-        let rows = selection.sort_by_distance(state, viewer, rows, |(node, _)| node);
-        rows.map(|(node, instance)| ServiceNode::new(node, instance, datacenter))
+        let sorted = selection.sort_by_distance(state, viewer, matching, |(node, _)| node);
+        sorted.map(|(node, instance)| ServiceNode::new(node, instance, datacenter))
     }
 }
 
@@ -307,7 +310,8 @@ impl Read for NodeServices {
         _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         self.0.find(state).into_iter().map(|entry| {
-            let services = services_on(entry, &self.0.selection).map(|it| (it.id.clone(), it));
+            let services =
+                services_on(entry, &self.0.selection).map(|service| (service.id.clone(), service));
             wire::NodeServices {
                 node: Some(Node::new(entry, datacenter)),
                 services: Some(Map(services.collect())),
@@ -399,7 +403,8 @@ fn services_on<'a>(
     entry: &'a NodeEntry,
     selection: &Selection,
 ) -> impl Iterator<Item = NodeService<'a>> {
-    let instances = entry.instances();
-    let selected = instances.filter(|it| selection.matches_row(&ServiceRow(&it.service)));
-    selected.map(|instance| NodeService::new(instance))
+    entry
+        .instances()
+        .filter(|instance| selection.matches_row(&ServiceRow(&instance.service)))
+        .map(|instance| NodeService::new(instance))
 }

@@ -64,21 +64,34 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
         // Acknowledge and discard the report, so that the secondary stops retrying.
         return Some(authorization.map(|_| encode(&true).into()).map_err(Into::into));
     }
-    let find = |table: &[(&str, Shape)]| table.iter().find(|it| it.0 == call.method).map(|it| it.1);
-    let (shape, context) = match find(&AGENT_READS) {
+
+    let (shape, context) = match find_shape(&AGENT_READS, call.method) {
         // Agents name no datacenter in this call.
         Some(Shape::Text) => (Shape::Text, context),
         Some(shape) => (shape, service.context(call).ok()?),
-        None => (
-            find(&REPLICATION)?,
-            service.context(call).ok().filter(|it| it.consistency == Consistency::Stale)?,
-        ),
+        None => {
+            let shape = find_shape(&REPLICATION, call.method)?;
+            let context = service.context(call).ok()?;
+            if context.consistency != Consistency::Stale {
+                return None;
+            }
+            (shape, context)
+        }
     };
     // Another datacenter may run Consul, and have such objects.
     if service.api.is_remote(&context) {
         return None;
     }
-    Some(respond(service, &context, shape).await.map(Into::into).map_err(Into::into))
+
+    match respond(service, &context, shape).await {
+        Ok(response) => Some(Ok(response.into())),
+        Err(error) => Some(Err(error.into())),
+    }
+}
+
+fn find_shape(table: &[(&str, Shape)], method: &str) -> Option<Shape> {
+    let (_, shape) = table.iter().find(|(name, _)| *name == method)?;
+    Some(*shape)
 }
 
 /// Returns the empty result. A blocking query first waits for its timeout.
@@ -93,13 +106,18 @@ async fn respond(
     // timeout or a lost leader ends the wait.
     let (_, meta) = service.api.server()?.blocking_query(context, &[]).await?;
     let meta = QueryMeta::from(meta);
+
     let with_list = |field: &str, list: Vec<Vec<u64>>| {
         with_header(&encode(&Map(vec![(field.into(), list)])), &meta)
     };
     Ok(match shape {
         Shape::List(field) => with_list(field, Vec::new())?,
         Shape::Nested(field) => with_list(field, vec![Vec::new()])?,
-        Shape::Wrapped(start) => encode(&[start, &encode(&meta)].concat().as_slice()),
+        Shape::Wrapped(values) => {
+            let mut bytes = values.to_vec();
+            bytes.extend(encode(&meta));
+            encode(&bytes.as_slice())
+        }
         Shape::Text => encode(&Text::default()),
     })
 }

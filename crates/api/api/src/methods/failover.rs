@@ -60,19 +60,26 @@ impl Api {
     ) {
         let mut searches = Vec::new();
         for record in records {
-            searches.push(async move {
-                let datacenters = record.datacenters.split(',').filter_map(|it| it.parse().ok());
-                let mut reads = Vec::new();
-                for datacenter in datacenters.collect::<Vec<Datacenter>>() {
-                    reads.push(self.probe_datacenter(caller, &record.name, datacenter));
-                }
-                // `join_all` preserves the order, so this is the first datacenter in the policy
-                // that has an instance, not the first to respond.
-                let first = join_all(reads).await.into_iter().flatten().next();
-                record.answered_by = first.map(|it| it.to_string()).unwrap_or_default();
-            });
+            searches.push(self.resolve_failover_target(caller, record));
         }
         join_all(searches).await;
+    }
+
+    async fn resolve_failover_target(
+        &self,
+        caller: &RequestContext,
+        record: &mut FailoverRecord<'_>,
+    ) {
+        let mut probes = Vec::new();
+        for name in record.datacenters.split(',') {
+            if let Ok(datacenter) = name.parse() {
+                probes.push(self.probe_datacenter(caller, &record.name, datacenter));
+            }
+        }
+        // `join_all` preserves the order, so this is the first datacenter in the policy that has an
+        // instance, not the first to respond.
+        let first = join_all(probes).await.into_iter().flatten().next();
+        record.answered_by = first.map(|datacenter| datacenter.to_string()).unwrap_or_default();
     }
 
     /// Returns `datacenter` if it has an instance of `service` that DNS would return.

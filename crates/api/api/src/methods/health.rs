@@ -1,6 +1,6 @@
 //! `Health.*` reads: checks, and instances with the checks that determine their health.
 
-use herald_store::catalog::{CheckEntry, NodeEntry, WatchKey};
+use herald_store::catalog::{CheckEntry, Instance, NodeEntry, WatchKey};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, Status, StatusError};
 
@@ -70,6 +70,7 @@ impl Read for ServiceNodes {
                 selection.matches_with_health(node, instance) && selection.matches_row(&row)
             })
         };
+
         // Whether unreachable nodes are hidden depends on all matching instances that the caller may
         // read, so this takes two passes over them.
         let readable =
@@ -78,18 +79,12 @@ impl Read for ServiceNodes {
             !self.include_unreachable && should_hide_unreachable(state, readable);
         let visible =
             matching_instances().filter(move |(node, _)| !(hides_unreachable && node.unreachable));
-        let visible = selection.sort_by_distance(state, viewer, visible, |(node, _)| node);
-        visible.map(|(node, instance)| {
+
+        let sorted = selection.sort_by_distance(state, viewer, visible, |(node, _)| node);
+        sorted.map(|(node, instance)| {
             let mut row = CheckServiceNode::new(node, instance, datacenter);
             if self.include_unreachable {
-                row.unreachable = node.unreachable;
-                row.never_healthy = instance.never_healthy;
-                // Only the check that explains the status gets a timestamp.
-                if let Some(worst_check) = node.worst_check_of(instance) {
-                    let checks = row.checks.iter_mut().flatten();
-                    let matching = checks.filter(|check| check.id == worst_check.check.id.as_str());
-                    matching.for_each(|check| check.since = worst_check.since.0);
-                }
+                add_health_details(&mut row, node, instance);
             }
             row
         })
@@ -99,6 +94,22 @@ impl Read for ServiceNodes {
     /// 1.19.
     fn retain_forwarded(&self, row: &CheckServiceNode<'_>) -> bool {
         self.service.selection.health.accepts(row.status())
+    }
+}
+
+/// Sets the fields that herald agents request with `include_unreachable`.
+fn add_health_details(row: &mut CheckServiceNode<'_>, node: &NodeEntry, instance: &Instance) {
+    row.unreachable = node.unreachable;
+    row.never_healthy = instance.never_healthy;
+
+    // Only the check that explains the status gets a timestamp.
+    let Some(worst) = node.worst_check_of(instance) else {
+        return;
+    };
+    for check in row.checks.iter_mut().flatten() {
+        if check.id == worst.check.id.as_str() {
+            check.since = worst.since.0;
+        }
     }
 }
 
@@ -252,9 +263,11 @@ impl Read for ChecksInState {
         _: &'a Datacenter,
         viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let status = self.status.iter();
-        let checks = status.flat_map(|status| state.catalog.checks_in(*status));
-        let checks = checks.map(|(node, entry, _)| (&**node, &**entry));
+        let checks = self
+            .status
+            .iter()
+            .flat_map(|status| state.catalog.checks_in(*status))
+            .map(|(node, entry, _)| (&**node, &**entry));
         select(&self.selection, state, viewer, checks)
     }
 }
@@ -266,11 +279,12 @@ fn select<'a>(
     viewer: &Viewer,
     checks: impl Iterator<Item = (&'a NodeEntry, &'a CheckEntry)> + 'a,
 ) -> impl Iterator<Item = HealthCheck<'a>> {
-    let rows = checks.map(|(node, entry)| (node, entry, node.owner_of(entry).map(AsRef::as_ref)));
-    let rows = rows.filter(|(node, entry, owner)| {
-        selection.matches_node(&node.node)
-            && selection.matches_row(&check_row(node, &entry.check, *owner))
-    });
-    let rows = selection.sort_by_distance(state, viewer, rows, |(node, ..)| node);
-    rows.map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
+    let matching = checks
+        .map(|(node, entry)| (node, entry, node.owner_of(entry).map(AsRef::as_ref)))
+        .filter(|(node, entry, owner)| {
+            selection.matches_node(&node.node)
+                && selection.matches_row(&check_row(node, &entry.check, *owner))
+        });
+    let sorted = selection.sort_by_distance(state, viewer, matching, |(node, ..)| node);
+    sorted.map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
 }

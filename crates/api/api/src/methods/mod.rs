@@ -120,13 +120,9 @@ impl Service for RpcService {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         let acl_methods = if self.api.access().config.enabled { acl::METHODS } else { &[] };
         let ca_methods = if self.auto_encrypt.is_some() { agent_ca::METHODS } else { &[] };
-        match METHODS
-            .iter()
-            .chain(acl_methods)
-            .chain(ca_methods)
-            .chain(self.extensions)
-            .find(|(name, _)| *name == call.method)
-        {
+        let mut entries =
+            METHODS.iter().chain(acl_methods).chain(ca_methods).chain(self.extensions);
+        match entries.find(|(name, _)| *name == call.method) {
             Some((_, serve)) => serve(self, call),
             // Not in the table: either a read of something that herald never has, or an unsupported
             // method.

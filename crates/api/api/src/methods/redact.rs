@@ -147,7 +147,7 @@ fn redact_list<T: Row>(list: &mut Option<Vec<T>>, permissions: &Viewer) {
 
 /// Replaces a node's address with the WAN address among its `tagged` addresses, if it has one.
 fn translate_node<'a>(address: &mut Text<'a>, tagged: Option<&Map<'a, Text<'a>>>) {
-    if let Some(wan) = find_wan_address(|tag| find(tagged, tag).filter(|it| !it.is_empty())) {
+    if let Some(wan) = find_wan_address(|tag| find(tagged, tag).filter(|text| !text.is_empty())) {
         address.clone_from(wan);
     }
 }

@@ -44,7 +44,8 @@ impl Api {
             return Ok(None);
         }
         let request = Begin { node: node.to_string(), id: id.to_string() };
-        Ok(Some(Timestamp(self.write(&context, request).await?)))
+        let until = self.write(&context, request).await?;
+        Ok(Some(Timestamp(until)))
     }
 
     /// Ends the grace period for which [`Api::begin_restart`] has returned `until`.

@@ -39,21 +39,22 @@ impl ServiceSelector {
     ) -> Result<Self, MethodError> {
         let mut selection = Selection::new(&request.options, row_kind)?
             .with_node_options(request.node_meta.as_ref(), &request.source);
-        // Agents before Consul 1.3 send a single tag in a separate field.
-        let tags = match &request.service_tag {
-            tag if tag.is_empty() => request.service_tags.as_deref().unwrap_or_default(),
-            tag => std::slice::from_ref(tag),
-        };
         // As in Consul, the tags are ignored unless `TagFilter` is set.
-        let tags = tags.iter().filter(|tag| request.tag_filter && !tag.is_empty());
-        selection.tags = tags.map(ToString::to_string).collect();
+        if request.tag_filter {
+            // Agents before Consul 1.3 send a single tag in a separate field.
+            let tags = if request.service_tag.is_empty() {
+                request.service_tags.as_deref().unwrap_or_default()
+            } else {
+                std::slice::from_ref(&request.service_tag)
+            };
+            selection.tags =
+                tags.iter().filter(|tag| !tag.is_empty()).map(ToString::to_string).collect();
+        }
+
         let is_mesh_request = request.connect || request.ingress;
-        Ok(Self {
-            // An invalid name is not an error: no such service can exist, so the result is empty.
-            name: request.service_name.parse().ok().filter(|_| !is_mesh_request),
-            is_mesh_request,
-            selection,
-        })
+        // An invalid name is not an error: no such service can exist, so the result is empty.
+        let name = if is_mesh_request { None } else { request.service_name.parse().ok() };
+        Ok(Self { name, is_mesh_request, selection })
     }
 
     /// Returns the watch key (the part of the catalog that a read depends on) that `to_key` builds

@@ -37,25 +37,34 @@ impl QueryResult<'_> {
     /// Converts the result for DNS, optionally translating addresses to their WAN form.
     pub fn into_instances(self, translate_addresses: bool) -> QueryInstances {
         let mut hints = RoutingHints::default();
-        let to_view = |row: CheckServiceNode<'_>| {
-            let mut checks = row.checks.iter().flatten();
+        let mut views = Vec::with_capacity(self.nodes.len());
+        for row in self.nodes {
             // A critical check can appear here only if the query ignores it, so anything but
             // passing counts as a warning.
-            let has_warning = checks.any(|check| check.status != Status::Passing.as_str());
-            let mut node = row.node?.into_model().ok()?;
-            let mut service = row.service?.into_model().ok()?;
+            let has_warning =
+                row.checks.iter().flatten().any(|check| check.status != Status::Passing.as_str());
+            let Some(mut node) = row.node.and_then(|node| node.into_model().ok()) else {
+                continue;
+            };
+            let Some(mut service) = row.service.and_then(|service| service.into_model().ok())
+            else {
+                continue;
+            };
             if translate_addresses {
                 node.translate_to_wan();
                 service.translate_to_wan();
             }
             hints = hints.merge(RoutingHints::from_meta(&service.meta));
-            InstanceView::for_prepared_query(&node, &service, has_warning).ok()
-        };
+            if let Ok(view) = InstanceView::for_prepared_query(&node, &service, has_warning) {
+                views.push(view);
+            }
+        }
+
         QueryInstances {
             service: self.service.parse().ok(),
             datacenter: self.datacenter.parse().ok(),
             ttl: self.dns.ttl().unwrap_or_default(),
-            views: self.nodes.into_iter().filter_map(to_view).collect(),
+            views,
             stated_ttl: hints.ttl,
         }
     }
@@ -84,6 +93,7 @@ impl Api {
                 Box::pin(self.forward_execute(context, &encode(request))).await?;
             return encode_forwarded(response, meta, limiter, encoder).await;
         };
+
         // The empty slice means that the read depends on no part of the state, so this call only
         // ensures the requested consistency.
         let (state, meta) = server.blocking_query(context, &[]).await?;
@@ -92,11 +102,16 @@ impl Api {
         // Authorize first: an unknown token must not learn which queries exist.
         let permissions = self.query_permissions(context, query.as_ref().ok()).await?;
         let query = query?;
+
         let can_fail_over = query.service.failover.has_targets();
         // Even an empty result would confirm the query's name, and reveal that of its service.
-        let is_hidden = !permissions.may_observe(Resource::Service, &query.service.service)
-            && read_permission(find(&state, &request.name)?)
-                .is_some_and(|needed| !permissions.would_allow(needed));
+        let is_hidden = if permissions.may_observe(Resource::Service, &query.service.service) {
+            false
+        } else {
+            let needed = read_permission(find(&state, &request.name)?);
+            needed.is_some_and(|needed| !permissions.would_allow(needed))
+        };
+
         let execution = Execution::new(&state, &query, request, self.datacenter(), permissions);
         let work = move |result: QueryResult<'_>| {
             if (can_fail_over || is_hidden) && result.nodes.is_empty() {
@@ -105,21 +120,22 @@ impl Api {
             }
             Ok(encoder(result, meta))
         };
-        match execution.run(limiter, work).await? {
-            Ok(output) => Ok(output),
-            Err(_) if !can_fail_over => Err(QueryLookupError::NotFound.into()),
-            Err(encoder) => {
-                let remote_request = ExecuteRemoteRequest::new(query, request);
-                let bytes =
-                    Box::pin(failover::fail_over(server, context, &remote_request, meta)).await?;
-                // The token may have other permissions in another datacenter.
-                if is_hidden && decode_response::<QueryResult<'_>>(&bytes)?.nodes.is_empty() {
-                    return Err(QueryLookupError::NotFound.into());
-                }
-                let meta = decode::<QueryMeta<'_>>(&bytes)?.into();
-                encode_forwarded(bytes.into(), meta, limiter, encoder).await
-            }
+        let encoder = match execution.run(limiter, work).await? {
+            Ok(output) => return Ok(output),
+            Err(unused_encoder) => unused_encoder,
+        };
+        if !can_fail_over {
+            return Err(QueryLookupError::NotFound.into());
         }
+
+        let remote_request = ExecuteRemoteRequest::new(query, request);
+        let bytes = Box::pin(failover::fail_over(server, context, &remote_request, meta)).await?;
+        // The token may have other permissions in another datacenter.
+        if is_hidden && decode_response::<QueryResult<'_>>(&bytes)?.nodes.is_empty() {
+            return Err(QueryLookupError::NotFound.into());
+        }
+        let remote_meta = decode::<QueryMeta<'_>>(&bytes)?.into();
+        encode_forwarded(bytes.into(), remote_meta, limiter, encoder).await
     }
 
     /// Returns a cached result if the caller's cache policy accepts it, and otherwise forwards the
@@ -131,15 +147,17 @@ impl Api {
     ) -> Result<(Bytes, ReadMeta), MethodError> {
         self.authorize_cached(context).await?;
         let policy = context.cache.unwrap_or_default();
-        // An execution cannot be a blocking query, so the cache refreshes its result by polling
-        // (the `true` below).
-        let cache_read = self.read_through_cache(context, EXECUTE, request, true);
-        let mut cached = cache_read.await?;
+        // An execution cannot be a blocking query, so the cache refreshes its result by polling.
+        let is_polled = true;
+        let cached = self.read_through_cache(context, EXECUTE, request, is_polled).await?;
         let age = cached.as_ref().and_then(|(_, meta)| meta.cache_age);
-        let is_expired = age.zip(policy.max_age).is_some_and(|(age, max)| age >= max);
-        if let Some(fresh) = cached.take_if(|_| !is_expired) {
-            return Ok(fresh);
-        }
+        let is_expired =
+            policy.max_age.is_some_and(|max_age| age.is_some_and(|age| age >= max_age));
+        let expired_result = match cached {
+            Some(result) if !is_expired => return Ok(result),
+            other => other,
+        };
+
         let output = match self.route(context) {
             Ok(Route::Forward(remote)) => remote.read(context, EXECUTE, request).await,
             Ok(Route::Local(_)) => unreachable!("a server runs its own datacenter's queries"),
@@ -151,7 +169,10 @@ impl Api {
                 Ok((response.into(), meta))
             }
             // Fall back to the expired result if the caller's `stale-if-error` allows it.
-            Err(error) => cached.filter(|_| age < Some(policy.stale_if_error)).ok_or(error),
+            Err(error) if age.is_some_and(|age| age < policy.stale_if_error) => {
+                expired_result.ok_or(error)
+            }
+            Err(error) => Err(error),
         }
     }
 
@@ -162,7 +183,9 @@ impl Api {
         query: Option<&PreparedQuery<'_>>,
     ) -> Result<Viewer, MethodError> {
         let mut query_context = context.clone();
-        if let Some(query) = query.filter(|query| !query.token.is_empty()) {
+        if let Some(query) = query
+            && !query.token.is_empty()
+        {
             query_context.token = Some((&*query.token).into());
         }
         Ok(Viewer::new(self.authorize(&query_context, &[]).await?))
@@ -188,11 +211,11 @@ fn encode_result(result: &QueryResult<'_>, meta: ReadMeta) -> Result<Vec<u8>, Me
 
 /// Serves `PreparedQuery.Execute`.
 pub(crate) async fn serve_execute(service: &RpcService, call: Call<'_>) -> CallResult {
-    let (request, context) = (rpc::decode(call)?, service.context(call)?);
+    let request = rpc::decode(call)?;
+    let context = service.context(call)?;
     let encoder = |result: QueryResult<'_>, meta| encode_result(&result, meta);
-    let (api, limiter) = (&service.api, &service.limiter);
-    let response = api.execute_query(&context, &request, limiter, encoder);
-    Ok(response.await??.into())
+    let response = service.api.execute_query(&context, &request, &service.limiter, encoder).await?;
+    Ok(response?.into())
 }
 
 /// Serves `PreparedQuery.ExecuteRemote`: executes a query sent by another datacenter, without
@@ -205,6 +228,7 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     api.require_local(&context)?;
     let permissions = api.query_permissions(&context, Some(&request.query)).await?;
     request.query.validate_size().map_err(MethodError::from)?;
+
     context.index = None;
     let read = api.server()?.blocking_query(&context, &[]).await;
     let (state, meta) = read.map_err(MethodError::from)?;
@@ -214,10 +238,11 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
         source: request.source,
         ..ExecuteRequest::default()
     };
-    let (query, datacenter) = (&request.query, api.datacenter());
-    let execution = Execution::new(&state, query, &local_request, datacenter, permissions);
+    let execution =
+        Execution::new(&state, &request.query, &local_request, api.datacenter(), permissions);
     let encoder = move |result: QueryResult<'_>| encode_result(&result, meta);
-    Ok(execution.run(&service.limiter, encoder).await??.into())
+    let response = execution.run(&service.limiter, encoder).await?;
+    Ok(response?.into())
 }
 
 /// One execution of a query in the local datacenter.
@@ -267,16 +292,16 @@ impl Execution {
         work: impl FnOnce(QueryResult<'_>) -> T + Send + 'static,
     ) -> Result<T, MethodError> {
         let rows = self.rows;
-        let work = move || {
+        let select_and_work = move || {
             let query: PreparedQuery<'_> = decode(&self.definition)?;
-            let instances = self.select(&self.state, &query.service).into_iter();
-            let row = |(node, instance)| CheckServiceNode::new(node, instance, &self.datacenter);
-            Ok(work(QueryResult {
-                nodes: instances.map(row).collect(),
-                ..QueryResult::empty(&query, &self.datacenter)
-            }))
+            let nodes = self
+                .select(&self.state, &query.service)
+                .into_iter()
+                .map(|(node, instance)| CheckServiceNode::new(node, instance, &self.datacenter))
+                .collect();
+            Ok(work(QueryResult { nodes, ..QueryResult::empty(&query, &self.datacenter) }))
         };
-        limiter.run_sized(rows, work).await?
+        limiter.run_sized(rows, select_and_work).await?
     }
 
     /// Selects and orders the instances.
@@ -287,25 +312,31 @@ impl Execution {
     ) -> Vec<(&'a NodeEntry, &'a Instance)> {
         // herald has neither a service mesh nor cluster peering, so a query for either matches
         // nothing.
-        let is_supported = !(self.is_mesh_request || query.connect) && query.peer.is_empty();
-        let name = query.service.parse::<ServiceName>();
-        let name = name.ok().filter(|_| is_supported);
+        if self.is_mesh_request || query.connect || !query.peer.is_empty() {
+            return Vec::new();
+        }
+
         let mut selection = Selection::default()
             .with_node_options(query.node_meta.as_ref(), &QuerySource::default());
         selection.near.clone_from(&self.near);
-        let instances = name.iter().flat_map(|name| instances_of(state, name));
         let permissions = &self.permissions;
-        let instances = instances.filter(|(node, instance)| {
-            selection.matches_node(&node.node)
-                && matches_query(query, node, instance)
-                && can_read_instance(permissions, instance)
-        });
-        let mut instances: Vec<_> = instances.collect();
+        let name = query.service.parse::<ServiceName>().ok();
+        let mut instances: Vec<_> = name
+            .iter()
+            .flat_map(|name| instances_of(state, name))
+            .filter(|(node, instance)| {
+                selection.matches_node(&node.node)
+                    && matches_query(query, node, instance)
+                    && can_read_instance(permissions, instance)
+            })
+            .collect();
+
         // Instances on nodes that the servers cannot reach are returned only if there are no
         // others.
         if instances.iter().any(|(node, _)| !node.unreachable) {
             instances.retain(|(node, _)| !node.unreachable);
         }
+
         // The sorts are stable, so instances at the same distance stay shuffled.
         instances.shuffle(&mut rand::rng());
         let sorted =
@@ -323,21 +354,27 @@ impl Execution {
 fn matches_query(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> bool {
     let health = if query.only_passing { HealthFilter::Passing } else { HealthFilter::NotCritical };
     let is_ignored = |id: &str| {
-        let mut ignored = query.ignored_checks.iter().flatten();
-        ignored.any(|it| it.eq_ignore_ascii_case(id))
+        query.ignored_checks.iter().flatten().any(|ignored| ignored.eq_ignore_ascii_case(id))
     };
-    let entries = node.node_checks().chain(&instance.checks);
-    let mut checks = entries.map(|entry| &entry.check);
-    let mut required_tags = query.tags.iter().flatten();
-    let mut required_meta = query.service_meta.iter().flat_map(|map| &map.0);
+    let is_healthy = node
+        .node_checks()
+        .chain(&instance.checks)
+        .all(|entry| health.accepts(entry.check.status) || is_ignored(entry.check.id.as_str()));
+    if !is_healthy {
+        return false;
+    }
+
     let service = &instance.service;
-    checks.all(|check| health.accepts(check.status) || is_ignored(check.id.as_str()))
-        && required_meta.all(|(key, value)| service.meta.get(key) == Some(value))
-        // A tag that starts with `!` must be absent.
-        && required_tags.all(|tag| match tag.strip_prefix('!') {
-            Some(unwanted) => !service.has_tag(unwanted),
-            None => service.has_tag(tag),
-        })
+    let mut required_meta = query.service_meta.iter().flat_map(|map| &map.0);
+    if !required_meta.all(|(key, value)| service.meta.get(key) == Some(value)) {
+        return false;
+    }
+
+    // A tag that starts with `!` must be absent.
+    query.tags.iter().flatten().all(|tag| match tag.strip_prefix('!') {
+        Some(unwanted) => !service.has_tag(unwanted),
+        None => service.has_tag(tag),
+    })
 }
 
 /// Returns the node from which distances are measured. The request overrides the definition.
@@ -356,7 +393,8 @@ fn near_node(
         // address.
         "_agent" => request.agent.node.parse().ok(),
         "_ip" => {
-            let mut nodes = state.catalog.nodes_at(request.source.ip.parse().ok()?);
+            let client_ip = request.source.ip.parse().ok()?;
+            let mut nodes = state.catalog.nodes_at(client_ip);
             nodes.find(|name| can_read_node(permissions, name.as_str())).cloned()
         }
         node => node.parse().ok(),

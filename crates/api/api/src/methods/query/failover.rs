@@ -49,7 +49,8 @@ pub(super) async fn fail_over(
         let datacenter = match destination {
             Destination::Datacenter(datacenter) => datacenter,
             Destination::Peer(peer) => {
-                (empty_result.datacenter, empty_result.peer) = (Text::default(), peer);
+                empty_result.datacenter = Text::default();
+                empty_result.peer = peer;
                 continue;
             }
         };
@@ -60,8 +61,8 @@ pub(super) async fn fail_over(
             }
             Ok(None) => {
                 // As in Consul, an empty result names the last datacenter that was tried.
-                (empty_result.datacenter, empty_result.peer) =
-                    (datacenter.to_string().into(), Text::default());
+                empty_result.datacenter = datacenter.to_string().into();
+                empty_result.peer = Text::default();
             }
             // One failing datacenter must not fail the query while others remain.
             Err(error) => tracing::debug!("prepared query failover skips {datacenter}: {error}"),
@@ -77,8 +78,8 @@ fn destinations<'a>(
     remote_datacenters: &[Datacenter],
 ) -> Vec<Destination<'a>> {
     let nearest_count = failover.nearest.try_into().unwrap_or(0);
-    let nearest = remote_datacenters.iter().take(nearest_count).cloned();
-    let nearest = nearest.map(Destination::Datacenter);
+    let nearest =
+        remote_datacenters.iter().take(nearest_count).cloned().map(Destination::Datacenter);
     let named = failover.targets().filter_map(|target| {
         if !target.peer.is_empty() {
             return Some(Destination::Peer(target.peer));
@@ -104,6 +105,7 @@ async fn execute_remote(
         let reason = "the datacenter is known to be unreachable".to_owned();
         return Err(RemoteError::Unavailable(reason).into());
     }
+
     let context = RequestContext {
         datacenter: Some(datacenter.clone()),
         deadline: Some(TIMEOUT),
@@ -118,6 +120,7 @@ async fn execute_remote(
         forwarder.servers.record_failure(context.consistency);
     }
     let bytes = response?;
+
     // Read only the length; the rows are passed on without being decoded.
     let mut reader = response_field(&bytes, "Nodes")?;
     let row_count = reader.array().map_err(DecodeError::from)?;

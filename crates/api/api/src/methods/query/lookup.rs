@@ -12,11 +12,10 @@ use crate::{MethodError, Permission, Resource};
 pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryLookupError> {
     match state.queries.find(name) {
         Some(row) if row.value.0.is_template => Err(QueryLookupError::TemplateById),
+        Some(row) => Ok(row),
         // The empty name would match the catch-all template, the one whose own name is empty.
         None if name.is_empty() => Err(QueryLookupError::NotFound),
-        by_id => {
-            by_id.or_else(|| state.queries.find_by_name(name)).ok_or(QueryLookupError::NotFound)
-        }
+        None => state.queries.find_by_name(name).ok_or(QueryLookupError::NotFound),
     }
 }
 

@@ -107,8 +107,7 @@ impl Write for Apply {
             Operation::Update(_) => "update",
             Operation::Delete(_) => "delete",
         };
-        let query = self.new_query().map(PreparedQuery::from_query);
-        let mut query = query.unwrap_or_default();
+        let mut query = self.new_query().map(PreparedQuery::from_query).unwrap_or_default();
         query.id = self.id().into();
         encode(&ApplyRequest { verb: verb.into(), query })
     }
@@ -118,15 +117,13 @@ impl Write for Apply {
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         // A row's value is a pair: the query, and the Raft index at which it was created.
         let old_query = state.queries.find(self.id()).map(|row| &row.value.0);
-        let permission_for =
-            |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
-                Some(session) if !query.is_named() => {
-                    Resource::Session.write(session.value.node.as_str()).stored()
-                }
-                _ => Resource::Query.write(&query.name),
-            };
-        let mut required = Vec::from_iter(old_query.map(|query| permission_for(query).stored()));
-        required.extend(self.new_query().map(permission_for));
+        let mut required = Vec::new();
+        if let Some(query) = old_query {
+            required.push(write_permission(query, state).stored());
+        }
+        if let Some(query) = self.new_query() {
+            required.push(write_permission(query, state));
+        }
         if old_query.is_none() && !matches!(self.0, Operation::Create(..)) {
             // The leader may already have the query, under a name that this server does not know
             // yet. So require write permission on all queries.
@@ -144,27 +141,45 @@ impl Write for Apply {
             // Generate the ID before the command, because applying a command must be deterministic.
             query.id = uuid::Uuid::new_v4().to_string().into();
             query.creator = text_or_empty(context.source).into();
-            let state = server.reader.state();
-            let limit = server.config.limits.max_prepared_queries_per_client;
-            // Limit the queries of each client IP address, so that a single client cannot reach the
-            // datacenter's maximum by itself.
-            let creators = state.queries.all().map(|row| &row.value.0.creator);
-            if creators.filter(|it| **it == query.creator).count() >= limit {
-                return Err(MethodError::TooMany(format!(
-                    "failed inserting query: {} has created {limit} prepared queries, which is the limit \
-                     (limits.max_prepared_queries_per_client)",
-                    query.creator
-                )));
-            }
+            check_creator_limit(query, server)?;
         }
+
         let id = self.id().to_owned();
         match server.commit(context, vec![self.0]).await {
+            Ok(_) => Ok(id),
             Err(MethodError::Rejected(store::StoreError::Query(
                 full @ PreparedQueryError::Full(_),
             ))) => Err(MethodError::TooMany(full.to_string())),
-            committed => committed.map(|_| id),
+            Err(error) => Err(error),
         }
     }
+}
+
+/// Returns the permission to create, change or delete `query`.
+fn write_permission<'a>(query: &'a Query, state: &'a State) -> Permission<'a> {
+    if !query.is_named()
+        && let Some(session_id) = query.session
+        && let Some(session) = state.sessions.find(session_id)
+    {
+        return Resource::Session.write(session.value.node.as_str()).stored();
+    }
+    Resource::Query.write(&query.name)
+}
+
+/// Limits the queries of each client IP address, so that a single client cannot reach the
+/// datacenter's maximum by itself.
+fn check_creator_limit(query: &Query, server: &Server) -> Result<(), MethodError> {
+    let limit = server.config.limits.max_prepared_queries_per_client;
+    let state = server.reader.state();
+    let count = state.queries.all().filter(|row| row.value.0.creator == query.creator).count();
+    if count >= limit {
+        return Err(MethodError::TooMany(format!(
+            "failed inserting query: {} has created {limit} prepared queries, which is the limit \
+             (limits.max_prepared_queries_per_client)",
+            query.creator
+        )));
+    }
+    Ok(())
 }
 
 /// Lists the queries, ordered by ID. Listing unnamed queries requires `acl:write`,
@@ -231,8 +246,8 @@ impl Read for Get {
     }
 
     fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
-        let row = state.queries.find(&self.0);
-        let needed = read_permission(row.ok_or(QueryLookupError::NotFound)?);
+        let row = state.queries.find(&self.0).ok_or(QueryLookupError::NotFound)?;
+        let needed = read_permission(row);
         Ok(permissions.require(needed.as_slice())?)
     }
 

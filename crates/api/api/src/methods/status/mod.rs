@@ -35,7 +35,7 @@ impl Lookup for Leader {
 
     fn respond(server: &Server) -> Self::Reply {
         let address = server.raft.status().leader_address;
-        address.map(|it| it.to_string()).unwrap_or_default()
+        address.map(|address| address.to_string()).unwrap_or_default()
     }
 }
 
@@ -49,8 +49,7 @@ impl Lookup for Peers {
 
     fn respond(server: &Server) -> Self::Reply {
         let status = server.raft.status();
-        let servers = status.servers.iter();
-        servers.map(|it| it.peer.address.to_string()).collect()
+        status.servers.iter().map(|member| member.peer.address.to_string()).collect()
     }
 }
 
@@ -87,13 +86,13 @@ impl Lookup for Configuration {
 
     fn respond(server: &Server) -> Self::Reply {
         let status = server.raft.status();
-        let servers = status.servers.iter().map(|it| RaftServer {
-            id: NodeId::from_u128(it.id.0).to_string(),
-            node: it.peer.name.clone(),
-            address: it.peer.address.to_string(),
-            is_leader: status.leader == Some(it.id),
+        let servers = status.servers.iter().map(|member| RaftServer {
+            id: NodeId::from_u128(member.id.0).to_string(),
+            node: member.peer.name.clone(),
+            address: member.peer.address.to_string(),
+            is_leader: status.leader == Some(member.id),
             protocol_version: "3".to_owned(),
-            is_voter: it.voter,
+            is_voter: member.voter,
         });
         RaftServers { servers: servers.collect(), index: 0 }
     }
@@ -109,8 +108,8 @@ impl Lookup for Voters {
 
     fn respond(server: &Server) -> Self::Reply {
         let status = server.raft.status();
-        let voters = status.servers.iter().filter(|it| it.voter);
-        voters.map(|it| it.peer.address.to_string()).collect()
+        let voters = status.servers.iter().filter(|member| member.voter);
+        voters.map(|voter| voter.peer.address.to_string()).collect()
     }
 }
 
@@ -137,8 +136,8 @@ impl Lookup for Stats {
 /// is pending, the calling agent may assume that its cached data is up to date.
 pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResult {
     let request: HeartbeatRequest = decode(call)?;
-    let scopes =
-        [WatchKey::ServiceHealth(SERVERS_SERVICE.parse().map_err(MethodError::invalid)?).into()];
+    let servers_service = SERVERS_SERVICE.parse().map_err(MethodError::invalid)?;
+    let scopes = [WatchKey::ServiceHealth(servers_service).into()];
     let non_blocking =
         RequestContext { consistency: Consistency::Stale, ..RequestContext::default() };
     let blocking = RequestContext {
@@ -146,12 +145,16 @@ pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResul
         wait: Some(Duration::from_nanos(request.wait)),
         ..non_blocking.clone()
     };
+
     let server = service.api.server()?;
     let mut status = server.raft.subscribe_status();
     tokio::select! {
-        result = server.blocking_query(&blocking, &scopes) => drop(result.map_err(MethodError::from)?),
+        result = server.blocking_query(&blocking, &scopes) => {
+            result.map_err(MethodError::from)?;
+        }
         _ = status.wait_for(|status| status.leader.is_none()) => {}
     }
+
     // Read again, so that the metadata is current whichever branch ended the wait.
     let read = server.blocking_query(&non_blocking, &scopes).await;
     let (_, meta) = read.map_err(MethodError::from)?;

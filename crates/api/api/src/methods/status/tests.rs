@@ -28,7 +28,7 @@ async fn raft_stats_report_the_last_index() {
     let stats: RaftStats = from_msgpack(&response);
     let applied = fixture.service.api.reader().applied().0;
     let term = fixture.service.api.server().unwrap().raft.status().term;
-    let expected = ("0", term, applied);
-    let actual = (&*stats.last_contact, stats.last_term, stats.last_index);
-    assert_eq!(actual, expected);
+    assert_eq!(stats.last_contact, "0");
+    assert_eq!(stats.last_term, term);
+    assert_eq!(stats.last_index, applied);
 }

@@ -47,7 +47,8 @@ pub(super) fn error_for(method: &str, table: &[MethodEntry]) -> ServiceError {
             // Go's `net/rpc` words the error differently if the service exists but the method does
             // not.
             let mut groups = table.iter().filter_map(|(name, _)| name.split('.').next());
-            let is_known_group = DISABLED_GROUPS.contains(&group) || groups.any(|it| it == group);
+            let is_known_group =
+                DISABLED_GROUPS.contains(&group) || groups.any(|known| known == group);
             let kind = if is_known_group { "method" } else { "service" };
             return ServiceError::BadRequest(format!("rpc: can't find {kind} {shown_method}"));
         }
