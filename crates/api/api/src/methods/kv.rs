@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use itertools::Itertools as _;
+
 use herald_acl::Access;
 use herald_store::kv::{Entries, Entry, KvError, LockDelays, Operation, Verb};
 use herald_store::{self as store, Scope, State};
@@ -84,11 +86,10 @@ impl Write for Apply {
     type Reply = bool;
 
     fn new(request: ApplyRequest<'_>) -> Result<Self, MethodError> {
-        let Some(verb) = request.verb.parse().ok().filter(|it: &Verb| it.is_write()) else {
-            let message = format!("Invalid KVS operation '{}'", request.verb);
-            return Err(MethodError::Invalid(message));
-        };
-        Ok(Self(request.entry.to_operation(verb)?))
+        match request.verb.parse::<Verb>() {
+            Ok(verb) if verb.is_write() => Ok(Self(request.entry.to_operation(verb)?)),
+            _ => Err(MethodError::Invalid(format!("Invalid KVS operation '{}'", request.verb))),
+        }
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -142,20 +143,27 @@ pub(super) fn write_permission(operation: &Operation) -> Permission<'_> {
 pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<(), MethodError> {
     validate_size(&operation.key, &operation.value, server.config.limits)?;
     if operation.verb == Verb::Lock {
-        let (reader, key) = (&server.reader, &operation.key);
-        let mut watcher = reader.watch(&LockDelays::name_scope(key).into());
-        let delay = || reader.state().kv.delays.get(key).map(|row| row.value);
-        // Check again after each wake-up. The store notifies watchers after it publishes a change,
-        // so the first wake-up may be for the start of the delay rather than its end.
-        let delay_ended = async {
-            while delay().is_some_and(|delay| delay <= SHORT_LOCK_DELAY) {
-                watcher.changed().await;
-            }
-        };
-        // Ignore a timeout: if the delay is still active, the store rejects the lock.
-        drop(tokio::time::timeout(SHORT_LOCK_DELAY_TIMEOUT, delay_ended).await);
+        wait_for_short_lock_delay(&operation.key, server).await;
     }
     Ok(())
+}
+
+/// Waits for the lock-delay of `key` to end, if it has one of at most [`SHORT_LOCK_DELAY`].
+async fn wait_for_short_lock_delay(key: &str, server: &Server) {
+    let mut watcher = server.reader.watch(&LockDelays::name_scope(key).into());
+    let has_short_delay = || {
+        let state = server.reader.state();
+        state.kv.delays.get(key).is_some_and(|row| row.value <= SHORT_LOCK_DELAY)
+    };
+    // Check again after each wake-up. The store notifies watchers after it publishes a change, so
+    // the first wake-up may be for the start of the delay rather than its end.
+    let delay_ended = async {
+        while has_short_delay() {
+            watcher.changed().await;
+        }
+    };
+    // Ignore a timeout: if the delay is still active, the store rejects the lock.
+    drop(tokio::time::timeout(SHORT_LOCK_DELAY_TIMEOUT, delay_ended).await);
 }
 
 /// Rejects a value that exceeds the size limit. The error must contain `too large`, because
@@ -164,7 +172,8 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
 /// # Errors
 /// [`MethodError::TooLarge`] if the value exceeds the limit.
 pub fn validate_size(key: &str, value: &[u8], limits: Limits) -> Result<(), MethodError> {
-    let (bytes, limit) = (value.len(), limits.max_value_bytes);
+    let bytes = value.len();
+    let limit = limits.max_value_bytes;
     if bytes <= limit {
         return Ok(());
     }
@@ -318,17 +327,24 @@ impl Read for ListKeys {
         // Keys are filtered before they are truncated, so that a folder is listed exactly if a key in it
         // is readable.
         let entries = state.kv.entries.list(prefix);
-        let names = entries.filter(move |(name, _)| viewer.allows(Resource::Key.read(name))).map(
-            move |(name, _)| {
-                let separator_offset = name[prefix.len()..].find(separator);
-                // An empty separator would match at offset 0, but means no truncation.
-                let separator_offset = separator_offset.filter(|_| !separator.is_empty());
-                separator_offset
-                    .map_or(name, |offset| &name[..prefix.len() + offset + separator.len()])
-            },
-        );
-        // The keys are sorted, so equal truncated names are adjacent.
-        itertools::Itertools::dedup(names).map(Text::from)
+        entries
+            .filter(move |(key, _)| viewer.allows(Resource::Key.read(key)))
+            .map(move |(key, _)| truncate_after_separator(key, prefix, separator))
+            // The keys are sorted, so equal truncated names are adjacent.
+            .dedup()
+            .map(Text::from)
+    }
+}
+
+/// Cuts `key`, which starts with `prefix`, after the first `separator` that follows the prefix.
+fn truncate_after_separator<'a>(key: &'a str, prefix: &str, separator: &str) -> &'a str {
+    // An empty separator would match at offset 0, but means no truncation.
+    if separator.is_empty() {
+        return key;
+    }
+    match key[prefix.len()..].find(separator) {
+        Some(offset) => &key[..prefix.len() + offset + separator.len()],
+        None => key,
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{MethodError, Permission, Permissions, RemoteError, Resource};
 use herald_acl::Access;
 use herald_raft::LOCAL_APPLY_TIMEOUT;
 use herald_store::catalog::Deregistration;
-use herald_store::kv::Verb;
+use herald_store::kv::{Entry, Verb};
 use herald_store::txn::{Step, StepResult, TxnFailures, TxnResults};
 use herald_store::{self as store, Operation, Reply, State};
 use herald_types::{Consistency, Datacenter, RequestContext};
@@ -52,6 +52,7 @@ pub struct Transaction<const WRITES: bool> {
 /// A transaction of which at least one operation is invalid.
 #[derive(Debug)]
 struct InvalidTransaction {
+    /// The position of each invalid operation, and the reason.
     failures: Vec<(usize, String)>,
     /// The other operations.
     valid_steps: Vec<Step>,
@@ -62,6 +63,7 @@ impl InvalidTransaction {
     fn into_failures(self, permissions: &Permissions, state: &State) -> TxnFailures {
         let mut failures = self.failures;
         let is_valid = |position: &usize| failures.iter().all(|(failed, _)| failed != position);
+        // The position in the request of each valid step.
         let positions: Vec<usize> = (0..MAX_OPERATIONS).filter(is_valid).collect();
         if let Err(TxnFailures(refused)) = authorize_steps(self.valid_steps, permissions, state) {
             for (index, reason) in refused {
@@ -87,10 +89,14 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                 "Transaction contains too many operations ({count} > {MAX_OPERATIONS})"
             )));
         }
+
         // Encode first, because validation consumes the operations and a follower must forward
         // them.
-        let (encoded, mut steps, mut failures) = (encode(&request), Vec::new(), Vec::new());
+        let encoded = encode(&request);
+
         // Validate every operation, so that the reply lists all errors.
+        let mut steps = Vec::new();
+        let mut failures = Vec::new();
         for (position, operation) in request.operations.into_iter().enumerate() {
             match operation.validate() {
                 Ok(step) if WRITES || !step.verb().is_write() => steps.push(step),
@@ -100,6 +106,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                 Err(reason) => failures.push((position, reason)),
             }
         }
+
         let steps = if failures.is_empty() {
             Ok(steps)
         } else {
@@ -118,14 +125,19 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
     }
 
     fn outcome(reply: &Encoded) -> Result<&str, String> {
-        let errors = reply.decode::<TxnReply<'_>>().ok().and_then(|it| it.errors);
-        errors.into_iter().flatten().next().map_or(Ok(""), |it| Err(it.reason))
+        if let Ok(decoded) = reply.decode::<TxnReply<'_>>()
+            && let Some(first_error) = decoded.errors.into_iter().flatten().next()
+        {
+            return Err(first_error.reason);
+        }
+        Ok("")
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
-        let mut meta = None;
         let permissions = server.authorize(context, &[]).await?;
-        let authorize = |steps| authorize_steps(steps, &permissions, &server.reader.state());
+
+        // Only a read-only transaction reports how fresh its state was.
+        let mut meta = None;
         let outcome = match self.steps {
             Err(invalid) => Err(invalid.into_failures(&permissions, &server.reader.state())),
             Ok(steps) if WRITES => {
@@ -137,35 +149,23 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                     drop(tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await);
                     return Ok(Encoded(response));
                 }
-                let has_writes = steps.iter().any(|step| {
-                    // Setting a node as it is needs only the permission to read it.
-                    let state = server.reader.state();
-                    step.verb().is_write()
-                        && (context.author.is_none()
-                            || step_permissions(step, &state).iter().any(Permission::is_write))
-                });
-                let check = |steps| spare_servers_in(steps, &server.reader.state());
-                match authorize(steps).and_then(check) {
-                    Ok(steps) if has_writes => commit(steps, server, context).await?,
-                    // Gets need no permission, so anyone could fill the Raft log with them.
-                    Ok(steps) => server.reader.state().dry_run(steps),
-                    Err(refused) => Err(refused),
-                }
+                run_on_leader(steps, server, context, &permissions).await?
             }
             Ok(steps) => {
                 meta = Some(server.ensure_consistency(context.consistency).await?);
-                authorize(steps).and_then(|steps| server.reader.state().dry_run(steps))
+                authorize_steps(steps, &permissions, &server.reader.state())
+                    .and_then(|steps| server.reader.state().dry_run(steps))
             }
         };
+
         let (step_results, failures) = match outcome {
-            // `found` holds the results of the steps. It is `None` if the outcome came from another
-            // server.
-            Ok(TxnResults { found }) => {
-                let unavailable = || results_unavailable(WRITES, "another server has them");
-                (found.ok_or_else(unavailable)?, Vec::new())
+            Ok(TxnResults { found: Some(results) }) => (results, Vec::new()),
+            Ok(TxnResults { found: None }) => {
+                return Err(results_unavailable(WRITES, "another server has them"));
             }
             Err(TxnFailures(failures)) => (Vec::new(), failures),
         };
+
         let datacenter = server.config.datacenter.clone();
         let bytes = estimate_bytes(&step_results, &server.config.access.unrestricted);
         let encode = move || {
@@ -184,6 +184,38 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         let encoded = limiter.run_sized(rows, encode).await;
         encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))?
     }
+}
+
+/// Authorizes and executes a transaction that may write. The inner error means that it was refused
+/// or rolled back.
+async fn run_on_leader(
+    steps: Vec<Step>,
+    server: &Server,
+    context: &RequestContext,
+    permissions: &Permissions,
+) -> Result<Result<TxnResults, TxnFailures>, MethodError> {
+    let has_writes = steps.iter().any(|step| may_change_state(step, server, context));
+    let checked = authorize_steps(steps, permissions, &server.reader.state())
+        .and_then(|steps| spare_servers_in(steps, &server.reader.state()));
+    match checked {
+        Ok(steps) if has_writes => commit(steps, server, context).await,
+        // Gets need no permission, so anyone could fill the Raft log with them.
+        Ok(steps) => Ok(server.reader.state().dry_run(steps)),
+        Err(refused) => Ok(Err(refused)),
+    }
+}
+
+fn may_change_state(step: &Step, server: &Server, context: &RequestContext) -> bool {
+    if !step.verb().is_write() {
+        return false;
+    }
+    // Only with ACLs does a write have an author.
+    if context.author.is_none() {
+        return true;
+    }
+    // Setting a node as it is needs only the permission to read it.
+    let state = server.reader.state();
+    step_permissions(step, &state).iter().any(Permission::is_write)
 }
 
 /// Returns the permissions that one step needs.
@@ -216,6 +248,7 @@ fn authorize_steps(
     if permissions.accessor.is_none() {
         return Ok(steps);
     }
+
     let mut state = Cow::Borrowed(state);
     let mut failures = Vec::new();
     let mut filtered_trees = 0;
@@ -231,6 +264,7 @@ fn authorize_steps(
             }
             continue;
         }
+
         let Err(refusal) = permissions.require(&step_permissions(step, &state)) else {
             // This step may create or move the entry whose owner a later step needs.
             if matches!(step, Step::Catalog(_)) {
@@ -273,7 +307,7 @@ fn is_visible(entry: &Deregistration, state: &State, permissions: &Permissions) 
         Deregistration::Node(_) => None,
         Deregistration::Service(_, id) => match node.instance(id) {
             None => return false,
-            instance => instance,
+            Some(instance) => Some(instance),
         },
         Deregistration::Check(_, id) => match node.check(id) {
             None => return false,
@@ -288,14 +322,20 @@ fn is_visible(entry: &Deregistration, state: &State, permissions: &Permissions) 
 
 /// Returns the permission to see one result.
 fn result_permission<'a>(result: &'a TxnResult<'_>) -> Option<Permission<'a>> {
-    let of_check = result.check.as_ref().map(|check| match &*check.service_id {
-        "" => Resource::Node.read(&check.node),
-        _ => Resource::Service.read(&check.service_name),
-    });
-    of_check
-        .or(result.key.as_ref().map(|it| Resource::Key.read(&it.key)))
-        .or(result.node.as_ref().map(|it| Resource::Node.read(&it.node)))
-        .or(result.service.as_ref().map(|it| Resource::Service.read(&it.service)))
+    if let Some(check) = &result.check {
+        if check.service_id.is_empty() {
+            return Some(Resource::Node.read(&check.node));
+        }
+        return Some(Resource::Service.read(&check.service_name));
+    }
+    if let Some(entry) = &result.key {
+        return Some(Resource::Key.read(&entry.key));
+    }
+    if let Some(node) = &result.node {
+        return Some(Resource::Node.read(&node.node));
+    }
+    let service = result.service.as_ref()?;
+    Some(Resource::Service.read(&service.service))
 }
 
 /// Commits a transaction on the leader. The inner error means that it was rolled back.
@@ -310,12 +350,16 @@ async fn commit(
             kv::prepare(operation, server).await?;
         }
     }
+
     let operations = vec![Operation::Transaction(steps)];
     match server.commit_as_leader(context, operations).await {
-        Ok((_, mut replies)) => Ok(Ok(match replies.pop() {
-            Some(Reply::Transaction(results)) => results,
-            _ => TxnResults { found: None },
-        })),
+        Ok((_, mut replies)) => {
+            let results = match replies.pop() {
+                Some(Reply::Transaction(results)) => results,
+                _ => TxnResults { found: None },
+            };
+            Ok(Ok(results))
+        }
         // A rolled-back transaction is a normal reply with errors, not a failed call.
         Err(MethodError::Rejected(store::StoreError::Transaction(rejected))) => Ok(Err(rejected)),
         Err(error) => Err(error),
@@ -333,25 +377,38 @@ pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
 /// Estimates the size of the `results` that are readable with `permissions`, and stops counting beyond
 /// [`MAX_RESULTS_BYTES`].
 fn estimate_bytes(results: &[StepResult], permissions: &Permissions) -> usize {
-    let is_hidden = |key: &str| !permissions.would_allow(Resource::Key.read(key));
     let mut bytes = 0;
-    let mut add_and_fits = |payload_bytes: usize| {
-        bytes += RESULT_OVERHEAD_BYTES + payload_bytes;
-        bytes <= MAX_RESULTS_BYTES
-    };
-    // `all` is used only to stop early; the result is the running total.
-    let _fits = results.iter().all(|result| match result {
-        StepResult::Key(key, row) => {
-            is_hidden(key) || add_and_fits(key.len() + row.value.value.len())
+    for result in results {
+        match result {
+            StepResult::Key(key, row) => bytes += estimate_key_bytes(key, &row.value, permissions),
+            StepResult::Tree(prefix, entries) => {
+                for (key, row) in entries.list(prefix) {
+                    bytes += estimate_key_bytes(key, &row.value, permissions);
+                    if bytes > MAX_RESULTS_BYTES {
+                        return bytes;
+                    }
+                }
+            }
+            StepResult::Catalog(entry, node) => {
+                // Fall back to half the maximum, so that the sum cannot overflow.
+                let entry_bytes: usize =
+                    node.entry_bytes(entry).try_into().unwrap_or(usize::MAX / 2);
+                bytes += RESULT_OVERHEAD_BYTES + entry_bytes;
+            }
         }
-        StepResult::Tree(prefix, entries) => (entries.list(prefix))
-            .all(|(key, row)| is_hidden(key) || add_and_fits(key.len() + row.value.value.len())),
-        StepResult::Catalog(entry, node) => {
-            // Fall back to half the maximum, so that the sum cannot overflow.
-            add_and_fits(node.entry_bytes(entry).try_into().unwrap_or(usize::MAX / 2))
+        if bytes > MAX_RESULTS_BYTES {
+            return bytes;
         }
-    });
+    }
     bytes
+}
+
+/// Estimates the size of the result for one key, which is 0 if the key is hidden.
+fn estimate_key_bytes(key: &str, entry: &Entry, permissions: &Permissions) -> usize {
+    if !permissions.would_allow(Resource::Key.read(key)) {
+        return 0;
+    }
+    RESULT_OVERHEAD_BYTES + key.len() + entry.value.len()
 }
 
 fn encode_reply(
@@ -361,18 +418,22 @@ fn encode_reply(
     datacenter: &Datacenter,
     permissions: &Permissions,
 ) -> Encoded {
-    let results = step_results.iter();
-    let results = results.flat_map(|it| TxnResult::from_step_result(it, datacenter));
-    let results =
-        results.filter(|it| result_permission(it).is_some_and(|it| permissions.allows(it)));
-    let errors = failures
+    let errors: Vec<_> = failures
         .into_iter()
-        .map(|(position, reason)| TxnError { op_index: position as u64, reason });
-    let errors = non_empty(errors.collect());
+        .map(|(position, reason)| TxnError { op_index: position as u64, reason })
+        .collect();
+    let visible_results = step_results
+        .iter()
+        .flat_map(|result| TxnResult::from_step_result(result, datacenter))
+        .filter(|result| {
+            result_permission(result).is_some_and(|needed| permissions.allows(needed))
+        });
+    let results = if errors.is_empty() { Some(visible_results.collect()) } else { None };
+
     let meta = meta.map(QueryMeta::from).unwrap_or_default();
     Encoded(encode(&TxnReply {
-        results: errors.is_none().then(|| results.collect()),
-        errors,
+        results,
+        errors: non_empty(errors),
         known_leader: meta.known_leader,
         last_contact: meta.last_contact,
     }))

@@ -25,6 +25,8 @@ const LOCK_DELAY_WARN_THRESHOLD: Duration = Duration::from_secs(60);
 /// Timeout for asking the leader how much of a session's TTL or of a lock-delay remains. The answer
 /// is only informational.
 const TIME_LEFT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The remaining times that callers see are multiples of this, in nanoseconds: a tenth of a second.
+const TIME_LEFT_RESOLUTION_NANOS: u64 = 100_000_000;
 /// How long a follower waits for the leader to process a renewal before it retries once.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -82,8 +84,10 @@ impl Write for Apply {
     }
 
     fn subject(&self, _: &State) -> String {
-        let is_create = matches!(self.operation, Some(Operation::Create(_)));
-        if is_create { "create" } else { "destroy" }.to_owned()
+        match self.operation {
+            Some(Operation::Create(_)) => "create".to_owned(),
+            _ => "destroy".to_owned(),
+        }
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<String, MethodError> {
@@ -92,13 +96,15 @@ impl Write for Apply {
             check_limits(session, &server.reader.state(), server.config.limits)?;
             id = session.id.to_string();
         }
+
+        // Only with ACLs does a write have an author.
+        let has_acls = context.author.is_some();
         // Destroying an unknown session needs no permission, so make sure that it is not merely
         // unknown to this server.
-        if context.author.is_some() && self.required_permissions(&server.reader.state()).is_empty()
-        {
+        if has_acls && self.required_permissions(&server.reader.state()).is_empty() {
             server.ensure_consistency(Consistency::Default).await?;
         }
-        if context.author.is_some() && matches!(self.operation, Some(Operation::Invalidate(_))) {
+        if has_acls && matches!(self.operation, Some(Operation::Invalidate(_))) {
             let state = server.reader.state();
             let needed = self.required_permissions(&state);
             // Anyone can destroy an unknown session, so that must not reach the Raft log.
@@ -107,6 +113,7 @@ impl Write for Apply {
             }
             server.authorize(context, &needed).await?;
         }
+
         if let Some(operation) = self.operation {
             server.commit(context, vec![operation]).await?;
         }
@@ -118,14 +125,17 @@ impl Write for Apply {
 /// unusually long.
 fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), MethodError> {
     // A session holds its TTL both parsed and as written.
-    let (node, (ttl, _)) = (&session.node, &session.ttl);
+    let (ttl, _) = &session.ttl;
     // A zero TTL means that the session never expires.
     if !ttl.is_zero() && !(limits.min_session_ttl..=MAX_SESSION_TTL).contains(ttl) {
-        let [min, max] = [limits.min_session_ttl, MAX_SESSION_TTL].map(duration::format);
+        let min = duration::format(limits.min_session_ttl);
+        let max = duration::format(MAX_SESSION_TTL);
         let ttl = ttl.as_nanos();
         let text = format!("Invalid Session TTL '{ttl}', must be between [{min}={max}]");
         return Err(MethodError::InvalidAs500(text));
     }
+
+    let node = &session.node;
     let limit = limits.max_sessions_per_node;
     // Check the total first, to avoid listing the node's sessions in the common case.
     if state.sessions.count() >= limit && state.sessions.ids_for_node(node).len() >= limit {
@@ -135,6 +145,7 @@ fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), 
             node.as_str()
         )));
     }
+
     if session.lock_delay > LOCK_DELAY_WARN_THRESHOLD {
         let delay = duration::format(session.lock_delay);
         tracing::warn!(%node, "a session has a lock-delay of {delay}: its keys cannot be locked for that long after it is invalidated");
@@ -184,12 +195,18 @@ impl Write for Renew {
         if let Some(response) = response? {
             return Ok(Encoded(response));
         }
+
         // `call_leader` returned `None`: this server is itself the leader, so it holds the timers.
         let state = server.reader.state();
-        let renew = |timer| timers::with_timers(server, |timers| timers.renew(timer));
-        let row = self.0.and_then(|id| state.sessions.find(id));
-        // Report an expired session as gone, even if its invalidation is not committed yet.
-        let row = row.filter(|row| timers::session_timer(row).is_none_or(renew));
+        let mut row = self.0.and_then(|id| state.sessions.find(id));
+        if let Some(timer) = row.and_then(timers::session_timer) {
+            let is_renewed = timers::with_timers(server, |timers| timers.renew(timer));
+            // Report an expired session as gone, even if its invalidation is not committed yet.
+            if !is_renewed {
+                row = None;
+            }
+        }
+
         let meta = ReadMeta {
             // `scope_of(None)` stands for all sessions, so this is the Raft index of the last
             // change to any session.
@@ -235,15 +252,22 @@ impl Write for TimeLeft {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
-        let (state, key) = (server.reader.state(), self.0.as_str());
-        let delay = state.kv.delays.get(key);
-        // Sessions are listed only for the empty key.
-        let sessions = state.sessions.all().take_while(|_| key.is_empty());
+        let state = server.reader.state();
+        let key = self.0.as_str();
+
         // Each running timer, with the session ID or key under which the reply lists it.
-        let running_timers: Vec<_> = sessions
-            .filter_map(|row| Some((timers::session_timer(row)?, row.value.id.to_string().into())))
-            .chain(delay.map(|row| (timers::lock_delay_timer(row), Text::from(key))))
-            .collect();
+        let mut running_timers = Vec::new();
+        if key.is_empty() {
+            for row in state.sessions.all() {
+                if let Some(timer) = timers::session_timer(row) {
+                    running_timers.push((Text::from(row.value.id.to_string()), timer));
+                }
+            }
+        }
+        if let Some(row) = state.kv.delays.get(key) {
+            running_timers.push((Text::from(key), timers::lock_delay_timer(row)));
+        }
+
         // If no timer is running, the leader has nothing to add.
         if !running_timers.is_empty()
             && let Some(response) =
@@ -251,9 +275,12 @@ impl Write for TimeLeft {
         {
             return Ok(Encoded(response));
         }
+
         let remaining = timers::with_timers(server, |timers| {
-            let with_remaining = |(timer, name)| (name, nanoseconds(Some(timers.remaining(timer))));
-            running_timers.into_iter().map(with_remaining).collect()
+            running_timers
+                .into_iter()
+                .map(|(name, timer)| (name, nanoseconds(Some(timers.remaining(timer)))))
+                .collect()
         });
         Ok(Encoded(encode(&Map(remaining))))
     }
@@ -268,23 +295,26 @@ impl Api {
         context: &RequestContext,
         key: &str,
     ) -> HashMap<String, Duration> {
-        let call = async {
-            // Consul's servers do not have this method.
-            if self.other_servers().is_some_and(Forwarder::has_consul_servers) {
-                return None;
-            }
-            let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
-            let Map::<u64>(remaining) = reply.decode().ok()?;
-            // Never report zero for a timer that is still listed.
-            let to_tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
-            let to_rounded_entry = |(name, remaining): (Text<'_>, _)| {
-                (name.into(), Duration::from_millis(100 * to_tenths(remaining)))
-            };
-            Some(remaining.into_iter().map(to_rounded_entry).collect())
+        // Consul's servers do not have this method.
+        if self.other_servers().is_some_and(Forwarder::has_consul_servers) {
+            return HashMap::new();
+        }
+        let call = self.write(context, TimeLeft(key.into()));
+        let Ok(Ok(reply)) = tokio::time::timeout(TIME_LEFT_TIMEOUT, call).await else {
+            return HashMap::new();
         };
-        let response = tokio::time::timeout(TIME_LEFT_TIMEOUT, call).await;
-        response.ok().flatten().unwrap_or_default()
+        let Ok(Map(remaining)) = reply.decode::<Map<'_, u64>>() else {
+            return HashMap::new();
+        };
+        remaining.into_iter().map(|(name, nanos)| (name.into(), round_time_left(nanos))).collect()
     }
+}
+
+/// Rounds a remaining time up to a multiple of [`TIME_LEFT_RESOLUTION_NANOS`].
+fn round_time_left(nanos: u64) -> Duration {
+    // Never report zero for a timer that is still listed.
+    let steps = nanos.div_ceil(TIME_LEFT_RESOLUTION_NANOS).max(1);
+    Duration::from_nanos(steps.saturating_mul(TIME_LEFT_RESOLUTION_NANOS))
 }
 
 /// Reads one session. The response is a list, which is empty if the session does not exist. The
@@ -380,8 +410,7 @@ impl Read for NodeSessions {
     }
 
     fn row_permissions(&self) -> Vec<Permission<'_>> {
-        let node = self.0.iter();
-        node.map(|name| Resource::Session.read(name.as_str())).collect()
+        self.0.iter().map(|name| Resource::Session.read(name.as_str())).collect()
     }
 
     fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
@@ -403,8 +432,7 @@ impl Read for NodeSessions {
         _: &'a Datacenter,
         _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let node = self.0.iter();
-        let ids = node.flat_map(|node| state.sessions.ids_for_node(node));
+        let ids = self.0.iter().flat_map(|node| state.sessions.ids_for_node(node));
         records_for(ids, state)
     }
 }

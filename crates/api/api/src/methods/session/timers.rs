@@ -7,8 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use itertools::Itertools as _;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
@@ -34,40 +33,54 @@ const IDLE_FACTOR: u32 = 20;
 /// Delay before retrying a failed command.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Identifies a timer by the Raft index at which its session or lock-delay was written, and by its
-/// duration.
-pub(super) type Timer = (Index, Duration);
+/// Identifies the timer of a session or a lock-delay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Timer {
+    /// The Raft index at which the session or lock-delay was written.
+    index: Index,
+    length: Duration,
+}
 
 /// The timer deadlines of one leadership term.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// The term, and the index of the last restore.
-    epoch: (u64, Index),
+    term: u64,
+    /// The index of the last restore.
+    restored_at: Index,
     deadlines: HashMap<Timer, Instant>,
+}
+
+/// The result of a scan of all timers.
+struct Scan {
+    /// The commands that expire what is due.
+    commands: Vec<Vec<Operation>>,
+    next_deadline: Option<Instant>,
 }
 
 /// Returns the timer of a session, if it has a TTL.
 pub(super) fn session_timer(row: &Row<Session>) -> Option<Timer> {
     let (ttl, _) = row.value.ttl;
-    (!ttl.is_zero()).then_some((row.modify_index, ttl * TTL_FACTOR))
+    if ttl.is_zero() {
+        return None;
+    }
+    Some(Timer { index: row.modify_index, length: ttl * TTL_FACTOR })
 }
 
 /// Returns the timer of a lock-delay.
 pub(super) fn lock_delay_timer(row: &Row<Duration>) -> Timer {
-    (row.modify_index, row.value)
+    Timer { index: row.modify_index, length: row.value }
 }
 
 /// Runs `work` on the timers of the current Raft term. Call this only on the leader.
 pub(super) fn with_timers<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
-    let timers = server.unreplicated_state::<Mutex<Timers>>();
-    let mut timers: MutexGuard<'_, Timers> = timers.lock();
+    let shared_timers = server.unreplicated_state::<Mutex<Timers>>();
+    let mut timers = shared_timers.lock();
     let restored_at = server.reader.peek(|state| state.cluster.restored_at());
-    let epoch = (server.raft.status().term, restored_at);
-    if timers.epoch != epoch {
+    let term = server.raft.status().term;
+    if timers.term != term || timers.restored_at != restored_at {
         // Another server may have been the leader in between, and accepted renewals. After a
         // restore, an index may denote another session.
-        let deadlines = HashMap::new();
-        *timers = Timers { epoch, deadlines };
+        *timers = Timers { term, restored_at, deadlines: HashMap::new() };
     }
     work(&mut timers)
 }
@@ -75,9 +88,10 @@ pub(super) fn with_timers<T>(server: &Server, work: impl FnOnce(&mut Timers) -> 
 impl Timers {
     /// Returns a timer's remaining time, which is its full length if it has not started yet.
     pub(super) fn remaining(&self, timer: Timer) -> Duration {
-        let deadline = self.deadlines.get(&timer);
-        // `timer.1` is the timer's length.
-        deadline.map_or(timer.1, |it| it.saturating_duration_since(clock::now()))
+        match self.deadlines.get(&timer) {
+            Some(deadline) => deadline.saturating_duration_since(clock::now()),
+            None => timer.length,
+        }
     }
 
     /// Restarts a timer and returns `true`. Returns `false` if the timer has already expired,
@@ -85,38 +99,50 @@ impl Timers {
     pub(super) fn renew(&mut self, timer: Timer) -> bool {
         let is_running = !self.remaining(timer).is_zero();
         if is_running {
-            self.deadlines.insert(timer, clock::now() + timer.1);
+            self.deadlines.insert(timer, clock::now() + timer.length);
         }
         is_running
     }
 
-    /// Syncs the timers with the sessions and lock-delays in `state`. Returns the commands that are
-    /// due, and the next deadline.
-    fn scan(&mut self, state: &State) -> (Vec<Vec<Operation>>, Option<Instant>) {
+    /// Syncs the timers with the sessions and lock-delays in `state`.
+    fn scan(&mut self, state: &State) -> Scan {
+        let now = clock::now();
         // Rebuild the map, which drops the timers of entries that no longer exist.
-        let (now, old_deadlines) = (clock::now(), std::mem::take(&mut self.deadlines));
-        let mut is_due = |timer: Timer| {
-            // A timer starts when a scan first sees it, so it can only run longer than promised.
-            // `timer.1` is the timer's length.
-            let deadline = old_deadlines.get(&timer).copied().unwrap_or(now + timer.1);
+        let old_deadlines = std::mem::take(&mut self.deadlines);
+        // A timer starts when a scan first sees it, so it can only run longer than promised.
+        let deadline_of =
+            |timer: Timer| old_deadlines.get(&timer).copied().unwrap_or(now + timer.length);
+
+        let mut invalidations: Vec<Operation> = Vec::new();
+        for row in state.sessions.all() {
+            let Some(timer) = session_timer(row) else {
+                continue;
+            };
+            let deadline = deadline_of(timer);
             self.deadlines.insert(timer, deadline);
-            deadline <= now
-        };
-        let sessions = state.sessions.all();
-        let sessions = sessions.filter(|row| session_timer(row).is_some_and(&mut is_due));
-        let sessions = sessions.map(|row| session::Operation::Invalidate(row.value.id).into());
-        let mut expiries: Vec<_> = sessions
-            .collect::<Vec<_>>()
-            .chunks(MAX_EXPIRIES_PER_COMMAND)
-            .map(<[_]>::to_vec)
-            .collect();
-        let delays = state.kv.delays.list("");
-        let delays = delays.filter(|(_, row)| is_due(lock_delay_timer(row)));
-        let delays = delays.map(|(key, row)| (Arc::from(key), row.modify_index));
-        for chunk in &delays.chunks(MAX_EXPIRIES_PER_COMMAND) {
-            expiries.push(vec![Operation::ExpireLockDelays(chunk.collect())]);
+            if deadline <= now {
+                invalidations.push(session::Operation::Invalidate(row.value.id).into());
+            }
         }
-        (expiries, self.deadlines.values().min().copied())
+
+        let mut ended_delays: Vec<(Arc<str>, Index)> = Vec::new();
+        for (key, row) in state.kv.delays.list("") {
+            let timer = lock_delay_timer(row);
+            let deadline = deadline_of(timer);
+            self.deadlines.insert(timer, deadline);
+            if deadline <= now {
+                ended_delays.push((Arc::from(key), row.modify_index));
+            }
+        }
+
+        let mut commands = Vec::new();
+        for chunk in invalidations.chunks(MAX_EXPIRIES_PER_COMMAND) {
+            commands.push(chunk.to_vec());
+        }
+        for chunk in ended_delays.chunks(MAX_EXPIRIES_PER_COMMAND) {
+            commands.push(vec![Operation::ExpireLockDelays(chunk.to_vec())]);
+        }
+        Scan { commands, next_deadline: self.deadlines.values().min().copied() }
     }
 }
 
@@ -157,11 +183,12 @@ async fn run_expiry_loop(server: &Server, expired: &Counter) {
     let mut has_failed = false;
     loop {
         let started = clock::now();
-        let (expiries, deadline) =
+        let Scan { commands, next_deadline } =
             with_timers(server, |timers| timers.scan(&server.reader.state()));
         let idle_until = started + (clock::now() - started) * IDLE_FACTOR;
-        if !expiries.is_empty() {
-            let result = commit(server, expiries, expired).await;
+
+        if !commands.is_empty() {
+            let result = commit(server, commands, expired).await;
             if let Err(error) = &result {
                 // Log only the first of a run of failures.
                 if !has_failed {
@@ -173,10 +200,11 @@ async fn run_expiry_loop(server: &Server, expired: &Counter) {
             // Scan again: the commit took time, and more timers may be due.
             continue;
         }
+
         tokio::select! {
             () = session_watcher.changed() => {}
             () = delay_watcher.changed() => {}
-            () = tokio::time::sleep_until(deadline.unwrap_or(started)), if deadline.is_some() => {}
+            () = tokio::time::sleep_until(next_deadline.unwrap_or(started)), if next_deadline.is_some() => {}
         }
         tokio::time::sleep_until(idle_until).await;
     }
