@@ -120,18 +120,19 @@ async fn sign(service: &RpcService, call: Call<'_>) -> Result<Enrolment, Service
     let request = SigningRequest::parse(&csr).map_err(MethodError::invalid)?;
     let node = request.node.to_string();
     api.authorize_change(&context, &[Resource::Node.write(node.as_str())]).await?;
-    // Only authorized callers take turns, so that strangers cannot use them up.
-    let turn = settings.reserve_turn(clock::now());
-    sleep_until(turn.ok_or(SignError::RateLimited)?).await;
+    // Only authorized callers count towards the rate limit, so that others cannot exhaust it.
+    let turn = settings.reserve_turn(clock::now()).ok_or(SignError::RateLimited)?;
+    sleep_until(turn).await;
 
     let server = api.server()?;
     commit_issuance(server, &context).await?;
     let state = server.reader.state();
     let row = state.cluster.agent_ca().ok_or(SignError::NoSigner)?;
+
     let authority = row.value.clone();
     let datacenter = api.datacenter().clone();
     let dns_domain = settings.dns_domain.clone();
-    // A key that was taken over can be one of RSA, which takes milliseconds.
+    // A key that was taken over from Consul can be an RSA key, with which signing takes milliseconds.
     let signing = spawn_blocking(move || -> Result<Issued, SignError> {
         let realm = Realm {
             trust_domain: &authority.trust_domain,
@@ -149,6 +150,7 @@ async fn sign(service: &RpcService, call: Call<'_>) -> Result<Enrolment, Service
             issued.omitted_names
         );
     }
+
     let summary = Summary::of(&issued.chain).unwrap_or_default();
     Ok(Enrolment {
         certificate: IssuedCertificate {
@@ -173,8 +175,8 @@ async fn commit_issuance(server: &Server, context: &RequestContext) -> Result<()
     // This also waits for a takeover, which may bring a CA.
     let fresh = server.ensure_consistency(Consistency::Default).await;
     fresh.map_err(MethodError::from)?;
-    let stored = server.reader.state().cluster.agent_ca().cloned();
-    let stored = stored.unwrap_or_default();
+
+    let stored = server.reader.state().cluster.agent_ca().cloned().unwrap_or_default();
     let updated = update(&stored.value, clock::timestamp()).map_err(SignError::from)?;
     let operation = if updated == stored.value {
         Operation::IssueCertificate
@@ -185,7 +187,7 @@ async fn commit_issuance(server: &Server, context: &RequestContext) -> Result<()
     Ok(())
 }
 
-/// Returns `stored` with an active root that can sign, and without the roots whose time is over.
+/// Returns `stored` with an active root that can sign, and without the roots that are no longer trusted.
 fn update(stored: &AgentCa, now: Timestamp) -> Result<AgentCa, PkiError> {
     let mut updated = stored.clone();
     if updated.trust_domain.is_empty() {
@@ -196,9 +198,10 @@ fn update(stored: &AgentCa, now: Timestamp) -> Result<AgentCa, PkiError> {
         updated.roots = vec![AgentRoot { certificate, key, ..AgentRoot::default() }];
         updated.keep_trusting(&stored.roots);
     }
+
     for replaced in updated.roots.iter_mut().skip(1) {
         let end = Timestamp(now.0.saturating_add(REPLACED_ROOT_GRACE_MS));
-        // A later end can come from a snapshot, which must not make a root trusted for good.
+        // A later end can come from a snapshot, which must not make a root trusted forever.
         if replaced.is_trusted(end) {
             replaced.trusted_until = Some(end);
         }
@@ -224,6 +227,7 @@ fn describe_roots(state: &State) -> Roots {
     let Some(row) = state.cluster.agent_ca() else {
         return roots;
     };
+
     roots.trust_domain.clone_from(&row.value.trust_domain);
     let now = clock::timestamp();
     let trusted = row.value.roots.iter().filter(|root| root.is_trusted(now));

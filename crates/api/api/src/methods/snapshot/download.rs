@@ -1,7 +1,7 @@
-//! Passes on an archive that a server sends.
+//! Relays an archive that a server sends.
 //!
-//! On the server port, an archive has no length and simply ends with its connection. So the end of a
-//! server that is killed looks like the end of the archive, unless the archive itself is checked.
+//! On the server port, an archive has no length and simply ends with its connection. So a download
+//! from a server that is killed looks complete, unless the archive itself is checked.
 
 use std::io;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use tokio_util::io::StreamReader;
 use herald_rpc::Archive;
 use herald_store::archive::CompletenessCheck;
 
+/// Maximum size of one read from the server.
 const PIECE_BYTES: usize = 64 << 10;
 /// How long the server may send nothing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,10 +33,12 @@ async fn next_piece(
     mut check: CompletenessCheck,
 ) -> io::Result<Option<(Bytes, (Archive, CompletenessCheck))>> {
     let mut piece = BytesMut::with_capacity(PIECE_BYTES);
-    if timeout(STALL_TIMEOUT, archive.read_buf(&mut piece)).await?? == 0 {
-        let cut_short =
-            |_| io::Error::new(io::ErrorKind::UnexpectedEof, "the snapshot is cut short");
-        return check.finish().map(|()| None).map_err(cut_short);
+    let read_bytes = timeout(STALL_TIMEOUT, archive.read_buf(&mut piece)).await??;
+    if read_bytes == 0 {
+        if check.finish().is_err() {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the snapshot is cut short"));
+        }
+        return Ok(None);
     }
     check.update(&piece)?;
     Ok(Some((piece.freeze(), (archive, check))))

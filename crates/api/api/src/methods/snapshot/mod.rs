@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio_util::io::SyncIoBridge;
 
 use herald_raft::{FreshnessError, ProposeError};
-use herald_rpc::{Archive, Call, CallError, CallerError, Upload};
+use herald_rpc::{Archive, Call, CallError, CallerError, ServiceError, Upload};
 use herald_store::archive::{self, ArchiveError, Contents};
 use herald_store::cluster::{self, Operation};
 use herald_store::{Phase, State, snapshot};
@@ -43,6 +43,8 @@ const MAX_SAVES: usize = 4;
 const PIPE_BYTES: usize = 256 << 10;
 /// The size of a chunk in the log. Other writes wait for at most one chunk.
 const CHUNK_BYTES: usize = 1 << 20;
+/// How often the leader checks whether a restore has been applied, once its write has timed out.
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The transfers in progress on a server.
 #[derive(smart_default::SmartDefault)]
@@ -52,7 +54,23 @@ struct Transfers {
     restore: Mutex<()>,
 }
 
-/// An archive holds every token, and a restore replaces them.
+/// An archive in which every record has been decoded.
+struct VerifiedArchive {
+    contents: Contents,
+    /// The format that the cluster needs for this state.
+    needed_format: u16,
+    /// Whether the archive is Consul's, and its state has been converted.
+    is_converted: bool,
+}
+
+/// An encoded state whose chunks are in the log.
+struct StagedUpload {
+    id: u128,
+    chunk_count: u32,
+}
+
+/// Returns what a save or a restore requires. An archive holds every token, and a restore replaces
+/// them.
 fn permissions() -> [Permission<'static>; 1] {
     [Resource::Acl.write("")]
 }
@@ -71,8 +89,7 @@ impl Api {
         let server = match self.route(context)? {
             Route::Local(server) => server,
             Route::Forward(servers) => {
-                let (meta, archive) =
-                    forward(&servers, None, context, (SAVE, &mut empty())).await?;
+                let (meta, archive) = forward(&servers, None, context, SAVE, &mut empty()).await?;
                 return Ok((meta, download::checked(archive)));
             }
         };
@@ -97,16 +114,18 @@ impl Api {
         let server = match self.route(context)? {
             Route::Local(server) => server,
             Route::Forward(servers) => {
-                return forward(&servers, None, context, (RESTORE, upload)).await.map(drop);
+                return forward(&servers, None, context, RESTORE, upload).await.map(drop);
             }
         };
+
         server.raft.wait_until_fresh(Consistency::Default).await?;
         let status = server.raft.status();
         if !status.is_leader() {
-            let (peers, leader) =
-                server.peers.as_ref().zip(status.leader_address).ok_or(FreshnessError::NoLeader)?;
-            return forward(peers, Some(leader), context, (RESTORE, upload)).await.map(drop);
+            let peers = server.peers.as_ref().ok_or(FreshnessError::NoLeader)?;
+            let leader = status.leader_address.ok_or(FreshnessError::NoLeader)?;
+            return forward(peers, Some(leader), context, RESTORE, upload).await.map(drop);
         }
+
         // Note the author now, because the restore may delete the token.
         let mut context = context.clone();
         let result = match server.authorize(&context, &permissions()).await {
@@ -127,10 +146,14 @@ impl Api {
     /// The catalog is not empty, the cluster's format is too old, or the commands cannot be committed.
     /// Safe to retry.
     pub async fn import(&self, state: &[u8], needed_format: u16) -> Result<(), MethodError> {
-        let (server, context) = (self.server()?, RequestContext::default());
+        let server = self.server()?;
         server.require_format(needed_format).await?;
-        let (id, count) = server.stage(&context, state).await?;
-        server.commit(&context, vec![Operation::Import(id, count, true)]).await.map(drop)
+
+        let context = RequestContext::default();
+        let StagedUpload { id, chunk_count } = server.stage(&context, state).await?;
+        let only_if_empty = true;
+        let operation = Operation::Import(id, chunk_count, only_if_empty);
+        server.commit(&context, vec![operation]).await.map(drop)
     }
 
     /// Returns a server's state once it has caught up with the leader, and the Raft term. This is for
@@ -150,17 +173,23 @@ impl Server {
         let meta = self.ensure_consistency(context.consistency).await?;
         self.authorize(context, &permissions()).await?;
         let saves = Arc::clone(&self.unreplicated_state::<Transfers>().saves);
-        let busy =
-            |_| MethodError::TooMany(format!("{MAX_SAVES} snapshots are being saved already"));
-        let permit = saves.try_acquire_owned().map_err(busy)?;
-        let (state, term) = (self.reader.state(), self.raft.status().term);
+        let Ok(permit) = saves.try_acquire_owned() else {
+            return Err(MethodError::TooMany(format!(
+                "{MAX_SAVES} snapshots are being saved already"
+            )));
+        };
+
+        let state = self.reader.state();
+        let term = self.raft.status().term;
         let index = state.latest_index().max(Index(1));
         let (input, output) = duplex(PIPE_BYTES);
-        let input = SyncIoBridge::new(input);
+        let blocking_input = SyncIoBridge::new(input);
         let saving = archive::spawn(move || {
             // Writing fails only if the caller has gone.
-            drop((archive::write(&state, term, input), permit));
+            drop(archive::write(&state, term, blocking_input));
+            drop(permit);
         });
+        // The thread runs on without being awaited.
         drop(saving.map_err(internal)?);
         Ok((ReadMeta { index, ..meta }, Box::new(output)))
     }
@@ -173,41 +202,55 @@ impl Server {
         let transfers = self.unreplicated_state::<Transfers>();
         let busy = |_| MethodError::TooMany("another snapshot is being restored".to_owned());
         let _exclusive = transfers.restore.try_lock().map_err(busy)?;
+
         // An encoded state is smaller than it is in memory, so anything larger could not be held.
         let max_bytes =
             self.capacity.total_bytes().unwrap_or(u64::MAX).min(archive::MAX_STATE_BYTES);
-        let (contents, needed_format, is_converted) =
+        let VerifiedArchive { contents, needed_format, is_converted } =
             receive(upload, max_bytes, self.config.convert_archive).await?;
         self.require_format(needed_format).await?;
-        let before = self.reader.peek(|state| state.cluster.restored_at());
-        let (id, count) = self
-            .stage(&RequestContext { leader_only: true, ..context.clone() }, &contents.state)
-            .await?;
+
+        let previous_restore = self.reader.peek(|state| state.cluster.restored_at());
+        let leader_context = RequestContext { leader_only: true, ..context.clone() };
+        let StagedUpload { id, chunk_count } = self.stage(&leader_context, &contents.state).await?;
         // The log has a copy now, and the new state is about to need the memory.
         let Contents { meta, state } = contents;
         drop(state);
+
         let operation = if is_converted {
-            Operation::Import(id, count, false)
+            let only_if_empty = false;
+            Operation::Import(id, chunk_count, only_if_empty)
         } else {
-            Operation::Restore(id, count)
+            Operation::Restore(id, chunk_count)
         };
-        let mut result = self.commit_cluster(context, operation).await;
-        // Applying a large state can take longer than a write may. The log has the entry by then.
-        while matches!(result, Err(MethodError::Propose(ProposeError::Deadline { .. })))
-            && self.raft.status().is_leader()
-        {
-            match self
-                .reader
-                .peek(|it| (it.cluster.restored_at() > before, it.cluster.is_staging()))
-            {
-                (true, _) => result = Ok(()),
-                (false, true) => tokio::time::sleep(Duration::from_millis(100)).await,
-                (false, false) => break,
+        if let Err(error) = self.commit_cluster(context, operation).await {
+            // Applying a large state can take longer than a write may. The log has the entry by then.
+            let has_timed_out =
+                matches!(error, MethodError::Propose(ProposeError::Deadline { .. }));
+            if !has_timed_out || !self.wait_for_restore(previous_restore).await {
+                return Err(error);
             }
         }
-        result.inspect(|()| {
-            tracing::warn!("restored snapshot {:?}, which replaces the state", meta.id);
-        })
+        tracing::warn!("restored snapshot {:?}, which replaces the state", meta.id);
+        Ok(())
+    }
+
+    /// Waits for a restore after the one at `previous_restore`. Returns `false` if the staged chunks
+    /// are discarded or this server loses the leadership first.
+    async fn wait_for_restore(&self, previous_restore: Index) -> bool {
+        while self.raft.status().is_leader() {
+            // Read both from one version of the state, because the restore changes both.
+            let (restored_at, is_staging) =
+                self.reader.peek(|state| (state.cluster.restored_at(), state.cluster.is_staging()));
+            if restored_at > previous_restore {
+                return true;
+            }
+            if !is_staging {
+                return false;
+            }
+            tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
+        }
+        false
     }
 
     /// Fails unless every server can read a state of the format `needed`. The chunks of a state are
@@ -222,25 +265,25 @@ impl Server {
         Ok(())
     }
 
-    /// Commits an encoded state in chunks. Returns the ID of the upload and the number of chunks.
+    /// Commits an encoded state in chunks.
     async fn stage(
         &self,
         context: &RequestContext,
         state: &[u8],
-    ) -> Result<(u128, u32), MethodError> {
-        let (id, mut count) = (rand::random(), 0);
+    ) -> Result<StagedUpload, MethodError> {
+        let id = rand::random();
+        let mut chunk_count = 0;
         for chunk in state.chunks(CHUNK_BYTES) {
             if self.capacity.is_disk_low() {
                 return Err(TableFullError::Disk("snapshot".to_owned()).into());
             }
-            let staged =
-                self.commit(context, vec![Operation::Stage(id, count, chunk.into())]).await;
-            staged.map_err(|error| {
+            let operation = Operation::Stage(id, chunk_count, chunk.into());
+            self.commit(context, vec![operation]).await.map_err(|error| {
                 internal(format!("the restore was interrupted and changed nothing: {error}"))
             })?;
-            count += 1;
+            chunk_count += 1;
         }
-        Ok((id, count))
+        Ok(StagedUpload { id, chunk_count })
     }
 
     /// Discards the chunks of a restore that is no longer in progress. Call this on the leader.
@@ -262,60 +305,79 @@ impl Server {
         operation: &str,
         error: Option<MethodError>,
     ) {
-        let error = error.map(|it| it.to_string());
-        self.audit(context, (operation, ""), &describe(&permissions()), error.as_deref()).await;
+        let message = error.map(|error| error.to_string());
+        self.audit(context, (operation, ""), &describe(&permissions()), message.as_deref()).await;
     }
 }
 
-/// Reads and verifies an archive. Returns it with the format that it needs, and whether it is Consul's
-/// and had to be converted.
+/// Reads an uploaded archive, and verifies it on a thread of its own.
 async fn receive(
     upload: Upload<'_>,
     max_bytes: u64,
     convert: fn(&Contents) -> Result<State, ArchiveError>,
-) -> Result<(Contents, u16, bool), MethodError> {
+) -> Result<VerifiedArchive, MethodError> {
     let (mut input, output) = duplex(PIPE_BYTES);
-    let output = SyncIoBridge::new(output);
-    let verified = archive::spawn(move || {
-        let mut contents = archive::read(output, max_bytes)?;
-        let state = match contents.decode() {
-            Err(ArchiveError::Foreign) => convert(&contents)?,
-            own => return own.map(|it| (contents, it.cluster.format_kind(), false)),
-        };
-        contents.state.clear();
-        snapshot::write(&state, &mut contents.state)?;
-        Ok((contents, state.cluster.format_for_import(), true))
-    });
-    let mut verified = pin!(verified.map_err(internal)?);
+    let blocking_output = SyncIoBridge::new(output);
+    let spawned = archive::spawn(move || verify(blocking_output, max_bytes, convert));
+    let mut verifying = pin!(spawned.map_err(internal)?);
+
     // If the upload fails, the pipe closes, and the thread reports an archive that ends early.
-    let copied = async move { herald_rpc::copy(upload, &mut input).await };
-    let verified = tokio::select! {
-        result = &mut verified => result,
-        _ = copied => verified.await,
+    let copying = async move { herald_rpc::copy(upload, &mut input).await };
+    let joined = tokio::select! {
+        result = &mut verifying => result,
+        _ = copying => verifying.await,
     };
-    verified.map_err(internal)?.map_err(internal)
+    let verified = joined.map_err(internal)?;
+    verified.map_err(internal)
 }
 
-/// Consul answers an unusable archive with status 500.
+/// Reads an archive and decodes its state, with `convert` if it is Consul's. This blocks.
+fn verify(
+    input: impl std::io::Read,
+    max_bytes: u64,
+    convert: fn(&Contents) -> Result<State, ArchiveError>,
+) -> Result<VerifiedArchive, ArchiveError> {
+    let mut contents = archive::read(input, max_bytes)?;
+    match contents.decode() {
+        Ok(state) => {
+            let needed_format = state.cluster.format_kind();
+            Ok(VerifiedArchive { contents, needed_format, is_converted: false })
+        }
+        Err(ArchiveError::Foreign) => {
+            let state = convert(&contents)?;
+            contents.state.clear();
+            snapshot::write(&state, &mut contents.state)?;
+            let needed_format = state.cluster.format_for_import();
+            Ok(VerifiedArchive { contents, needed_format, is_converted: true })
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns an error with status 500, with which Consul answers an unusable archive.
 fn internal(error: impl std::fmt::Display) -> MethodError {
     MethodError::InvalidAs500(error.to_string())
 }
 
-/// Passes an operation on to `target`, or else to the first of `servers` that accepts a connection.
+/// Forwards an operation to `target`, or else to the first of `servers` that accepts a connection.
 async fn forward(
     servers: &Forwarder,
     target: Option<SocketAddr>,
     context: &RequestContext,
-    (operation, upload): (i64, Upload<'_>),
+    operation: i64,
+    upload: Upload<'_>,
 ) -> Result<(ReadMeta, Archive), MethodError> {
-    let request = encode(&SnapshotRequest { operation, ..SnapshotRequest::default() });
-    let (client, request) = servers.dial_snapshot(target, context, &request).await?;
+    let body = encode(&SnapshotRequest { operation, ..SnapshotRequest::default() });
+    let (client, request) = servers.dial_snapshot(target, context, &body).await?;
     let exchanged = client.exchange(&request, upload).await;
-    let (reply, archive) =
+    let (response, archive) =
         exchanged.map_err(|error| CallerError::Call(CallError::Broken(error)))?;
-    let reply: SnapshotReply<'_> = decode(&reply)?;
+
+    let reply: SnapshotReply<'_> = decode(&response)?;
+    if reply.error.is_empty() {
+        return Ok((reply.meta.into(), archive));
+    }
     match MethodError::from_server(&reply.error) {
-        _ if reply.error.is_empty() => Ok((reply.meta.into(), archive)),
         // Unlike other calls, these report the server's message without a prefix.
         MethodError::Remote(RemoteError::Failed(_)) => Err(internal(reply.error)),
         error => Err(error),
@@ -328,31 +390,43 @@ pub(super) async fn serve(
     call: Call<'_>,
     upload: Upload<'_>,
 ) -> (Vec<u8>, Archive) {
-    let result = async {
-        let request: SnapshotRequest<'_> = crate::rpc::decode(call)?;
-        // As in Consul, the datacenter is checked before the operation.
-        let context = service.context(call)?;
-        match request.operation {
-            SAVE => return Ok(Some(service.api.save_snapshot(&context).await?)),
-            RESTORE => service.api.restore_snapshot(&context, upload).await?,
-            other => Err(internal(format!("unrecognized snapshot op {}", quote_rune(other))))?,
+    let mut reply = SnapshotReply::default();
+    let mut archive: Archive = Box::new(empty());
+    match execute(service, call, upload).await {
+        Ok(Some((meta, saved))) => {
+            reply.meta = meta.into();
+            archive = saved;
         }
-        Ok::<_, herald_rpc::ServiceError>(None)
-    };
-    let (mut reply, mut archive) = (SnapshotReply::default(), Box::new(empty()) as Archive);
-    match result.await {
-        Ok(Some((meta, saved))) => (reply.meta, archive) = (meta.into(), saved),
         Ok(None) => {}
         Err(error) => reply.error = error.to_string().into(),
     }
     (encode(&reply), archive)
 }
 
+/// Executes the operation of a snapshot connection. Only a save has a result.
+async fn execute(
+    service: &RpcService,
+    call: Call<'_>,
+    upload: Upload<'_>,
+) -> Result<Option<(ReadMeta, Archive)>, ServiceError> {
+    let request: SnapshotRequest<'_> = crate::rpc::decode(call)?;
+    // As in Consul, the datacenter is checked before the operation.
+    let context = service.context(call)?;
+    match request.operation {
+        SAVE => Ok(Some(service.api.save_snapshot(&context).await?)),
+        RESTORE => {
+            service.api.restore_snapshot(&context, upload).await?;
+            Ok(None)
+        }
+        other => Err(internal(format!("unrecognized snapshot op {}", quote_rune(other))).into()),
+    }
+}
+
 /// Formats the number of an unknown snapshot operation as Consul does: as the quoted character with
 /// that code point.
 fn quote_rune(number: i64) -> String {
-    let character = u32::try_from(number).ok().and_then(char::from_u32);
-    let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);
+    let character =
+        u32::try_from(number).ok().and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER);
     // These escapes match Go's `%q`.
     let escaped = match character {
         '\u{7}' => "\\a".to_owned(),
