@@ -12,7 +12,7 @@ use herald_store::catalog::{
 };
 use herald_store::{State, StoreError};
 use herald_types::{
-    Address, CheckType, Failover, Node, NodeId, NodeName, RequestContext, ServiceId, Status,
+    Address, Check, CheckType, Failover, Node, NodeId, NodeName, RequestContext, ServiceId, Status,
     is_dns_label,
 };
 
@@ -87,8 +87,11 @@ impl Write for Register {
             let node = &registration.node;
             let ownership_check = claim_node(server, context, &node.name, node.id).await?;
             // A registration that updates the node performs the same ownership check by itself.
-            operations.extend(ownership_check.filter(|_| registration.skip_node_update));
+            if registration.skip_node_update {
+                operations.extend(ownership_check);
+            }
         }
+
         // Only with ACLs does a write have an author.
         if context.author.is_some() {
             // The node may have been removed while the claim waited, and other permissions be needed now.
@@ -107,10 +110,12 @@ impl Write for Register {
                 registration.node = Node::clone(&entry.node);
             }
         }
+
         spare_servers(&registration, &server.reader.catalog()).map_err(MethodError::invalid)?;
         warn_about_names(&registration, &server.reader.catalog());
         // Warn only for a new service, or every anti-entropy sync would log it again.
-        if let Some(service) = registration.service.as_ref().filter(|_| self.in_mesh)
+        if self.in_mesh
+            && let Some(service) = &registration.service
             && server.reader.catalog().service(&service.name).is_none()
         {
             tracing::warn!(
@@ -118,6 +123,7 @@ impl Write for Register {
                 "service mesh fields (Kind, Proxy, Connect) are stored, but have no effect"
             );
         }
+
         operations.push(Operation::Register(registration));
         commit(server, context, operations).await
     }
@@ -192,15 +198,16 @@ pub(crate) fn register_permissions<'a>(
 ) -> Vec<Permission<'a>> {
     let node = &registration.node;
     let service = registration.service.as_ref();
-    let mut permissions =
-        Vec::from_iter(service.map(|service| Resource::Service.write(service.name.as_str())));
+    let mut permissions = Vec::new();
+    if let Some(service) = service {
+        permissions.push(Resource::Service.write(service.name.as_str()));
+    }
+
     let mut node_entry = state.catalog.node(&node.name);
     permissions.extend(session_permissions(registration, node_entry.map(|entry| &*entry.node)));
-    let is_unchanged = |entry: &NodeEntry| {
-        registration.skip_node_update
-            || (*entry.node == *node && entry.node.name.same_spelling(&node.name))
-    };
-    if let Some(entry) = node_entry.filter(|entry| is_unchanged(entry)) {
+    if let Some(entry) = node_entry
+        && leaves_node_unchanged(registration, entry)
+    {
         // Success would confirm a guess of the node's fields or, without anything to write, of its name.
         if !registration.skip_node_update || (service.is_none() && registration.checks.is_empty()) {
             let read = Resource::Node.read(entry.node.name.as_str());
@@ -210,43 +217,72 @@ pub(crate) fn register_permissions<'a>(
         // A missing node is created even with `SkipNodeUpdate`.
         permissions.push(Resource::Node.write(node.name.as_str()));
         // Rules distinguish spellings that the catalog takes to be the same name.
-        permissions.extend(node_entry.map(|entry| write_permission(entry, None).stored()));
+        if let Some(entry) = node_entry {
+            permissions.push(write_permission(entry, None).stored());
+        }
         // A known ID with a new name renames that node.
-        let node_with_same_id = node.id.and_then(|id| state.catalog.node_by_id(id));
-        permissions.extend(node_with_same_id.map(|entry| write_permission(entry, None).stored()));
-        node_entry = node_with_same_id.or(node_entry);
+        if let Some(entry) = node.id.and_then(|id| state.catalog.node_by_id(id)) {
+            permissions.push(write_permission(entry, None).stored());
+            node_entry = Some(entry);
+        }
     }
-    if let Some(joined) = service.and_then(|service| state.catalog.service(&service.name)) {
-        permissions.push(Resource::Service.write(joined.name.as_str()).stored());
+
+    if let Some(existing) = service.and_then(|service| state.catalog.service(&service.name)) {
+        permissions.push(Resource::Service.write(existing.name.as_str()).stored());
     }
+
     // A node that does not exist yet has no instances or checks to replace.
     let Some(node_entry) = node_entry else {
         return permissions;
     };
-    let new_instance_id = service.map(|service| &service.id);
     // Reusing an instance ID overwrites that instance, which may belong to another service.
-    let replaced_instance_id = new_instance_id.filter(|id| node_entry.instance(id).is_some());
-    permissions
-        .extend(replaced_instance_id.map(|id| write_permission(node_entry, Some(id)).stored()));
+    if let Some(service) = service
+        && node_entry.instance(&service.id).is_some()
+    {
+        permissions.push(write_permission(node_entry, Some(&service.id)).stored());
+    }
     for check in &registration.checks {
-        let replaced_check = node_entry.check(&check.id).map(|entry| &entry.check);
-        // A check needs permission on both its old and its new owner.
-        let checks = replaced_check.into_iter().chain([check]);
-        let owners = checks.map(|it| it.service_id.as_ref());
-        // The service being registered is already covered above.
-        let other_owners = owners.filter(|owner| owner.is_none() || *owner != new_instance_id);
-        // A token that may write the node may remove this check, so it may also update it. An
-        // agent relies on that after the token of the check's service has been deleted.
-        let is_update = replaced_check.is_some_and(|old| old.service_id == check.service_id);
-        // It may remove the instance too, so it may also take that out of service.
-        let is_maintenance =
-            replaced_check.is_none() && check.is_maintenance() && check.status == Status::Critical;
-        permissions.extend(other_owners.map(|owner| Permission {
-            or_node: (is_update || is_maintenance).then_some(node_entry.node.name.as_str()),
-            ..write_permission(node_entry, owner).stored_on(node.name.as_str())
-        }));
+        add_check_permissions(&mut permissions, check, registration, node_entry);
     }
     permissions
+}
+
+/// Returns whether `registration` leaves the fields of the existing node `entry` as they are.
+fn leaves_node_unchanged(registration: &Registration, entry: &NodeEntry) -> bool {
+    let node = &registration.node;
+    registration.skip_node_update
+        || (*entry.node == *node && entry.node.name.same_spelling(&node.name))
+}
+
+/// Adds the permissions needed for one check of `registration`, whose node is `node_entry`.
+fn add_check_permissions<'a>(
+    permissions: &mut Vec<Permission<'a>>,
+    check: &Check,
+    registration: &'a Registration,
+    node_entry: &'a NodeEntry,
+) {
+    let replaced_check = node_entry.check(&check.id).map(|entry| &entry.check);
+    // A token that may write the node may remove this check, so it may also update it. An agent
+    // relies on that after the token of the check's service has been deleted.
+    let is_update = replaced_check.is_some_and(|old| old.service_id == check.service_id);
+    // It may remove the instance too, so it may also take that out of service.
+    let is_maintenance =
+        replaced_check.is_none() && check.is_maintenance() && check.status == Status::Critical;
+
+    let new_instance_id = registration.service.as_ref().map(|service| &service.id);
+    // A check needs permission on both its old and its new owner.
+    for version in replaced_check.into_iter().chain([check]) {
+        let owner = version.service_id.as_ref();
+        // The service being registered is already covered.
+        if owner.is_some() && owner == new_instance_id {
+            continue;
+        }
+        let mut needed = write_permission(node_entry, owner);
+        if is_update || is_maintenance {
+            needed = needed.or_node(node_entry.node.name.as_str());
+        }
+        permissions.push(needed.stored_on(registration.node.name.as_str()));
+    }
 }
 
 /// Returns the permissions needed for checks of the type `session`, whose status reveals whether the
@@ -261,7 +297,9 @@ fn session_permissions<'a>(
     }
     let mut permissions = vec![Resource::Session.read(registration.node.name.as_str())];
     // Rules distinguish spellings that the catalog takes to be the same name.
-    permissions.extend(stored.map(|node| Resource::Session.read(node.name.as_str()).stored()));
+    if let Some(node) = stored {
+        permissions.push(Resource::Session.read(node.name.as_str()).stored());
+    }
     permissions
 }
 
@@ -277,7 +315,7 @@ pub(crate) fn deregister_permissions<'a>(
         Deregistration::Node(_) => None,
         Deregistration::Service(_, id) => Some(id),
         Deregistration::Check(_, id) => {
-            node_entry.check(id).and_then(|it| it.check.service_id.as_ref())
+            node_entry.check(id).and_then(|entry| entry.check.service_id.as_ref())
         }
     };
     let needed = write_permission(node_entry, owner).or_node(node_entry.node.name.as_str());
@@ -311,8 +349,10 @@ async fn claim_node(
     while server.reader.catalog().is_name_taken(node, id) && clock::now() < deadline {
         tokio::time::sleep(NAME_CONFLICT_POLL_INTERVAL).await;
     }
+
     // Consul agents do not always send their node ID, so also identify the caller by its address.
-    if let (Some(membership), Some(source)) = (&server.membership, context.source)
+    if let Some(membership) = &server.membership
+        && let Some(source) = context.source
         && membership.lan.rejected_name_claim(node.as_str(), source)
     {
         return Err(name_taken(server, context, node));
@@ -329,7 +369,7 @@ async fn commit(
     let Err(error) = server.commit(context, operations).await else {
         return Ok(());
     };
-    // The store names the owner to every caller.
+    // The store's error has the owner's ID, which not every caller may read.
     if let MethodError::Rejected(StoreError::Catalog(CatalogError::NodeNameTaken { name, .. })) =
         &error
         && let Ok(node) = name.parse()
@@ -344,13 +384,16 @@ async fn commit(
 fn name_taken(server: &Server, context: &RequestContext, node: &NodeName) -> MethodError {
     let permissions = server.known_permissions(context);
     let catalog = server.reader.catalog();
-    let owner = catalog.node(node).filter(|entry| {
-        let needed = Resource::Node.read(entry.node.name.as_str());
-        permissions.is_some_and(|permissions| permissions.would_allow(needed))
-    });
+    let mut owner_id = None;
+    if let Some(entry) = catalog.node(node)
+        && let Some(permissions) = permissions
+        && permissions.would_allow(Resource::Node.read(entry.node.name.as_str()))
+    {
+        owner_id = entry.node.id;
+    }
     let error = CatalogError::NodeNameTaken {
         name: node.to_string(),
-        owner: text_or_empty(owner.and_then(|entry| entry.node.id)).into(),
+        owner: text_or_empty(owner_id).into(),
     };
     MethodError::Rejected(error.into())
 }
@@ -366,6 +409,7 @@ fn warn_about_names(registration: &Registration, catalog: &Catalog) {
             "node name is hard to look up over DNS: use a-z, 0-9, - and ."
         );
     }
+
     let node_entry = catalog.node(node);
     let address = &registration.node.address;
     let is_new_address = node_entry
@@ -376,11 +420,12 @@ fn warn_about_names(registration: &Registration, catalog: &Catalog) {
     {
         tracing::warn!(%node, "the node's address is left out of DNS answers: {error}");
     }
+
     let Some(service) = &registration.service else {
         return;
     };
     if let Err(error) = Failover::from_meta(&service.meta)
-        && node_entry.is_none_or(|it| it.instance(&service.id).is_none())
+        && node_entry.is_none_or(|entry| entry.instance(&service.id).is_none())
     {
         // Only warn: a Consul agent has already accepted this invalid failover setting, and
         // rejecting it here would keep the instance out of the catalog.

@@ -26,15 +26,19 @@ record! {
 }
 
 impl Remove {
+    /// Returns the instances with the requested ID, on the requested node or else on all nodes.
     fn find<'a>(&self, state: &'a State) -> Vec<&'a Instance> {
         let Ok(id) = self.id.parse() else {
             return Vec::new();
         };
-        let nodes = state.catalog.nodes();
-        let nodes = nodes.filter(|it| {
-            self.node.is_empty() || it.node.name.as_str().eq_ignore_ascii_case(&self.node)
-        });
-        nodes.filter_map(|it| it.instance(&id).map(AsRef::as_ref)).collect()
+        let is_requested =
+            |name: &str| self.node.is_empty() || name.eq_ignore_ascii_case(&self.node);
+        state
+            .catalog
+            .nodes()
+            .filter(|entry| is_requested(entry.node.name.as_str()))
+            .filter_map(|entry| entry.instance(&id).map(AsRef::as_ref))
+            .collect()
     }
 
     /// Returns the instances that the caller may read. If there are none, returns the hidden one that it may
@@ -48,9 +52,30 @@ impl Remove {
         }
         readable
     }
+
+    fn not_found(&self) -> MethodError {
+        let id = quote_truncated(&self.id);
+        let place = if self.node.is_empty() {
+            String::new()
+        } else {
+            format!(" on node {}", quote_truncated(&self.node))
+        };
+        MethodError::NotFound(format!("Cannot find an instance with the ID {id}{place} to delete"))
+    }
+
+    fn ambiguous(&self, instances: &[&Instance]) -> MethodError {
+        let id = quote_truncated(&self.id);
+        let count = instances.len();
+        let nodes =
+            instances.iter().take(MAX_NAMED_NODES).map(|instance| &instance.node).join(", ");
+        MethodError::Invalid(format!(
+            "Invalid request: {count} nodes have an instance {id}; pass -node with one of them, such as {nodes}"
+        ))
+    }
 }
 
-/// A removal does not depend on these permissions, so a dry run must not record them.
+/// Returns whether the caller may read `instance`. A removal does not depend on these permissions, so
+/// a dry run must not record them.
 fn would_read(permissions: &Permissions, instance: &Instance) -> bool {
     permissions.would_allow(Resource::Node.read(instance.node.as_str()))
         && permissions.would_allow(Resource::Service.read(instance.service.name.as_str()))
@@ -93,7 +118,6 @@ impl Write for Remove {
         server.ensure_consistency(Consistency::Default).await?;
         let permissions = server.authorize(context, &[]).await?;
         let state = server.reader.state();
-        let id = quote_truncated(&self.id);
         let found = self.find_for(&permissions, &state);
         let needed = match found[..] {
             [] => read_whole_catalog(),
@@ -101,31 +125,17 @@ impl Write for Remove {
             _ => Vec::new(),
         };
         server.authorize(context, &needed).await?;
-        let instance = match &found[..] {
-            [] => {
-                let place = if self.node.is_empty() {
-                    String::new()
-                } else {
-                    format!(" on node {}", quote_truncated(&self.node))
-                };
-                return Err(MethodError::NotFound(format!(
-                    "Cannot find an instance with the ID {id}{place} to delete"
-                )));
-            }
-            [it] if it.service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) => {
-                return Err(MethodError::invalid(
-                    "Invalid instance: the servers manage their own service",
-                ));
-            }
-            [it] => *it,
-            several => {
-                let nodes = several.iter().take(MAX_NAMED_NODES).map(|it| &it.node).join(", ");
-                let count = several.len();
-                return Err(MethodError::Invalid(format!(
-                    "Invalid request: {count} nodes have an instance {id}; pass -node with one of them, such as {nodes}"
-                )));
-            }
+
+        let instance = match found[..] {
+            [] => return Err(self.not_found()),
+            [instance] => instance,
+            _ => return Err(self.ambiguous(&found)),
         };
+        if instance.service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
+            let reason = "Invalid instance: the servers manage their own service";
+            return Err(MethodError::invalid(reason));
+        }
+
         let operation =
             cluster::Operation::Remove(instance.node.clone(), instance.service.id.clone());
         server.commit(context, vec![operation]).await?;

@@ -32,6 +32,7 @@ pub(crate) fn spare_servers(
     let Some(server) = targets.into_iter().find(|entry| is_live_server(entry)) else {
         return Ok(());
     };
+
     let moves_node =
         writes_node && (server.node.name != node.name || server.node.address != node.address);
     let replaces_instance =
@@ -45,8 +46,8 @@ pub(crate) fn spare_servers(
     Ok(())
 }
 
-/// Returns whether `entry` is the node of a live server. That of a dead one is in no answer, and another
-/// machine may take it over.
+/// Returns whether `entry` is the node of a live server. The node of a dead server is in no answer, and
+/// another machine may take it over.
 fn is_live_server(entry: &NodeEntry) -> bool {
     let is_server = entry.instances().any(|instance| instance.service.name.is_servers());
     let is_dead = entry

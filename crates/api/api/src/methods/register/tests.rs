@@ -29,13 +29,13 @@ fn node_request(node: &str) -> NodeRequest<'_> {
 }
 
 /// Returns the encoded list of the services on `node`.
-async fn services(fixture: &Fixture, node: &str) -> Vec<u8> {
+async fn list_services(fixture: &Fixture, node: &str) -> Vec<u8> {
     let request = node_request(node);
     fixture.call_ok("Catalog.NodeServiceList", &request).await
 }
 
 /// Returns the encoded list of the checks on `node`.
-async fn checks(fixture: &Fixture, node: &str) -> Vec<u8> {
+async fn list_checks(fixture: &Fixture, node: &str) -> Vec<u8> {
     fixture.call_ok("Health.NodeChecks", &node_request(node)).await
 }
 
@@ -51,8 +51,14 @@ async fn error(fixture: &Fixture, request: &RegisterRequest<'_>) -> String {
 /// Asserts that a stored service equals the one that was sent, except for its create and modify
 /// indexes.
 fn assert_same_service(mut stored: NodeService<'_>, sent: &NodeService<'_>) {
-    (stored.create_index, stored.modify_index) = (0, 0);
+    stored.create_index = 0;
+    stored.modify_index = 0;
     assert_eq!(&stored, sent);
+}
+
+/// Returns a stored check as it was sent: without its create and modify indexes.
+fn without_indexes(stored: HealthCheck<'_>) -> HealthCheck<'_> {
+    HealthCheck { create_index: 0, modify_index: 0, ..stored }
 }
 
 /// About once a minute, a Consul agent compares the server's copy of a registration with what it
@@ -60,20 +66,22 @@ fn assert_same_service(mut stored: NodeService<'_>, sent: &NodeService<'_>) {
 #[tokio::test]
 async fn agent_registration_reads_back_unchanged() {
     let fixture = Fixture::new().await;
-    let (mut nodes_stored, mut services_stored, mut checks_stored) = (0, 0, 0);
+    let mut nodes_stored = 0;
+    let mut services_stored = 0;
+    let mut checks_stored = 0;
     for call in recorded_calls("agent_catalog.json") {
         if call.method != "Catalog.Register" || call.acl_enabled {
             continue;
         }
         let sent: RegisterRequest<'_> = from_msgpack(&call.request);
-        if sent.service.as_ref().is_some_and(|it| it.weights.is_none()) {
+        if sent.service.as_ref().is_some_and(|service| service.weights.is_none()) {
             // The test client sent this request. It omits more fields than agents do.
             continue;
         }
         fixture.call_ok("Catalog.Register", &sent).await;
-        let response = services(&fixture, &sent.node).await;
-        let response: NodeServiceListReply<'_> = from_msgpack(&response);
-        let list = response.node_services;
+
+        let response = list_services(&fixture, &sent.node).await;
+        let list = from_msgpack::<NodeServiceListReply<'_>>(&response).node_services;
         let node = list.node.unwrap();
         assert_eq!(node.id, sent.id);
         if !sent.skip_node_update {
@@ -82,22 +90,21 @@ async fn agent_registration_reads_back_unchanged() {
             nodes_stored += 1;
         }
         if let Some(service) = &sent.service {
-            let all = list.services.into_iter().flatten();
-            let stored = all.into_iter().find(|stored| stored.id == service.id);
+            let stored = list.services.into_iter().flatten().find(|stored| stored.id == service.id);
             assert_same_service(stored.unwrap(), service);
             services_stored += 1;
         }
-        let response = checks(&fixture, &sent.node).await;
-        let response: HealthChecksReply<'_> = from_msgpack(&response);
-        let stored_checks: Vec<HealthCheck<'_>> = response.health_checks.unwrap_or_default();
+
+        let response = list_checks(&fixture, &sent.node).await;
+        let reply: HealthChecksReply<'_> = from_msgpack(&response);
+        let stored_checks = reply.health_checks.unwrap_or_default();
         for check in sent.checks.iter().flatten().chain(&sent.check) {
-            let mut stored =
-                stored_checks.iter().find(|stored| stored.id == check.id).unwrap().clone();
-            (stored.create_index, stored.modify_index) = (0, 0);
-            assert_eq!(&stored, check);
+            let stored = stored_checks.iter().find(|stored| stored.id == check.id).unwrap();
+            assert_eq!(&without_indexes(stored.clone()), check);
             checks_stored += 1;
         }
     }
+
     // These are the numbers of nodes, services and checks that the loop has compared.
     assert_eq!((nodes_stored, services_stored, checks_stored), (1, 2, 2));
 }
@@ -179,22 +186,23 @@ async fn fields_from_newer_agents_round_trip_and_reregistration_is_a_no_op() {
             },
         }));
         let sent: RegisterRequest<'_> = from_msgpack(&registration);
+
         let mut indexes = Vec::new();
         for _ in 0..2 {
             let response = fixture.call("Catalog.Register", &registration).await;
             assert!(response.is_ok(), "{response:?}");
-            let response = services(&fixture, "n1").await;
+            let response = list_services(&fixture, "n1").await;
             let reply: NodeServiceListReply<'_> = from_msgpack(&response);
             let stored = reply.node_services.services.unwrap().remove(0);
             assert_same_service(stored, sent.service.as_ref().unwrap());
             indexes.push(reply.meta.index);
-            let response = checks(&fixture, "n1").await;
+            let response = list_checks(&fixture, "n1").await;
             let reply: HealthChecksReply<'_> = from_msgpack(&response);
-            let mut stored = reply.health_checks.unwrap().remove(0);
-            (stored.create_index, stored.modify_index) = (0, 0);
+            let stored = without_indexes(reply.health_checks.unwrap().remove(0));
             assert_eq!(Some(&stored), sent.check.as_ref(), "{field}");
             indexes.push(reply.meta.index);
         }
+
         // The second, identical registration must not have changed the Raft index of the service
         // list or of the check list.
         assert_eq!(indexes[..2], indexes[2..], "{field}");
@@ -207,11 +215,14 @@ async fn fields_from_newer_agents_round_trip_and_reregistration_is_a_no_op() {
 async fn fields_with_zero_values_are_not_stored_as_passthrough() {
     let fixture = Fixture::new().await;
     let mut service = newer_service();
-    (service["Tags"], service["Meta"]) = (json!(["a"]), json!({"k": "v"}));
+    service["Tags"] = json!(["a"]);
+    service["Meta"] = json!({"k": "v"});
     let registration = json!({"Datacenter": "dc1", "Node": "n1", "Address": "10.0.0.1",
         "Service": service});
+
     let response = fixture.call("Catalog.Register", &json_to_msgpack(&registration)).await;
     assert!(response.is_ok(), "{response:?}");
+
     let state = fixture.service.api.reader().state();
     let entry = state.catalog.node(&"n1".parse().unwrap()).unwrap();
     assert_eq!(entry.instances().next().unwrap().service.passthrough, None);
@@ -223,8 +234,9 @@ async fn omitted_tags_and_meta_are_nil_when_read_by_node_and_empty_when_read_by_
     let service = NodeService { service: "web".into(), ..NodeService::default() };
     let registration = RegisterRequest { service: Some(service), ..request() };
     fixture.call_ok("Catalog.Register", &registration).await;
-    let response = services(&fixture, "n1").await;
-    let response: NodeServiceListReply<'_> = from_msgpack(&response);
+
+    let response = list_services(&fixture, "n1").await;
+    let reply: NodeServiceListReply<'_> = from_msgpack(&response);
     let expected = NodeService {
         id: "web".into(),
         service: "web".into(),
@@ -232,16 +244,17 @@ async fn omitted_tags_and_meta_are_nil_when_read_by_node_and_empty_when_read_by_
         tagged_addresses: Some(Map(Vec::new())),
         ..NodeService::default()
     };
-    let mut stored = response.node_services.services.unwrap();
+    let mut stored = reply.node_services.services.unwrap();
     assert_same_service(stored.remove(0), &expected);
+
     let by_service = ServiceRequest {
         datacenter: "dc1".into(),
         service_name: "web".into(),
         ..ServiceRequest::default()
     };
     let response = fixture.call_ok("Catalog.ServiceNodes", &by_service).await;
-    let response: ServiceNodesReply<'_> = from_msgpack(&response);
-    let row = response.service_nodes.unwrap().remove(0);
+    let reply: ServiceNodesReply<'_> = from_msgpack(&response);
+    let row = reply.service_nodes.unwrap().remove(0);
     assert_eq!(row.service_tags, Some(Vec::new()));
     assert_eq!(row.service_meta, Some(Map(Vec::new())));
     assert_eq!(row.service_tagged_addresses, None);
@@ -252,8 +265,8 @@ async fn omitted_tags_and_meta_are_nil_when_read_by_node_and_empty_when_read_by_
 #[tokio::test]
 async fn agent_with_a_conflicting_name_cannot_change_the_node() {
     let other = Ipv4Addr::new(127, 0, 0, 99);
-    let fixture = Fixture::new().await.with_agent("n1").await;
-    let fixture = fixture.with_conflicting_agent("n1", other).await;
+    let fixture =
+        Fixture::new().await.with_agent("n1").await.with_conflicting_agent("n1", other).await;
     let web = NodeService { service: "web".into(), ..NodeService::default() };
     let registration = to_msgpack(&RegisterRequest { service: Some(web), ..request() });
     let removal = to_msgpack(&DeregisterRequest {
@@ -263,6 +276,8 @@ async fn agent_with_a_conflicting_name_cannot_change_the_node() {
         ..DeregisterRequest::default()
     });
     let owner = Ipv4Addr::LOCALHOST;
+
+    // The caller's address, the method, its request, and whether it is accepted.
     for (ip, method, request, is_accepted) in [
         (other, "Catalog.Register", &registration, false),
         (owner, "Catalog.Register", &registration, true),
@@ -282,10 +297,10 @@ async fn assert_rejected(invalid: &[(RegisterRequest<'_>, &str)]) {
         let text = error(&fixture, invalid).await;
         assert!(text.starts_with(expected), "{text}");
     }
+
     // The request is the msgpack for `{"Datacenter": "dc1"}`.
-    let nodes = fixture.call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1").await;
-    let nodes = nodes.unwrap();
-    let nodes: Option<Vec<Node<'_>>> = from_msgpack::<NodesReply<'_>>(&nodes).nodes;
+    let response = fixture.call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1").await.unwrap();
+    let nodes: Option<Vec<Node<'_>>> = from_msgpack::<NodesReply<'_>>(&response).nodes;
     assert_eq!(nodes, None);
 }
 
@@ -297,15 +312,15 @@ async fn invalid_node_is_rejected_and_changes_nothing() {
         invalid
     };
     assert_rejected(&[
-        (request_with(|it| it.datacenter = Text::default()), "No path to datacenter"),
-        (request_with(|it| it.datacenter = "dc2".into()), "No path to datacenter"),
-        (request_with(|it| it.node = Text::default()), "Must provide node"),
+        (request_with(|request| request.datacenter = Text::default()), "No path to datacenter"),
+        (request_with(|request| request.datacenter = "dc2".into()), "No path to datacenter"),
+        (request_with(|request| request.node = Text::default()), "Must provide node"),
         (
-            request_with(|it| it.address = Text::default()),
+            request_with(|request| request.address = Text::default()),
             "Must provide address if SkipNodeUpdate is not set",
         ),
         (
-            request_with(|it| it.id = "not-a-uuid".into()),
+            request_with(|request| request.id = "not-a-uuid".into()),
             "Bad node ID: node id \"not-a-uuid\" is not a UUID",
         ),
     ])
@@ -332,15 +347,18 @@ async fn invalid_service_is_rejected_and_changes_nothing() {
 
 #[tokio::test]
 async fn invalid_check_is_rejected_and_changes_nothing() {
-    let check = |change: fn(&mut HealthCheck<'_>)| {
+    let request_with = |change: fn(&mut HealthCheck<'_>)| {
         let mut check = HealthCheck { name: "z".into(), ..HealthCheck::default() };
         change(&mut check);
         RegisterRequest { check: Some(check), ..request() }
     };
     assert_rejected(&[
-        (check(|it| it.node = "other".into()), "check node \"other\" does not match node \"n1\""),
         (
-            check(|it| it.service_id = "nosuch".into()),
+            request_with(|check| check.node = "other".into()),
+            "check node \"other\" does not match node \"n1\"",
+        ),
+        (
+            request_with(|check| check.service_id = "nosuch".into()),
             "failed inserting check: Missing service registration on node \"n1\"",
         ),
     ])
@@ -368,15 +386,17 @@ async fn single_check_and_check_list_are_both_registered_with_their_types() {
         checks: Some(vec![check("two", "maintenance"), check("three", "")]),
         ..request()
     };
+
     fixture.call_ok("Catalog.Register", &both).await;
-    let response = checks(&fixture, "n1").await;
-    let response: HealthChecksReply<'_> = from_msgpack(&response);
-    let all = response.health_checks.unwrap();
+
+    let response = list_checks(&fixture, "n1").await;
+    let all = from_msgpack::<HealthChecksReply<'_>>(&response).health_checks.unwrap();
     let summary: Vec<_> = all
         .iter()
         .map(|check| (&*check.id, &*check.check_type, &*check.status, &*check.node))
         .collect();
-    // The checks are ordered by ID. An ID defaults to the name, and a status to critical.
+    // Each check's ID, type, status and node, ordered by ID. An ID defaults to the name, and a
+    // status to critical.
     let expected = [
         ("one", "ttl", "critical", "n1"),
         ("three", "", "critical", "n1"),
@@ -397,9 +417,9 @@ async fn mesh_service_is_registered_like_any_other() {
     assert!(service.is_in_mesh());
     let registration = RegisterRequest { service: Some(service), ..request() };
     fixture.call_ok("Catalog.Register", &registration).await;
-    let response = services(&fixture, "n1").await;
-    let response: NodeServiceListReply<'_> = from_msgpack(&response);
-    let stored = response.node_services.services.unwrap().remove(0);
+    let response = list_services(&fixture, "n1").await;
+    let reply: NodeServiceListReply<'_> = from_msgpack(&response);
+    let stored = reply.node_services.services.unwrap().remove(0);
     assert_eq!((&*stored.kind, stored.port), ("connect-proxy", 21_000));
 }
 
@@ -418,7 +438,7 @@ async fn overridable_tags_are_never_nil() {
             ..NodeService::default()
         });
         fixture.call_ok("Catalog.Register", &registration).await;
-        let response = services(&fixture, "n1").await;
+        let response = list_services(&fixture, "n1").await;
         let list = from_msgpack::<NodeServiceListReply<'_>>(&response).node_services;
         let all = list.services.unwrap();
         let found = all.iter().find(|service| service.id == id).unwrap();
