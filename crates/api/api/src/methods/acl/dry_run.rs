@@ -6,10 +6,11 @@ use itertools::Itertools as _;
 use herald_acl::object::{Object as _, Token};
 use herald_acl::rule::{self, Rule};
 use herald_acl::{
-    Access, DRY_RUN_REPORT_INTERVAL, DefaultPolicy, Permission, Resource, suggest_rules,
+    Access, AccessControl, DRY_RUN_REPORT_INTERVAL, DefaultPolicy, Permission, Resource,
+    suggest_rules,
 };
 use herald_store::State;
-use herald_store::acl::{Kind, Mode, Object, Operation};
+use herald_store::acl::{Acl, Kind, Mode, Object, Operation};
 use herald_types::{Consistency, RequestContext};
 
 use crate::method::Write;
@@ -25,6 +26,8 @@ const INCOMPLETE_NOTE: &str = "# The limit of findings was reached, so this toke
                                run `herald acl suggest -reset`, and look again.";
 /// Maximum length of a name in a finding, in bytes.
 const MAX_NAME_BYTES: usize = 512;
+/// Maximum number of findings that one command stores.
+const MAX_FINDINGS_PER_COMMAND: usize = 128;
 
 record! {
     /// Rules in HCL that the caller's token has lacked.
@@ -52,8 +55,11 @@ impl Write for Report {
     type Reply = ();
 
     fn new(request: ReportRequest) -> Result<Self, MethodError> {
-        let text = Some(&*request.rules).filter(|it| it.len() <= rule::MAX_RULES_BYTES);
-        Ok(Self(rule::parse(text.unwrap_or_default()).map_err(MethodError::invalid)?.rules))
+        // An oversized report counts as an empty one.
+        let is_oversized = request.rules.len() > rule::MAX_RULES_BYTES;
+        let text = if is_oversized { "" } else { request.rules.as_str() };
+        let parsed = rule::parse(text).map_err(MethodError::invalid)?;
+        Ok(Self(parsed.rules))
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -66,43 +72,58 @@ impl Write for Report {
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
         let is_dry_run = server.config.access.config.default_policy == DefaultPolicy::Allow;
-        let Some(accessor) = context.author.as_deref().filter(|_| is_dry_run) else {
+        if !is_dry_run {
+            return Ok(());
+        }
+        let Some(accessor) = context.author.as_deref() else {
             return Ok(());
         };
-        let (state, prefix) = (server.reader.state(), format!("{accessor}/"));
-        // The default policy never grants `acl`, so no honest report has such a rule.
-        let is_possible = |it: &&Rule| {
-            it.resource != Resource::Acl
-                && it.access != Access::Deny
-                && it.name.len() <= MAX_NAME_BYTES
-        };
-        let ids = self.0.iter().filter(is_possible).map(|rule| format!("{prefix}{rule}"));
-        let mut new: Vec<_> =
-            ids.filter(|id| state.acl.find(Kind::Finding, id).is_none()).collect();
-        if !new.is_empty() {
-            let findings = || state.acl.all(Kind::Finding);
-            let own = findings().filter(|it| it.value.0.id.starts_with(&prefix)).count();
-            new.truncate(
-                MAX_FINDINGS_PER_TOKEN
-                    .saturating_sub(own)
-                    .min(MAX_FINDINGS.saturating_sub(findings().count())),
-            );
+
+        // The ID of a finding is the token's accessor ID, a slash and the rule.
+        let prefix = format!("{accessor}/");
+        let state = server.reader.state();
+        let mut new_ids: Vec<_> = self
+            .0
+            .iter()
+            .filter(|rule| is_possible_finding(rule))
+            .map(|rule| format!("{prefix}{rule}"))
+            .filter(|id| state.acl.find(Kind::Finding, id).is_none())
+            .collect();
+        if new_ids.is_empty() {
+            return Ok(());
         }
-        let put = |id: &String| {
-            Operation::Put(
-                Kind::Finding,
-                Object { id: id.as_str().into(), ..Object::default() },
-                Mode::IfMissing,
-            )
-        };
-        for batch in new.chunks(128) {
-            server.commit(context, batch.iter().map(put).collect()).await?;
-            for rule in batch.iter().map(|id| &id[prefix.len()..]) {
+        new_ids.truncate(remaining_capacity(&state.acl, &prefix));
+
+        for batch in new_ids.chunks(MAX_FINDINGS_PER_COMMAND) {
+            let operations: Vec<_> = batch.iter().map(|id| put_finding(id)).collect();
+            server.commit(context, operations).await?;
+            for id in batch {
+                let rule = &id[prefix.len()..];
                 tracing::info!(%accessor, "dry run: default_policy = \"deny\" would refuse this token, which lacks {rule}");
             }
         }
         Ok(())
     }
+}
+
+/// Returns whether an honest report can contain `rule`. The default policy never grants `acl`.
+fn is_possible_finding(rule: &Rule) -> bool {
+    rule.resource != Resource::Acl
+        && rule.access != Access::Deny
+        && rule.name.len() <= MAX_NAME_BYTES
+}
+
+/// Returns how many more findings may be stored for the token whose findings start with `prefix`.
+fn remaining_capacity(acl: &Acl, prefix: &str) -> usize {
+    let own_count = acl.all(Kind::Finding).filter(|row| row.value.0.id.starts_with(prefix)).count();
+    let total_count = acl.all(Kind::Finding).count();
+    let left_for_token = MAX_FINDINGS_PER_TOKEN.saturating_sub(own_count);
+    left_for_token.min(MAX_FINDINGS.saturating_sub(total_count))
+}
+
+fn put_finding(id: &str) -> Operation {
+    let finding = Object { id: id.into(), ..Object::default() };
+    Operation::Put(Kind::Finding, finding, Mode::IfMissing)
 }
 
 /// Lists, for each token, the rules that it has used and still lacks. Only herald has this method.
@@ -133,30 +154,51 @@ impl Write for Suggest {
         _: &RequestContext,
     ) -> Result<Vec<Suggestion>, MethodError> {
         server.ensure_consistency(Consistency::Default).await?;
-        let (access, state) = (&server.config.access, server.reader.state());
-        // Findings are ordered by ID, so those of one token are adjacent.
-        let findings = state.acl.all(Kind::Finding).filter_map(|it| it.value.0.id.split_once('/'));
-        let is_full = state.acl.all(Kind::Finding).count() >= MAX_FINDINGS;
-        let by_token = findings.chunk_by(|(accessor, _)| *accessor);
-        let suggestions = by_token.into_iter().filter_map(|(accessor, findings)| {
-            let token = Token::find(&state.acl, accessor)?;
-            let permissions = access.compile_stored(&state.acl, &token).ok()?;
-            let mut lacking = rule::parse(&findings.map(|(_, rule)| rule).join("\n")).ok()?.rules;
-            let is_incomplete = is_full || lacking.len() >= MAX_FINDINGS_PER_TOKEN;
-            // Once a rule decides, the default policy no longer matters.
-            lacking.retain(|it| permissions.deciding_rule(it.permission()).is_none());
-            let mut lines: Vec<_> = suggest_rules(&lacking).iter().map(Rule::to_string).collect();
-            if is_incomplete {
-                lines.push(INCOMPLETE_NOTE.to_owned());
-            }
-            (!lines.is_empty()).then(|| Suggestion {
+        let state = server.reader.state();
+        Ok(suggestions(&server.config.access, &state.acl))
+    }
+}
+
+/// Returns a suggestion for each token that has findings which its rules do not cover yet.
+fn suggestions(access: &AccessControl, acl: &Acl) -> Vec<Suggestion> {
+    let is_full = acl.all(Kind::Finding).count() >= MAX_FINDINGS;
+    // Findings are ordered by ID, so those of one token are adjacent.
+    let by_token = acl
+        .all(Kind::Finding)
+        .filter_map(|row| row.value.0.id.split_once('/'))
+        .chunk_by(|(accessor, _)| *accessor);
+
+    let mut suggestions = Vec::new();
+    for (accessor, findings) in &by_token {
+        let Some(token) = Token::find(acl, accessor) else {
+            continue;
+        };
+        let Ok(permissions) = access.compile_stored(acl, &token) else {
+            continue;
+        };
+        let text = findings.map(|(_, rule)| rule).join("\n");
+        let Ok(parsed) = rule::parse(&text) else {
+            continue;
+        };
+
+        let mut lacking = parsed.rules;
+        let is_incomplete = is_full || lacking.len() >= MAX_FINDINGS_PER_TOKEN;
+        // Once a rule decides, the default policy no longer matters.
+        lacking.retain(|rule| permissions.deciding_rule(rule.permission()).is_none());
+        let mut lines: Vec<_> = suggest_rules(&lacking).iter().map(Rule::to_string).collect();
+        if is_incomplete {
+            lines.push(INCOMPLETE_NOTE.to_owned());
+        }
+
+        if !lines.is_empty() {
+            suggestions.push(Suggestion {
                 accessor: token.accessor,
                 description: token.description,
                 rules: lines.join("\n") + "\n",
-            })
-        });
-        Ok(suggestions.collect())
+            });
+        }
     }
+    suggestions
 }
 
 /// Deletes all findings. Only herald has this method.
@@ -190,12 +232,12 @@ pub(super) async fn report_findings(api: Api) {
     loop {
         tokio::time::sleep(DRY_RUN_REPORT_INTERVAL).await;
         for (token, rules) in api.access().dry_run.take() {
-            let (context, report) =
-                (RequestContext::with_token(token), Report(Vec::from_iter(rules)));
+            let context = RequestContext::with_token(token);
+            if api.may_reach_consul(&context) {
+                continue;
+            }
             // A failed report is not repeated: the next use of the permission records it again.
-            if !api.may_reach_consul(&context)
-                && let Err(error) = api.write(&context, report).await
-            {
+            if let Err(error) = api.write(&context, Report(Vec::from_iter(rules))).await {
                 tracing::debug!("failed to report findings of the dry run: {error}");
             }
         }

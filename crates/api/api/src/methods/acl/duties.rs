@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use herald_acl::object::{Object as _, Token, missing_builtins};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
-use herald_store::acl::{Kind, Mode, Operation};
+use herald_store::acl::{Acl, Kind, Mode, Operation};
 use herald_store::cluster::Cluster;
 use herald_types::{Consistency, RequestContext};
 
@@ -36,6 +36,7 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     if api.access().is_dry_run() {
         tasks.spawn(dry_run::report_findings(api.clone()));
     }
+
     let Ok(server) = api.server().cloned() else {
         return;
     };
@@ -47,6 +48,7 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
         server.replicas().distrust();
         tasks.spawn(replicas::monitor(server.clone(), primary.clone(), replica_metrics));
     }
+
     let api = api.clone();
     tasks.spawn(async move {
         let mut restores = server.reader.watch(&Cluster::restore_scope().into());
@@ -65,18 +67,21 @@ async fn run(api: &Api, server: &Server) {
     // Every server does this, since the leader may not have ACLs enabled yet.
     let mut has_warned = false;
     while let Err(error) = initialize(server).await {
-        if matches!(error, MethodError::UnknownKind(_)) && !std::mem::replace(&mut has_warned, true)
-        {
+        if matches!(error, MethodError::UnknownKind(_)) && !has_warned {
+            has_warned = true;
             tracing::warn!("ACLs cannot be used until all servers are upgraded: {error}");
         }
         sleep(RETRY_DELAY).await;
     }
     _ = server.unreplicated_state::<Initialized>().0.set(());
+
     let mut status = server.raft.subscribe_status();
-    while status.wait_for(|it| it.is_leader()).await.is_ok() {
+    while status.wait_for(|status| status.is_leader()).await.is_ok() {
+        let leader_tasks =
+            async { tokio::join!(reap_expired_tokens(server), replication::run(api, server)) };
         tokio::select! {
-            _ = async { tokio::join!(reap_expired_tokens(server), replication::run(api, server)) } => {}
-            _ = status.wait_for(|it| !it.is_leader()) => {}
+            _ = leader_tasks => {}
+            _ = status.wait_for(|status| !status.is_leader()) => {}
         }
     }
 }
@@ -84,17 +89,20 @@ async fn run(api: &Api, server: &Server) {
 /// Stores the built-in objects and the configured management token, unless they exist.
 async fn initialize(server: &Server) -> Result<(), MethodError> {
     server.ensure_consistency(Consistency::Default).await?;
-    let (access, state) = (&server.config.access, server.reader.state());
+    let access = &server.config.access;
+    let state = server.reader.state();
     let mut operations = missing_builtins(&state.acl);
-    let secret = access.config.initial_management.as_ref();
+
     // A secondary datacenter gets its management tokens by replication.
-    if let Some(secret) = secret.filter(|_| access.remote_primary().is_none())
+    if access.remote_primary().is_none()
+        && let Some(secret) = &access.config.initial_management
         && access.resolve(&state.acl, Some(secret)).is_err()
     {
         let mut token = Token::management("Initial Management Token");
         token.secret = secret.to_string();
         operations.extend([Operation::Bootstrap(None), token.seal(Mode::IfMissing)]);
     }
+
     if !operations.is_empty() {
         server.commit(&RequestContext::default(), operations).await?;
     }
@@ -104,16 +112,24 @@ async fn initialize(server: &Server) -> Result<(), MethodError> {
 /// Deletes expired tokens. Never returns.
 async fn reap_expired_tokens(server: &Server) {
     loop {
-        let deletions: Vec<_> = server.reader.peek(|state| {
-            let tokens = state.acl.all(Kind::Token).map(|it| &it.value.0);
-            let expired = tokens.filter(|it| Token::has_expired(it)).take(MAX_DELETIONS);
-            expired.map(|it| Operation::Delete(Kind::Token, it.id.clone())).collect()
-        });
-        // After a failure, the next round finds the same tokens.
-        if deletions.is_empty()
-            || server.commit(&RequestContext::default(), deletions).await.is_err()
-        {
-            sleep(REAP_INTERVAL).await;
+        let deletions = server.reader.peek(|state| deletions_of_expired_tokens(&state.acl));
+        if !deletions.is_empty() {
+            let result = server.commit(&RequestContext::default(), deletions).await;
+            // More tokens may have expired. After a failure, the next round finds the same ones.
+            if result.is_ok() {
+                continue;
+            }
         }
+        sleep(REAP_INTERVAL).await;
     }
+}
+
+/// Returns the operations that delete up to [`MAX_DELETIONS`] expired tokens.
+fn deletions_of_expired_tokens(acl: &Acl) -> Vec<Operation> {
+    acl.all(Kind::Token)
+        .map(|row| &row.value.0)
+        .filter(|token| Token::has_expired(token))
+        .take(MAX_DELETIONS)
+        .map(|token| Operation::Delete(Kind::Token, token.id.clone()))
+        .collect()
 }

@@ -85,6 +85,7 @@ impl Write for Bootstrap {
         {
             return Ok(decode(&reply)?);
         }
+
         let access = &server.config.access;
         let mut token = Token::management("Bootstrap Token (Global Management)");
         if is_uuid(&self.0) && !is_builtin(&self.0) {
@@ -92,25 +93,30 @@ impl Write for Bootstrap {
         } else if !self.0.is_empty() {
             return Err(invalid(Kind::Token, "BootstrapSecret is not a valid UUID"));
         }
+
         let files = access.bootstrap_reset_files.clone();
         let read = move || files.iter().filter_map(|file| read_reset_index(file)).max();
         let reset = spawn_blocking(read).await.ok().flatten();
-        // Anyone can call this method, so a hopeless attempt must not reach the Raft log.
-        let done = server.reader.peek(|it| it.acl.bootstrap_index());
-        if let Some(index) = done.filter(|it| Some(*it) != reset) {
+        // Anyone can call this method, so an attempt that cannot succeed must not reach the Raft log.
+        if let Some(index) = server.reader.peek(|state| state.acl.bootstrap_index())
+            && Some(index) != reset
+        {
             return Err(AccessDenied::Refused(AclError::Bootstrapped(index.0).to_string()).into());
         }
-        let mut operations = server.reader.peek(|it| missing_builtins(&it.acl));
+
+        let mut operations = server.reader.peek(|state| missing_builtins(&state.acl));
         // A configured management token closes the bootstrap, even if it is not stored yet.
-        operations
-            .extend(access.config.initial_management.as_ref().map(|_| Operation::Bootstrap(None)));
+        if access.config.initial_management.is_some() {
+            operations.push(Operation::Bootstrap(None));
+        }
         operations.push(Operation::Bootstrap(Some(reset.unwrap_or_default())));
-        let token = match store(server, context, (token, Mode::Create), operations).await {
+        let token = match store(server, context, token, Mode::Create, operations).await {
             Err(MethodError::Rejected(StoreError::Acl(closed @ AclError::Bootstrapped(_)))) => {
                 return Err(AccessDenied::Refused(closed.to_string()).into());
             }
             stored => stored?,
         };
+
         if reset.is_some() {
             for file in access.bootstrap_reset_files.clone() {
                 // A file that remains does no harm, because the reset index has changed.
@@ -143,14 +149,14 @@ impl Login {
     /// # Errors
     /// The metadata exceeds its limits.
     pub fn from_request(request: LoginRequest<'_>) -> Result<Self, MethodError> {
-        let pairs = request.meta.into_iter().flat_map(|it| it.0);
-        let meta = Meta::validated(
-            pairs.map(|(key, value)| (key.into_owned(), value.into_owned())).collect::<Vec<_>>(),
-        );
+        let pairs = request.meta.into_iter().flat_map(|map| map.0);
+        let meta =
+            Meta::validated(pairs.map(|(key, value)| (key.into_owned(), value.into_owned())))
+                .map_err(|error| MethodError::Invalid(format!("Invalid Meta: {error}")))?;
         Ok(Self {
             auth_method: request.auth_method.into_owned(),
             bearer_token: request.bearer_token.trim().to_owned(),
-            meta: meta.map_err(|error| MethodError::Invalid(format!("Invalid Meta: {error}")))?,
+            meta,
         })
     }
 }
@@ -188,25 +194,29 @@ impl Write for Login {
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
         server.ensure_consistency(Consistency::Default).await?;
-        let method = server.reader.peek(|it| AuthMethod::find(&it.acl, &self.auth_method));
-        let method = method.ok_or(AccessDenied::UnknownToken)?;
+        let method = server
+            .reader
+            .peek(|state| AuthMethod::find(&state.acl, &self.auth_method))
+            .ok_or(AccessDenied::UnknownToken)?;
         let verified = async {
             let keys = server.unreplicated_state::<KeyCache>();
             let claims = JwtConfig::new(&method.config)?.verify(&self.bearer_token, &keys).await?;
             let datacenter = server.config.datacenter.as_str();
-            server.reader.peek(|it| bind(&it.acl, &method, &claims, datacenter))
+            server.reader.peek(|state| bind(&state.acl, &method, &claims, datacenter))
         };
         let mut token = verified.await.map_err(AccessDenied::Refused)?;
+
         let prefix = accessor_prefix(&self.bearer_token);
         token.accessor.replace_range(..prefix.len(), &prefix);
         let pending = PendingLogin::start(server.unreplicated_state(), prefix);
         server.reader.peek(|state| admit_login(&state.acl, &pending))?;
+
         if !self.meta.is_empty() {
             let meta: serde_json::Value = self.meta.iter().collect();
             let description = format!("{}: {meta}", token.description);
             truncate_utf8(&description, MAX_DESCRIPTION_BYTES).clone_into(&mut token.description);
         }
-        store(server, context, (token, Mode::Create), Vec::new()).await
+        store(server, context, token, Mode::Create, Vec::new()).await
     }
 }
 
@@ -298,22 +308,22 @@ impl Write for Logout {
         let secret = context.token.as_ref().ok_or(AccessDenied::UnknownToken)?;
         let state = server.reader.state();
         let row = state.acl.find_by_name(Kind::Token, &Digest::of(secret).to_string());
+        let stored = row.map(|row| &row.value.0);
+
         if let Some(primary) = server.config.access.remote_primary()
             && !context.crossed_wan
-            && row.is_none_or(|it| belongs_to_primary(&state.acl, Kind::Token, &it.value.0.id))
+            && stored.is_none_or(|token| belongs_to_primary(&state.acl, Kind::Token, &token.id))
         {
             let context = RequestContext { datacenter: Some(primary.clone()), ..context.clone() };
-            return Ok(decode(
-                &server.remote(primary)?.write(&context, Self::METHOD, &encode(&())).await?,
-            )?);
+            let forwarder = server.remote(primary)?;
+            let reply = forwarder.write(&context, Self::METHOD, &encode(&())).await?;
+            return Ok(decode(&reply)?);
         }
-        let not_from_login =
-            || AccessDenied::Refused("only a token from a login can log out".to_owned());
-        let token = &row
-            .filter(|it| !it.value.0.auth_method.is_empty())
-            .ok_or_else(not_from_login)?
-            .value
-            .0;
+
+        let Some(token) = stored.filter(|token| !token.auth_method.is_empty()) else {
+            let reason = "only a token from a login can log out";
+            return Err(AccessDenied::Refused(reason.to_owned()).into());
+        };
         server.commit(context, vec![Operation::Delete(Kind::Token, token.id.clone())]).await?;
         Ok(true)
     }

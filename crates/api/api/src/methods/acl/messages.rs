@@ -78,6 +78,8 @@ pub trait Methods: Object + Row {
     }
 }
 
+/// Implements [`Methods`]. An entry has the type, its response field for lists, its field in
+/// [`SetRequest`], and the methods that it overrides.
 macro_rules! methods {
     ($($object:ident, $plural:literal, $slot:ident { $($overrides:item)* })*) => {$(
         impl Methods for $object {
@@ -102,9 +104,13 @@ macro_rules! methods {
 methods! {
     Token, "Tokens", token {
         fn matches(&self, request: &ObjectRequest) -> bool {
-            let is_excluded = request.includes_local != request.includes_global
-                && request.includes_local != self.is_local;
-            !is_excluded
+            // A request for neither scope lists both.
+            let is_in_scope = match (request.includes_local, request.includes_global) {
+                (true, false) => self.is_local,
+                (false, true) => !self.is_local,
+                _ => true,
+            };
+            is_in_scope
                 && links_to(&self.policies, &request.linked_policy)
                 && links_to(&self.roles, &request.linked_role)
                 && (request.service.is_empty() || self.has_service_identity(&request.service))
@@ -159,6 +165,7 @@ impl ObjectRequest {
         request
     }
 
+    /// Returns the field that holds the ID of an object of `kind`.
     pub(super) fn id(&mut self, kind: Kind) -> &mut String {
         match kind {
             Kind::Token | Kind::Finding => &mut self.token_id,
@@ -169,6 +176,7 @@ impl ObjectRequest {
         }
     }
 
+    /// Returns the field that holds the IDs of several objects of `kind`.
     pub(super) fn ids(&mut self, kind: Kind) -> &mut Vec<String> {
         match kind {
             Kind::Policy => &mut self.policy_ids,
@@ -185,5 +193,5 @@ pub(super) fn is_replicated(kind: Kind) -> bool {
 
 /// Returns whether `id` is empty, or among `links`.
 fn links_to(links: &[herald_acl::object::Link], id: &str) -> bool {
-    id.is_empty() || links.iter().any(|it| it.id.eq_ignore_ascii_case(id))
+    id.is_empty() || links.iter().any(|link| link.id.eq_ignore_ascii_case(id))
 }

@@ -18,6 +18,7 @@ mod replication;
 mod write;
 
 use herald_acl::object::{AuthMethod, BindingRule, Policy, Role, Token};
+use herald_rpc::{Call, CallResult};
 
 pub use self::dry_run::{ResetFindings, Suggest, Suggestion};
 pub use self::login::{Bootstrap, Login, LoginRequest, Logout};
@@ -25,23 +26,12 @@ pub use self::messages::{Methods, ObjectRequest, SetRequest, TokenReply};
 pub use self::read::{Get, List, ReadBatch};
 pub use self::replication::{GetReplicationStatus, ReplicationStatus};
 pub use self::write::{CloneToken, Delete, Set};
-use crate::rpc::{self, MethodEntry, read, write};
+use crate::rpc::{self, MethodEntry, RpcService, read, write};
 use crate::wire::{encode, record, with_header};
 
 /// The methods that a server has while ACLs are enabled.
 pub(super) const METHODS: &[MethodEntry] = &[
-    (Token::READ, |service, call| {
-        Box::pin(async move {
-            let reply = read::<Get<Token>>().1(service, call).await?;
-            // Agents accept a local token only from the datacenter in which they are.
-            let (api, request) = (&service.api, rpc::decode(call)?);
-            let is_here = api.server()?.reader.peek(|it| Get::<Token>::is_in(&request, &it.acl));
-            let primary = api.access().remote_primary().filter(|_| !is_here);
-            let datacenter = primary.unwrap_or(api.datacenter()).to_string();
-            let reply = with_header(&reply.parts().concat(), &Source { datacenter });
-            Ok(reply.unwrap_or_else(|_| encode(&())).into())
-        })
-    }),
+    (Token::READ, |service, call| Box::pin(serve_token_read(service, call))),
     read::<List<Token>>(),
     read::<ReadBatch<Token, false>>(),
     write::<Set<Token>>(),
@@ -81,4 +71,22 @@ record! {
     Source {
         "SourceDatacenter" datacenter: String,
     }
+}
+
+/// Serves `ACL.TokenRead`, whose reply also names the datacenter that has the token. Agents accept a
+/// local token only from their own datacenter.
+async fn serve_token_read(service: &RpcService, call: Call<'_>) -> CallResult {
+    let (_, serve_read) = read::<Get<Token>>();
+    let reply = serve_read(service, call).await?;
+
+    let api = &service.api;
+    let request: ObjectRequest = rpc::decode(call)?;
+    let is_here = api.server()?.reader.peek(|state| Get::<Token>::is_in(&request, &state.acl));
+    let datacenter = match api.access().remote_primary() {
+        Some(primary) if !is_here => primary.to_string(),
+        _ => api.datacenter().to_string(),
+    };
+
+    let with_source = with_header(&reply.parts().concat(), &Source { datacenter });
+    Ok(with_source.unwrap_or_else(|_| encode(&())).into())
 }

@@ -26,7 +26,7 @@ enum Key {
 impl<T: Methods> Get<T> {
     /// Returns whether `acl` has the object that `request` asks for.
     pub(super) fn is_in(request: &ObjectRequest, acl: &Acl) -> bool {
-        Self::new(request).is_ok_and(|it| it.find(acl).is_some())
+        Self::new(request).is_ok_and(|get| get.find(acl).is_some())
     }
 
     fn find<'a>(&self, acl: &'a Acl) -> Option<&'a ObjectRow> {
@@ -35,7 +35,7 @@ impl<T: Methods> Get<T> {
             Key::Name(name) => acl.find_by_name(T::KIND, name),
             Key::Secret(digest) => acl.find_by_name(T::KIND, &digest.to_string()),
         };
-        row.filter(|it| is_live(it))
+        row.filter(|row| is_live(row))
     }
 }
 
@@ -47,15 +47,14 @@ impl<T: Methods> Read for Get<T> {
     type Row<'a> = T;
 
     fn new(request: &ObjectRequest) -> Result<Self, MethodError> {
-        let key = match (T::KIND, request.clone().id(T::KIND).to_ascii_lowercase()) {
-            (Kind::Token, _) if request.token_id_type != "accessor" => {
+        let id = request.clone().id(T::KIND).to_ascii_lowercase();
+        let key = match T::KIND {
+            Kind::Token if request.token_id_type != "accessor" => {
                 Key::Secret(Digest::of(&request.token_id))
             }
-            (Kind::Policy, id) if id.is_empty() => {
-                Key::Name(request.policy_name.to_ascii_lowercase())
-            }
-            (Kind::Role, id) if id.is_empty() => Key::Name(request.role_name.to_ascii_lowercase()),
-            (_, id) => Key::Id(id),
+            Kind::Policy if id.is_empty() => Key::Name(request.policy_name.to_ascii_lowercase()),
+            Kind::Role if id.is_empty() => Key::Name(request.role_name.to_ascii_lowercase()),
+            _ => Key::Id(id),
         };
         Ok(Self(key, PhantomData))
     }
@@ -130,7 +129,7 @@ impl<T: Methods> Read for List<T> {
                 && (method.is_empty() || row.value.0.auth_method.eq_ignore_ascii_case(method))
         });
         let objects = rows.map(|row| T::from_row(&state.acl, row));
-        objects.filter(|it| it.matches(&self.0)).map(|mut object| {
+        objects.filter(|object| object.matches(&self.0)).map(|mut object| {
             object.summarize();
             object
         })
@@ -162,11 +161,11 @@ impl<T: Methods, const OWN: bool> Read for ReadBatch<T, OWN> {
     }
 
     fn required_permissions(&self) -> Vec<Permission<'_>> {
-        Vec::from_iter((!OWN).then(|| Resource::Acl.read("")))
+        if OWN { Vec::new() } else { vec![Resource::Acl.read("")] }
     }
 
     fn needs_primary(&self, state: &State) -> bool {
-        (self.0.iter()).any(|id| state.acl.find(T::KIND, id).is_none())
+        self.0.iter().any(|id| state.acl.find(T::KIND, id).is_none())
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -195,7 +194,7 @@ impl<T: Methods, const OWN: bool> Read for ReadBatch<T, OWN> {
         _: &'a Viewer,
     ) -> impl Iterator<Item = T> {
         let rows = self.0.iter().filter_map(|id| state.acl.find(T::KIND, id));
-        rows.filter(|it| is_live(it)).map(|row| T::from_row(&state.acl, row))
+        rows.filter(|row| is_live(row)).map(|row| T::from_row(&state.acl, row))
     }
 }
 

@@ -1,8 +1,9 @@
 //! Decides whether a server of a secondary datacenter may rely on its copies of global tokens.
 //!
 //! Each server asks its leader whether replication works. Once that has not been confirmed for
-//! `acl.token_ttl`, and from its start until the first confirmation, the server resolves global tokens in the primary datacenter, as a client agent
-//! does with its servers. If that datacenter does not respond, `acl.down_policy` applies.
+//! `acl.token_ttl`, and from its start until the first confirmation, the server resolves global tokens
+//! in the primary datacenter, as a client agent does with its servers. If that datacenter does not
+//! respond, `acl.down_policy` applies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,14 +121,16 @@ pub(crate) async fn resolve_outdated(
 ) -> Result<Arc<Permissions>, MethodError> {
     let access = &server.config.access;
     let replicas = server.replicas();
-    // While it is down, each call would wait for it in vain.
+    // While the primary datacenter is down, each call to it would only wait for its timeout.
     if !replicas.is_primary_down()
         && let Ok(servers) = server.remote(primary)
     {
         match replicas.watches.try_resolve(&servers, primary_context(primary, token)).await {
             Ok(permissions) => return Ok(permissions),
             Err(ResolveError::Denied(denied)) => {
-                if let (AccessDenied::UnknownToken, Some(token)) = (&denied, token) {
+                if matches!(denied, AccessDenied::UnknownToken)
+                    && let Some(token) = token
+                {
                     access.unknown_tokens.insert_deleted(token);
                 }
                 return Err(denied.into());
@@ -135,18 +138,20 @@ pub(crate) async fn resolve_outdated(
             Err(ResolveError::Down(_)) => {}
         }
     }
+
     if token.is_some_and(|token| access.unknown_tokens.contains(token)) {
         return Err(AccessDenied::UnknownToken.into());
     }
     match access.config.down_policy {
-        // A server that has just started may not have joined the WAN yet, and clients take a refusal to be permanent.
+        // A server that has just started may not have joined the WAN yet, and clients take a refusal to
+        // be permanent.
         DownPolicy::Deny if replicas.outage_reason().is_none() => {
             let text = "Not ready: this server has not reached the primary datacenter yet";
             Err(RemoteError::Unavailable(text.to_owned()).into())
         }
         DownPolicy::Deny => Err(unresolved("the primary datacenter does not respond").into()),
-        // A server has every secret, so it never allows everything. What that datacenter has said last
-        // is newer than the copy.
+        // A server has every secret, so it never allows everything. The last response of the primary
+        // datacenter is newer than the copy.
         DownPolicy::ExtendCache | DownPolicy::Allow => match replicas.watches.watched(token) {
             Some(permissions) if permissions.has_expired() => {
                 Err(AccessDenied::UnknownToken.into())
@@ -184,6 +189,7 @@ pub(super) async fn monitor(server: Server, primary: Datacenter, metrics: Replic
                 is_primary_down: !responds(&server, &primary).await,
             });
         }
+
         let is_starting = outage.is_some() && !is_overdue;
         metrics.outdated.set(is_overdue.into());
         publish(&replicas, &primary, outage);
@@ -202,6 +208,7 @@ fn publish(replicas: &Replicas, primary: &Datacenter, outage: Option<Outage>) {
         }
         _ => {}
     }
+
     let mode = |outage: &Option<Outage>| outage.as_ref().map(|outage| outage.is_primary_down);
     replicas.outage.send_if_modified(|current| {
         // Another reason alone is not worth ending all blocking queries.

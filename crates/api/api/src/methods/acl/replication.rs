@@ -13,7 +13,7 @@ use std::time::Duration;
 use itertools::chain;
 use parking_lot::Mutex;
 
-use herald_acl::object::{HIDDEN_SECRET, Policy, Role, Time, Token};
+use herald_acl::object::{Digest, HIDDEN_SECRET, Policy, Role, Time, Token};
 use herald_acl::{AccessDenied, Permission, TokenKind};
 use herald_runtime::clock;
 use herald_store::State;
@@ -88,11 +88,41 @@ impl Write for GetReplicationStatus {
     }
 }
 
-/// What makes the local objects of one type equal to those of the primary datacenter.
+/// The operations that make the local objects of one type equal to those of the primary datacenter.
 struct Difference {
+    /// The index of the objects in the primary datacenter.
     index: Index,
     puts: Vec<Operation>,
     deletions: Vec<Operation>,
+}
+
+/// The indexes in the primary datacenter up to which a round has replicated.
+struct ReplicatedIndexes {
+    policies: Index,
+    roles: Index,
+    tokens: Index,
+}
+
+/// The response to a read in the primary datacenter.
+struct Fetched<T> {
+    objects: Vec<T>,
+    index: Index,
+}
+
+impl ReplicationStatus {
+    fn record_success(&mut self, indexes: &ReplicatedIndexes) {
+        self.is_current = true;
+        self.last_success = clock::timestamp().into();
+        self.policy_index = indexes.policies.0;
+        self.role_index = indexes.roles.0;
+        self.token_index = indexes.tokens.0;
+    }
+
+    fn record_failure(&mut self, message: String) {
+        self.is_current = false;
+        self.last_error = clock::timestamp().into();
+        self.last_error_message = message;
+    }
 }
 
 /// Replicates for as long as it is polled. Returns at once in the primary datacenter.
@@ -100,7 +130,8 @@ pub(super) async fn run(api: &Api, server: &Server) {
     let Some(primary) = api.access().remote_primary() else {
         return;
     };
-    let (status, mut tokens) = (status(server), api.access().tokens.subscribe());
+    let status = status(server);
+    let mut agent_tokens = api.access().tokens.subscribe();
     *status.lock() = ReplicationStatus {
         is_enabled: true,
         is_running: true,
@@ -108,118 +139,147 @@ pub(super) async fn run(api: &Api, server: &Server) {
         replication_type: "tokens".to_owned(),
         ..ReplicationStatus::default()
     };
+
     let mut last_failure = None;
     loop {
-        tokens.mark_unchanged();
+        agent_tokens.mark_unchanged();
         let context = RequestContext {
             datacenter: Some(primary.clone()),
             ..api.own_context(TokenKind::Replication)
         };
-        let (result, now) =
-            (replicate(api, server, &context).await, Time::from(clock::timestamp()));
-        let failure = result.as_ref().err().map(ToString::to_string);
-        match &failure {
-            _ if failure == last_failure => {}
-            Some(error) => tracing::warn!(
-                "cannot replicate ACLs from {primary} with acl.tokens.replication, will retry: {error}"
-            ),
-            None => tracing::info!("replicating ACLs from {primary} again"),
-        }
-        last_failure = failure;
-        let Ok([policies, roles, token_index]) = result else {
-            let message = last_failure.clone().unwrap_or_default();
-            update(&status, |it| {
-                it.is_current = false;
-                it.last_error = now;
-                it.last_error_message = message;
-            });
-            tokio::time::sleep(RETRY_DELAY).await;
-            continue;
+        let indexes = match replicate(api, server, &context).await {
+            Ok(indexes) => indexes,
+            Err(error) => {
+                let message = error.to_string();
+                if last_failure.as_ref() != Some(&message) {
+                    tracing::warn!(
+                        "cannot replicate ACLs from {primary} with acl.tokens.replication, will retry: {message}"
+                    );
+                }
+                status.lock().record_failure(message.clone());
+                last_failure = Some(message);
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
         };
-        update(&status, |it| {
-            it.is_current = true;
-            it.last_success = now;
-            [it.policy_index, it.role_index, it.token_index] = [policies.0, roles.0, token_index.0];
-        });
+        if last_failure.is_some() {
+            tracing::info!("replicating ACLs from {primary} again");
+            last_failure = None;
+        }
+        status.lock().record_success(&indexes);
+
         tokio::time::sleep(MIN_INTERVAL).await;
-        // The next round reports any error.
+        // Wait for a change of the objects, or of the replication token. The next round reports any
+        // error.
         tokio::select! {
-            _ = list::<Policy>(api, &context, Some(policies)) => {}
-            _ = list::<Role>(api, &context, Some(roles)) => {}
-            _ = list::<Token>(api, &context, Some(token_index)) => {}
-            _ = tokens.changed() => {}
+            _ = list::<Policy>(api, &context, Some(indexes.policies)) => {}
+            _ = list::<Role>(api, &context, Some(indexes.roles)) => {}
+            _ = list::<Token>(api, &context, Some(indexes.tokens)) => {}
+            _ = agent_tokens.changed() => {}
         }
     }
 }
 
-/// Runs one round. Returns the replicated indexes of policies, roles and tokens.
+/// Runs one round.
 async fn replicate(
     api: &Api,
     server: &Server,
     context: &RequestContext,
-) -> Result<[Index; 3], MethodError> {
+) -> Result<ReplicatedIndexes, MethodError> {
     // Each list is at least as new as the one before it, which links to it.
     let state = server.reader.state();
     let tokens = difference::<Token>(api, context, &state.acl).await?;
     let roles = difference::<Role>(api, context, &state.acl).await?;
     let policies = difference::<Policy>(api, context, &state.acl).await?;
-    let mut operations = chain!(
+
+    // This order upholds the module's invariant.
+    let operations = chain!(
         tokens.deletions,
         policies.puts,
         roles.puts,
         tokens.puts,
         roles.deletions,
         policies.deletions
-    )
-    .peekable();
-    while operations.peek().is_some() {
-        let (mut command, mut bytes) = (Vec::new(), 0);
-        while let Some(operation) =
-            operations.next_if(|_| command.len() < MAX_BATCH && bytes < MAX_COMMAND_BYTES)
-        {
-            if let Operation::Put(_, object, _) = &operation {
-                bytes += object.body.len();
-            }
-            command.push(operation.into());
-        }
-        server.commit_as_leader(&RequestContext::default(), command).await?;
-    }
-    Ok([policies.index, roles.index, tokens.index])
+    );
+    commit_in_batches(server, operations.collect()).await?;
+    Ok(ReplicatedIndexes { policies: policies.index, roles: roles.index, tokens: tokens.index })
 }
 
+/// Commits `operations` in order, in commands of a bounded size.
+async fn commit_in_batches(server: &Server, operations: Vec<Operation>) -> Result<(), MethodError> {
+    let context = RequestContext::default();
+    let mut command: Vec<herald_store::Operation> = Vec::new();
+    let mut bytes = 0;
+    for operation in operations {
+        if let Operation::Put(_, object, _) = &operation {
+            bytes += object.body.len();
+        }
+        command.push(operation.into());
+        if command.len() >= MAX_BATCH || bytes >= MAX_COMMAND_BYTES {
+            server.commit_as_leader(&context, std::mem::take(&mut command)).await?;
+            bytes = 0;
+        }
+    }
+    if !command.is_empty() {
+        server.commit_as_leader(&context, command).await?;
+    }
+    Ok(())
+}
+
+/// Compares the objects of one type in `acl` with those of the primary datacenter.
 async fn difference<T: Methods>(
     api: &Api,
     context: &RequestContext,
     acl: &Acl,
 ) -> Result<Difference, MethodError> {
-    let replicated = acl.all(T::KIND).filter(|it| !it.value.0.is_local);
-    let hash = |row| T::from_row(acl, row).versions().2.clone();
-    let mut unlisted: BTreeMap<_, _> =
-        replicated.map(|row| (&*row.value.0.id, hash(row))).collect();
-    let (listed, index) = list::<T>(api, context, None).await?;
-    let changed = listed.into_iter().filter_map(|mut it| {
-        let known = unlisted.remove(&*it.id().to_ascii_lowercase());
-        (known.as_ref() != Some(it.versions().2)).then(|| it.id().to_owned())
-    });
-    let (changed, mut puts): (Vec<_>, _) = (changed.collect(), Vec::new());
-    for ids in changed.chunks(MAX_BATCH) {
-        let request = ObjectRequest::for_ids(T::KIND, ids.to_vec());
-        for object in rows::<ReadBatch<T, false>, T>(api, context, &request).await?.0 {
-            let mut put = object.to_operation(Mode::Overwrite);
-            if let Operation::Put(_, stored, _) = &mut put {
-                if *stored.name == herald_acl::object::Digest::of(HIDDEN_SECRET).to_string() {
-                    let reason =
-                        "the token needs acl:write, or else the secrets of tokens are hidden";
-                    return Err(AccessDenied::Refused(reason.to_owned()).into());
-                }
-                // Auth methods are not replicated, so one of the same name here is unrelated.
-                stored.auth_method = Arc::default();
-            }
-            puts.push(put);
+    // The hash of each local copy, by ID. Those that remain after the comparison are to be deleted.
+    let mut local_hashes = BTreeMap::new();
+    for row in acl.all(T::KIND) {
+        let (stored, _) = &row.value;
+        if !stored.is_local {
+            let mut object = T::from_row(acl, row);
+            let (_, _, hash) = object.versions();
+            local_hashes.insert(&*stored.id, hash.clone());
         }
     }
-    let deletions = unlisted.into_keys().map(|id| Operation::Delete(T::KIND, id.into()));
-    Ok(Difference { index, puts, deletions: deletions.collect() })
+
+    let listed = list::<T>(api, context, None).await?;
+    let mut changed_ids = Vec::new();
+    for mut object in listed.objects {
+        let local_hash = local_hashes.remove(&*object.id().to_ascii_lowercase());
+        let (_, _, hash) = object.versions();
+        if local_hash.as_ref() != Some(&*hash) {
+            changed_ids.push(object.id().to_owned());
+        }
+    }
+
+    let mut puts = Vec::new();
+    for ids in changed_ids.chunks(MAX_BATCH) {
+        let request = ObjectRequest::for_ids(T::KIND, ids.to_vec());
+        let batch = fetch::<ReadBatch<T, false>, T>(api, context, &request).await?;
+        for object in &batch.objects {
+            puts.push(put_operation(object)?);
+        }
+    }
+
+    let deletions = local_hashes.into_keys().map(|id| Operation::Delete(T::KIND, id.into()));
+    Ok(Difference { index: listed.index, puts, deletions: deletions.collect() })
+}
+
+/// Returns the operation that stores the copy of `object`. Fails if it is a token whose secret the
+/// primary datacenter has hidden.
+fn put_operation<T: Methods>(object: &T) -> Result<Operation, MethodError> {
+    let mut put = object.to_operation(Mode::Overwrite);
+    if let Operation::Put(_, stored, _) = &mut put {
+        // A token is stored under the digest of its secret.
+        if *stored.name == Digest::of(HIDDEN_SECRET).to_string() {
+            let reason = "the token needs acl:write, or else the secrets of tokens are hidden";
+            return Err(AccessDenied::Refused(reason.to_owned()).into());
+        }
+        // Auth methods are not replicated, so one of the same name here is unrelated.
+        stored.auth_method = Arc::default();
+    }
+    Ok(put)
 }
 
 /// Lists the global objects of one type, after their index has passed `after`.
@@ -227,28 +287,25 @@ async fn list<T: Methods>(
     api: &Api,
     context: &RequestContext,
     after: Option<Index>,
-) -> Result<(Vec<T>, Index), MethodError> {
+) -> Result<Fetched<T>, MethodError> {
     let request = ObjectRequest { includes_global: true, ..ObjectRequest::default() };
     let context = RequestContext { index: after, ..context.clone() };
-    rows::<List<T>, T>(api, &context, &request).await
+    fetch::<List<T>, T>(api, &context, &request).await
 }
 
-async fn rows<M, T>(
+async fn fetch<M, T>(
     api: &Api,
     context: &RequestContext,
     request: &ObjectRequest,
-) -> Result<(Vec<T>, Index), MethodError>
+) -> Result<Fetched<T>, MethodError>
 where
     M: for<'a> Read<Request<'a> = ObjectRequest, Row<'a> = T>,
 {
     let response = api.read::<M>(context, request).await?;
-    Ok((response.encode_now(|rows| rows.collect())?, response.meta.index))
+    let objects = response.encode_now(|rows| rows.collect())?;
+    Ok(Fetched { objects, index: response.meta.index })
 }
 
 fn status(server: &Server) -> Arc<Mutex<ReplicationStatus>> {
     server.unreplicated_state()
-}
-
-fn update(status: &Mutex<ReplicationStatus>, change: impl FnOnce(&mut ReplicationStatus)) {
-    change(&mut status.lock());
 }

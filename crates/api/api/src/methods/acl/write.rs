@@ -59,10 +59,11 @@ impl<T: Methods> Write for Set<T> {
     }
 
     fn needs_primary(&self, state: &State) -> bool {
-        match self.object.id() {
-            id if !self.is_new && !id.is_empty() => belongs_to_primary(&state.acl, T::KIND, id),
-            _ => is_replicated(T::KIND) && !self.object.keys().is_local,
+        let id = self.object.id();
+        if self.is_new || id.is_empty() {
+            return is_replicated(T::KIND) && !self.object.keys().is_local;
         }
+        belongs_to_primary(&state.acl, T::KIND, id)
     }
 
     fn outcome(object: &T) -> Result<&str, String> {
@@ -70,7 +71,8 @@ impl<T: Methods> Write for Set<T> {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<T, MethodError> {
-        let (mut object, state) = (self.object, server.reader.state());
+        let mut object = self.object;
+        let state = server.reader.state();
         // An auth method is named by the caller, and is created or replaced by the same request.
         let is_named = T::KIND == Kind::AuthMethod;
         let is_new = self.is_new || object.id().is_empty();
@@ -78,11 +80,15 @@ impl<T: Methods> Write for Set<T> {
         if !is_named {
             object.set_id(id.clone());
         }
-        let old = state.acl.find(T::KIND, &id);
-        let old = old.filter(|it| !is_new && is_live(it)).map(|row| T::from_row(&state.acl, row));
+
+        let old = match state.acl.find(T::KIND, &id) {
+            Some(row) if !is_new && is_live(row) => Some(T::from_row(&state.acl, row)),
+            _ => None,
+        };
         if old.is_none() && !is_new && !is_named {
             return Err(invalid(T::KIND, not_found(T::KIND, &id)));
         }
+
         wait_for_links(server, &object).await;
         let prepared = object.prepare(old.as_ref(), &server.reader.state().acl);
         prepared.map_err(|reason| invalid(T::KIND, reason))?;
@@ -90,8 +96,9 @@ impl<T: Methods> Write for Set<T> {
             let checked = check_auth_method(method, server).await;
             checked.map_err(|reason| invalid(T::KIND, reason))?;
         }
+
         let mode = if old.is_some() { Mode::Update } else { Mode::Create };
-        store(server, context, (object, mode), Vec::new()).await
+        store(server, context, object, mode, Vec::new()).await
     }
 }
 
@@ -103,7 +110,7 @@ async fn wait_for_links<T: Methods>(server: &Server, object: &T) {
     }
     let mut watchers = [server.reader.watch(&Acl::rules_scope().into())];
     let replicated = async {
-        while server.reader.peek(|it| object.has_broken_link(&it.acl)) {
+        while server.reader.peek(|state| object.has_broken_link(&state.acl)) {
             any_changed(&mut watchers).await;
         }
     };
@@ -154,20 +161,29 @@ impl Write for CloneToken {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
-        let original = server.reader.peek(|it| Token::find(&it.acl, &self.accessor));
-        let original = original.filter(|it| !Token::has_expired(&it.keys()));
-        let original = original.ok_or(herald_acl::AccessDenied::NoSuchToken)?;
+        let original = server
+            .reader
+            .peek(|state| Token::find(&state.acl, &self.accessor))
+            .filter(|token| !Token::has_expired(&token.keys()))
+            .ok_or(herald_acl::AccessDenied::NoSuchToken)?;
         if !original.auth_method.is_empty() {
             return Err(invalid(Kind::Token, "Cannot clone a token created from an auth method"));
         }
-        let description = Some(&self.description).filter(|it| !it.is_empty());
-        let Token { accessor, secret, description, created, .. } =
-            Token::new(description.unwrap_or(&original.description));
-        let mut token = Token { accessor, secret, description, created, ..original };
+
+        let description =
+            if self.description.is_empty() { &original.description } else { &self.description };
+        let fresh = Token::new(description);
+        let mut token = Token {
+            accessor: fresh.accessor,
+            secret: fresh.secret,
+            description: fresh.description,
+            created: fresh.created,
+            ..original
+        };
         if !self.name.is_empty() {
             token.name = self.name;
         }
-        store(server, context, (token, Mode::Create), Vec::new()).await
+        store(server, context, token, Mode::Create, Vec::new()).await
     }
 }
 
@@ -200,44 +216,55 @@ impl<T: Methods> Write for Delete<T> {
     fn subject(&self, state: &State) -> String {
         // An unknown ID could be a secret that was given by mistake.
         let exists = state.acl.find(T::KIND, &self.0).is_some();
-        if exists { &self.0 } else { "an unknown ID" }.to_owned()
+        if exists { self.0.clone() } else { "an unknown ID".to_owned() }
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
-        let (kind, id) = (T::KIND, &*self.0);
-        let exists = server.reader.peek(|it| it.acl.find(kind, id).is_some());
-        let reason = match kind {
-            Kind::Token if is_builtin(id) => {
-                "Delete operation not permitted on the anonymous token"
-            }
-            Kind::Policy if is_builtin(id) => "Delete operation not permitted on a builtin policy",
-            Kind::Token if context.author.as_deref() == Some(id) => {
-                "Deletion of the request's authorization token is not permitted"
-            }
-            Kind::Token if !is_uuid(id) => "AccessorID is not a valid UUID",
-            Kind::Policy | Kind::Role if !exists => {
-                let noun = <&str>::from(kind).to_lowercase();
-                return Err(MethodError::NotFound(format!("Cannot find {noun} to delete")));
-            }
-            _ => {
-                server.commit(context, vec![Operation::Delete(kind, id.into())]).await?;
-                // Consul agents expect a boolean or a string, depending on the type.
-                return Ok(Encoded(match kind {
-                    Kind::AuthMethod | Kind::BindingRule => encode(&true),
-                    _ => encode(&id.to_owned()),
-                }));
-            }
+        let kind = T::KIND;
+        let id = self.0.as_str();
+        if let Some(reason) = objection_to_delete(kind, id, context) {
+            return Err(invalid(kind, reason));
+        }
+        let exists = server.reader.peek(|state| state.acl.find(kind, id).is_some());
+        if !exists && matches!(kind, Kind::Policy | Kind::Role) {
+            let noun = <&str>::from(kind).to_lowercase();
+            return Err(MethodError::NotFound(format!("Cannot find {noun} to delete")));
+        }
+
+        server.commit(context, vec![Operation::Delete(kind, id.into())]).await?;
+        // Consul agents expect a boolean or a string, depending on the type.
+        let reply = match kind {
+            Kind::AuthMethod | Kind::BindingRule => encode(&true),
+            _ => encode(&self.0),
         };
-        Err(invalid(kind, reason))
+        Ok(Encoded(reply))
     }
 }
 
-/// Commits a validated object after the operations in `first`, and returns it as it is stored.
+/// Returns why the caller must not delete the object with this ID, if there is a reason.
+fn objection_to_delete(kind: Kind, id: &str, context: &RequestContext) -> Option<&'static str> {
+    match kind {
+        Kind::Token if is_builtin(id) => {
+            Some("Delete operation not permitted on the anonymous token")
+        }
+        Kind::Policy if is_builtin(id) => {
+            Some("Delete operation not permitted on a builtin policy")
+        }
+        Kind::Token if context.author.as_deref() == Some(id) => {
+            Some("Deletion of the request's authorization token is not permitted")
+        }
+        Kind::Token if !is_uuid(id) => Some("AccessorID is not a valid UUID"),
+        _ => None,
+    }
+}
+
+/// Commits a validated object after `operations`, in one command, and returns it as it is stored.
 pub(super) async fn store<T: Methods>(
     server: &Server,
     context: &RequestContext,
-    (mut object, mode): (T, Mode),
-    mut first: Vec<Operation>,
+    mut object: T,
+    mode: Mode,
+    mut operations: Vec<Operation>,
 ) -> Result<T, MethodError> {
     let bytes = encode(&object).len();
     if bytes > MAX_OBJECT_BYTES {
@@ -246,17 +273,18 @@ pub(super) async fn store<T: Methods>(
             format!("it has {bytes} bytes, at most {MAX_OBJECT_BYTES} are allowed"),
         ));
     }
-    if mode == Mode::Create && server.reader.peek(|it| it.acl.bytes()) > MAX_TABLE_BYTES {
+    if mode == Mode::Create && server.reader.peek(|state| state.acl.bytes()) > MAX_TABLE_BYTES {
         return Err(MethodError::TooMany(format!(
             "failed inserting {:?}: ACL objects use {MAX_TABLE_BYTES} bytes, which is the limit; \
              delete unused tokens",
             T::KIND
         )));
     }
-    first.push(object.seal(mode));
-    server.commit(context, first).await?;
+
+    operations.push(object.seal(mode));
+    server.commit(context, operations).await?;
     // Another write may have deleted the object since.
-    let stored = server.reader.peek(|it| T::find(&it.acl, object.id()));
+    let stored = server.reader.peek(|state| T::find(&state.acl, object.id()));
     Ok(stored.unwrap_or(object))
 }
 
@@ -275,10 +303,10 @@ fn not_found(kind: Kind, id: &str) -> String {
 /// Returns whether only the primary datacenter may change the object with this ID.
 pub(super) fn belongs_to_primary(acl: &Acl, kind: Kind, id: &str) -> bool {
     let row = acl.find(kind, &id.to_ascii_lowercase());
-    is_replicated(kind) && row.is_none_or(|it| !it.value.0.is_local)
+    is_replicated(kind) && row.is_none_or(|row| !row.value.0.is_local)
 }
 
-/// Checks what an auth method needs of its surroundings.
+/// Checks the parts of an auth method that depend on this server: its locality and its key source.
 async fn check_auth_method(method: &AuthMethod, server: &Server) -> Result<(), String> {
     if method.creates_global_tokens() && server.config.access.remote_primary().is_some() {
         return Err("TokenLocality can be global only in the primary datacenter".to_owned());
