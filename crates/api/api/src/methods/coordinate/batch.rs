@@ -35,7 +35,10 @@ const WRITE_PERIOD: Duration = Duration::from_secs(5);
 /// that agents report.
 pub(crate) fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     api.start_coordinate_writer(WRITE_PERIOD, metrics, tasks);
-    let (api, node, lan) = (api.clone(), node.clone(), lan.clone());
+
+    let api = api.clone();
+    let node = node.clone();
+    let lan = lan.clone();
     let sample = move || (lan.members().len(), lan.coordinate());
     tasks.spawn(async move { api.report_coordinates(node, sample).await });
 }
@@ -63,11 +66,11 @@ impl Api {
                 let next_write_at = clock::now() + period;
                 match flush(&server).await {
                     Ok(()) => has_warned = false,
-
                     Err(error) => {
                         failures.inc();
                         // Log only the first of a run of failures.
-                        if !std::mem::replace(&mut has_warned, true) {
+                        if !has_warned {
+                            has_warned = true;
                             tracing::warn!("coordinates could not be written, will retry: {error}");
                         }
                         // The batch was requeued; wake up for it even if no new update arrives.
@@ -83,31 +86,39 @@ impl Api {
     /// the current coordinate.
     async fn report_coordinates(&self, node: NodeName, sample: impl Fn() -> (usize, Coordinate)) {
         let mut has_warned = false;
-        // The last coordinate that was reported, and the number of reports skipped since.
-        let (mut last_reported, mut skips) = (None, 0);
+        let mut last_reported: Option<Coordinate> = None;
+        let mut skipped_reports = 0;
         loop {
-            let interval = report_interval(sample().0);
+            let (member_count, _) = sample();
+            let interval = report_interval(member_count);
             // Add jitter, so that agents that started together do not report together.
             let jitter = interval.mul_f64(rand::rng().random());
             tokio::time::sleep(interval + jitter).await;
-            let (node, (_, coordinate)) = (node.clone(), sample());
+
             // Skipping settled coordinates keeps the Raft log of an idle cluster from growing.
-            if skips < MAX_SKIPPED_REPORTS
-                && last_reported.is_some_and(|it| coordinate.drift_since(&it) < SETTLED_THRESHOLD)
-            {
-                skips += 1;
+            let (_, coordinate) = sample();
+            let is_settled =
+                last_reported.is_some_and(|last| coordinate.drift_since(&last) < SETTLED_THRESHOLD);
+            if is_settled && skipped_reports < MAX_SKIPPED_REPORTS {
+                skipped_reports += 1;
                 continue;
             }
-            let node_coordinate = NodeCoordinate { node, coordinate };
+
+            let node_coordinate = NodeCoordinate { node: node.clone(), coordinate };
             let context = self.own_context(crate::TokenKind::Agent);
             match self.write(&context, Update(node_coordinate)).await {
-                Ok(()) => (has_warned, last_reported, skips) = (false, Some(coordinate), 0),
+                Ok(()) => {
+                    has_warned = false;
+                    last_reported = Some(coordinate);
+                    skipped_reports = 0;
+                }
                 // Having no known server is not a coordinate problem, so do not warn.
                 Err(error @ MethodError::NoServers) => {
                     tracing::debug!("failed to update this node's coordinate: {error}");
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut has_warned, true) {
+                    if !has_warned {
+                        has_warned = true;
                         tracing::warn!("failed to update this node's coordinate: {error}");
                     }
                 }

@@ -84,7 +84,7 @@ impl Read for GetNode {
     }
 
     fn required_permissions(&self) -> Vec<Permission<'_>> {
-        vec![Resource::Node.read(self.0.as_ref().map_or("", |it| it.as_str()))]
+        vec![Resource::Node.read(self.0.as_ref().map_or("", |name| name.as_str()))]
     }
 
     fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
@@ -187,9 +187,13 @@ impl PendingCoordinates {
     /// Removes and returns up to [`MAX_BATCH_LEN`] coordinates, ordered by node name.
     fn take_batch(&self) -> Vec<NodeCoordinate> {
         let mut newest = self.newest.lock();
-        let dequeued = std::iter::from_fn(|| newest.pop_first());
-        let batch = dequeued.map(|(node, coordinate)| NodeCoordinate { node, coordinate });
-        batch.take(MAX_BATCH_LEN).collect()
+        let mut batch = Vec::new();
+        while batch.len() < MAX_BATCH_LEN
+            && let Some((node, coordinate)) = newest.pop_first()
+        {
+            batch.push(NodeCoordinate { node, coordinate });
+        }
+        batch
     }
 
     /// Requeues coordinates that could not be written, unless a newer one is pending.
@@ -254,14 +258,19 @@ fn by_datacenter(
             servers.push(LocationRecord::new(node, &coordinate));
         }
     }
+
     // Follow the order of the known datacenters, which is by distance.
-    let to_datacenter_record = |datacenter: &Datacenter| {
-        let servers = servers_by_datacenter.remove(datacenter.as_str());
-        let mut servers = servers.unwrap_or_default();
+    let mut records = Vec::new();
+    for datacenter in known {
+        let mut servers = servers_by_datacenter.remove(datacenter.as_str()).unwrap_or_default();
         servers.sort_by(|left, right| left.node.cmp(&right.node));
-        DatacenterRecord { datacenter: datacenter.to_string(), area: "wan".to_owned(), servers }
-    };
-    known.iter().map(to_datacenter_record).collect()
+        records.push(DatacenterRecord {
+            datacenter: datacenter.to_string(),
+            area: "wan".to_owned(),
+            servers,
+        });
+    }
+    records
 }
 
 /// Returns a server's node name, without the `.datacenter` suffix that it has in the WAN pool.

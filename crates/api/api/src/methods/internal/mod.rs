@@ -179,17 +179,16 @@ impl Read for ServiceDump {
     fn new(request: &ServiceDumpRequest<'_>) -> Result<Self, MethodError> {
         let mut selection = Selection::new(&request.options, RowKind::Health)?
             .with_node_options(request.node_meta.as_ref(), &request.source);
-        let tags = request.service_tags.iter();
-        selection.tags = tags.map(ToString::to_string).collect();
+        selection.tags = request.service_tags.iter().map(ToString::to_string).collect();
         selection.health = HealthFilter::from_wire(request.health_filter);
-        let names = request.service_names.iter();
-        let names = names.filter_map(|it| it.parse().ok());
-        Ok(Self {
-            // If every name is invalid, the empty set must match nothing rather than everything.
-            names: (!request.service_names.is_empty()).then(|| names.collect()),
-            is_mesh_request: request.use_kind && !request.kind.is_empty(),
-            selection,
-        })
+
+        // If every name is invalid, the empty set must match nothing rather than everything.
+        let names = if request.service_names.is_empty() {
+            None
+        } else {
+            Some(request.service_names.iter().filter_map(|name| name.parse().ok()).collect())
+        };
+        Ok(Self { names, is_mesh_request: request.use_kind && !request.kind.is_empty(), selection })
     }
 
     fn row_permissions(&self) -> Vec<Permission<'_>> {
@@ -202,13 +201,14 @@ impl Read for ServiceDump {
 
     fn estimated_rows(&self, state: &State) -> usize {
         let catalog = &state.catalog;
-        self.selection.estimate_cost(match &self.names {
+        let instance_count = match &self.names {
             Some(names) => {
                 let services = names.iter().filter_map(|name| catalog.service(name));
                 services.map(|entry| entry.len()).sum()
             }
             None => catalog.instance_count().try_into().unwrap_or(usize::MAX),
-        })
+        };
+        self.selection.estimate_cost(instance_count)
     }
 
     fn rows<'a>(
@@ -234,9 +234,13 @@ impl Read for ServiceDump {
     /// Applies the conditions on names, tags, node metadata and health. Consul servers and older
     /// herald servers ignore these and apply only the filter expression.
     fn retain_forwarded(&self, row: &CheckServiceNode<'_>) -> bool {
-        let (Some(node), Some(service)) = (&row.node, &row.service) else {
+        let Some(node) = &row.node else {
             return false;
         };
+        let Some(service) = &row.service else {
+            return false;
+        };
+
         let is_requested = |names: &BTreeSet<_>| {
             let name = service.service.parse::<ServiceName>();
             name.is_ok_and(|name| names.contains(&name))
@@ -249,6 +253,7 @@ impl Read for ServiceDump {
             let mut pairs = node.meta.iter().flat_map(|meta| &meta.0);
             pairs.any(|candidate| candidate.0 == *key && candidate.1 == *value)
         };
+
         self.names.as_ref().is_none_or(is_requested)
             && self.selection.tags.iter().all(has_tag)
             && self.selection.node_meta.iter().all(has_meta_pair)
@@ -292,25 +297,27 @@ pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> C
         let reason = "argument LocalOnly can only be used for list operations";
         return Err(invalid_request(reason));
     }
+
     let context = RequestContext::with_token(token(call));
     service.api.authorize_keyring(&context, &operation).await?;
     // For a forwarded request, the server that forwarded it queries the WAN pool and the other
     // datacenters itself.
     let lan_only = request.local_only || request.forwarded;
     let options = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(invalid_request)?;
-    let (api, membership) = (&service.api, &service.membership);
-    let results = api.query_keyring(&context, membership, &operation, options).await;
-    Ok(encode(&KeyringReply {
+    let results =
+        service.api.query_keyring(&context, &service.membership, &operation, options).await;
+
+    let reply = KeyringReply {
         responses: results.iter().map(PoolKeys::to_response).collect(),
         meta: QueryMeta::default(),
-    })
-    .into())
+    };
+    Ok(encode(&reply).into())
 }
 
 /// Parses the requested keyring operation.
 fn parse_operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, ServiceError> {
     let parse_key = || match request.key.parse::<Key>() {
-        Ok(parse_key) => Ok(parse_key.as_bytes().to_owned()),
+        Ok(key) => Ok(key.as_bytes().to_owned()),
         Err(error) => Err(invalid_request(error)),
     };
     match &*request.operation {
@@ -330,5 +337,6 @@ fn parse_operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, Service
 fn invalid_request(reason: impl Display) -> ServiceError {
     MethodError::invalid(reason).into()
 }
+
 #[cfg(test)]
 mod tests;

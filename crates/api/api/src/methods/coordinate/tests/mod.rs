@@ -123,17 +123,16 @@ async fn update_is_visible_after_the_next_batch_write() {
     register(&fixture, "n1").await;
     let mut watcher =
         api.reader().watch(&Scope::from(Coordinates::scope_of(&"n1".parse().unwrap())));
+
     let request = update_request("n1", Some(&Coordinate::ORIGIN));
     // `0x80` is an empty map, the reply of a write that returns nothing.
     assert_eq!(fixture.call_ok("Coordinate.Update", &request).await, [0x80]);
     watcher.changed().await;
-    let reply = fixture
-        .call_ok(
-            "Coordinate.Node",
-            &NodeRequest { datacenter: "dc1".into(), node: "N1".into(), ..NodeRequest::default() },
-        )
-        .await;
-    let reply: LocationsReply<'_> = from_msgpack(&reply);
+
+    let read_request =
+        NodeRequest { datacenter: "dc1".into(), node: "N1".into(), ..NodeRequest::default() };
+    let bytes = fixture.call_ok("Coordinate.Node", &read_request).await;
+    let reply: LocationsReply<'_> = from_msgpack(&bytes);
     let expected = LocationRecord::new("n1", &Coordinate::ORIGIN);
     assert_eq!(reply.locations, Some(vec![expected]));
 }
@@ -201,6 +200,7 @@ async fn blocking_query_wakes_only_for_its_node() {
     };
     let mut read_b = std::pin::pin!(fixture.call_ok("Coordinate.Node", &request));
     let moved = CoordinateRecord { height: 1.0, ..(&Coordinate::ORIGIN).into() };
+
     // Start the read, and move the other node while it waits.
     tokio::select! {
         biased;
@@ -208,9 +208,10 @@ async fn blocking_query_wakes_only_for_its_node() {
         () = set_coordinate(&fixture, "a", &moved) => {}
     }
     assert!(is_pending_after_poll(read_b.as_mut()).await);
+
     set_coordinate(&fixture, "b", &moved).await;
-    let reply = read_b.await;
-    let reply: LocationsReply<'_> = from_msgpack(&reply);
+    let bytes = read_b.await;
+    let reply: LocationsReply<'_> = from_msgpack(&bytes);
     assert!(reply.meta.index > index);
 }
 
@@ -265,11 +266,14 @@ fn servers_are_grouped_by_datacenter_and_named_without_its_suffix() {
         member("untagged.dc2", None, MemberStatus::Alive),
     ];
     let coordinate_of = |name: &str| (name != "silent.dc3").then_some(Coordinate::ORIGIN);
-    let datacenters = by_datacenter(&known, &members, coordinate_of);
-    let datacenters: Vec<_> = datacenters
+
+    let records = by_datacenter(&known, &members, coordinate_of);
+
+    let datacenters: Vec<_> = records
         .iter()
         .map(|datacenter| {
-            let nodes: Vec<_> = datacenter.servers.iter().map(|it| it.node.as_str()).collect();
+            let nodes: Vec<_> =
+                datacenter.servers.iter().map(|server| server.node.as_str()).collect();
             (datacenter.datacenter.as_str(), nodes.join(" "))
         })
         .collect();

@@ -63,7 +63,7 @@ fn valid_update() -> CoordinateUpdate<'static> {
 /// Returns a valid update after applying `change` to its coordinate.
 fn update_with_coordinate(change: impl FnOnce(&mut CoordinateRecord)) -> CoordinateUpdate<'static> {
     let mut update = valid_update();
-    update.coordinate.as_mut().map(change);
+    change(update.coordinate.as_mut().unwrap());
     update
 }
 

@@ -3,6 +3,9 @@
 use super::*;
 use crate::wire::Map;
 
+/// A valid key: 16 bytes, in base64.
+const KEY: &str = "YmJiYmJiYmJiYmJiYmJiYg==";
+
 /// Sorts the members' messages in each response by member name.
 fn sorted(mut reply: KeyringReply<'_>) -> KeyringReply<'_> {
     for response in &mut reply.responses {
@@ -37,26 +40,27 @@ async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
     let fixture = Fixture::new().await;
     // Returns, for each pool that responded, whether it is the WAN pool.
     let wan_flags = async |request: KeyringRequest<'_>| {
-        let reply = fixture.call_ok("Internal.KeyringOperation", &request).await;
-        let reply: KeyringReply<'_> = from_msgpack(&reply);
+        let bytes = fixture.call_ok("Internal.KeyringOperation", &request).await;
+        let reply: KeyringReply<'_> = from_msgpack(&bytes);
         reply.responses.iter().map(|response| response.wan).collect::<Vec<_>>()
     };
     let list = || keyring_request("list", "");
+    let local_only = KeyringRequest { local_only: true, ..list() };
+    let forwarded = KeyringRequest { forwarded: true, ..list() };
+
     assert_eq!(wan_flags(list()).await, [true, false]);
-    let local_only = true;
-    assert_eq!(wan_flags(KeyringRequest { local_only, ..list() }).await, [false]);
-    let forwarded = true;
-    assert_eq!(wan_flags(KeyringRequest { forwarded, ..list() }).await, [false]);
+    assert_eq!(wan_flags(local_only).await, [false]);
+    assert_eq!(wan_flags(forwarded).await, [false]);
 }
 
 #[tokio::test]
 async fn changing_a_key_queries_both_pools_and_reports_failures() {
     let fixture = Fixture::new().await;
     for operation in ["install", "use", "remove"] {
-        // The key is valid: 16 bytes, in base64.
-        let request = keyring_request(operation, "YmJiYmJiYmJiYmJiYmJiYg==");
-        let reply = fixture.call_ok("Internal.KeyringOperation", &request).await;
-        let reply: KeyringReply<'_> = from_msgpack(&reply);
+        let request = keyring_request(operation, KEY);
+        let bytes = fixture.call_ok("Internal.KeyringOperation", &request).await;
+
+        let reply: KeyringReply<'_> = from_msgpack(&bytes);
         assert_eq!(reply.responses.len(), 2);
         for response in reply.responses {
             assert_eq!(response.error, "1/1 nodes reported failure");
@@ -72,15 +76,14 @@ async fn changing_a_key_queries_both_pools_and_reports_failures() {
 #[tokio::test]
 async fn invalid_keyring_request_is_rejected_up_front() {
     let fixture = Fixture::new().await;
-    // A valid key: 16 bytes, in base64.
-    let key = "YmJiYmJiYmJiYmJiYmJiYg==";
     let relay_factor_error = "Relay factor must be in range: [0, 5]";
     let local_only_error = "argument LocalOnly can only be used for list operations";
     let relay_factor_too_high = KeyringRequest { relay_factor: 6, ..keyring_request("list", "") };
-    let local_only_install = KeyringRequest { local_only: true, ..keyring_request("install", key) };
+    let local_only_install = KeyringRequest { local_only: true, ..keyring_request("install", KEY) };
+
     for (request, text) in [
-        (keyring_request("", key), "unknown keyring operation \"\""),
-        (keyring_request("List", key), "unknown keyring operation \"List\""),
+        (keyring_request("", KEY), "unknown keyring operation \"\""),
+        (keyring_request("List", KEY), "unknown keyring operation \"List\""),
         (keyring_request("use", "zz!"), "key is not base64 text"),
         (keyring_request("install", "AAAA"), "key has 3 bytes, it must have 16, 24 or 32"),
         (relay_factor_too_high, relay_factor_error),
@@ -95,8 +98,7 @@ async fn invalid_keyring_request_is_rejected_up_front() {
 #[tokio::test]
 async fn keyring_operations_require_a_verified_certificate() {
     let fixture = Fixture::new().await;
-    let key = "YmJiYmJiYmJiYmJiYmJiYg==";
-    for (operation, key) in [("list", ""), ("install", key), ("use", key), ("remove", key)] {
+    for (operation, key) in [("list", ""), ("install", KEY), ("use", KEY), ("remove", KEY)] {
         let body = to_msgpack(&keyring_request(operation, key));
         // `false`: the caller has no verified certificate.
         let pending = fixture.call_as(false, "Internal.KeyringOperation", &body);

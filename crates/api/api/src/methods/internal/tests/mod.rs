@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 
+use itertools::Itertools as _;
 use proptest::prelude::*;
 
 use herald_msgpack::Reader;
@@ -87,7 +88,8 @@ fn bare_registration(node: &str) -> Registration {
     let mut bare = registration("x", "00000000-0000-4000-8000-000000000001");
     bare.node.id = None;
     bare.node.name = node.parse().unwrap();
-    (bare.service, bare.checks) = (None, Vec::new());
+    bare.service = None;
+    bare.checks = Vec::new();
     bare
 }
 
@@ -96,6 +98,13 @@ fn full_registration(node: &str) -> Registration {
     let mut full = registration("x", "00000000-0000-4000-8000-000000000001");
     full.node = bare_registration(node).node;
     full
+}
+
+/// Like `full_registration`, but the check is critical.
+fn failing_registration(node: &str) -> Registration {
+    let mut failing = full_registration(node);
+    failing.checks[0].status = Status::Critical;
+    failing
 }
 
 #[tokio::test]
@@ -113,6 +122,7 @@ async fn node_info_matches_the_recordings() {
         }
         let write_index = register(&fixture, registration(suffix, id)).await;
         assert_eq!(write_index, index);
+
         let name = format!("rc-a-{suffix}");
         let calls = calls("Internal.NodeInfo");
         let is_for_node =
@@ -130,9 +140,8 @@ async fn node_info_matches_the_recordings() {
 /// map.
 fn replace_nil_with_map(bytes: &[u8], part: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
-    let positions = bytes.windows(part.len()).enumerate();
     let positions: Vec<usize> =
-        positions.filter(|(_, window)| *window == part).map(|(position, _)| position).collect();
+        bytes.windows(part.len()).positions(|window| window == part).collect();
     assert_eq!(positions.len(), 1);
     let nil = part.iter().position(|byte| *byte == 0xc0).unwrap();
     bytes[positions[0] + nil] = 0x80;
@@ -165,27 +174,47 @@ fn services_request(index: u64, filter: &str) -> ServiceDumpRequest<'_> {
     }
 }
 
-/// Returns the nodes of a dump, each with its number of services and checks.
-fn nodes_of(reply: &[u8]) -> Vec<(String, usize, usize)> {
-    let reply: NodeDumpReply<'_> = from_msgpack(reply);
+/// A node in a dump, with its numbers of services and checks.
+#[derive(Debug, PartialEq)]
+struct DumpedNode {
+    name: String,
+    services: usize,
+    checks: usize,
+}
+
+/// An instance in a dump, with its number of checks.
+#[derive(Debug, PartialEq)]
+struct DumpedInstance {
+    node: String,
+    id: String,
+    checks: usize,
+}
+
+fn nodes_of(bytes: &[u8]) -> Vec<DumpedNode> {
+    let reply: NodeDumpReply<'_> = from_msgpack(bytes);
     let rows = reply.dump.unwrap_or_default().into_iter();
-    rows.map(|row| {
-        let services = row.services.unwrap_or_default().len();
-        let checks = row.checks.unwrap_or_default().len();
-        (row.node.into_owned(), services, checks)
+    rows.map(|row| DumpedNode {
+        name: row.node.into_owned(),
+        services: row.services.unwrap_or_default().len(),
+        checks: row.checks.unwrap_or_default().len(),
     })
     .collect()
 }
 
-/// Returns the node name, service ID and number of checks of each instance in a dump.
-fn instances_of(reply: &[u8]) -> Vec<(String, String, usize)> {
-    let reply: CheckServiceNodesReply<'_> = from_msgpack(reply);
+fn instances_of(bytes: &[u8]) -> Vec<DumpedInstance> {
+    let reply: CheckServiceNodesReply<'_> = from_msgpack(bytes);
     let rows = reply.nodes.unwrap_or_default().into_iter();
-    rows.map(|row| {
-        let checks = row.checks.unwrap_or_default().len();
-        (row.node.unwrap().node.into_owned(), row.service.unwrap().id.into_owned(), checks)
+    rows.map(|row| DumpedInstance {
+        node: row.node.unwrap().node.into_owned(),
+        id: row.service.unwrap().id.into_owned(),
+        checks: row.checks.unwrap_or_default().len(),
     })
     .collect()
+}
+
+/// Returns how a dump shows the node of `full_registration(name)`.
+fn full_node(name: &str) -> DumpedNode {
+    DumpedNode { name: name.to_owned(), services: 1, checks: 1 }
 }
 
 #[tokio::test]
@@ -193,15 +222,17 @@ async fn dumps_list_every_node_and_instance() {
     let fixture = Fixture::new().await;
     register(&fixture, full_registration("b")).await;
     register(&fixture, bare_registration("a")).await;
+
     let reply = fixture.call_ok("Internal.NodeDump", &nodes_request(0, "")).await;
-    let expected = [("a", 0, 0), ("b", 1, 1)];
-    let expected = expected.map(|(node, services, checks)| (node.to_owned(), services, checks));
-    assert_eq!(nodes_of(&reply), expected);
+    let bare_node = DumpedNode { name: "a".to_owned(), services: 0, checks: 0 };
+    assert_eq!(nodes_of(&reply), [bare_node, full_node("b")]);
+
     let reply = fixture.call_ok("Internal.ServiceDump", &services_request(0, "")).await;
-    let row = ("b".to_owned(), "rcsvc-x1".to_owned(), 1);
-    assert_eq!(instances_of(&reply), [row]);
+    let instance = DumpedInstance { node: "b".to_owned(), id: "rcsvc-x1".to_owned(), checks: 1 };
+    assert_eq!(instances_of(&reply), [instance]);
+
     let reply = fixture.call_ok("Internal.NodeInfo", &node_request("B", 0)).await;
-    assert_eq!(nodes_of(&reply), [("b".to_owned(), 1, 1)]);
+    assert_eq!(nodes_of(&reply), [full_node("b")]);
 }
 
 #[tokio::test]
@@ -246,11 +277,14 @@ async fn filters_exclude_rows() {
     for node in ["a", "b"] {
         register(&fixture, full_registration(node)).await;
     }
+
     let reply = fixture.call_ok("Internal.NodeDump", &nodes_request(0, "Node == b")).await;
-    assert_eq!(nodes_of(&reply), [("b".to_owned(), 1, 1)]);
+    assert_eq!(nodes_of(&reply), [full_node("b")]);
+
     let request = services_request(0, "Node.Node == a and Service.Port == 8080");
     let reply = fixture.call_ok("Internal.ServiceDump", &request).await;
     assert_eq!(instances_of(&reply).len(), 1);
+
     for (method, request) in [
         ("Internal.NodeDump", to_msgpack(&nodes_request(0, "Nope == b"))),
         ("Internal.ServiceDump", to_msgpack(&services_request(0, "=="))),
@@ -268,23 +302,25 @@ async fn is_pending_after_poll<F: Future>(mut future: Pin<&mut F>) -> bool {
 #[tokio::test]
 async fn blocking_dumps_wake_on_changes_to_nodes_services_or_checks() {
     let fixture = Fixture::new().await;
-    let mut changes = vec![bare_registration("a"), bare_registration("b"), full_registration("b")];
-    let mut failed = full_registration("b");
-    failed.checks[0].status = Status::Critical;
-    changes.push(failed);
+    let changes = [
+        bare_registration("a"),
+        bare_registration("b"),
+        full_registration("b"),
+        failing_registration("b"),
+    ];
     for change in changes {
         let index = fixture.service.api.reader().applied().0.max(1);
-        let node_dump = nodes_request(index, "");
-        let service_dump = services_request(index, "");
-        let mut node_dump = pin!(fixture.call_ok("Internal.NodeDump", &node_dump));
-        let mut service_dump = pin!(fixture.call_ok("Internal.ServiceDump", &service_dump));
-        assert!(
-            is_pending_after_poll(node_dump.as_mut()).await
-                && is_pending_after_poll(service_dump.as_mut()).await
-        );
+        let for_nodes = nodes_request(index, "");
+        let for_services = services_request(index, "");
+        let mut node_dump = pin!(fixture.call_ok("Internal.NodeDump", &for_nodes));
+        let mut service_dump = pin!(fixture.call_ok("Internal.ServiceDump", &for_services));
+        assert!(is_pending_after_poll(node_dump.as_mut()).await);
+        assert!(is_pending_after_poll(service_dump.as_mut()).await);
+
         let write_index = register(&fixture, change).await;
-        let (node_dump, service_dump) = tokio::join!(node_dump, service_dump);
-        for reply in [node_dump, service_dump] {
+
+        let (node_reply, service_reply) = tokio::join!(node_dump, service_dump);
+        for reply in [node_reply, service_reply] {
             assert_eq!(from_msgpack::<QueryMeta<'_>>(&reply).index, write_index);
         }
     }
@@ -300,13 +336,11 @@ async fn node_info_wakes_only_for_its_own_node() {
     let request = node_request("b", index);
     let mut blocking_query = pin!(fixture.call_ok("Internal.NodeInfo", &request));
     assert!(is_pending_after_poll(blocking_query.as_mut()).await);
-    let mut failed = full_registration("a");
-    failed.checks[0].status = Status::Critical;
-    register(&fixture, failed).await;
+
+    register(&fixture, failing_registration("a")).await;
     assert!(is_pending_after_poll(blocking_query.as_mut()).await);
-    let mut failed = full_registration("b");
-    failed.checks[0].status = Status::Critical;
-    let changed = register(&fixture, failed).await;
+
+    let changed = register(&fixture, failing_registration("b")).await;
     let reply = blocking_query.await;
     assert_eq!(from_msgpack::<QueryMeta<'_>>(&reply).index, changed);
 }
@@ -409,7 +443,6 @@ proptest! {
 }
 
 fn with_fixture(test: impl AsyncFnOnce(Fixture)) {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async { test(Fixture::new().await).await });
 }
