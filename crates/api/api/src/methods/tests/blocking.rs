@@ -55,11 +55,13 @@ async fn blocking_query_wakes_only_for_its_service() {
     let mut waiting = pin!(response_index(&fixture, &request));
     let pending = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
     assert!(pending.await.is_err());
+
     fixture.call_ok("Catalog.Register", &register("db", 1)).await;
     // An identical registration changes nothing.
     fixture.call_ok("Catalog.Register", &register("web", 1)).await;
     let pending = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
     assert!(pending.await.is_err());
+
     fixture.call_ok("Catalog.Register", &register("web", 2)).await;
     assert!(waiting.await > seen_index);
 }
@@ -70,8 +72,9 @@ async fn invalid_service_name_returns_no_rows() {
     // The name is too long to be valid.
     let request = encoded_request(&"x".repeat(600), 0);
     let response = fixture.call("Health.ServiceNodes", &request).await.unwrap();
-    let response = from_msgpack::<CheckServiceNodesReply<'_>>(&response);
-    assert_eq!((response.nodes, response.meta.index), (None, 1));
+    let reply = from_msgpack::<CheckServiceNodesReply<'_>>(&response);
+    assert_eq!(reply.nodes, None);
+    assert_eq!(reply.meta.index, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,6 +111,7 @@ async fn request_must_name_a_known_datacenter() {
         let actual = fixture.call("Health.ServiceNodes", &request).await.unwrap_err();
         assert_eq!(actual.to_string(), error);
     }
+
     // With a known datacenter the read succeeds. The request is the msgpack for
     // `{"Datacenter": "dc1"}`.
     let nodes = fixture.call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1").await.unwrap();

@@ -15,7 +15,8 @@ use crate::wire::{
 fn instance<'a>(
     node: &'a str,
     tag: &'a str,
-    [service_status, node_status]: [&'a str; 2],
+    service_status: &'a str,
+    node_status: &'a str,
 ) -> RegisterRequest<'a> {
     let check = |id: &'a str, status: &'a str, service: &'a str| HealthCheck {
         node: node.into(),
@@ -43,13 +44,14 @@ fn instance<'a>(
 
 async fn populated_fixture() -> Fixture {
     let fixture = Fixture::new().await;
-    for (node, tag, states) in [
-        ("a-well", "v1", ["passing", "passing"]),
-        ("b-warns", "v2", ["warning", "passing"]),
-        ("c-fails", "v3", ["critical", "passing"]),
-        ("d-node-fails", "v4", ["passing", "critical"]),
+    // The node, the instance's tag, and the statuses of the service check and the node check.
+    for (node, tag, service_status, node_status) in [
+        ("a-well", "v1", "passing", "passing"),
+        ("b-warns", "v2", "warning", "passing"),
+        ("c-fails", "v3", "critical", "passing"),
+        ("d-node-fails", "v4", "passing", "critical"),
     ] {
-        let request = instance(node, tag, states);
+        let request = instance(node, tag, service_status, node_status);
         fixture.call_ok("Catalog.Register", &request).await;
     }
     fixture
@@ -76,9 +78,9 @@ async fn server_applies_the_health_filter() {
             ..ServiceRequest::default()
         };
         let reply = fixture.call_ok("Health.ServiceNodes", &request).await;
-        let rows = from_msgpack::<CheckServiceNodesReply<'_>>(&reply).nodes;
-        let rows = rows.iter().flatten();
-        let nodes: Vec<_> = rows.map(|row| row.node.as_ref().unwrap().node.clone()).collect();
+        let rows = from_msgpack::<CheckServiceNodesReply<'_>>(&reply).nodes.unwrap_or_default();
+        let nodes: Vec<_> =
+            rows.iter().map(|row| row.node.as_ref().unwrap().node.clone()).collect();
         assert_eq!(nodes, expected, "{number}");
     }
 }
@@ -108,33 +110,42 @@ async fn reads_for_a_peered_cluster_are_empty() {
             options: options(),
             ..StateRequest::default()
         };
-        let reply = fixture.call_ok("Health.ServiceNodes", &service).await;
-        let reply = from_msgpack::<CheckServiceNodesReply<'_>>(&reply);
+
+        let bytes = fixture.call_ok("Health.ServiceNodes", &service).await;
+        let reply = from_msgpack::<CheckServiceNodesReply<'_>>(&bytes);
         assert_eq!(reply.nodes.is_some(), has_rows);
         assert!(reply.meta.index > 1, "the index must be the service's");
-        let reply = fixture.call_ok("Catalog.ServiceNodes", &service).await;
-        let reply = from_msgpack::<ServiceNodesReply<'_>>(&reply);
+
+        let bytes = fixture.call_ok("Catalog.ServiceNodes", &service).await;
+        let reply = from_msgpack::<ServiceNodesReply<'_>>(&bytes);
         assert_eq!(reply.service_nodes.is_some(), has_rows);
-        let reply = fixture.call_ok("Health.ServiceChecks", &service).await;
-        let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
+
+        let bytes = fixture.call_ok("Health.ServiceChecks", &service).await;
+        let reply = from_msgpack::<HealthChecksReply<'_>>(&bytes);
         assert_eq!(reply.health_checks.is_some(), has_rows);
-        let reply = fixture.call_ok("Health.ChecksInState", &state).await;
-        let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
+
+        let bytes = fixture.call_ok("Health.ChecksInState", &state).await;
+        let reply = from_msgpack::<HealthChecksReply<'_>>(&bytes);
         assert_eq!(reply.health_checks.is_some(), has_rows);
-        let reply = fixture.call_ok("Health.NodeChecks", &node).await;
-        let reply = from_msgpack::<HealthChecksReply<'_>>(&reply);
+
+        let bytes = fixture.call_ok("Health.NodeChecks", &node).await;
+        let reply = from_msgpack::<HealthChecksReply<'_>>(&bytes);
         assert_eq!(reply.health_checks.is_some(), has_rows);
-        let reply = fixture.call_ok("Catalog.NodeServiceList", &node).await;
-        let reply = from_msgpack::<NodeServiceListReply<'_>>(&reply);
+
+        let bytes = fixture.call_ok("Catalog.NodeServiceList", &node).await;
+        let reply = from_msgpack::<NodeServiceListReply<'_>>(&bytes);
         assert_eq!(reply.node_services.node.is_some(), has_rows);
-        let reply = fixture.call_ok("Catalog.ListNodes", &datacenter).await;
-        let reply = from_msgpack::<NodesReply<'_>>(&reply);
+
+        let bytes = fixture.call_ok("Catalog.ListNodes", &datacenter).await;
+        let reply = from_msgpack::<NodesReply<'_>>(&bytes);
         assert_eq!(reply.nodes.is_some(), has_rows);
-        let reply = fixture.call_ok("Internal.NodeDump", &datacenter).await;
-        let reply = from_msgpack::<NodeDumpReply<'_>>(&reply);
+
+        let bytes = fixture.call_ok("Internal.NodeDump", &datacenter).await;
+        let reply = from_msgpack::<NodeDumpReply<'_>>(&bytes);
         assert_eq!(reply.dump.is_some(), has_rows);
-        let reply = fixture.call_ok("Catalog.ListServices", &datacenter).await;
-        let services = from_msgpack::<ServicesReply<'_>>(&reply).services;
+
+        let bytes = fixture.call_ok("Catalog.ListServices", &datacenter).await;
+        let services = from_msgpack::<ServicesReply<'_>>(&bytes).services;
         assert_eq!(!services.unwrap().0.is_empty(), has_rows);
     }
 }

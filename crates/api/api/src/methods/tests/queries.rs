@@ -9,6 +9,9 @@ use herald_store::catalog::Operation;
 use crate::methods::fixture::{Fixture, Tree, from_msgpack, recorded_calls};
 use crate::wire;
 
+/// The length of a UUID as text.
+const ID_BYTES: usize = 36;
+
 /// Calls `method` in the fixture's datacenter, with the request and the response as JSON.
 pub(super) async fn call(
     fixture: &Fixture,
@@ -27,11 +30,25 @@ pub(super) fn value(bytes: &[u8]) -> Value {
     wire::json::read(&mut Reader::new(bytes)).unwrap()
 }
 
-/// Replaces every occurrence of one ID with another. IDs are UUIDs of 36 characters.
+/// Registers the instances of a recorded response.
+pub(super) async fn register_rows(fixture: &Fixture, response: &Value) {
+    for row in response["Nodes"].as_array().into_iter().flatten() {
+        if !row["Service"].is_object() {
+            continue;
+        }
+        let mut entry = row["Node"].clone();
+        entry["NodeMeta"] = row["Node"]["Meta"].clone();
+        entry["Service"] = row["Service"].clone();
+        entry["Checks"] = row["Checks"].clone();
+        call(fixture, "Catalog.Register", entry).await.unwrap();
+    }
+}
+
+/// Replaces every occurrence of one ID with another.
 fn replace_id(bytes: &[u8], old: &str, new: &str) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
-    while let Some(offset) = bytes.windows(36).position(|it| it == old.as_bytes()) {
-        bytes[offset..offset + 36].copy_from_slice(new.as_bytes());
+    while let Some(offset) = bytes.windows(ID_BYTES).position(|window| window == old.as_bytes()) {
+        bytes[offset..offset + ID_BYTES].copy_from_slice(new.as_bytes());
     }
     bytes
 }
@@ -47,39 +64,37 @@ async fn responses_match_the_recordings() {
     let normalize = |bytes: &[u8]| Tree::parse(bytes).filtered(&is_compared);
     let mut compared = 0;
     for file in ["agent_preparedquery.json", "check_preparedquery.json"] {
-        // `ids` holds the current query's ID in the recording, and its ID on this server.
-        let (mut fixture, mut ids) = (Fixture::new().await, <(String, String)>::default());
+        let mut fixture = Fixture::new().await;
+        // The current query's ID in the recording, and its ID on this server.
+        let mut recorded_id = String::new();
+        let mut own_id = String::new();
         for recorded in recorded_calls(file) {
-            let (request, response) = (value(&recorded.request), value(&recorded.response));
+            let is_create = value(&recorded.request)["Op"] == "create";
             // Each `create` call starts a separate part of the recording, made on a different
             // catalog.
-            if request["Op"] == "create" {
+            if is_create {
                 fixture = Fixture::new().await;
             }
-            for row in response["Nodes"].as_array().into_iter().flatten() {
-                let mut entry = row["Node"].clone();
-                entry["NodeMeta"] = row["Node"]["Meta"].clone();
-                entry["Service"] = row["Service"].clone();
-                entry["Checks"] = row["Checks"].clone();
-                call(&fixture, "Catalog.Register", entry).await.unwrap();
-            }
+            register_rows(&fixture, &value(&recorded.response)).await;
             // The agent's recording is missing the call that deletes this query.
             if recorded.sequence == 204 {
-                let delete = json!({"Op": "delete", "Query": {"ID": ids.1}});
+                let delete = json!({"Op": "delete", "Query": {"ID": own_id}});
                 call(&fixture, "PreparedQuery.Apply", delete).await.unwrap();
             }
-            let answer = fixture
-                .call(&recorded.method, &replace_id(&recorded.request, &ids.0, &ids.1))
-                .await;
-            if request["Op"] == "create" {
-                ids = (from_msgpack(&recorded.response), from_msgpack(answer.as_ref().unwrap()));
+
+            let request = replace_id(&recorded.request, &recorded_id, &own_id);
+            let answer = fixture.call(&recorded.method, &request).await;
+
+            if is_create {
+                recorded_id = from_msgpack(&recorded.response);
+                own_id = from_msgpack(answer.as_ref().unwrap());
             }
             let expected = match &*recorded.error {
-                "" => Ok(normalize(&replace_id(&recorded.response, &ids.0, &ids.1))),
+                "" => Ok(normalize(&replace_id(&recorded.response, &recorded_id, &own_id))),
                 error => Err(error.to_owned()),
             };
-            let answer = answer.map(|bytes| normalize(&bytes)).map_err(|it| it.to_string());
-            assert_eq!(answer, expected, "{file} {}", recorded.sequence);
+            let actual = answer.map(|bytes| normalize(&bytes)).map_err(|error| error.to_string());
+            assert_eq!(actual, expected, "{file} {}", recorded.sequence);
             compared += 1;
         }
     }
@@ -140,7 +155,7 @@ async fn readers_see_a_query_but_only_management_sees_its_token() {
     ] {
         let visible_token = async |token: &str| {
             let request = json!({"QueryID": id, "QueryIDOrName": "q", "Token": token});
-            call(&fixture, method, request).await.map(|it| it.pointer(token_pointer).cloned())
+            call(&fixture, method, request).await.map(|reply| reply.pointer(token_pointer).cloned())
         };
         let outcome = visible_token("none").await;
         match without_permission {
@@ -172,11 +187,13 @@ async fn only_writers_can_change_a_query() {
 async fn query_token_replaces_the_callers_token() {
     let (fixture, _) = with_query_and_acl("").await;
     assert_eq!(nodes(&fixture, "node:read service:read").await, ["a", "b"]);
+
     // This token may read neither the query nor its service.
     let request = json!({"QueryIDOrName": "q", "Token": "node:read"});
     let hidden = call(&fixture, "PreparedQuery.Execute", request).await;
     assert!(hidden.unwrap_err().ends_with("Query not found"));
     assert!(nodes(&fixture, "service:read").await.is_empty());
+
     let (fixture, _) = with_query_and_acl("node:read service:read").await;
     assert_eq!(nodes(&fixture, "").await, ["a", "b"]);
 }

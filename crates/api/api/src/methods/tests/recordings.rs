@@ -95,7 +95,8 @@ fn agent_requests_round_trip() {
 
 #[test]
 fn responses_round_trip() {
-    let (mut byte_identical, mut reordered) = (0, 0);
+    let mut byte_identical = 0;
+    let mut reordered = 0;
     for call in calls().filter(|call| call.error.is_empty() && !call.acl_enabled) {
         let Some(encoded) = round_trip_response(&call) else {
             continue;

@@ -149,11 +149,11 @@ fn scalar() -> impl Strategy<Value = Vec<u8>> {
     let text = prop_oneof![any::<String>().prop_map(String::into_bytes), vec(any::<u8>(), 0..9)];
     prop_oneof![
         Just(vec![0xc0]),
-        any::<bool>().prop_map(|it| vec![if it { 0xc3 } else { 0xc2 }]),
-        any::<i64>().prop_map(|it| [&[0xd3][..], &it.to_be_bytes()].concat()),
-        (0..3_u8).prop_map(|it| vec![it]),
-        any::<u64>().prop_map(|it| [&[0xcf][..], &it.to_be_bytes()].concat()),
-        any::<u64>().prop_map(|it| [&[0xcb][..], &it.to_be_bytes()].concat()),
+        any::<bool>().prop_map(|flag| vec![if flag { 0xc3 } else { 0xc2 }]),
+        any::<i64>().prop_map(|signed| [&[0xd3][..], &signed.to_be_bytes()].concat()),
+        (0..3_u8).prop_map(|small_number| vec![small_number]),
+        any::<u64>().prop_map(|unsigned| [&[0xcf][..], &unsigned.to_be_bytes()].concat()),
+        any::<u64>().prop_map(|float_bits| [&[0xcb][..], &float_bits.to_be_bytes()].concat()),
         text.prop_map(|bytes| {
             let mut out = Vec::new();
             Writer::old_dialect(&mut out).bytes(&bytes);

@@ -41,42 +41,51 @@ fn waking_write_position(call: &RecordedCall) -> u64 {
     write.map_or(0, |(_, position)| *position)
 }
 
-#[tokio::test(start_paused = true)]
-async fn replayed_client_gets_the_recorded_responses() {
-    let fixture = Fixture::new().await;
+/// Returns the recorded calls with their positions, in the order in which they are replayed.
+fn calls_in_replay_order() -> Vec<(u64, RecordedCall)> {
     let mut calls = Vec::new();
     for file in ["check_catalog.json", "check_health.json"] {
-        let mut position = 0;
+        let mut position: u64 = 0;
         for call in recorded_calls(file) {
             // Sequence numbers restart on each connection. A call from another connection is
             // therefore replayed after the preceding call or, if it was a blocking query, after the
             // write that woke it.
-            let latest = position.max(call.sequence);
             position = if call.sequence < position {
-                latest.max(waking_write_position(&call))
+                position.max(waking_write_position(&call))
             } else {
-                latest
+                call.sequence
             };
             calls.push((position, call));
         }
     }
     calls.sort_by_key(|(position, _)| *position);
-    let (mut matching, mut mismatches) = (0, Vec::new());
-    for (position, call) in calls {
+    calls
+}
+
+#[tokio::test(start_paused = true)]
+async fn replayed_client_gets_the_recorded_responses() {
+    let fixture = Fixture::new().await;
+    let mut matching = 0;
+    let mut mismatches = Vec::new();
+    for (position, call) in calls_in_replay_order() {
         let response = fixture.call(&call.method, &call.request).await;
         let (error, body) = match response {
             Ok(body) => (String::new(), body),
             // Consul sends an empty map (`0x80`) as the body of an error.
             Err(ServiceError::Method(text) | ServiceError::BadRequest(text)) => (text, vec![0x80]),
         };
+
         let both_start_with =
             |start: &&str| error.starts_with(*start) && call.error.starts_with(*start);
         let same_error = error == call.error || PREFIX_ONLY_ERRORS.iter().any(both_start_with);
-        let (mut actual, mut recorded) = (normalize(&body), normalize(&call.response));
+        let mut actual = normalize(&body);
+        let mut recorded = normalize(&call.response);
         if call.method == "Catalog.ListServices" {
             // The tags of a service are a set, which Go writes in any order.
-            (actual, recorded) = (actual.sorted(), recorded.sorted());
+            actual = actual.sorted();
+            recorded = recorded.sorted();
         }
+
         if same_error && actual == recorded {
             matching += 1;
         } else {
@@ -87,6 +96,7 @@ async fn replayed_client_gets_the_recorded_responses() {
             ));
         }
     }
+
     assert!(
         mismatches.is_empty(),
         "{matching} responses match, but these do not:\n{}",

@@ -12,7 +12,8 @@ use crate::methods::fixture::Fixture;
 use crate::{ResponseCache, wire};
 
 async fn fixture_with_cache(max_bytes: u64) -> (Fixture, Metrics) {
-    let (mut fixture, metrics) = (Fixture::new().await, Metrics::new());
+    let mut fixture = Fixture::new().await;
+    let metrics = Metrics::new();
     fixture.service.responses = Arc::new(ResponseCache::with_capacity(max_bytes, "rpc", &metrics));
     (fixture, metrics)
 }
@@ -31,8 +32,10 @@ async fn set(fixture: &Fixture, key: &str, bytes: usize) {
 
 fn metric(metrics: &Metrics, name: &str) -> u64 {
     let text = metrics.to_prometheus();
-    let line = text.lines().find(|it| it.contains(&format!("response_cache_{name}{{")));
-    line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
+    let name_with_brace = format!("response_cache_{name}{{");
+    let line = text.lines().find(|line| line.contains(&name_with_brace)).unwrap();
+    let (_, number) = line.rsplit_once(' ').unwrap();
+    number.parse().unwrap()
 }
 
 #[tokio::test]
@@ -44,7 +47,7 @@ async fn concurrent_readers_share_one_encoding_of_each_version() {
         set(&fixture, "k0", 100 * version).await;
         let lists =
             join_all((0..50).map(|_| call(&fixture, "KVS.List", json!({"Key": "k"})))).await;
-        assert!(lists.iter().all(|it| *it == lists[0]));
+        assert!(lists.iter().all(|list| *list == lists[0]));
         assert_eq!(metric(&metrics, "misses_total"), version as u64);
         assert_eq!(metric(&metrics, "hits_total"), 49 * version as u64);
     }

@@ -3,36 +3,25 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use herald_runtime::clock;
 use herald_store::Operation;
 use herald_store::coordinate::NodeCoordinate;
 use herald_types::Coordinate;
 
-use super::queries::{call, value};
+use super::queries::{call, register_rows, value};
 use crate::methods::fixture::{Fixture, Tree, recorded_calls};
-
-/// Registers the instances of a recorded response.
-async fn register_rows(fixture: &Fixture, response: &Value) {
-    for row in
-        response["Nodes"].as_array().into_iter().flatten().filter(|row| row["Service"].is_object())
-    {
-        let mut entry = row["Node"].clone();
-        entry["NodeMeta"] = row["Node"]["Meta"].clone();
-        (entry["Service"], entry["Checks"]) = (row["Service"].clone(), row["Checks"].clone());
-        call(fixture, "Catalog.Register", entry).await.unwrap();
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn wan_calls_match_the_recordings() {
-    let (fixture, calls) =
-        (Fixture::in_datacenter("dc2").await, recorded_calls("../wan/asks.json"));
-    let health = calls.iter().find(|it| it.method == "Health.ServiceNodes").unwrap();
+    let fixture = Fixture::in_datacenter("dc2").await;
+    let calls = recorded_calls("../wan/asks.json");
+    let health = calls.iter().find(|recorded| recorded.method == "Health.ServiceNodes").unwrap();
     register_rows(&fixture, &value(&health.response)).await;
-    let (node, coordinate) = ("b1".parse().unwrap(), Coordinate::ORIGIN);
-    fixture.write(Operation::Coordinate(vec![NodeCoordinate { node, coordinate }])).await;
+    let location = NodeCoordinate { node: "b1".parse().unwrap(), coordinate: Coordinate::ORIGIN };
+    fixture.write(Operation::Coordinate(vec![location])).await;
+
     // The recorded server also had the `consul` service, and different Raft indexes.
     let is_compared = |key: &str, _: &Tree| !key.ends_with("Index") && key != "consul";
     let mut matching = 0;
@@ -52,8 +41,8 @@ async fn wan_calls_match_the_recordings() {
             (_, Err(error)) => assert_eq!(error, recorded.error, "{label}"),
             (_, Ok(bytes)) => {
                 assert_eq!(recorded.error, "", "{label}");
-                let [actual, expected] =
-                    [&bytes, &recorded.response].map(|it| Tree::parse(it).filtered(&is_compared));
+                let actual = Tree::parse(&bytes).filtered(&is_compared);
+                let expected = Tree::parse(&recorded.response).filtered(&is_compared);
                 assert!(
                     actual == expected,
                     "{label}: {}\n{}",
@@ -70,29 +59,29 @@ async fn wan_calls_match_the_recordings() {
 
 #[tokio::test(start_paused = true)]
 async fn secondary_datacenter_gets_empty_lists_and_its_queries_block() {
-    let (fixture, calls) = (Fixture::new().await, recorded_calls("../wan/secondary.json"));
+    let fixture = Fixture::new().await;
+    let calls = recorded_calls("../wan/secondary.json");
     for recorded in &calls {
         let response = fixture.call(&recorded.method, &recorded.request).await.unwrap();
         if matches!(&*recorded.method, "FederationState.Apply" | "ConfigEntry.ListAll") {
             assert_eq!(response, recorded.response, "{}", recorded.method);
             continue;
         }
-        let (response, expected) = (value(&response), value(&recorded.response));
-        let (list_field, _) =
-            expected.as_object().unwrap().iter().find(|(_, it)| it.is_array()).unwrap();
-        assert_eq!(
-            (&response[list_field], &response["Index"]),
-            (&json!([]), &json!(1)),
-            "{}",
-            recorded.method
-        );
+        let actual = value(&response);
+        let expected = value(&recorded.response);
+        let expected_fields = expected.as_object().unwrap();
+        let (list_field, _) = expected_fields.iter().find(|(_, field)| field.is_array()).unwrap();
+        assert_eq!(actual[list_field], json!([]), "{}", recorded.method);
+        assert_eq!(actual["Index"], json!(1), "{}", recorded.method);
     }
     assert_eq!(calls.len(), 8);
+
     // A blocking query waits for the default five minutes, because the list never changes.
     let start = clock::now();
     let blocking_query = json!({"AllowStale": true, "MinQueryIndex": 1});
     call(&fixture, "FederationState.List", blocking_query).await.unwrap();
     assert!(clock::now() - start >= Duration::from_secs(300));
+
     // Replication uses stale reads. Any other read comes from a user, who gets an error instead of
     // an empty list.
     let user_call = call(&fixture, "ACL.TokenList", json!({})).await;
