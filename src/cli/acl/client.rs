@@ -7,10 +7,10 @@ use serde_json::Value;
 use herald_acl::object::{ANONYMOUS_ID, is_uuid};
 use herald_http_client::{HttpClient, Method, RequestError, encode};
 
-use super::format::items;
 use super::kind::{Kind, POLICY, ROLE, TOKEN};
 use crate::cli::block_on;
 use crate::cli::connection::{ConnectionFlags, ReadFlags, with_query};
+use crate::cli::text::items;
 
 /// Flags that select the agent and the datacenter.
 #[derive(Debug, clap::Args)]
@@ -75,8 +75,10 @@ impl AclClient {
     /// Writes an object, after completing the ID prefixes in its links.
     pub(super) fn put(&self, path: &str, mut object: Value) -> Result<Value> {
         for (list, kind) in [("Policies", POLICY), ("Roles", ROLE)] {
-            let links = object.get_mut(list).and_then(Value::as_array_mut);
-            for link in links.into_iter().flatten() {
+            let Some(links) = object.get_mut(list).and_then(Value::as_array_mut) else {
+                continue;
+            };
+            for link in links {
                 if let Some(Value::String(id)) = link.get_mut("ID") {
                     *id = self.complete_id(&kind, id)?;
                 }
@@ -86,18 +88,19 @@ impl AclClient {
     }
 
     pub(super) fn list(&self, kind: &Kind) -> Result<Value> {
-        let list = self.get(kind.list_path);
-        list.with_context(|| format!("Failed to retrieve the {} list", kind.noun))
+        self.get(kind.list_path)
+            .with_context(|| format!("Failed to retrieve the {} list", kind.noun))
     }
 
     /// Reads an object. Returns `None` if it does not exist.
     pub(super) fn find(&self, kind: &Kind, key: Key<'_>) -> Result<Option<Value>> {
-        let rest = match key {
+        let subpath = match key {
             Key::Id(prefix) => encode(&self.complete_id(kind, prefix)?),
+            // An auth method is identified by its name.
             Key::Name(name) if kind.id == "Name" => encode(name),
             Key::Name(name) => format!("name/{}", encode(name)),
         };
-        match self.get(&format!("{}/{rest}", kind.path)) {
+        match self.get(&format!("{}/{subpath}", kind.path)) {
             Ok(object) => Ok(Some(object)),
             Err(error) if error.downcast_ref().is_some_and(is_missing) => Ok(None),
             Err(error) => Err(error.context(format!("Error reading the {}", kind.noun))),
@@ -106,16 +109,19 @@ impl AclClient {
 
     /// Returns the only ID that starts with `prefix`. A whole ID is returned without a request.
     pub(super) fn complete_id(&self, kind: &Kind, prefix: &str) -> Result<String> {
-        let (noun, prefix) = (kind.noun, prefix.to_ascii_lowercase());
+        let noun = kind.noun;
+        let prefix = prefix.to_ascii_lowercase();
         // An unset shell variable must not select the only object.
         ensure!(!prefix.is_empty(), "The {noun} ID is empty");
         if is_uuid(&prefix) {
             return Ok(prefix);
-        } else if prefix == "anonymous" && kind.path == TOKEN.path {
+        }
+        if prefix == "anonymous" && kind.path == TOKEN.path {
             return Ok(ANONYMOUS_ID.to_owned());
         }
+
         let list = self.list(kind)?;
-        let ids = items(&list).iter().filter_map(|it| it[kind.id].as_str());
+        let ids = items(&list).iter().filter_map(|object| object[kind.id].as_str());
         match ids.filter(|id| id.starts_with(&prefix)).at_most_one() {
             Ok(Some(id)) => Ok(id.to_owned()),
             Ok(None) => bail!("No such {noun} ID with prefix: {prefix}"),

@@ -1,6 +1,6 @@
 //! `herald acl explain` and `herald acl suggest`: why a token is refused, and what it would need.
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, bail};
 use itertools::Itertools as _;
 use serde_json::Value;
 
@@ -8,12 +8,15 @@ use herald_acl::Resource;
 use herald_http_client::{HttpClient, Method, encode};
 
 use super::client::AclFlags;
-use super::format::{FormatFlag, items, text};
+use super::format::{FormatFlag, text};
 use super::kind::TOKEN;
-use crate::cli::connection::parameter;
 use crate::cli::exit::Exit;
 use crate::cli::table::{row, table};
+use crate::cli::text::items;
 use crate::cli::{block_on, print};
+
+/// Exit code if the token does not have the permission.
+const EXIT_DENIED: u8 = 2;
 
 /// Shows whether the token that this command uses has a permission, and which rule decides that.
 /// The exit code is 0 if the token has the permission, and 2 if it does not.
@@ -32,56 +35,91 @@ pub(super) struct ExplainOptions {
 }
 
 pub(super) fn explain(options: &ExplainOptions) -> Result<(), Exit> {
-    let arguments = options.permission_and_name.split_first();
-    let (permission, name) = arguments.filter(|(_, name)| name.len() <= 1).context(
-        "Expected a permission and a name, for example: herald acl explain service:read web",
-    )?;
-    // The server would decide about the empty name, which is hardly what was meant.
-    let resource = permission.split(':').next().unwrap_or_default();
-    if resource.parse().is_ok_and(Resource::is_named) && name.is_empty() && !options.prefix {
-        return Err(anyhow!("{permission} needs a name, or -prefix for all names").into());
-    }
-    let mut parameters = parameter("name", name);
-    parameters.push(format!("permission={}", encode(permission)));
-    parameters.extend(options.prefix.then(|| "prefix".to_owned()));
+    let parameters = options.parameters()?;
     let client = options.acl.client()?.with_parameters(parameters);
     let decision = client.get("explain").context("Error explaining")?;
-    let is_allowed = decision["Allowed"] == true;
-    options.format.print(&decision, || {
-        let field = |name: &str| text(&decision[name]);
-        let mut rows = vec![
-            row!["Decision:", if is_allowed { "allowed" } else { "denied" }],
-            row!["AccessorID:", field("AccessorID")],
-        ];
-        if field("Rule").is_empty() {
-            let default = field("DefaultPolicy");
-            // Otherwise `allow` next to `denied` would look like a contradiction.
-            let is_exempt = default == "allow" && !is_allowed;
-            let remark = if is_exempt { ", which never grants this" } else { "" };
-            rows.push(row!["Rule:", "none applies"]);
-            rows.push(row!["Source:", format!("default policy {default:?}{remark}")]);
-        } else {
-            rows.extend([row!["Rule:", field("Rule")], row!["Source:", field("Source")]]);
+
+    options.format.print(&decision, || describe_decision(&decision))?;
+    if is_allowed(&decision) { Ok(()) } else { Err(Exit::Code(EXIT_DENIED)) }
+}
+
+impl ExplainOptions {
+    /// Validates the permission and the name, and converts them to query parameters.
+    fn parameters(&self) -> Result<Vec<String>> {
+        let (permission, name) = match self.permission_and_name.as_slice() {
+            [permission] => (permission, None),
+            [permission, name] => (permission, Some(name)),
+            _ => bail!(
+                "Expected a permission and a name, for example: herald acl explain service:read web"
+            ),
+        };
+        // The server would check the empty name, which is unlikely to be what the user meant.
+        let resource = permission.split(':').next().unwrap_or_default();
+        let needs_name = resource.parse().is_ok_and(Resource::is_named);
+        if needs_name && name.is_none() && !self.prefix {
+            bail!("{permission} needs a name, or -prefix for all names");
         }
-        table(&rows).trim_end().to_owned()
-    })?;
-    is_allowed.then_some(()).ok_or(Exit::Code(2))
+
+        let mut parameters = Vec::new();
+        if let Some(name) = name {
+            parameters.push(format!("name={}", encode(name)));
+        }
+        parameters.push(format!("permission={}", encode(permission)));
+        if self.prefix {
+            parameters.push("prefix".to_owned());
+        }
+        Ok(parameters)
+    }
+}
+
+fn is_allowed(decision: &Value) -> bool {
+    decision["Allowed"] == true
+}
+
+/// Formats a decision as a table, with the rule or the default policy that made it.
+fn describe_decision(decision: &Value) -> String {
+    let verdict = if is_allowed(decision) { "allowed" } else { "denied" };
+    let mut rows =
+        vec![row!["Decision:", verdict], row!["AccessorID:", text(&decision["AccessorID"])]];
+
+    let rule = text(&decision["Rule"]);
+    if rule.is_empty() {
+        let default_policy = text(&decision["DefaultPolicy"]);
+        // Without the remark, `allow` next to `denied` would look like a contradiction.
+        let is_exempt = default_policy == "allow" && !is_allowed(decision);
+        let remark = if is_exempt { ", which never grants this" } else { "" };
+        rows.push(row!["Rule:", "none applies"]);
+        rows.push(row!["Source:", format!("default policy {default_policy:?}{remark}")]);
+    } else {
+        rows.push(row!["Rule:", rule]);
+        rows.push(row!["Source:", text(&decision["Source"])]);
+    }
+    table(&rows).trim_end().to_owned()
 }
 
 /// Says on standard error which of `permissions` the client's token lacks on some names, to explain
 /// an empty result. Prints nothing without ACLs, or if the agent cannot tell.
 pub(in crate::cli) fn report_missing_permission(client: &HttpClient, permissions: &[&str]) {
-    let is_missing = |permission: &&&str| {
-        let path = format!("/v1/acl/explain?permission={permission}&prefix");
-        matches!(block_on(client.get::<Value>(&path)), Ok(Ok(it)) if it["Allowed"] == false)
-    };
-    let missing = permissions.iter().filter(is_missing).join(" and ");
+    let missing = permissions
+        .iter()
+        .filter(|permission| is_denied_on_some_names(client, permission))
+        .join(" and ");
     if !missing.is_empty() {
         eprintln!(
             "ACLs may be hiding results: the token lacks {missing} on some or all names. Pass \
              another with -token-file."
         );
     }
+}
+
+/// Returns whether the client's token lacks `permission` on at least one name. Returns `false` if the
+/// request fails.
+fn is_denied_on_some_names(client: &HttpClient, permission: &str) -> bool {
+    let path = format!("/v1/acl/explain?permission={permission}&prefix");
+    let Ok(Ok(decision)) = block_on(client.get::<Value>(&path)) else {
+        return false;
+    };
+    decision["Allowed"] == false
 }
 
 /// Prints, for each token, the rules that it has used without having them. Agents record these while
@@ -105,27 +143,38 @@ pub(super) struct SuggestOptions {
 pub(super) fn suggest(options: &SuggestOptions) -> Result<()> {
     let client = options.acl.client()?;
     if options.reset {
-        let reset = client.send(Method::DELETE, "dry-run", &Value::Null);
-        reset.context("Error resetting the dry run")?;
+        client
+            .send(Method::DELETE, "dry-run", &Value::Null)
+            .context("Error resetting the dry run")?;
         print("The dry run has been reset\n");
         return Ok(());
     }
-    let prefix = options.accessor_id.as_deref();
-    let wanted = prefix.map(|it| client.complete_id(&TOKEN, it)).transpose()?;
-    let all = client.get("dry-run").context("Error reading the dry run")?;
-    let is_wanted = |it: &&Value| wanted.as_ref().is_none_or(|id| it[TOKEN.id] == *id);
-    let findings: Value = items(&all).iter().filter(is_wanted).cloned().collect();
-    if items(&findings).is_empty() {
+
+    let selected_id = match &options.accessor_id {
+        Some(prefix) => Some(client.complete_id(&TOKEN, prefix)?),
+        None => None,
+    };
+    let response = client.get("dry-run").context("Error reading the dry run")?;
+    let mut findings = items(&response).to_vec();
+    if let Some(id) = &selected_id {
+        findings.retain(|finding| finding[TOKEN.id] == *id);
+    }
+    if findings.is_empty() {
         eprintln!("No missing permission has been recorded.");
     }
-    let describe = |finding: &Value| {
-        let rules = finding["Rules"].as_str().unwrap_or_default().trim_end();
-        if wanted.is_some() {
-            return rules.to_owned();
-        }
-        let [id, description] = [TOKEN.id, "Description"].map(|it| text(&finding[it]));
-        format!("{}\n{rules}", format!("# {id} {description}").trim_end())
-    };
-    let pretty = || items(&findings).iter().map(describe).join("\n\n");
-    options.format.print(&findings, pretty)
+
+    let describe = if selected_id.is_some() { rules } else { rules_with_heading };
+    let pretty = findings.iter().map(describe).join("\n\n");
+    options.format.print(&Value::Array(findings), || pretty)
+}
+
+/// Returns the rules that one token has used without having them.
+fn rules(finding: &Value) -> String {
+    finding["Rules"].as_str().unwrap_or_default().trim_end().to_owned()
+}
+
+/// Like [`rules`], after a comment that names the token.
+fn rules_with_heading(finding: &Value) -> String {
+    let heading = format!("# {} {}", text(&finding[TOKEN.id]), text(&finding["Description"]));
+    format!("{}\n{}", heading.trim_end(), rules(finding))
 }

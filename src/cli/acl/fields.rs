@@ -76,9 +76,10 @@ impl Fields for Policy {
     }
 
     fn apply(&self, object: &mut Value) -> Result<()> {
-        let rules = self.rules.as_deref().map(load_text).transpose()?;
-        let (name, description) = (("Name", &self.name), ("Description", &self.description));
-        set(object, &[name, description, ("Rules", &rules)]);
+        set(object, &[("Name", &self.name), ("Description", &self.description)]);
+        if let Some(argument) = &self.rules {
+            object["Rules"] = load_text(argument)?.into();
+        }
         if !self.valid_datacenter.is_empty() {
             object["Datacenters"] = self.valid_datacenter.clone().into();
         }
@@ -113,9 +114,10 @@ impl Fields for Role {
     }
 
     fn apply(&self, object: &mut Value) -> Result<()> {
-        let (name, description) = (("Name", &self.name), ("Description", &self.description));
-        set(object, &[name, description]);
-        grants::apply(object, self.grants.lists()?, |_| true);
+        set(object, &[("Name", &self.name), ("Description", &self.description)]);
+        for list in self.grants.lists()? {
+            list.append_to(object);
+        }
         Ok(())
     }
 
@@ -174,9 +176,10 @@ impl Fields for AuthMethod {
             ("TokenLocality", &self.token_locality),
         ];
         set(object, &fields);
-        if let Some(config) = &self.config {
-            let config = serde_json::from_str(&load_text(config)?);
-            object["Config"] = config.context("-config is not valid JSON")?;
+        if let Some(argument) = &self.config {
+            let config = load_text(argument)?;
+            object["Config"] =
+                serde_json::from_str(&config).context("-config is not valid JSON")?;
         }
         Ok(())
     }
@@ -225,6 +228,7 @@ impl Fields for BindingRule {
             ("BindName", &self.bind_name),
         ];
         set(object, &fields);
+
         if let Some(variable) = &self.bind_vars {
             let (name, value) = variable.split_once('=').unwrap_or_default();
             ensure!(
@@ -260,7 +264,7 @@ fn load_text(argument: &str) -> Result<String> {
 }
 
 /// Returns the secret in an argument that may be `@file` or `-`. Only an empty argument gives an
-/// empty secret: an empty file or pipe means that whatever should have filled it has failed.
+/// empty secret. An empty file or pipe is an error, because the program that writes it has failed.
 pub(super) fn load_secret(argument: &str) -> Result<String> {
     // The argument is not quoted, in case it is a secret after all.
     ensure!(
@@ -272,6 +276,7 @@ pub(super) fn load_secret(argument: &str) -> Result<String> {
     Ok(secret)
 }
 
+/// Fails if `object` lacks `field`, and names the `flag` that sets it.
 fn require(object: &Value, field: &str, flag: &str) -> Result<()> {
     ensure!(!object[field].is_null(), "Missing required '{flag}' flag");
     Ok(())

@@ -5,19 +5,20 @@ use data_encoding::{BASE64, HEXLOWER};
 use itertools::Itertools as _;
 use serde_json::Value;
 
+use herald_hooks::watch::to_pretty_json;
+
 use super::kind::{Kind, Line};
 use crate::cli::data::print_line;
-use crate::cli::text::escape;
-use herald_hooks::watch::to_pretty_json;
+use crate::cli::text::{escape, items};
 
 const INDENT: &str = "   ";
 /// The fields that `-meta` adds.
 const META: [Line; 3] = [
-    ("Hash", "Hash", false),
-    ("Create Index", "CreateIndex", true),
-    ("Modify Index", "ModifyIndex", true),
+    Line::if_set("Hash", "Hash"),
+    Line::always("Create Index", "CreateIndex"),
+    Line::always("Modify Index", "ModifyIndex"),
 ];
-/// The lists of a token or a role, each with its heading.
+/// The lists of grants in a token or a role, as `(heading, field)`.
 const GRANTS: [(&str, &str); 5] = [
     ("Policies", "Policies"),
     ("Roles", "Roles"),
@@ -70,51 +71,65 @@ impl OutputFlags {
     }
 
     pub(super) fn print_list(&self, kind: &Kind, list: &Value) -> Result<()> {
-        let entry = |object: &Value| {
-            let Some(heading) = kind.heading else {
-                return self.describe(kind, object);
-            };
-            let lines = self.lines(kind, object, heading);
-            let indented = lines.iter().map(|it| format!("{INDENT}{it}\n")).join("");
-            format!("{}:\n{indented}", text(&object[heading]))
-        };
-        let separator = if kind.heading.is_some() { "" } else { "\n" };
-        let pretty = || items(list).iter().map(entry).join(separator);
-        self.format.print(list, pretty)
+        self.format.print(list, || self.describe_list(kind, items(list)))
     }
 
+    /// Formats one object with all its fields.
     pub(super) fn describe(&self, kind: &Kind, object: &Value) -> String {
-        let lines = self.lines(kind, object, "").join("\n");
-        match (&object["Rules"], &object["Config"]) {
-            (Value::String(rules), _) => format!("{lines}\nRules:\n{rules}"),
-            (_, config @ Value::Object(_)) => format!("{lines}\nConfig:\n{config:#}"),
-            _ => lines + "\n",
+        let lines = self.lines(kind, object, None).join("\n");
+        let config = &object["Config"];
+        if let Some(rules) = object["Rules"].as_str() {
+            format!("{lines}\nRules:\n{rules}")
+        } else if config.is_object() {
+            format!("{lines}\nConfig:\n{config:#}")
+        } else {
+            format!("{lines}\n")
         }
     }
 
-    /// Formats the single-line fields other than `omitted`, and the grants.
-    fn lines(&self, kind: &Kind, object: &Value, omitted: &str) -> Vec<String> {
-        let fields = kind.lines.iter().chain(META.iter().filter(|_| self.meta));
-        let fields = fields.filter_map(|&(label, name, is_always_shown)| {
-            let (label, width) = (format!("{label}:"), kind.width);
-            let value = format_field(name, text(&object[name]));
-            let is_shown = name != omitted && (is_always_shown || !value.is_empty());
-            is_shown.then(|| format!("{label:width$}{value}"))
-        });
-        let mut lines = fields.collect_vec();
-        for (heading, name) in GRANTS {
-            let grants = items(&object[name]);
-            lines.extend(grants.first().map(|_| format!("{heading}:")));
-            let details = grants.iter().flat_map(format_grant);
-            lines.extend(details.map(|it| format!("{INDENT}{it}")));
+    /// Formats several objects. If their kind has a heading, each is indented below it.
+    fn describe_list(&self, kind: &Kind, objects: &[Value]) -> String {
+        let Some(heading_field) = kind.heading else {
+            return objects.iter().map(|object| self.describe(kind, object)).join("\n");
+        };
+
+        let mut lines = Vec::new();
+        for object in objects {
+            lines.push(format!("{}:\n", text(&object[heading_field])));
+            for line in self.lines(kind, object, Some(heading_field)) {
+                lines.push(format!("{INDENT}{line}\n"));
+            }
+        }
+        lines.concat()
+    }
+
+    /// Formats the single-line fields other than `omitted_field`, and the grants.
+    fn lines(&self, kind: &Kind, object: &Value, omitted_field: Option<&str>) -> Vec<String> {
+        let meta: &[Line] = if self.meta { &META } else { &[] };
+        let width = kind.width;
+        let mut lines = Vec::new();
+        for line in kind.lines.iter().chain(meta) {
+            if omitted_field == Some(line.field) {
+                continue;
+            }
+            let value = format_field(line.field, text(&object[line.field]));
+            if line.is_shown_if_empty || !value.is_empty() {
+                let label = format!("{}:", line.label);
+                lines.push(format!("{label:width$}{value}"));
+            }
+        }
+
+        for (heading, field) in GRANTS {
+            let grants = items(&object[field]);
+            if !grants.is_empty() {
+                lines.push(format!("{heading}:"));
+            }
+            for line in grants.iter().flat_map(format_grant) {
+                lines.push(format!("{INDENT}{line}"));
+            }
         }
         lines
     }
-}
-
-/// Returns the elements of an array. The API omits empty ones.
-pub(super) fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Formats a value as one escaped line.
@@ -130,31 +145,49 @@ pub(super) fn text(value: &Value) -> String {
 /// Converts a hash to hexadecimal digits, and a time in UTC to Go's default format.
 fn format_field(name: &str, value: String) -> String {
     let converted = match name {
-        "Hash" => (BASE64.decode(value.as_bytes()).ok()).map(|it| HEXLOWER.encode(&it)),
-        "CreateTime" | "ExpirationTime" => value.strip_suffix('Z').map(|time| {
-            let (seconds, fraction) = time.split_once('.').unwrap_or((time, ""));
-            let time = format!("{seconds}.{}", fraction.trim_end_matches('0'));
-            format!("{} +0000 UTC", time.trim_end_matches('.').replace('T', " "))
-        }),
+        "Hash" => base64_to_hex(&value),
+        "CreateTime" | "ExpirationTime" => to_go_time(&value),
         _ => None,
     };
     converted.unwrap_or(value)
 }
 
+fn base64_to_hex(base64: &str) -> Option<String> {
+    let bytes = BASE64.decode(base64.as_bytes()).ok()?;
+    Some(HEXLOWER.encode(&bytes))
+}
+
+/// Converts `2026-01-02T03:04:05.600Z` to `2026-01-02 03:04:05.6 +0000 UTC`. Returns `None` for a
+/// time that is not in UTC.
+fn to_go_time(rfc3339: &str) -> Option<String> {
+    let time = rfc3339.strip_suffix('Z')?.replace('T', " ");
+    let (whole_seconds, fraction) = time.split_once('.').unwrap_or((&time, ""));
+    Some(match fraction.trim_end_matches('0') {
+        "" => format!("{whole_seconds} +0000 UTC"),
+        digits => format!("{whole_seconds}.{digits} +0000 UTC"),
+    })
+}
+
 /// Formats a link, an identity or a templated policy.
 fn format_grant(grant: &Value) -> Vec<String> {
     let field = |name| grant.get(name).map(text);
-    let datacenters = field("Datacenters").filter(|it| !it.is_empty());
-    let datacenters = format!("Datacenters: {}", datacenters.as_deref().unwrap_or("all"));
+    let datacenters = match field("Datacenters") {
+        Some(names) if !names.is_empty() => format!("Datacenters: {names}"),
+        _ => "Datacenters: all".to_owned(),
+    };
+
     if let Some(service) = field("ServiceName") {
         vec![format!("{service} ({datacenters})")]
     } else if let Some(node) = field("NodeName") {
         vec![format!("{node} (Datacenter: {})", text(&grant["Datacenter"]))]
     } else if let Some(template) = field("TemplateName") {
-        let name = Some(text(&grant["TemplateVariables"]["Name"])).filter(|it| !it.is_empty());
-        let name = name.map(|name| format!("{INDENT}Name: {name}"));
-        let datacenters = format!("{INDENT}{datacenters}");
-        itertools::chain!([template], name, [datacenters]).collect()
+        let mut lines = vec![template];
+        let name = text(&grant["TemplateVariables"]["Name"]);
+        if !name.is_empty() {
+            lines.push(format!("{INDENT}Name: {name}"));
+        }
+        lines.push(format!("{INDENT}{datacenters}"));
+        lines
     } else {
         vec![format!("{} - {}", text(&grant["ID"]), text(&grant["Name"]))]
     }

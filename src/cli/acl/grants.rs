@@ -1,13 +1,16 @@
 //! The flags that grant policies, roles and identities to a token or a role.
 
 use anyhow::{Result, bail, ensure};
-use itertools::chain;
 use serde_json::{Value, json};
 
-use super::format::items;
+use crate::cli::text::items;
 
-/// The name of a list in a token or a role, and entries for it.
-pub(super) type GrantList = (&'static str, Vec<Value>);
+/// New entries for one list of a token or a role.
+pub(super) struct GrantList {
+    /// The name of the list in JSON, such as `Policies`.
+    pub(super) field: &'static str,
+    entries: Vec<Value>,
+}
 
 #[derive(clap::Args)]
 pub(super) struct GrantFlags {
@@ -42,56 +45,83 @@ impl GrantFlags {
     }
 }
 
-/// Stores the lists that are not empty in `object`. Each replaces the old list, unless `appends`
-/// returns `true` for its name.
-pub(super) fn apply(object: &mut Value, lists: Vec<GrantList>, appends: impl Fn(&str) -> bool) {
-    for (name, new) in lists.into_iter().filter(|(_, new)| !new.is_empty()) {
+impl GrantList {
+    /// Replaces the list in `object`. Does nothing if there are no new entries.
+    pub(super) fn replace_in(self, object: &mut Value) {
+        if !self.entries.is_empty() {
+            object[self.field] = Value::Array(self.entries);
+        }
+    }
+
+    /// Adds the new entries to the list in `object`.
+    pub(super) fn append_to(self, object: &mut Value) {
+        if self.entries.is_empty() {
+            return;
+        }
+        let mut merged = items(&object[self.field]).to_vec();
         // The server would merge two identities of one service, so the datacenters of an identity
         // could never be narrowed. It removes all other duplicates.
-        let is_replaced = |old: &Value| {
-            let service = old.get("ServiceName");
-            service.is_some() && new.iter().any(|it| it.get("ServiceName") == service)
+        merged.retain(|old| !self.has_same_service(old));
+        merged.extend(self.entries);
+        object[self.field] = Value::Array(merged);
+    }
+
+    /// Returns whether `grant` is a service identity, and a new entry is for the same service.
+    fn has_same_service(&self, grant: &Value) -> bool {
+        let Some(service) = grant.get("ServiceName") else {
+            return false;
         };
-        let old = items(&object[name]).iter();
-        let old = old.filter(|it| appends(name) && !is_replaced(it));
-        object[name] = chain(old, &new).cloned().collect();
+        self.entries.iter().any(|entry| entry.get("ServiceName") == Some(service))
     }
 }
 
 /// Returns whether a token or a role that was built from flags is granted anything.
 pub(super) fn has_any(object: &Value) -> bool {
-    (object.as_object()).is_some_and(|fields| fields.values().any(Value::is_array))
+    // The grants are the only lists in such an object, and an empty list is never stored.
+    object.as_object().is_some_and(|fields| fields.values().any(Value::is_array))
 }
 
-pub(super) fn links(list: &'static str, ids: &[String], names: &[String]) -> GrantList {
+/// Builds the links to policies or roles for the list named `field`.
+pub(super) fn links(field: &'static str, ids: &[String], names: &[String]) -> GrantList {
     let by_id = ids.iter().map(|id| json!({"ID": id}));
     let by_name = names.iter().map(|name| json!({"Name": name}));
-    (list, chain(by_id, by_name).collect())
+    GrantList { field, entries: by_id.chain(by_name).collect() }
 }
 
-pub(super) fn services(flags: &[String]) -> GrantList {
-    let parse = |flag: &String| match flag.split_once(':') {
-        Some((name, datacenters)) => {
-            json!({"ServiceName": name, "Datacenters": datacenters.split(',').collect::<Vec<_>>()})
+/// Parses service identities of the form `web` or `web:dc1,dc2`.
+pub(super) fn services(identities: &[String]) -> GrantList {
+    let mut entries = Vec::new();
+    for identity in identities {
+        if let Some((name, list)) = identity.split_once(':') {
+            let datacenters: Vec<&str> = list.split(',').collect();
+            entries.push(json!({"ServiceName": name, "Datacenters": datacenters}));
+        } else {
+            entries.push(json!({"ServiceName": identity}));
         }
-        None => json!({"ServiceName": flag}),
-    };
-    ("ServiceIdentities", flags.iter().map(parse).collect())
+    }
+    GrantList { field: "ServiceIdentities", entries }
 }
 
-pub(super) fn nodes(flags: &[String]) -> Result<GrantList> {
-    let parse = |flag: &String| match flag.split_once(':') {
-        Some((name, datacenter)) => Ok(json!({"NodeName": name, "Datacenter": datacenter})),
-        None => bail!("Malformed node identity {flag:?}: expected node:datacenter"),
-    };
-    let identities = flags.iter().map(parse).collect::<Result<_>>()?;
-    Ok(("NodeIdentities", identities))
+/// Parses node identities of the form `node:datacenter`.
+pub(super) fn nodes(identities: &[String]) -> Result<GrantList> {
+    let mut entries = Vec::new();
+    for identity in identities {
+        let Some((name, datacenter)) = identity.split_once(':') else {
+            bail!("Malformed node identity {identity:?}: expected node:datacenter");
+        };
+        entries.push(json!({"NodeName": name, "Datacenter": datacenter}));
+    }
+    Ok(GrantList { field: "NodeIdentities", entries })
 }
 
+/// Builds the templated policies with these `names`. `var` is the value of `-var`, which they share.
 pub(super) fn templated(names: &[String], var: Option<&str>) -> Result<GrantList> {
     let variables = variables(var)?;
-    let policy = |name| json!({"TemplateName": name, "TemplateVariables": variables});
-    Ok(("TemplatedPolicies", names.iter().map(policy).collect()))
+    let entries = names
+        .iter()
+        .map(|name| json!({"TemplateName": name, "TemplateVariables": variables}))
+        .collect();
+    Ok(GrantList { field: "TemplatedPolicies", entries })
 }
 
 /// Converts the value of `-var` to the variables of a template, which are null without it.

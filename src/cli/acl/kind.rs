@@ -18,8 +18,26 @@ pub(super) struct Kind {
     pub(super) lines: &'static [Line],
 }
 
-/// The label of a field, its name in JSON, and whether it is printed even if it is empty.
-pub(super) type Line = (&'static str, &'static str, bool);
+/// A field that is printed on one line.
+pub(super) struct Line {
+    /// The text before the value.
+    pub(super) label: &'static str,
+    /// The name of the field in JSON.
+    pub(super) field: &'static str,
+    pub(super) is_shown_if_empty: bool,
+}
+
+impl Line {
+    /// Creates a line that is printed even if the field is empty.
+    pub(super) const fn always(label: &'static str, field: &'static str) -> Self {
+        Self { label, field, is_shown_if_empty: true }
+    }
+
+    /// Creates a line that is omitted if the field is empty.
+    pub(super) const fn if_set(label: &'static str, field: &'static str) -> Self {
+        Self { label, field, is_shown_if_empty: false }
+    }
+}
 
 pub(super) const TOKEN: Kind = Kind {
     noun: "token",
@@ -29,14 +47,14 @@ pub(super) const TOKEN: Kind = Kind {
     heading: None,
     width: 18,
     lines: &[
-        ("AccessorID", "AccessorID", true),
-        ("SecretID", "SecretID", false),
-        ("Name", "Name", false),
-        ("Description", "Description", true),
-        ("Local", "Local", true),
-        ("Auth Method", "AuthMethod", false),
-        ("Create Time", "CreateTime", true),
-        ("Expiration Time", "ExpirationTime", false),
+        Line::always("AccessorID", "AccessorID"),
+        Line::if_set("SecretID", "SecretID"),
+        Line::if_set("Name", "Name"),
+        Line::always("Description", "Description"),
+        Line::always("Local", "Local"),
+        Line::if_set("Auth Method", "AuthMethod"),
+        Line::always("Create Time", "CreateTime"),
+        Line::if_set("Expiration Time", "ExpirationTime"),
     ],
 };
 
@@ -48,10 +66,10 @@ pub(super) const POLICY: Kind = Kind {
     heading: Some("Name"),
     width: 14,
     lines: &[
-        ("ID", "ID", true),
-        ("Name", "Name", true),
-        ("Description", "Description", true),
-        ("Datacenters", "Datacenters", true),
+        Line::always("ID", "ID"),
+        Line::always("Name", "Name"),
+        Line::always("Description", "Description"),
+        Line::always("Datacenters", "Datacenters"),
     ],
 };
 
@@ -59,7 +77,11 @@ pub(super) const ROLE: Kind = Kind {
     noun: "role",
     path: "role",
     list_path: "roles",
-    lines: &[("ID", "ID", true), ("Name", "Name", true), ("Description", "Description", true)],
+    lines: &[
+        Line::always("ID", "ID"),
+        Line::always("Name", "Name"),
+        Line::always("Description", "Description"),
+    ],
     ..POLICY
 };
 
@@ -71,12 +93,12 @@ pub(super) const AUTH_METHOD: Kind = Kind {
     heading: Some("Name"),
     width: 15,
     lines: &[
-        ("Name", "Name", true),
-        ("Type", "Type", true),
-        ("DisplayName", "DisplayName", false),
-        ("Description", "Description", true),
-        ("MaxTokenTTL", "MaxTokenTTL", false),
-        ("TokenLocality", "TokenLocality", false),
+        Line::always("Name", "Name"),
+        Line::always("Type", "Type"),
+        Line::if_set("DisplayName", "DisplayName"),
+        Line::always("Description", "Description"),
+        Line::if_set("MaxTokenTTL", "MaxTokenTTL"),
+        Line::if_set("TokenLocality", "TokenLocality"),
     ],
 };
 
@@ -88,12 +110,12 @@ pub(super) const BINDING_RULE: Kind = Kind {
     heading: Some("ID"),
     width: 14,
     lines: &[
-        ("ID", "ID", true),
-        ("AuthMethod", "AuthMethod", true),
-        ("Description", "Description", true),
-        ("BindType", "BindType", true),
-        ("BindName", "BindName", true),
-        ("BindVars", "BindVars", false),
-        ("Selector", "Selector", true),
+        Line::always("ID", "ID"),
+        Line::always("AuthMethod", "AuthMethod"),
+        Line::always("Description", "Description"),
+        Line::always("BindType", "BindType"),
+        Line::always("BindName", "BindName"),
+        Line::if_set("BindVars", "BindVars"),
+        Line::always("Selector", "Selector"),
     ],
 };

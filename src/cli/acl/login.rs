@@ -35,37 +35,44 @@ pub(in crate::cli) struct LoginOptions {
 }
 
 pub(in crate::cli) fn login(options: &LoginOptions) -> Result<()> {
-    let missing = |flag| format!("Missing required '-{flag}' flag");
-    let method = options.method.as_ref().context(missing("method"))?;
-    let jwt_file = options.bearer_token_file.as_ref();
-    let jwt_file = jwt_file.context(missing("bearer-token-file"))?;
-    let sink = options.token_sink_file.as_ref();
-    let sink = sink.context(missing("token-sink-file"))?;
+    let method = options.method.as_ref().context("Missing required '-method' flag")?;
+    let jwt_file =
+        options.bearer_token_file.as_ref().context("Missing required '-bearer-token-file' flag")?;
+    let sink =
+        options.token_sink_file.as_ref().context("Missing required '-token-sink-file' flag")?;
     // The file is replaced by renaming, which would destroy a device or a link such as /dev/stdout.
-    let is_special = sink.symlink_metadata().is_ok_and(|it| !it.is_file());
+    let is_special = sink.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
     ensure!(!is_special, "{} is not a regular file", sink.display());
-    let pair = |text: &String| {
-        let pair = text.split_once('=');
-        let pair = pair.map(|(key, value)| (key.to_owned(), Value::from(value)));
-        pair.with_context(|| format!("-meta {text:?} is not of the form key=value"))
-    };
-    let meta: Map<_, _> = options.meta.iter().map(pair).collect::<Result<_>>()?;
+
+    let meta = parse_meta(&options.meta)?;
     let jwt = load_secret(&format!("@{jwt_file}"))?;
     let body = json!({"AuthMethod": method, "BearerToken": jwt, "Meta": meta});
 
     // The token file in the environment is often the sink, which does not exist yet.
     let client = options.acl.client_with_token(None)?;
-    let token = client.send(Method::POST, "login", &body);
-    let token = token.context("Error logging in")?;
-    let secret = token["SecretID"].as_str();
-    let secret = secret.context("Error logging in: the response has no secret")?;
+    let token = client.send(Method::POST, "login", &body).context("Error logging in")?;
+    let secret =
+        token["SecretID"].as_str().context("Error logging in: the response has no secret")?;
+
     let written = private_file::replace(sink, secret.as_bytes());
     if written.is_err() {
-        // Nobody else knows the secret, so the token could never be logged out.
+        // Log out now: nobody else knows the secret, so nobody could do so later.
         let client = options.acl.client_with_token(Some(secret.to_owned()))?;
         drop(client.send(Method::POST, "logout", &Value::Null));
     }
     written.with_context(|| format!("Error writing the token to {}", sink.display()))
+}
+
+/// Converts the `key=value` arguments of `-meta` to a JSON object.
+fn parse_meta(pairs: &[String]) -> Result<Map<String, Value>> {
+    let mut meta = Map::new();
+    for pair in pairs {
+        let (key, value) = pair
+            .split_once('=')
+            .with_context(|| format!("-meta {pair:?} is not of the form key=value"))?;
+        meta.insert(key.to_owned(), Value::from(value));
+    }
+    Ok(meta)
 }
 
 /// Deletes the token that this command uses, which must have been created by a login.
@@ -77,6 +84,6 @@ pub(in crate::cli) struct LogoutOptions {
 
 pub(in crate::cli) fn logout(options: &LogoutOptions) -> Result<()> {
     let client = options.acl.client()?;
-    let response = client.send(Method::POST, "logout", &Value::Null);
-    response.map(drop).context("Error destroying token")
+    client.send(Method::POST, "logout", &Value::Null).context("Error destroying token")?;
+    Ok(())
 }

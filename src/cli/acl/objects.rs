@@ -60,8 +60,11 @@ pub(super) fn create<F: Fields>(options: &Create<F>) -> Result<()> {
     let mut object = json!({});
     options.fields.apply(&mut object)?;
     F::check_new(&object)?;
-    let created = options.acl.client()?.put(F::KIND.path, object);
-    let created = created.with_context(|| format!("Failed to create new {}", F::KIND.noun))?;
+
+    let client = options.acl.client()?;
+    let created = client
+        .put(F::KIND.path, object)
+        .with_context(|| format!("Failed to create new {}", F::KIND.noun))?;
     options.output.print(&F::KIND, &created)
 }
 
@@ -80,9 +83,11 @@ pub(super) struct Read<F: Fields> {
 
 pub(super) fn read<F: Fields>(options: &Read<F>) -> Result<()> {
     let key = key::<F>(&options.id, options.name.value())?;
-    let (Key::Id(typed) | Key::Name(typed)) = key;
-    let object = options.acl.client()?.find(&F::KIND, key)?;
-    let object = object.with_context(|| format!("Error {} not found: {typed}", F::KIND.noun))?;
+    let client = options.acl.client()?;
+    let Some(object) = client.find(&F::KIND, key)? else {
+        let (Key::Id(id_or_name) | Key::Name(id_or_name)) = key;
+        bail!("Error {} not found: {id_or_name}", F::KIND.noun);
+    };
     options.output.print(&F::KIND, &object)
 }
 
@@ -106,19 +111,25 @@ pub(super) struct Update<F: Fields> {
 }
 
 pub(super) fn update<F: Fields>(options: &Update<F>) -> Result<()> {
-    let (client, noun) = (options.acl.client()?, F::KIND.noun);
+    let noun = F::KIND.noun;
+    let client = options.acl.client()?;
     let key = key::<F>(&options.id, options.fields.name())?;
     let Some(Value::Object(mut old)) = client.find(&F::KIND, key)? else {
         bail!("No such {noun} with {key}");
     };
+
     // The server retains the secret, so it need not cross the network again.
     old.remove("SecretID");
-    old.retain(|name, _| !options.no_merge || PERMANENT.contains(&name.as_str()));
+    if options.no_merge {
+        old.retain(|name, _| PERMANENT.contains(&name.as_str()));
+    }
     let mut object = Value::Object(old);
     options.fields.apply(&mut object)?;
+
     let id = text(&object[F::KIND.id]);
-    let updated = client.put(&path(&F::KIND, &id), object);
-    let updated = updated.with_context(|| format!("Error updating {noun} {id:?}"))?;
+    let updated = client
+        .put(&path(&F::KIND, &id), object)
+        .with_context(|| format!("Error updating {noun} {id:?}"))?;
     options.output.print(&F::KIND, &updated)
 }
 
@@ -134,19 +145,20 @@ pub(super) struct Delete<F: Fields> {
 }
 
 pub(super) fn delete<F: Fields>(options: &Delete<F>) -> Result<()> {
-    let (client, noun) = (options.acl.client()?, F::KIND.noun);
+    let noun = F::KIND.noun;
+    let client = options.acl.client()?;
     let key = key::<F>(&options.id, options.name.value())?;
     // The API reports success for an unknown token. Read it first, or a mistyped ID would look like
     // a revoked token.
     let Some(object) = client.find(&F::KIND, key)? else {
         bail!("Cannot find {noun} to delete: No such {noun} with {key}");
     };
+
     let id = text(&object[F::KIND.id]);
-    let deleted = client.send(Method::DELETE, &path(&F::KIND, &id), &Value::Null);
-    deleted.with_context(|| format!("Error deleting {noun} {id:?}"))?;
-    let (initial, rest) = noun.split_at(1);
-    let initial = initial.to_uppercase();
-    print(&format!("{initial}{rest} {id:?} deleted successfully\n"));
+    client
+        .send(Method::DELETE, &path(&F::KIND, &id), &Value::Null)
+        .with_context(|| format!("Error deleting {noun} {id:?}"))?;
+    print(&format!("{} {id:?} deleted successfully\n", capitalize(noun)));
     Ok(())
 }
 
@@ -187,14 +199,24 @@ pub(super) fn list_rules(options: &ListRules) -> Result<()> {
 
 /// Returns what selects the object. The ID wins, so that an update can change the name.
 pub(super) fn key<'a, F: Fields>(id: &'a F::Id, name: Option<&'a str>) -> Result<Key<'a>> {
-    let name = name.filter(|name| !name.is_empty());
-    let key = id.value().map(Key::Id).or(name.map(Key::Name));
-    key.with_context(|| {
-        let flags: Vec<_> = [F::Id::FLAG, F::Name::FLAG].into_iter().flatten().collect();
-        format!("Must specify the {} parameter", flags.join(" or "))
-    })
+    if let Some(id) = id.value() {
+        return Ok(Key::Id(id));
+    }
+    if let Some(name) = name
+        && !name.is_empty()
+    {
+        return Ok(Key::Name(name));
+    }
+    let flags: Vec<&str> = [F::Id::FLAG, F::Name::FLAG].into_iter().flatten().collect();
+    bail!("Must specify the {} parameter", flags.join(" or "))
 }
 
+fn capitalize(noun: &str) -> String {
+    let (initial, rest) = noun.split_at(1);
+    format!("{}{rest}", initial.to_uppercase())
+}
+
+/// Returns the path of one object below `/v1/acl/`.
 fn path(kind: &Kind, id: &str) -> String {
     format!("{}/{}", kind.path, encode(id))
 }

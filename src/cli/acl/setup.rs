@@ -31,8 +31,8 @@ pub(super) fn bootstrap(options: &BootstrapOptions) -> Result<()> {
         Some("-") => json!({"BootstrapSecret": load_secret("-")?}),
         Some(file) => json!({"BootstrapSecret": load_secret(&format!("@{file}"))?}),
     };
-    let token = options.acl.client()?.send(Method::PUT, "bootstrap", &body);
-    let token = token.context("Failed ACL bootstrapping")?;
+    let client = options.acl.client()?;
+    let token = client.send(Method::PUT, "bootstrap", &body).context("Failed ACL bootstrapping")?;
     options.output.print(&TOKEN, &token)
 }
 
@@ -63,6 +63,7 @@ pub(super) fn set_agent_token(options: &AgentTokenOptions) -> Result<()> {
              config_file_service_registration"
         ),
     };
+
     let path = format!("/v1/agent/token/{endpoint}");
     let body = json!({"Token": load_secret(token)?});
     let client = options.connection.client()?;

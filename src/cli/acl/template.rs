@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use itertools::Itertools as _;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use herald_http_client::{Method, encode};
 
@@ -30,11 +30,15 @@ struct ListOptions {
 }
 
 fn list(options: &ListOptions) -> Result<()> {
-    let all = options.acl.client()?.get("templated-policies");
-    let all = all.context("Failed to retrieve the templated policy list")?;
-    let templates = all.as_object().into_iter().flat_map(|it| it.values());
-    let mut names = templates.map(|it| text(&it["TemplateName"]));
-    options.format.print(&all, || names.join("\n"))
+    let client = options.acl.client()?;
+    let templates =
+        client.get("templated-policies").context("Failed to retrieve the templated policy list")?;
+    options.format.print(&templates, || match templates.as_object() {
+        Some(by_name) => {
+            by_name.values().map(|template| text(&template["TemplateName"])).join("\n")
+        }
+        None => String::new(),
+    })
 }
 
 /// Prints a templated policy, with its variables and the template of its rules.
@@ -52,18 +56,21 @@ struct ReadOptions {
 fn read(options: &ReadOptions) -> Result<()> {
     let name = options.name.as_deref().context(MISSING_NAME)?;
     let path = format!("templated-policy/name/{}", encode(name));
-    let template = options.acl.client()?.get(&path);
-    let template = template.context("Error reading the templated policy")?;
+    let client = options.acl.client()?;
+    let template = client.get(&path).context("Error reading the templated policy")?;
+    options.format.print(&template, || describe(&template))
+}
+
+fn describe(template: &Value) -> String {
+    let name = text(&template["TemplateName"]);
+    let description = text(&template["Description"]);
     let rules = template["Template"].as_str().unwrap_or_default().trim();
     let variables =
         if rules.contains("{{.Name}}") { "name (required, as in -var name:web)" } else { "none" };
-    options.format.print(&template, || {
-        let [name, description] = ["TemplateName", "Description"].map(|it| text(&template[it]));
-        format!(
-            "Name:            {name}\nDescription:     {description}\n\
-             Input variables: {variables}\nRaw Template:\n{rules}"
-        )
-    })
+    format!(
+        "Name:            {name}\nDescription:     {description}\n\
+         Input variables: {variables}\nRaw Template:\n{rules}"
+    )
 }
 
 /// Prints the policy that results from a templated policy and its variable.
@@ -84,10 +91,14 @@ struct PreviewOptions {
 fn preview(options: &PreviewOptions) -> Result<()> {
     let name = options.name.as_deref().context(MISSING_NAME)?;
     let path = format!("templated-policy/preview/{}", encode(name));
-    // The endpoint needs a body even if the template has no variables.
-    let body = Some(variables(options.var.as_deref())?).filter(|it| !it.is_null());
-    let body = body.unwrap_or_else(|| json!({}));
-    let policy = options.acl.client()?.send(Method::POST, &path, &body);
-    let policy = policy.context("Error previewing the templated policy")?;
+    let body = match variables(options.var.as_deref())? {
+        // The endpoint needs a body even if the template has no variables.
+        Value::Null => json!({}),
+        given => given,
+    };
+
+    let client = options.acl.client()?;
+    let policy =
+        client.send(Method::POST, &path, &body).context("Error previewing the templated policy")?;
     options.output.print(&POLICY, &policy)
 }

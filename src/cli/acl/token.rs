@@ -1,17 +1,17 @@
 //! The flags of tokens, and the commands in which tokens differ from other objects.
 
 use anyhow::{Context, Result, ensure};
-use itertools::{Itertools as _, chain};
 use serde_json::{Value, json};
 
 use herald_http_client::Method;
 
 use super::client::AclFlags;
 use super::fields::{NoFlag, load_secret, set};
-use super::format::{OutputFlags, items, text};
-use super::grants::{self, GrantFlags};
+use super::format::{OutputFlags, text};
+use super::grants::{self, GrantFlags, GrantList};
 use super::kind::{Kind, POLICY, ROLE, TOKEN};
 use super::objects::{Fields, Selector, key};
+use crate::cli::text::items;
 
 #[derive(clap::Args)]
 pub(super) struct ByAccessor {
@@ -51,12 +51,10 @@ struct CommonFlags {
 }
 
 impl CommonFlags {
-    fn apply(&self, token: &mut Value, appends: impl Fn(&str) -> bool) -> Result<()> {
-        set(token, &[("Description", &self.description)]);
+    fn grant_lists(&self) -> Result<Vec<GrantList>> {
         let mut lists = self.grants.lists()?;
         lists.push(grants::links("Roles", &self.role_id, &self.role_name));
-        grants::apply(token, lists, appends);
-        Ok(())
+        Ok(lists)
     }
 }
 
@@ -86,23 +84,28 @@ pub(super) struct NewToken {
 
 pub(super) fn create(options: &NewToken) -> Result<()> {
     let mut token = json!({"Local": options.local});
-    options.common.apply(&mut token, |_| false)?;
+    set(&mut token, &[("Description", &options.common.description)]);
+    for list in options.common.grant_lists()? {
+        list.replace_in(&mut token);
+    }
+
+    // During a dry run, a token is useful without grants, but only if it can be told apart.
+    let has_description =
+        options.common.description.as_ref().is_some_and(|description| !description.is_empty());
     ensure!(
-        // During a dry run, a token is useful without grants, but only if it can be told apart.
-        grants::has_any(&token) || token["Description"].as_str().is_some_and(|it| !it.is_empty()),
+        grants::has_any(&token) || has_description,
         "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, \
          -service-identity, -node-identity, or -templated-policy at least once; a token \
          without permissions needs a -description"
     );
-    let secret = options.secret.as_deref().map(load_secret).transpose()?;
-    let fields = [
-        ("AccessorID", &options.accessor),
-        ("SecretID", &secret),
-        ("ExpirationTTL", &options.expires_ttl),
-    ];
-    set(&mut token, &fields);
-    let created = options.acl.client()?.put(TOKEN.path, token);
-    let created = created.context("Failed to create new token")?;
+
+    set(&mut token, &[("AccessorID", &options.accessor), ("ExpirationTTL", &options.expires_ttl)]);
+    if let Some(argument) = &options.secret {
+        token["SecretID"] = load_secret(argument)?.into();
+    }
+
+    let client = options.acl.client()?;
+    let created = client.put(TOKEN.path, token).context("Failed to create new token")?;
     options.output.print(&TOKEN, &created)
 }
 
@@ -147,28 +150,45 @@ pub(super) struct Token {
     merge_node_identities: bool,
 }
 
+impl Token {
+    /// Returns whether the deprecated `-merge-*` flag for the list named `field` is set.
+    fn merges(&self, field: &str) -> bool {
+        match field {
+            "Policies" => self.merge_policies,
+            "Roles" => self.merge_roles,
+            "ServiceIdentities" => self.merge_service_identities,
+            "NodeIdentities" => self.merge_node_identities,
+            _ => false,
+        }
+    }
+}
+
 impl Fields for Token {
     const KIND: Kind = TOKEN;
     type Id = ByAccessor;
     type Name = NoFlag;
 
     fn apply(&self, token: &mut Value) -> Result<()> {
-        self.common.apply(token, |list| match list {
-            "Policies" => self.merge_policies,
-            "Roles" => self.merge_roles,
-            "ServiceIdentities" => self.merge_service_identities,
-            "NodeIdentities" => self.merge_node_identities,
-            _ => false,
-        })?;
+        set(token, &[("Description", &self.common.description)]);
+        for list in self.common.grant_lists()? {
+            if self.merges(list.field) {
+                list.append_to(token);
+            } else {
+                list.replace_in(token);
+            }
+        }
+
         let var = self.common.grants.var.as_deref();
-        let appended = vec![
+        let appended = [
             grants::links("Policies", &self.append_policy_id, &self.append_policy_name),
             grants::links("Roles", &self.append_role_id, &self.append_role_name),
             grants::services(&self.append_service_identity),
             grants::nodes(&self.append_node_identity)?,
             grants::templated(&self.append_templated_policy, var)?,
         ];
-        grants::apply(token, appended, |_| true);
+        for list in appended {
+            list.append_to(token);
+        }
         Ok(())
     }
 }
@@ -193,32 +213,37 @@ pub(super) struct ReadOptions {
 }
 
 pub(super) fn read(options: &ReadOptions) -> Result<()> {
-    let (client, output) = (options.acl.client()?, &options.output);
+    let client = options.acl.client()?;
     let token = if options.own {
-        let token = client.get("token/self");
-        token.context("Error reading the token")?
+        client.get("token/self").context("Error reading the token")?
     } else {
         let key = key::<Token>(&options.id, None)?;
-        let token = client.find(&TOKEN, key)?;
-        token.with_context(|| format!("No such token with {key}"))?
+        client.find(&TOKEN, key)?.with_context(|| format!("No such token with {key}"))?
     };
     if !options.expanded {
-        return output.print(&TOKEN, &token);
+        return options.output.print(&TOKEN, &token);
     }
+
     // `token/self` cannot be expanded, so this is always a second read.
-    let client = client.with_parameters(vec!["expanded=true".to_owned()]);
-    let token = client.get(&format!("token/{}", text(&token[TOKEN.id])));
-    let token = token.context("Error reading the token")?;
-    output.format.print(&token, || {
-        let sections = |title: &'static str, kind: Kind, list: &str| {
-            let describe = |it| format!("=== {title} ===\n{}\n", output.describe(&kind, it).trim());
-            items(&token[list]).iter().map(describe).collect_vec()
-        };
-        let roles = sections("Role", ROLE, "ExpandedRoles");
-        let policies = sections("Policy", POLICY, "ExpandedPolicies");
-        let default = format!("Default Policy: {}", text(&token["AgentACLDefaultPolicy"]));
-        chain!([output.describe(&TOKEN, &token)], roles, policies, [default]).join("\n")
-    })
+    let path = format!("token/{}", text(&token[TOKEN.id]));
+    let expanded = client
+        .with_parameters(vec!["expanded=true".to_owned()])
+        .get(&path)
+        .context("Error reading the token")?;
+    options.output.format.print(&expanded, || describe_expanded(&options.output, &expanded))
+}
+
+/// Formats a token, followed by its roles, its policies and the default policy.
+fn describe_expanded(output: &OutputFlags, token: &Value) -> String {
+    let mut sections = vec![output.describe(&TOKEN, token)];
+    for role in items(&token["ExpandedRoles"]) {
+        sections.push(format!("=== Role ===\n{}\n", output.describe(&ROLE, role).trim()));
+    }
+    for policy in items(&token["ExpandedPolicies"]) {
+        sections.push(format!("=== Policy ===\n{}\n", output.describe(&POLICY, policy).trim()));
+    }
+    sections.push(format!("Default Policy: {}", text(&token["AgentACLDefaultPolicy"])));
+    sections.join("\n")
 }
 
 /// Creates a token with the policies, roles, identities and expiration time of another, and prints
@@ -238,11 +263,9 @@ pub(super) struct CloneOptions {
 
 pub(super) fn clone(options: &CloneOptions) -> Result<()> {
     let client = options.acl.client()?;
-    let prefix = options.id.value();
-    let prefix = prefix.context("Must specify the -accessor-id parameter")?;
+    let prefix = options.id.value().context("Must specify the -accessor-id parameter")?;
     let path = format!("token/{}/clone", client.complete_id(&TOKEN, prefix)?);
     let body = json!({"Description": options.description});
-    let token = client.send(Method::PUT, &path, &body);
-    let token = token.context("Error cloning token")?;
+    let token = client.send(Method::PUT, &path, &body).context("Error cloning token")?;
     options.output.print(&TOKEN, &token)
 }
