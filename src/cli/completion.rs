@@ -74,10 +74,13 @@ mod tests {
             assert!(script.contains(expected), "{expected}");
             assert_eq!(double_dash_flag.find(&script), None);
         }
-        let fish = fish(&generate(Shell::Fish));
-        let mut declared = fish.lines().filter(|line| line.starts_with("complete "));
-        assert!(declared.clone().count() > 100);
-        assert!(declared.all(|line| !line.contains("\" -l ")));
+
+        let fish_script = fish(&generate(Shell::Fish));
+        let declarations: Vec<&str> =
+            fish_script.lines().filter(|line| line.starts_with("complete ")).collect();
+        assert!(declarations.len() > 100);
+        assert!(declarations.iter().all(|line| !line.contains("\" -l ")));
+
         assert!(!zsh(&generate(Shell::Zsh)).contains("(-s "));
     }
 }

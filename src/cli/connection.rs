@@ -87,11 +87,13 @@ impl ConnectionFlags {
             let (user, password) = credentials.split_once(':').unwrap_or((&credentials, ""));
             client.credentials = Some((user.to_owned(), password.to_owned()));
         }
+
         if address.is_secure() {
             client.tls = Some(TlsClient::new(&self.tls()?)?);
         } else if let Some(flag) = self.first_tls_flag() {
             eprintln!("{flag} has no effect: {address} is queried without TLS");
         }
+
         FIRST_CLIENT.get_or_init(|| client.clone());
         Ok(client)
     }
@@ -116,28 +118,26 @@ impl ConnectionFlags {
 
     /// Returns the TLS settings. Each comes from its flag, or else from its environment variable.
     fn tls(&self) -> Result<TlsSettings> {
-        let path =
-            |flag: &Option<PathBuf>, name| flag.clone().or_else(|| value(name).map(PathBuf::from));
+        let path = |name: &str| value(name).map(PathBuf::from);
+        let mut settings = TlsSettings {
+            ca_file: self.ca_file.clone(),
+            ca_path: self.ca_path.clone(),
+            client_cert: self.client_cert.clone().or_else(|| path("CLIENT_CERT")),
+            client_key: self.client_key.clone().or_else(|| path("CLIENT_KEY")),
+            server_name: self.tls_server_name.clone().or_else(|| value("TLS_SERVER_NAME")),
+            skip_verify: switch("HTTP_SSL_VERIFY")? == Some(false),
+        };
+
         // If `-ca-file` or `-ca-path` is given, both environment variables are ignored, so that CAs
         // from flags and from the environment are never mixed.
-        let (ca_file, ca_path) = match (&self.ca_file, &self.ca_path) {
-            (None, None) => {
-                let file = path(&None, "CACERT");
-                // If both variables are set, the file wins, as scripts that set both expect.
-                let directory = path(&None, "CAPATH").filter(|_| file.is_none());
-                (file, directory)
+        if self.ca_file.is_none() && self.ca_path.is_none() {
+            settings.ca_file = path("CACERT");
+            // If both variables are set, the file wins, as scripts that set both expect.
+            if settings.ca_file.is_none() {
+                settings.ca_path = path("CAPATH");
             }
-            (file, directory) => (file.clone(), directory.clone()),
-        };
-        let server_name = self.tls_server_name.clone();
-        Ok(TlsSettings {
-            ca_file,
-            ca_path,
-            client_cert: path(&self.client_cert, "CLIENT_CERT"),
-            client_key: path(&self.client_key, "CLIENT_KEY"),
-            server_name: server_name.or_else(|| value("TLS_SERVER_NAME")),
-            skip_verify: switch("HTTP_SSL_VERIFY")? == Some(false),
-        })
+        }
+        Ok(settings)
     }
 
     /// Returns the first TLS-only flag that is set.
@@ -149,19 +149,18 @@ impl ConnectionFlags {
             ("-client-key", self.client_key.is_some()),
             ("-tls-server-name", self.tls_server_name.is_some()),
         ];
-        let first = flags.into_iter().find(|(_, is_set)| *is_set);
-        first.map(|(flag, _)| flag)
+        flags.into_iter().find(|(_, is_set)| *is_set).map(|(flag, _)| flag)
     }
 
+    /// Returns the token to send. The order of precedence is `-token`, `-token-file`, the token file
+    /// variable, and the token variable.
     fn read_token(&self) -> Result<Option<String>> {
-        let file = self.token_file.clone();
-        // The order of precedence is `-token`, `-token-file`, the token file variable, and the
-        // token variable.
-        let explicit = self.token.clone().filter(|token| !token.is_empty());
-        if explicit.is_some() {
-            return Ok(explicit);
+        if let Some(token) = &self.token
+            && !token.is_empty()
+        {
+            return Ok(Some(token.clone()));
         }
-        let Some(file) = file.or_else(|| value("HTTP_TOKEN_FILE")) else {
+        let Some(file) = self.token_file.clone().or_else(|| value("HTTP_TOKEN_FILE")) else {
             return Ok(value("HTTP_TOKEN"));
         };
         let token = std::fs::read_to_string(&file)
@@ -174,7 +173,9 @@ impl ReadFlags {
     /// Converts these flags to query parameters.
     pub(super) fn parameters(&self) -> Vec<String> {
         let mut parameters = self.datacenter();
-        parameters.extend(self.stale.then(|| "stale=".to_owned()));
+        if self.stale {
+            parameters.push("stale=".to_owned());
+        }
         parameters
     }
 
@@ -184,8 +185,8 @@ impl ReadFlags {
     }
 }
 
-/// Returns the flags that cure the TLS failure in an error `message`, or an empty string. An alert
-/// can arrive at any step of a request, so only the text identifies it.
+/// Returns a hint at the flags that fix the TLS failure in an error `message`, or an empty string.
+/// An alert can arrive at any step of a request, so only the text identifies it.
 pub(super) fn tls_hint(message: &str) -> &'static str {
     if message.contains("alert: CertificateRequired") {
         "; pass -client-cert and -client-key, or set HERALD_CLIENT_CERT and HERALD_CLIENT_KEY"
@@ -198,8 +199,7 @@ pub(super) fn tls_hint(message: &str) -> &'static str {
 
 /// Returns an encoded `name=value` query parameter for each of `values`.
 pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
-    let pair = |value: &String| format!("{name}={}", encode(value));
-    values.iter().map(pair).collect()
+    values.iter().map(|value| format!("{name}={}", encode(value))).collect()
 }
 
 /// Returns the address in the file named by `HERALD_HTTP_ADDR_FILE`, or else the default. The
@@ -208,8 +208,9 @@ fn default_address() -> Result<HttpAddress> {
     // A missing file is not an error: the agent may not have started yet.
     let published = value(ADDRESS_FILE).and_then(|path| std::fs::read_to_string(path).ok());
     let text = published.as_deref().unwrap_or(DEFAULT_ADDRESS);
-    let address = text.trim().parse::<HttpAddress>();
-    address.with_context(|| format!("invalid address in the file named by HERALD_{ADDRESS_FILE}"))
+    text.trim()
+        .parse::<HttpAddress>()
+        .with_context(|| format!("invalid address in the file named by HERALD_{ADDRESS_FILE}"))
 }
 
 /// Converts a legacy `-rpc-addr` to the same host's HTTP address, and prints a notice.

@@ -14,7 +14,7 @@ use anyhow::Result;
 
 use herald_health::subprocess::{ForegroundProcess, SignalPolicy, Signals, StdinMode, WaitOutcome};
 
-use super::exit::Exit;
+use super::exit::{EXIT_UNKNOWN_COMMAND, Exit};
 use super::top_level::COMMANDS;
 use super::{block_on, environment, unknown_command, unsupported};
 
@@ -23,11 +23,21 @@ use super::{block_on, environment, unknown_command, unsupported};
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy { interrupts: |_| false, may_suspend: true };
 /// The command to run if none is given.
 const DEFAULT_COMMAND: [&str; 4] = ["agent", "-dev", "-client", "0.0.0.0"];
-/// The flags added to the `agent` command. Each entry has the flag, the environment variable
-/// (without its `HERALD_` or `CONSUL_` prefix) that overrides the directory, and the default
-/// directory.
-const DIRECTORIES: [(&str, &str, &str); 2] =
-    [("-data-dir", "DATA_DIR", "/consul/data"), ("-config-dir", "CONFIG_DIR", "/consul/config")];
+/// The flags that are added to the `agent` command.
+const DIRECTORY_FLAGS: [DirectoryFlag; 2] = [
+    DirectoryFlag { flag: "-data-dir", variable: "DATA_DIR", default: "/consul/data" },
+    DirectoryFlag { flag: "-config-dir", variable: "CONFIG_DIR", default: "/consul/config" },
+];
+/// A shell reports death by a signal as this exit code plus the signal's number.
+const EXIT_SIGNAL_BASE: i32 = 128;
+
+/// A flag of the `agent` command that names a directory.
+struct DirectoryFlag {
+    flag: &'static str,
+    /// The environment variable that overrides `default`, without `HERALD_` or `CONSUL_`.
+    variable: &'static str,
+    default: &'static str,
+}
 
 /// Runs a herald command, or another program, as the first process of a container.
 ///
@@ -44,29 +54,39 @@ pub(super) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
-    let default = DEFAULT_COMMAND.map(str::to_owned);
-    let command = options.command.split_first();
-    let (name, rest) = command.unwrap_or((&default[0], &default[1..]));
-    let args = [program(name)?.as_slice(), rest].concat();
-    Err(Exit::Code(block_on(supervise(name, &args))??))
+    let default_command = DEFAULT_COMMAND.map(str::to_owned);
+    let command = if options.command.is_empty() {
+        default_command.as_slice()
+    } else {
+        options.command.as_slice()
+    };
+    let name = &command[0];
+    let mut args = program(name)?;
+    args.extend_from_slice(&command[1..]);
+
+    let code = block_on(supervise(name, &args))??;
+    Err(Exit::Code(code))
 }
 
 /// Returns the program to run for `name`, with the arguments that precede the user's own.
 fn program(name: &str) -> Result<Vec<String>> {
-    let is_command = COMMANDS.iter().any(|command| command.name == name);
+    let is_for_herald = COMMANDS.iter().any(|command| command.name == name)
+        || name.starts_with('-')
+        || unsupported::rejection(name).is_some();
     // Anything that herald does not recognise is another program, such as a shell.
-    if !is_command && !name.starts_with('-') && unsupported::rejection(name).is_none() {
+    if !is_for_herald {
         return Ok(vec![name.to_owned()]);
     }
     let herald = std::env::current_exe()?;
     if name != "agent" {
         return Ok(vec![herald.display().to_string(), name.to_owned()]);
     }
+
     // Testcontainers waits for a line that the agent prints only under the name `consul`.
     let agent = consul_link(&herald).unwrap_or(herald);
     let mut args = vec![agent.display().to_string(), name.to_owned()];
     // These come before the user's flags, so that an explicit `-data-dir` wins.
-    for (flag, variable, default) in DIRECTORIES {
+    for DirectoryFlag { flag, variable, default } in DIRECTORY_FLAGS {
         let directory = environment::value(variable).unwrap_or_else(|| default.to_owned());
         args.extend([flag.to_owned(), directory]);
     }
@@ -84,23 +104,26 @@ fn consul_link(herald: &Path) -> Option<PathBuf> {
 async fn supervise(name: &str, args: &[String]) -> Result<u8> {
     // Install the handlers first, so that no signal is lost while the child starts.
     let mut signals = Signals::listen()?;
-    let mut program = match ForegroundProcess::spawn(args, &[], StdinMode::Inherited, SIGNAL_POLICY)
-    {
+    let spawned = ForegroundProcess::spawn(args, &[], StdinMode::Inherited, SIGNAL_POLICY);
+    let mut program = match spawned {
         Ok(program) => program,
         Err(error) => {
             // The name may be a misspelt command rather than a missing program, so report both.
             eprintln!("{}", unknown_command("herald", &COMMANDS, name));
             eprintln!("It cannot be run as a program either: {error}");
-            return Ok(127);
+            return Ok(EXIT_UNKNOWN_COMMAND);
         }
     };
+
     let status = match program.wait(&mut signals).await {
         WaitOutcome::Exited(status) => status,
         WaitOutcome::Interrupted | WaitOutcome::NeedsTerminal => program.terminate().await.status,
     };
-    // A shell reports death by a signal as 128 plus the signal's number.
-    let signalled = || 128 + status.signal().unwrap_or(0);
-    Ok(status.code().unwrap_or_else(signalled).try_into()?)
+    let code = match status.code() {
+        Some(code) => code,
+        None => EXIT_SIGNAL_BASE + status.signal().unwrap_or(0),
+    };
+    Ok(code.try_into()?)
 }
 
 #[cfg(test)]

@@ -10,15 +10,14 @@ use super::text::escape_lines;
 /// else the argument itself.
 pub(super) fn load_data(argument: &str) -> Result<Vec<u8>> {
     if let Some(path) = argument.strip_prefix('@') {
-        let read = std::fs::read(path);
-        return read.with_context(|| format!("Error! Failed to read file: open {path}"));
+        return std::fs::read(path)
+            .with_context(|| format!("Error! Failed to read file: open {path}"));
     }
     if argument != "-" {
         return Ok(argument.into());
     }
     let mut data = Vec::new();
-    let read = io::stdin().read_to_end(&mut data);
-    read.context("Error! Failed to read stdin")?;
+    io::stdin().read_to_end(&mut data).context("Error! Failed to read stdin")?;
     Ok(data)
 }
 
@@ -37,6 +36,6 @@ pub(super) fn print_line(data: &[u8]) -> Result<()> {
     };
     match written.and_then(|()| out.write_all(b"\n")) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        written => written.context("Error! Failed to write to stdout"),
+        result => result.context("Error! Failed to write to stdout"),
     }
 }

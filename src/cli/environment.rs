@@ -21,11 +21,14 @@ pub(super) fn is_started_as_consul() -> bool {
 
 /// Returns the full name and value of a variable. An empty variable counts as unset.
 pub(super) fn variable(name: &str) -> Option<(String, String)> {
-    ["HERALD_", "CONSUL_"]
-        .iter()
-        .map(|prefix| format!("{prefix}{name}"))
-        .filter_map(|name| std::env::var(&name).ok().map(|value| (name, value)))
-        .find(|(_, value)| !value.is_empty())
+    for prefix in ["HERALD_", "CONSUL_"] {
+        let full_name = format!("{prefix}{name}");
+        let value = std::env::var(&full_name).unwrap_or_default();
+        if !value.is_empty() {
+            return Some((full_name, value));
+        }
+    }
+    None
 }
 
 /// Returns the value of a variable. `name` is given without its prefix.

@@ -1,5 +1,8 @@
 //! How a command ends.
 
+/// Exit code for an unknown command, as in a shell.
+pub(super) const EXIT_UNKNOWN_COMMAND: u8 = 127;
+
 /// How a command ends, other than with plain success.
 #[derive(Debug)]
 pub(super) enum Exit {

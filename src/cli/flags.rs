@@ -5,6 +5,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory};
@@ -38,35 +39,31 @@ pub(super) fn matches<T: CommandFactory>(
     arguments: &[String],
 ) -> Result<ArgMatches, Exit> {
     let command = T::command();
-    let reject = |message: String| Exit::Error(anyhow::Error::msg(message));
-    let Some(normalised) = normalise(name, &command, arguments).map_err(reject)? else {
+    let Some(normalised) = normalise(name, &command, arguments)? else {
         return Err(Exit::Help(usage(name, &command)));
     };
     // As in Go, the last occurrence of a flag wins; list flags collect all occurrences.
-    let command = command.args_override_self(true);
-    let parsed = command.try_get_matches_from(normalised);
-    parsed.map_err(|error| reject(go_style_error(&error)))
+    command
+        .args_override_self(true)
+        .try_get_matches_from(normalised)
+        .map_err(|error| Exit::Error(anyhow!(go_style_error(&error))))
 }
 
 /// Rewrites arguments into the form passed to clap: flags as `--flag=value`, then `--` and the
-/// positional arguments. Returns `None` if help was requested.
-fn normalise(
-    name: &str,
-    command: &Command,
-    arguments: &[String],
-) -> Result<Option<Vec<String>>, String> {
+/// operands (the positional arguments). Returns `None` if help was requested.
+fn normalise(name: &str, command: &Command, arguments: &[String]) -> Result<Option<Vec<String>>> {
+    let runs_program = command.get_positionals().any(Arg::is_trailing_var_arg_set);
+    let allows_dashed_operand = command.get_positionals().any(Arg::is_allow_hyphen_values_set);
+
     // clap expects the program's name as the first argument.
-    // `operands` are the positional arguments.
-    let (mut normalised, mut operands) = (vec![command.get_name().to_owned()], Vec::new());
-    let positionals = || command.get_positionals();
-    let runs_program = positionals().any(Arg::is_trailing_var_arg_set);
-    let allows_dashed_operand = positionals().any(Arg::is_allow_hyphen_values_set);
+    let mut normalised = vec![command.get_name().to_owned()];
+    let mut operands = Vec::new();
     let mut remaining = arguments.iter();
     while let Some(argument) = remaining.next() {
         if argument == "--" {
             break;
         }
-        let Some(flag) = strip_dashes(argument) else {
+        let Some(undashed) = strip_dashes(argument) else {
             operands.push(argument.clone());
             // Everything after a program's name belongs to that program.
             if runs_program {
@@ -74,35 +71,37 @@ fn normalise(
             }
             continue;
         };
-        let (flag, value) = match flag.split_once('=') {
-            Some((flag, value)) => (flag, Some(value.to_owned())),
-            None => (flag, None),
+
+        let (flag, inline_value) = match undashed.split_once('=') {
+            Some((flag, value)) => (flag, Some(value)),
+            None => (undashed, None),
         };
         let Some(definition) = find(command, flag) else {
-            match flag {
-                "h" | "help" => return Ok(None),
-                // In `kv put`, the argument after the key is data even if it starts with a dash,
-                // such as -5 or a PEM block.
-                _ if allows_dashed_operand && operands.len() == 1 => {
-                    operands.push(argument.clone());
-                }
-                _ => return Err(unknown_flag(name, command, flag)),
+            if matches!(flag, "h" | "help") {
+                return Ok(None);
             }
-            continue;
+            // In `kv put`, the argument after the key is data even if it starts with a dash, such
+            // as -5 or a PEM block.
+            if allows_dashed_operand && operands.len() == 1 {
+                operands.push(argument.clone());
+                continue;
+            }
+            bail!(unknown_flag(name, command, flag));
         };
+
         // A boolean never consumes the next argument. Any other flag does, even one that starts
         // with a dash.
-        let value = match (is_boolean(definition), value) {
-            (true, value) => boolean(flag, value.as_deref())?.to_string(),
-            (false, Some(value)) => value,
-            (false, None) => remaining
-                .next()
-                .cloned()
-                .ok_or_else(|| format!("flag needs an argument: -{flag}"))?,
+        let value = if is_boolean(definition) {
+            boolean(flag, inline_value)?.to_string()
+        } else if let Some(value) = inline_value {
+            value.to_owned()
+        } else {
+            remaining.next().with_context(|| format!("flag needs an argument: -{flag}"))?.clone()
         };
         // With `=`, clap cannot mistake a value such as `-1` for a flag.
         normalised.push(format!("--{flag}={value}"));
     }
+
     operands.extend(remaining.cloned());
     if !operands.is_empty() {
         normalised.push("--".to_owned());
@@ -127,28 +126,25 @@ fn unknown_flag(name: &str, command: &Command, flag: &str) -> String {
 
 /// Strips the leading dashes from a flag. Returns `None` for a non-flag, including a lone `-`.
 fn strip_dashes(argument: &str) -> Option<&str> {
-    let flag = argument.strip_prefix('-')?;
-    let flag = flag.strip_prefix('-').unwrap_or(flag);
-    (!flag.is_empty()).then_some(flag)
+    let flag = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-'))?;
+    if flag.is_empty() { None } else { Some(flag) }
 }
 
 fn find<'a>(command: &'a Command, flag: &str) -> Option<&'a Arg> {
-    let mut arguments = command.get_arguments();
-    arguments.find(|argument| argument.get_long() == Some(flag))
+    command.get_arguments().find(|argument| argument.get_long() == Some(flag))
 }
 
 /// Returns whether a flag may appear without a value, that is, has `num_args = 0..=1`.
 pub(super) fn is_boolean(argument: &Arg) -> bool {
-    let value_count = argument.get_num_args();
-    value_count.is_some_and(|range| range.min_values() == 0)
+    argument.get_num_args().is_some_and(|count| count.min_values() == 0)
 }
 
 /// Parses the value of a boolean flag. A flag without a value is true.
-fn boolean(flag: &str, value: Option<&str>) -> Result<bool, String> {
+fn boolean(flag: &str, value: Option<&str>) -> Result<bool> {
     let Some(value) = value else {
         return Ok(true);
     };
-    parse_bool(value).ok_or_else(|| {
+    parse_bool(value).with_context(|| {
         format!("invalid boolean value {value:?} for -{flag}: expected true or false")
     })
 }
@@ -179,13 +175,13 @@ fn go_style_error(error: &clap::Error) -> String {
     match error.kind() {
         ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
             let value = context_text(ContextKind::InvalidValue);
-            let what = display_name(&context_text(ContextKind::InvalidArg));
+            let argument = display_name(&context_text(ContextKind::InvalidArg));
             // A custom value parser supplies its own reason. Otherwise list the valid values.
-            let reason = std::error::Error::source(error)
-                .map(|source| format!(": {source}"))
-                .or_else(|| expected(error))
-                .unwrap_or_default();
-            format!("invalid value {value:?} for {what}{reason}")
+            let reason = match std::error::Error::source(error) {
+                Some(source) => format!(": {source}"),
+                None => expected(error).unwrap_or_default(),
+            };
+            format!("invalid value {value:?} for {argument}{reason}")
         }
         ErrorKind::UnknownArgument | ErrorKind::TooManyValues => {
             format!("unexpected argument {:?}", context_text(ContextKind::InvalidArg))
@@ -196,7 +192,7 @@ fn go_style_error(error: &clap::Error) -> String {
             let others = match error.get(ContextKind::PriorArg) {
                 Some(ContextValue::String(other)) => display_name(other),
                 Some(ContextValue::Strings(others)) if !others.is_empty() => {
-                    others.iter().map(|it| display_name(it)).join(", ")
+                    others.iter().map(|other| display_name(other)).join(", ")
                 }
                 _ => "other flags".to_owned(),
             };
@@ -228,33 +224,44 @@ fn expected(error: &clap::Error) -> Option<String> {
 
 /// Renders the help text of a command.
 fn usage(name: &str, command: &Command) -> String {
-    let positionals = command.get_positionals();
-    let mut names = positionals.map(|it| {
-        let more = if matches!(it.get_action(), ArgAction::Append) { "..." } else { "" };
-        format!(" [{}{more}]", it.get_id().as_str().to_uppercase())
-    });
-    let names = names.join("");
+    let positionals = command.get_positionals().map(positional_usage).join("");
     let about = wrap(command.get_long_about().or(command.get_about()), "  ");
-    let mut text = format!("Usage: herald {name} [options]{names}\n\n{about}\n");
+    let mut text = format!("Usage: herald {name} [options]{positionals}\n\n{about}\n");
+
     let is_shown = |argument: &&Arg| argument.get_long().is_some() && !argument.is_hide_set();
     let mut flags: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
     flags.sort_by_key(|argument| argument.get_long());
     for flag in flags {
-        let name = flag.get_long().unwrap_or_default();
-        let value = match (is_boolean(flag), flag.get_value_names()) {
-            (true, _) => String::new(),
-            (false, Some([value, ..])) => format!("=<{}>", value.to_lowercase()),
-            (false, _) => "=<value>".to_owned(),
-        };
+        let flag_name = flag.get_long().unwrap_or_default();
+        let value = value_usage(flag);
         let help = wrap(flag.get_help(), "     ");
-        write!(text, "\n  -{name}{value}\n{help}\n").expect("writing to a string does not fail");
+        write!(text, "\n  -{flag_name}{value}\n{help}\n")
+            .expect("writing to a string does not fail");
     }
     text
 }
 
+/// Formats a positional argument for the usage line, after a space: `[NAME]` or `[NAME...]`.
+fn positional_usage(argument: &Arg) -> String {
+    let name = argument.get_id().as_str().to_uppercase();
+    let ellipsis = if matches!(argument.get_action(), ArgAction::Append) { "..." } else { "" };
+    format!(" [{name}{ellipsis}]")
+}
+
+/// Formats what follows a flag's name in the help: `=<placeholder>`, or nothing for a boolean.
+fn value_usage(flag: &Arg) -> String {
+    if is_boolean(flag) {
+        return String::new();
+    }
+    match flag.get_value_names() {
+        Some([placeholder, ..]) => format!("=<{}>", placeholder.to_lowercase()),
+        _ => "=<value>".to_owned(),
+    }
+}
+
 /// Returns help text without the backticks of doc comments.
 pub(super) fn strip_backticks(text: Option<&StyledStr>) -> String {
-    text.map_or_else(String::new, |text| text.to_string().replace('`', ""))
+    text.map(ToString::to_string).unwrap_or_default().replace('`', "")
 }
 
 /// Wraps text to the help width and prefixes each line with `margin`.
@@ -263,8 +270,9 @@ fn wrap(text: Option<&StyledStr>, margin: &str) -> String {
     for paragraph in strip_backticks(text).lines() {
         let mut line = String::new();
         for word in paragraph.split_whitespace() {
+            let length_with_word = margin.len() + line.len() + 1 + word.len();
             // A word longer than the width gets its own line rather than being split.
-            if !line.is_empty() && margin.len() + line.len() + 1 + word.len() > HELP_WIDTH {
+            if !line.is_empty() && length_with_word > HELP_WIDTH {
                 lines.push(format!("{margin}{line}"));
                 line.clear();
             }
@@ -328,8 +336,11 @@ mod tests {
         assert_eq!(read("-dev=false").unwrap().dev, Some(false));
         assert_eq!(read("--dev=t").unwrap().dev, Some(true));
         assert_eq!(read("").unwrap().dev, None);
+
         let sample = read("-dev false").unwrap();
-        assert_eq!((sample.dev, sample.files.as_slice()), (Some(true), &["false".to_owned()][..]));
+        assert_eq!(sample.dev, Some(true));
+        assert_eq!(sample.files, ["false"]);
+
         assert!(read("-dev=maybe").unwrap_err().contains("\"maybe\""));
     }
 
@@ -338,7 +349,8 @@ mod tests {
         for line in ["-bind 1 one two -dev", "one -bind=1 two --dev", "one -dev two -bind 1"] {
             let sample = read(line).unwrap();
             assert_eq!(sample.files, ["one", "two"], "{line}");
-            assert_eq!((sample.bind.as_deref(), sample.dev), (Some("1"), Some(true)));
+            assert_eq!(sample.bind.as_deref(), Some("1"));
+            assert_eq!(sample.dev, Some(true));
         }
         assert_eq!(read("-- -dev").unwrap().files, ["-dev"]);
         assert_eq!(read("one -- -dev").unwrap().files, ["one", "-dev"]);
@@ -358,17 +370,19 @@ mod tests {
         }
         let arguments = ["-dev", "ls", "-l", "-dev=false"].map(str::to_owned);
         let runner: Runner = parse("runner", &arguments).unwrap();
-        assert_eq!((runner.dev, runner.program.len()), (Some(true), 3));
+        assert_eq!(runner.dev, Some(true));
+        assert_eq!(runner.program.len(), 3);
     }
 
     #[test]
     fn repeated_flag_keeps_its_last_value_and_list_flag_keeps_all() {
-        let sample = read("-dev -bind a -dns-port=1 -tag x -dev=false --bind=b -dns-port 2 -tag y");
-        let sample = sample.unwrap();
+        let line = "-dev -bind a -dns-port=1 -tag x -dev=false --bind=b -dns-port 2 -tag y";
+        let sample = read(line).unwrap();
         assert_eq!(sample.dev, Some(false));
         assert_eq!(sample.bind.as_deref(), Some("b"));
         assert_eq!(sample.dns_port, Some(2));
         assert_eq!(sample.tag, ["x", "y"]);
+
         // An overridden value must still be valid.
         let error = read("-dns-port=x -dns-port=1").unwrap_err();
         assert!(error.contains("flag -dns-port"), "{error}");

@@ -27,12 +27,12 @@ pub(super) fn run(options: &Options) -> Result<()> {
     };
     std::fs::create_dir_all(directory)
         .with_context(|| format!("cannot create the directory {}", directory.display()))?;
+
     let mut root = tree();
     // Building gives each subcommand its full name, which the page's file name needs.
     root.build();
     let written = write(&root, directory)?;
-    let directory = directory.display();
-    print(&format!("Wrote {written} pages to {directory}\n"));
+    print(&format!("Wrote {written} pages to {}\n", directory.display()));
     Ok(())
 }
 
@@ -42,6 +42,7 @@ fn write(command: &clap::Command, directory: &Path) -> Result<usize> {
     let path = directory.join(page.get_filename());
     std::fs::write(&path, render(command, &page)?)
         .with_context(|| format!("cannot write {}", path.display()))?;
+
     let mut written = 1;
     for subcommand in command.get_subcommands() {
         written += write(subcommand, directory)?;
@@ -61,9 +62,11 @@ fn render(command: &clap::Command, page: &Man) -> Result<String> {
     if command.has_subcommands() {
         page.render_subcommands_section(&mut text)?;
     }
-    let text = String::from_utf8(text)?.replace(APOSTROPHE, "");
+
+    let sections = String::from_utf8(text)?.replace(APOSTROPHE, "");
     // In roff, `\fB` starts bold text and `\-` is a dash.
-    Ok(APOSTROPHE.to_owned() + &text.replace(r"\fB\-\-", r"\fB\-"))
+    let with_single_dashes = sections.replace(r"\fB\-\-", r"\fB\-");
+    Ok(format!("{APOSTROPHE}{with_single_dashes}"))
 }
 
 fn synopsis(command: &clap::Command) -> Roff {

@@ -69,6 +69,10 @@ use herald_document::closest_match;
 /// Version of this program.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// Minimum width of the column of names in a list of commands, in characters.
+const MIN_NAME_WIDTH: usize = 14;
+
+/// One entry of a table of commands.
 struct Command {
     name: &'static str,
     about: &'static str,
@@ -127,20 +131,22 @@ pub use self::top_level::run;
 
 /// Formats an error with its causes, skipping those that the message already contains.
 fn format_error(error: &anyhow::Error) -> String {
-    // Ignore case and the `(os error N)` suffix, because a message may quote its cause with or
-    // without them.
-    let normalize = |text: &str| {
-        let end = text.find(" (os error").unwrap_or(text.len());
-        text.get(..end).unwrap_or(text).to_lowercase()
-    };
-    error.chain().fold(String::new(), |text, cause| {
-        let cause = cause.to_string();
-        match text.as_str() {
-            "" => cause,
-            message if normalize(message).contains(&normalize(&cause)) => text,
-            message => format!("{message}: {cause}"),
+    let mut message = String::new();
+    for cause in error.chain() {
+        let cause_text = cause.to_string();
+        if message.is_empty() {
+            message = cause_text;
+        } else if !comparable(&message).contains(&comparable(&cause_text)) {
+            message = format!("{message}: {cause_text}");
         }
-    })
+    }
+    message
+}
+
+/// Lowercases an error message and cuts it at `(os error N)`, because a message may quote its cause
+/// in another case, or without that suffix.
+fn comparable(message: &str) -> String {
+    message.split(" (os error").next().unwrap_or(message).to_lowercase()
 }
 
 /// Builds the one-line error for an unknown subcommand of `program`.
@@ -161,8 +167,10 @@ fn dispatch_subcommand(
     arguments: &[String],
 ) -> Result<(), Exit> {
     let help = || {
-        let about = format!("Usage: herald {name} <subcommand> [options]\n\n  {about}\n\n");
-        about + "Subcommands:\n\n" + &list(commands)
+        let subcommands = list(commands);
+        format!(
+            "Usage: herald {name} <subcommand> [options]\n\n  {about}\n\nSubcommands:\n\n{subcommands}"
+        )
     };
     // Without a subcommand the help is an error, so it goes to standard error.
     let Some((subcommand, rest)) = arguments.split_first() else {
@@ -172,16 +180,18 @@ fn dispatch_subcommand(
     if matches!(subcommand.as_str(), "-h" | "--h" | "-help" | "--help") {
         return Err(Exit::Help(help()));
     }
+
     let Some(command) = commands.iter().find(|command| command.name == subcommand) else {
-        return Err(
-            anyhow!(unknown_command(&format!("herald {name}"), commands, subcommand)).into()
-        );
+        let message = unknown_command(&format!("herald {name}"), commands, subcommand);
+        return Err(anyhow!(message).into());
     };
     (command.run)(&format!("{name} {subcommand}"), rest)
 }
 
+/// Formats one line for each command, with its name and summary.
 fn list(commands: &[Command]) -> String {
-    let width = commands.iter().map(|it| it.name.len()).fold(14, usize::max);
+    let longest_name = commands.iter().map(|command| command.name.len()).max().unwrap_or(0);
+    let width = longest_name.max(MIN_NAME_WIDTH);
     let line = |command: &Command| format!("    {:width$} {}\n", command.name, command.about);
     commands.iter().map(line).collect()
 }
@@ -194,12 +204,13 @@ fn print(text: &str) {
 
 /// Runs the future of a command that talks to an agent, on a single-threaded runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> std::io::Result<T> {
-    // Without the future's type, the runtime's code is compiled once rather than for each command.
+    // `run` is not generic, so the runtime's code is compiled once rather than for each command.
     fn run(future: Pin<&mut dyn Future<Output = ()>>) -> std::io::Result<()> {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_all().build()?.block_on(future);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(future);
         Ok(())
     }
+
     let mut output = None;
     run(pin!(async { output = Some(future.await) }))?;
     Ok(output.expect("the future has completed"))

@@ -22,21 +22,37 @@ struct Leaf {
     definition: clap::Command,
 }
 
+/// Flags that several commands share, so that the page documents them only once.
+struct FlagGroup {
+    name: &'static str,
+    rows: Vec<Row>,
+}
+
+impl FlagGroup {
+    fn new<T: Args>(name: &'static str) -> Self {
+        let command = T::augment_args(clap::Command::new(name));
+        Self { name, rows: rows(&command) }
+    }
+}
+
 #[test]
 fn cli_reference_is_current() {
     let leaves = leaves("herald", &COMMANDS);
-    let common = [common::<ConnectionFlags>("connection"), common::<ReadFlags>("read")];
+    let groups =
+        [FlagGroup::new::<ConnectionFlags>("connection"), FlagGroup::new::<ReadFlags>("read")];
     let overview = leaves.iter().map(|Leaf { name, about, .. }| {
         let link = format!("[`{name}`](#{})", name.replace(' ', "-"));
         [link, (*about).to_owned()]
     });
-    let mut sections = leaves.iter().map(|leaf| section(leaf, &common));
+    let commands = leaves.iter().map(|leaf| section(leaf, &groups)).join("\n");
     let mut parts = vec![
         ("overview", table(["command", "purpose"], overview)),
-        ("commands", sections.join("\n")),
+        ("commands", commands),
         ("variables", variables(&leaves)),
     ];
-    parts.extend(common.map(|(name, rows)| (name, table(["flag", "meaning"], rows))));
+    for group in groups {
+        parts.push((group.name, table(["flag", "meaning"], group.rows)));
+    }
     // `assert_sections` compares the generated sections with the page, and returns the text of the
     // page.
     let page = assert_sections("cli.md", &parts);
@@ -47,7 +63,7 @@ fn cli_reference_is_current() {
     let variable_lookup =
         Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
     let code = [sources("src/cli"), sources("src/cli/agent")].concat().concat();
-    let names = variable_lookup.captures_iter(&code).map(|it| it.extract::<1>().1[0]);
+    let names = variable_lookup.captures_iter(&code).map(|found| found.get(1).unwrap().as_str());
     for name in names.chain([ADDRESS_FILE]) {
         assert!(page.contains(&format!("_{name}`")), "the page is missing {name}");
     }
@@ -55,40 +71,38 @@ fn cli_reference_is_current() {
 
 /// Lists the commands that have no subcommands, at any depth. Each name is prefixed with `parent`.
 fn leaves(parent: &str, commands: &[Command]) -> Vec<Leaf> {
-    let nested = commands.iter().flat_map(|command| {
+    let mut found = Vec::new();
+    for command in commands {
         let name = format!("{parent} {}", command.name);
         match command.definition {
-            Definition::Below(commands) => leaves(&name, commands),
+            Definition::Below(subcommands) => found.extend(leaves(&name, subcommands)),
             Definition::Flags(definition) => {
-                vec![Leaf { name, about: command.about, definition: definition() }]
+                found.push(Leaf { name, about: command.about, definition: definition() });
             }
         }
-    });
-    nested.collect()
+    }
+    found
 }
 
-/// Returns `name` with the table rows of the flags in `T`. Several commands share these flags, so
-/// the page documents them only once.
-fn common<T: Args>(name: &'static str) -> (&'static str, Vec<Row>) {
-    (name, rows(&T::augment_args(clap::Command::new(name))))
-}
+/// Renders the section of one command, with links in place of the flags in `groups`.
+fn section(leaf: &Leaf, groups: &[FlagGroup]) -> String {
+    let command = &leaf.definition;
+    let about = match command.get_long_about().or(command.get_about()) {
+        Some(about) => about.to_string(),
+        None => leaf.about.to_owned(),
+    };
+    let mut paragraphs = vec![format!("### {}\n", leaf.name), sentence(&about) + "\n"];
 
-/// Renders the section of one command. `common` holds the name and rows of each group of shared
-/// flags.
-fn section(leaf: &Leaf, common: &[(&str, Vec<Row>)]) -> String {
-    let (name, command) = (&leaf.name, &leaf.definition);
-    let about = command.get_long_about().or(command.get_about());
-    let about = about.map_or(leaf.about.to_owned(), ToString::to_string);
-    let mut paragraphs = vec![format!("### {name}\n"), sentence(&about) + "\n"];
     let mut specific_rows = rows(command);
     let mut links = Vec::new();
-    for (group, rows) in common {
+    for FlagGroup { name, rows } in groups {
         // Link to a shared group only if the command has every one of its flags.
         if rows.iter().all(|row| specific_rows.contains(row)) {
             specific_rows.retain(|row| !rows.contains(row));
-            links.push(format!("the [{group} flags](#{group}-flags)"));
+            links.push(format!("the [{name} flags](#{name}-flags)"));
         }
     }
+
     if !specific_rows.is_empty() {
         paragraphs.push(table(["flag or argument", "meaning"], specific_rows));
     }
@@ -99,16 +113,20 @@ fn section(leaf: &Leaf, common: &[(&str, Vec<Row>)]) -> String {
 }
 
 fn rows(command: &clap::Command) -> Vec<Row> {
-    let shown = command.get_arguments().filter(|it| !it.is_hide_set());
-    let sorted = shown.sorted_by_key(|argument| argument.get_long());
-    sorted.map(|it| [usage(it), sentence(&help(it))]).collect()
+    command
+        .get_arguments()
+        .filter(|argument| !argument.is_hide_set())
+        .sorted_by_key(|argument| argument.get_long())
+        .map(|argument| [usage(argument), sentence(&help(argument))])
+        .collect()
 }
 
 /// Formats an argument as the user types it, such as `-flag <value>`.
 fn usage(argument: &Arg) -> String {
-    let named = argument.get_value_names().and_then(<[_]>::first);
-    let value = named.map_or(argument.get_id().as_str(), |name| name.as_str());
-    let value = value.to_lowercase();
+    let value = match argument.get_value_names() {
+        Some([placeholder, ..]) => placeholder.to_lowercase(),
+        _ => argument.get_id().as_str().to_lowercase(),
+    };
     match argument.get_long() {
         Some(flag) if is_boolean(argument) => format!("`-{flag}`"),
         Some(flag) => format!("`-{flag} <{value}>`"),
@@ -129,7 +147,7 @@ fn sentence(text: &str) -> String {
 /// Lists the environment variables that flag help texts mention.
 fn variables(leaves: &[Leaf]) -> String {
     let variable = Regex::new(r"`HERALD_\w+`").unwrap();
-    let arguments = leaves.iter().flat_map(|it| it.definition.get_arguments());
+    let arguments = leaves.iter().flat_map(|leaf| leaf.definition.get_arguments());
     let rows = arguments.filter_map(|argument| {
         let name = variable.find(&help(argument))?.as_str().to_owned();
         Some([name, format!("`-{}`", argument.get_long()?)])

@@ -14,17 +14,12 @@ pub(super) use row;
 /// Renders rows, each ending in a newline. Cells are escaped, so that they cannot break lines or
 /// shift columns.
 pub(super) fn table<R: AsRef<[String]>>(rows: &[R]) -> String {
-    let rows: Vec<Vec<Cow<'_, str>>> =
+    let escaped_rows: Vec<Vec<Cow<'_, str>>> =
         rows.iter().map(|row| row.as_ref().iter().map(|cell| escape(cell)).collect()).collect();
-    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        // Count characters rather than bytes, as the formatter's padding does.
-        cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
+    let widths = column_widths(&escaped_rows);
+
     let mut text = String::new();
-    for row in &rows {
+    for row in &escaped_rows {
         let mut line = String::new();
         for (cell, width) in row.iter().zip(&widths) {
             write!(line, "{cell:width$}  ").expect("writing to a string does not fail");
@@ -35,21 +30,32 @@ pub(super) fn table<R: AsRef<[String]>>(rows: &[R]) -> String {
     text
 }
 
+/// Returns the width of each column. Rows may differ in length.
+fn column_widths(rows: &[Vec<Cow<'_, str>>]) -> Vec<usize> {
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let mut widths = vec![0_usize; columns];
+    for row in rows {
+        for (cell, width) in row.iter().zip(&mut widths) {
+            // Count characters rather than bytes, as the formatter's padding does.
+            *width = cell.chars().count().max(*width);
+        }
+    }
+    widths
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn columns_are_aligned_without_trailing_spaces() {
-        let rows = [["Node", "Address", "DC"], ["a-long-name", "10.0.0.1", ""]];
-        let rows = rows.map(|row| row.map(str::to_owned));
+        let rows = [row!["Node", "Address", "DC"], row!["a-long-name", "10.0.0.1", ""]];
         assert_eq!(table(&rows), "Node         Address   DC\na-long-name  10.0.0.1\n");
     }
 
     #[test]
     fn control_characters_in_cells_are_escaped() {
-        let rows = [["Node", "DC"], ["a\u{1b}[2J\nb", "dc1"]];
-        let rows = rows.map(|row| row.map(str::to_owned));
+        let rows = [row!["Node", "DC"], row!["a\u{1b}[2J\nb", "dc1"]];
         assert_eq!(table(&rows), "Node           DC\na\\u{1b}[2J\\nb  dc1\n");
     }
 }

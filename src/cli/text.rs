@@ -62,8 +62,7 @@ pub(super) fn escape_lines(text: &str) -> Cow<'_, str> {
 
 /// Formats the entries of `map` as `key=value`, joined by `separator`.
 pub(super) fn format_pairs(map: &BTreeMap<String, String>, separator: &str) -> String {
-    let mut pairs = map.iter().map(|(key, value)| format!("{key}={value}"));
-    pairs.join(separator)
+    map.iter().map(|(key, value)| format!("{key}={value}")).join(separator)
 }
 
 fn escape_except<'a>(text: &'a str, preserved: &[char]) -> Cow<'a, str> {
@@ -99,23 +98,34 @@ impl StreamEscaper {
         // Prepend the incomplete character that the previous chunk ended with.
         let mut buffer = std::mem::take(&mut self.partial);
         buffer.extend_from_slice(bytes);
+
         let mut output = String::with_capacity(buffer.len());
         let mut chunks = buffer.utf8_chunks().peekable();
         while let Some(chunk) = chunks.next() {
             output += &escape_lines(chunk.valid());
+
             let invalid = chunk.invalid();
-            let is_incomplete = std::str::from_utf8(invalid)
-                .is_err_and(|error| error.error_len().is_none() && !invalid.is_empty());
+            if invalid.is_empty() {
+                continue;
+            }
             // Only an incomplete sequence at the very end of the buffer can be completed by the
             // next call.
-            if is_incomplete && chunks.peek().is_none() && invalid.len() < MAX_UTF8_BYTES {
+            let is_last_chunk = chunks.peek().is_none();
+            if is_last_chunk && is_incomplete_character(invalid) {
                 self.partial = invalid.to_vec();
-            } else if !invalid.is_empty() {
+            } else {
                 output.push(char::REPLACEMENT_CHARACTER);
             }
         }
         output
     }
+}
+
+/// Returns whether more bytes could turn `bytes` into one UTF-8 character.
+fn is_incomplete_character(bytes: &[u8]) -> bool {
+    // An error has no length if the input ended too early.
+    bytes.len() < MAX_UTF8_BYTES
+        && std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_none())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The table of top-level commands, and the function that runs one of them.
 
-use super::exit::Exit;
+use super::exit::{EXIT_UNKNOWN_COMMAND, Exit};
 use super::{
     Command, acl, agent, catalog, commands, completion, connection, container, debug, demo, dns,
     doctor, event, exec, explain, force_leave, format_error, forward_config, history, info, join,
@@ -85,7 +85,7 @@ pub fn run(arguments: &[String]) -> u8 {
 fn dispatch(arguments: &[String]) -> Result<(), Exit> {
     let Some((name, rest)) = arguments.split_first() else {
         eprint!("{}", overview());
-        return Err(Exit::Code(127));
+        return Err(Exit::Code(EXIT_UNKNOWN_COMMAND));
     };
     if let Some(flag) = name.strip_prefix('-') {
         // The version and help flags are the only ones allowed before a command.
@@ -100,13 +100,14 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
             }
         };
     }
+
     // Consul commands that herald lacks get a reason instead of a spelling suggestion.
     if let Some(error) = unsupported::rejection(name) {
         return Err(error);
     }
     let Some(command) = COMMANDS.iter().find(|command| command.name == name) else {
         eprintln!("{}", unknown_command("herald", &COMMANDS, name));
-        return Err(Exit::Code(127));
+        return Err(Exit::Code(EXIT_UNKNOWN_COMMAND));
     };
     (command.run)(name, rest)
 }

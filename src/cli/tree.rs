@@ -36,29 +36,33 @@ fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap
 /// value, since that is how users type them.
 fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> clap::Command {
     let long_about = strip_backticks(command.get_long_about().or(command.get_about()));
-    let leaf_command = clap::Command::new(name)
+    let mut leaf_command = clap::Command::new(name)
         .about(about)
         .long_about(long_about)
         .disable_help_flag(true)
         .arg(help());
+
     let mut arguments: Vec<&Arg> = command.get_arguments().collect();
     arguments.sort_by_key(|argument| argument.get_long());
     // Position 0 is taken by `-h`.
-    let ordered = arguments.into_iter().zip(1..);
-    ordered.fold(leaf_command, |leaf_command, (argument, position)| {
-        // A boolean flag is declared again as a plain switch, so that completions do not offer a
-        // value after it.
-        let argument = if is_boolean(argument) {
-            Arg::new(argument.get_id().clone())
-                .action(ArgAction::SetTrue)
-                .long(argument.get_long().unwrap_or_default().to_owned())
-                .help(strip_backticks(argument.get_help()))
-        } else {
-            let help = strip_backticks(argument.get_help());
-            argument.clone().help(help)
-        };
-        leaf_command.arg(argument.display_order(position))
-    })
+    for (position, argument) in (1_usize..).zip(arguments) {
+        leaf_command = leaf_command.arg(as_typed(argument).display_order(position));
+    }
+    leaf_command
+}
+
+/// Returns an argument as users type it, and without backticks in its help.
+fn as_typed(argument: &Arg) -> Arg {
+    let help_text = strip_backticks(argument.get_help());
+    if !is_boolean(argument) {
+        return argument.clone().help(help_text);
+    }
+    // A boolean flag is declared again as a plain switch, so that completions do not offer a value
+    // after it.
+    Arg::new(argument.get_id().clone())
+        .action(ArgAction::SetTrue)
+        .long(argument.get_long().unwrap_or_default().to_owned())
+        .help(help_text)
 }
 
 fn help() -> Arg {
@@ -78,10 +82,8 @@ mod tests {
     fn every_flag_has_help() {
         fn check(command: &clap::Command) {
             for argument in command.get_arguments() {
-                let (command, argument, help_text) =
-                    (command.get_name(), argument.get_id(), argument.get_help());
-                let help_text = help_text.is_some_and(|text| !text.to_string().is_empty());
-                assert!(help_text, "{command} {argument}");
+                let has_help = argument.get_help().is_some_and(|text| !text.to_string().is_empty());
+                assert!(has_help, "{} {}", command.get_name(), argument.get_id());
             }
             command.get_subcommands().for_each(check);
         }
