@@ -31,16 +31,21 @@ pub(super) fn run(options: &Options) -> Result<()> {
         bail!("A single node name must be specified to force leave.");
     };
     let client = options.connection.client()?;
-    let switches = [("prune=1", options.prune), ("wan=1", options.wan)];
-    let enabled = switches.iter().filter(|(_, is_set)| *is_set);
-    let parameters: Vec<_> = enabled.map(|(text, _)| (*text).to_owned()).collect();
-    let path = format!("/v1/agent/force-leave/{}", encode(node));
-    let path = with_query(&path, &parameters);
+    let mut parameters = Vec::new();
+    if options.prune {
+        parameters.push("prune=1".to_owned());
+    }
+    if options.wan {
+        parameters.push("wan=1".to_owned());
+    }
+    let path = with_query(&format!("/v1/agent/force-leave/{}", encode(node)), &parameters);
+
     let notice = block_on(client.put(&path, &Value::Null))?.context("Error force leaving")?.text();
     if notice.is_empty() {
         return Ok(());
     }
-    // The agent has left a live member alone. A script that prunes relies on the member being gone.
+    // A notice means that the member is alive, and that the agent has changed nothing. That is an
+    // error with `-prune`, because a script then relies on the member being gone.
     if options.prune {
         bail!("Error force leaving: {notice}");
     }

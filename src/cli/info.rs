@@ -28,14 +28,16 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
     let agent: AgentSelf =
         block_on(client.get("/v1/agent/self"))?.context("Error querying agent")?;
-    let state = agent.stats.get("raft").and_then(|raft| raft.get("state"));
-    let has_stopped = state.is_some_and(|state| state == "Shutdown");
+    let raft_state = agent.stats.get("raft").and_then(|raft| raft.get("state"));
+    let has_stopped = raft_state.is_some_and(|state| state == "Shutdown");
+
     for (group, stats) in agent.stats {
         print(&format!("{}:\n", escape(&group)));
         for (key, value) in stats {
             print(&format!("\t{} = {}\n", escape(&key), escape(&value)));
         }
     }
+
     // Fail only after printing, since the statistics help with the diagnosis.
     if has_stopped {
         bail!("Raft has stopped on this server: read its log, then restart it");

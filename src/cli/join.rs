@@ -27,9 +27,10 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if options.addresses.is_empty() {
         bail!("At least one address to join must be specified.");
     }
+
+    let pool = if options.wan { "?wan=1" } else { "" };
     let mut reached = 0_usize;
     for address in &options.addresses {
-        let pool = if options.wan { "?wan=1" } else { "" };
         let path = format!("/v1/agent/join/{}{pool}", encode(address));
         match block_on(client.put(&path, &Value::Null))? {
             Ok(_) => reached += 1,
@@ -40,6 +41,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
             }
         }
     }
+
     ensure!(reached > 0, "Failed to join any nodes.");
     print(&format!("Successfully joined cluster by contacting {reached} nodes.\n"));
     Ok(())

@@ -42,7 +42,10 @@ pub(super) fn run(options: &Options) -> Result<()> {
         print(&format!("{}\n", key.to_base64()));
         return Ok(());
     }
-    store.advance_to(store.generation()?.saturating_add(options.rotate.into()))?;
+
+    let current = store.generation()?;
+    let generation = if options.rotate { current.saturating_add(1) } else { current };
+    store.advance_to(generation)?;
     if options.rotate {
         print(
             "The secrets are replaced. This server passes that on to the others while it runs.\n",

@@ -16,8 +16,7 @@ pub(super) struct Options {}
 
 pub(super) fn run(_: &Options) -> Result<()> {
     let mut key = [0; KEY_BYTES];
-    let filled = SysRng.try_fill_bytes(&mut key);
-    filled.context("Error reading random data")?;
+    SysRng.try_fill_bytes(&mut key).context("Error reading random data")?;
     print(&format!("{}\n", BASE64.encode(&key)));
     Ok(())
 }

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use herald_config::resolve_key_argument;
-use herald_http_client::Method;
+use herald_http_client::{HttpClient, Method};
 
 use super::connection::{ConnectionFlags, with_query};
 use super::text::escape;
@@ -81,48 +81,73 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let action = options.action()?;
     let path = options.path(action)?;
     let client = options.connection.client()?;
-    let list_keys = |which: &str, keys: fn(&Pool) -> &BTreeMap<String, usize>| {
-        print(&format!("==> Gathering {which} encryption keys...\n"));
-        let pools: Vec<Pool> = block_on(client.get(&path))?.context("error")?;
-        for pool in &pools {
-            pool.print(keys(pool));
+    match action {
+        Action::List => list_keys(&client, &path, "installed", |pool| &pool.keys),
+        Action::ListPrimary => {
+            list_keys(&client, &path, "installed primary", |pool| &pool.primary_keys)
         }
-        Ok(())
-    };
-    let (verb, method, key) = match action {
-        Action::List => return list_keys("installed", |pool| &pool.keys),
-        Action::ListPrimary => return list_keys("installed primary", |pool| &pool.primary_keys),
-        Action::Install(key) => ("Installing new", Method::POST, key),
-        Action::Use(key) => ("Changing primary", Method::PUT, key),
-        Action::Remove(key) => ("Removing", Method::DELETE, key),
-    };
+        Action::Install(key) => change_key(&client, &path, Method::POST, "Installing new", key),
+        Action::Use(key) => change_key(&client, &path, Method::PUT, "Changing primary", key),
+        Action::Remove(key) => change_key(&client, &path, Method::DELETE, "Removing", key),
+    }
+}
+
+/// Prints the keys that `select` returns for each pool. `adjective` describes them in the heading.
+fn list_keys(
+    client: &HttpClient,
+    path: &str,
+    adjective: &str,
+    select: fn(&Pool) -> &BTreeMap<String, usize>,
+) -> Result<()> {
+    print(&format!("==> Gathering {adjective} encryption keys...\n"));
+    let pools: Vec<Pool> = block_on(client.get(path))?.context("error")?;
+    for pool in &pools {
+        pool.print(select(pool));
+    }
+    Ok(())
+}
+
+/// Sends the key in `argument`, which may be `@file`. `verb` describes the change in the heading.
+fn change_key(
+    client: &HttpClient,
+    path: &str,
+    method: Method,
+    verb: &str,
+    argument: &str,
+) -> Result<()> {
     // Resolve `@file` before printing progress, so that if the file is unreadable, the error is the
     // only output.
-    let key = resolve_key_argument(key).map_err(anyhow::Error::msg)?;
+    let key = resolve_key_argument(argument).map_err(anyhow::Error::msg)?;
     print(&format!("==> {verb} gossip encryption key...\n"));
-    block_on(client.send_json(method, &path, &json!({"Key": key})))?.context("error")?;
+    block_on(client.send_json(method, path, &json!({"Key": key})))?.context("error")?;
     Ok(())
 }
 
 impl Options {
     /// Returns the requested action. Exactly one must be given.
     fn action(&self) -> Result<Action<'_>> {
+        let mut actions = Vec::new();
+        if self.list {
+            actions.push(Action::List);
+        }
+        if self.list_primary {
+            actions.push(Action::ListPrimary);
+        }
         // An empty value is the same as an absent flag.
-        let is_given = |key: &str| !key.is_empty();
-        let actions = [
-            (is_given(&self.install), Action::Install(&self.install)),
-            (self.list, Action::List),
-            (self.list_primary, Action::ListPrimary),
-            (is_given(&self.remove), Action::Remove(&self.remove)),
-            (is_given(&self.make_primary), Action::Use(&self.make_primary)),
-        ];
-        let mut selected = actions.iter().filter(|(selected, _)| *selected);
-        match (selected.next(), selected.next()) {
-            (Some((_, action)), None) => Ok(*action),
-            (None, _) => {
-                bail!("keyring needs one of -install, -list, -list-primary, -remove and -use")
-            }
-            (Some(_), Some(_)) => bail!("Only a single action is allowed"),
+        if !self.install.is_empty() {
+            actions.push(Action::Install(&self.install));
+        }
+        if !self.remove.is_empty() {
+            actions.push(Action::Remove(&self.remove));
+        }
+        if !self.make_primary.is_empty() {
+            actions.push(Action::Use(&self.make_primary));
+        }
+
+        match actions.as_slice() {
+            [action] => Ok(*action),
+            [] => bail!("keyring needs one of -install, -list, -list-primary, -remove and -use"),
+            _ => bail!("Only a single action is allowed"),
         }
     }
 
@@ -148,12 +173,15 @@ impl Options {
 
 impl Pool {
     fn print(&self, keys: &BTreeMap<String, usize>) {
-        let (datacenter, total_members) = (escape(&self.datacenter), self.num_nodes);
-        match (self.wan, self.segment.as_str()) {
-            (true, _) => print("\nWAN:\n"),
-            (false, "") => print(&format!("\n{datacenter} (LAN):\n")),
-            (false, segment) => print(&format!("\n{datacenter} (LAN) [{}]:\n", escape(segment))),
+        let datacenter = escape(&self.datacenter);
+        if self.wan {
+            print("\nWAN:\n");
+        } else if self.segment.is_empty() {
+            print(&format!("\n{datacenter} (LAN):\n"));
+        } else {
+            print(&format!("\n{datacenter} (LAN) [{}]:\n", escape(&self.segment)));
         }
+
         if let Some(error) = &self.error {
             print(&format!("  ===> {}\n", escape(error)));
         }
@@ -161,7 +189,7 @@ impl Pool {
             print(&format!("  ===> {}: {}\n", escape(name), escape(message)));
         }
         for (key, members_with_key) in keys {
-            print(&format!("  {} [{members_with_key}/{total_members}]\n", escape(key)));
+            print(&format!("  {} [{members_with_key}/{}]\n", escape(key), self.num_nodes));
         }
     }
 }
@@ -195,7 +223,7 @@ mod tests {
 
     #[test]
     fn relay_factor_is_validated_and_sent() {
-        let path = |line: &str| options(line).path(Action::List).map_err(|e| e.to_string());
+        let path = |line: &str| options(line).path(Action::List).map_err(|error| error.to_string());
         assert_eq!(path("-list"), Ok(PATH.to_owned()));
         assert_eq!(
             path("-list -relay-factor=5 -local-only"),

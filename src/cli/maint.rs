@@ -9,7 +9,7 @@ use serde_json::Value;
 use herald_http_client::{HttpClient, encode};
 use herald_types::{NODE_MAINTENANCE, maintained_service};
 
-use super::connection::ConnectionFlags;
+use super::connection::{ConnectionFlags, parameter, with_query};
 use super::text::escape;
 use super::{block_on, print};
 
@@ -66,22 +66,24 @@ impl Options {
     }
 
     fn set_maintenance(&self, client: &HttpClient) -> Result<()> {
-        let path = match &self.service {
+        let endpoint = match &self.service {
             Some(id) => format!("/v1/agent/service/maintenance/{}", encode(id)),
             None => "/v1/agent/maintenance".to_owned(),
         };
-        let reason = self.reason.iter();
-        let reason = reason.map(|reason| format!("&reason={}", encode(reason)));
-        let path = format!("{path}?enable={}", self.enable) + &reason.collect::<String>();
-        let (verb, state) =
-            if self.enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
-        let target = self.service.as_ref().map_or("node", |_| "service");
+        let mut parameters = vec![format!("enable={}", self.enable)];
+        parameters.extend(parameter("reason", self.reason.as_slice()));
+        let path = with_query(&endpoint, &parameters);
+
+        let verb = if self.enable { "enabling" } else { "disabling" };
+        let target = if self.service.is_some() { "service" } else { "node" };
         block_on(client.put(&path, &Value::Null))?
             .with_context(|| format!("Error {verb} {target} maintenance"))?;
-        print(&match &self.service {
-            Some(id) => format!("Service maintenance is now {state} for {id:?}\n"),
-            None => format!("Node maintenance is now {state}\n"),
-        });
+
+        let state = if self.enable { "enabled" } else { "disabled" };
+        match &self.service {
+            Some(id) => print(&format!("Service maintenance is now {state} for {id:?}\n")),
+            None => print(&format!("Node maintenance is now {state}\n")),
+        }
         Ok(())
     }
 }

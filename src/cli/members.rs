@@ -11,11 +11,20 @@ use herald_gossip::tags;
 use herald_http_client::{Target, encode};
 
 use super::acl::report_missing_permission;
-use super::connection::ConnectionFlags;
+use super::connection::{ConnectionFlags, parameter, with_query};
 use super::exit::Exit;
 use super::table::{row, table};
 use super::text::format_pairs;
 use super::{block_on, print};
+
+// Serf's numeric member states, as in the field `Status` of `/v1/agent/members`.
+pub(super) const STATUS_ALIVE: u8 = 1;
+const STATUS_LEAVING: u8 = 2;
+const STATUS_LEFT: u8 = 3;
+pub(super) const STATUS_FAILED: u8 = 4;
+
+/// Exit code if no member is listed, as in Consul.
+const EXIT_NO_MEMBERS: u8 = 2;
 
 /// Lists the members of the cluster, as seen by an agent.
 #[derive(Debug, clap::Parser)]
@@ -54,72 +63,83 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let status_pattern =
         herald_types::Pattern::new(&options.status).context("Failed to compile status regexp")?;
     let client = options.connection.client()?;
-    let mut path = format!("/v1/agent/members?segment={}", encode(&options.segment));
-    if options.wan {
-        path.push_str("&wan=1");
-    }
-    if let Some(filter) = &options.filter {
-        path = format!("{path}&filter={}", encode(filter));
-    }
+
     // An agent that is not in the WAN pool returns `null`.
-    let members: Option<Vec<Member>> =
-        block_on(client.get(&path))?.context("Error retrieving members")?;
-    if members.as_ref().is_some_and(Vec::is_empty) {
+    let response: Option<Vec<Member>> =
+        block_on(client.get(&options.path()))?.context("Error retrieving members")?;
+    if response.as_ref().is_some_and(Vec::is_empty) {
         report_missing_permission(&client, &["node:read"]);
     }
-    let mut members = members.unwrap_or_default();
+    let mut members = response.unwrap_or_default();
     report_if_open(&members);
+
     members.retain(|member| status_pattern.is_match(member.status()));
     for member in &mut members {
         member.label_segment();
     }
     members.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
-    // As in Consul, exit with code 2 if the list is empty.
     if members.is_empty() {
-        return Err(Exit::Code(2));
+        return Err(Exit::Code(EXIT_NO_MEMBERS));
     }
-    let mut rows = vec![row!["Node", "Address", "Status"]];
+
+    let mut rows = Vec::new();
     if options.detailed {
-        rows[0].push("Tags".to_owned());
+        rows.push(row!["Node", "Address", "Status", "Tags"]);
         rows.extend(members.iter().map(Member::detailed_row));
     } else {
-        rows[0].extend(row!["Type", "Build", "Protocol", "DC", "Segment"]);
+        rows.push(row!["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]);
         rows.extend(members.iter().map(Member::summary_row));
     }
     print(&table(&rows));
     Ok(())
 }
 
-/// Says on standard error, which scripts do not parse, if an alive server reports that it is open.
+impl Options {
+    fn path(&self) -> String {
+        let mut parameters = vec![format!("segment={}", encode(&self.segment))];
+        if self.wan {
+            parameters.push("wan=1".to_owned());
+        }
+        parameters.extend(parameter("filter", self.filter.as_slice()));
+        with_query("/v1/agent/members", &parameters)
+    }
+}
+
+/// Prints a notice if an alive server reports that the cluster is open. It goes to standard error,
+/// which scripts do not parse.
 pub(super) fn report_if_open(members: &[Member]) {
-    if members.iter().any(|it| it.status() == "alive" && it.tags.contains_key(tags::OPEN)) {
+    if members.iter().any(|member| member.is_alive() && member.tags.contains_key(tags::OPEN)) {
         eprintln!("{OPEN_NOTICE}");
     }
 }
 
 /// Describes each of the alive `members` whose TLS settings keep it from calling a server.
 pub(super) fn tls_mismatches(members: &[Member]) -> Vec<String> {
-    let alive = members.iter().filter(|member| member.status() == "alive");
+    let alive = members.iter().filter(|member| member.is_alive());
     let found = tags::tls_mismatches(alive.map(|member| (member.name.as_str(), &member.tags)));
     found.iter().map(ToString::to_string).sorted().collect()
 }
 
 impl Member {
     pub(super) fn status(&self) -> &'static str {
-        // Serf's numeric member states.
         match self.status {
-            1 => "alive",
-            2 => "leaving",
-            3 => "left",
-            4 => "failed",
+            STATUS_ALIVE => "alive",
+            STATUS_LEAVING => "leaving",
+            STATUS_LEFT => "left",
+            STATUS_FAILED => "failed",
             _ => "none",
         }
+    }
+
+    fn is_alive(&self) -> bool {
+        self.status == STATUS_ALIVE
     }
 
     fn address(&self) -> Target {
         Target::new(&self.addr, self.port)
     }
 
+    /// Returns the value of a tag, or an empty string if the member does not have it.
     pub(super) fn tag(&self, name: &str) -> &str {
         self.tags.get(name).map(String::as_str).unwrap_or_default()
     }
@@ -162,8 +182,12 @@ impl Member {
         // A member with an unknown role is some other program built on Serf, whose tags mean
         // something else.
         if kind != "unknown" {
-            let (datacenter, segment) = (self.tag("dc"), self.tag("segment"));
-            cells.extend(row![self.build(), self.protocol_cur, datacenter, segment]);
+            cells.extend(row![
+                self.build(),
+                self.protocol_cur,
+                self.tag("dc"),
+                self.tag("segment")
+            ]);
         }
         cells
     }

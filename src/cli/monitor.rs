@@ -28,20 +28,21 @@ pub(super) struct Options {
 
 pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
-    let json = if options.log_json { "&logjson" } else { "" };
-    let level = encode(&options.log_level.to_lowercase());
-    let path = format!("/v1/agent/monitor?loglevel={level}{json}");
-    block_on(stream_log(&client, &path, options.log_json))?
+    block_on(stream_log(&client, options))?
 }
 
 /// Prints the log until interrupted or until standard output is closed.
-async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
+async fn stream_log(client: &HttpClient, options: &Options) -> Result<()> {
+    let json = if options.log_json { "&logjson" } else { "" };
+    let level = encode(&options.log_level.to_lowercase());
+    let path = format!("/v1/agent/monitor?loglevel={level}{json}");
+
     let mut interruption = InterruptListener::listen()?;
-    let mut reader_gone = false;
+    let mut is_stdout_closed = false;
     let mut escaper = StreamEscaper::default();
-    let ended = client.stream(path, |bytes| {
+    let stream = client.stream(&path, |bytes| {
         let mut out = std::io::stdout().lock();
-        let written = if json {
+        let written = if options.log_json {
             // JSON output is already escaped.
             out.write_all(bytes)
         } else {
@@ -49,18 +50,19 @@ async fn stream_log(client: &HttpClient, path: &str, json: bool) -> Result<()> {
         };
         // Flush each chunk, so that a pipe sees lines promptly. A closed pipe ends the command.
         if written.and_then(|()| out.flush()).is_err() {
-            reader_gone = true;
+            is_stdout_closed = true;
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
     });
+
     tokio::select! {
-        ended = ended => ended.context("Error starting monitor")?,
+        ended = stream => ended.context("Error starting monitor")?,
         () = interruption.wait() => return Ok(()),
     }
     // A running agent never ends the stream, so the end is an error unless this command closed the
     // stream itself.
-    if !reader_gone {
+    if !is_stdout_closed {
         bail!("The log stream ended: the agent has stopped or crashed.");
     }
     Ok(())

@@ -71,17 +71,15 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if options.wan && !options.nodes.iter().all(|node| node.contains('.')) {
         bail!("Node names must be specified as <node name>.<datacenter> with -wan");
     }
+
     let client = options.connection.client()?;
     let second = match second {
         Some(second) => second.clone(),
-        None => local_node_name(&client, options.wan)?,
+        None => local_node_name(&client, options)?,
     };
-    let coordinates = if options.wan {
-        wan_coordinates(&client)
-    } else {
-        block_on(client.get::<Vec<Entry>>("/v1/coordinate/nodes"))?.map_err(Into::into)
-    };
-    let coordinates = coordinates.context("Error getting coordinates")?;
+    let entries = if options.wan { wan_coordinates(&client) } else { lan_coordinates(&client) };
+    let coordinates = entries.context("Error getting coordinates")?;
+
     let time = find(&coordinates, first)?.distance(&find(&coordinates, &second)?);
     print(&format!(
         "Estimated {} <-> {} rtt: {:.3} ms (using {} coordinates)\n",
@@ -93,26 +91,34 @@ pub(super) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn local_node_name(client: &HttpClient, wan: bool) -> Result<String> {
+/// Returns the name of the agent's node in the pool that `options` select.
+fn local_node_name(client: &HttpClient, options: &Options) -> Result<String> {
     let agent: AgentSelf =
         block_on(client.get("/v1/agent/self"))?.context("Unable to look up agent info")?;
-    let (node, dc) = (agent.config.node_name, agent.config.datacenter);
-    Ok(if wan { format!("{node}.{dc}") } else { node })
+    let Config { node_name, datacenter } = agent.config;
+    Ok(if options.wan { format!("{node_name}.{datacenter}") } else { node_name })
+}
+
+fn lan_coordinates(client: &HttpClient) -> Result<Vec<Entry>> {
+    let entries: Vec<Entry> = block_on(client.get("/v1/coordinate/nodes"))??;
+    Ok(entries)
 }
 
 /// Returns the servers' coordinates under their WAN pool names.
 fn wan_coordinates(client: &HttpClient) -> Result<Vec<Entry>> {
     let areas: Vec<Area> = block_on(client.get("/v1/coordinate/datacenters"))??;
-    // Consul Enterprise has other network areas, whose coordinates are not comparable.
-    let areas = areas.into_iter().filter(|area| area.id == "wan");
-    let entries = areas.flat_map(|area| {
-        let entries = area.coordinates.unwrap_or_default().into_iter();
-        entries.map(move |entry| Entry {
-            node: format!("{}.{}", entry.node, area.datacenter),
-            ..entry
-        })
-    });
-    Ok(entries.collect())
+    let mut entries = Vec::new();
+    for area in areas {
+        // Consul Enterprise has other network areas, whose coordinates are not comparable.
+        if area.id != "wan" {
+            continue;
+        }
+        for entry in area.coordinates.unwrap_or_default() {
+            let node = format!("{}.{}", entry.node, area.datacenter);
+            entries.push(Entry { node, coord: entry.coord });
+        }
+    }
+    Ok(entries)
 }
 
 fn find(coordinates: &[Entry], node: &str) -> Result<Coordinate> {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 
-use herald_config::{Config, Flags, Format};
+use herald_config::{Config, ConfigError, Flags, Format};
 
 use super::print;
 
@@ -22,14 +22,22 @@ pub(super) struct Options {
     files: Vec<std::path::PathBuf>,
 }
 
+/// Loads configuration files that may be only a part of an agent's, and validates them.
+pub(super) fn load(flags: &Flags) -> Result<Config, ConfigError> {
+    let config = Config::load_partial(flags)?;
+    config.validate()?;
+    Ok(config)
+}
+
 pub(super) fn run(options: &Options) -> Result<()> {
     if options.files.is_empty() {
         bail!("Must specify at least one config file or directory");
     }
+
     let flags =
         Flags { files: options.files.clone(), format: options.config_format, ..Flags::default() };
-    let config = Config::load_partial(&flags).and_then(|config| config.validate().map(|()| config));
-    let config = config.context("Config validation failed")?;
+    let config = load(&flags).context("Config validation failed")?;
+
     // Warnings are printed even with `-quiet`.
     for warning in &config.warnings {
         eprintln!("{warning}");

@@ -2,11 +2,12 @@
 
 mod options;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use clap::FromArgMatches;
+use clap::{ArgMatches, FromArgMatches};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
@@ -35,25 +36,28 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let sockets = InheritedSockets::from_environment();
     let flags = read_flags(arguments)?;
     let mut config = Config::load(&flags).map_err(fail)?;
+
     print(&format!("{GREETING}\n"));
     // Hold back log lines until the banner has been printed.
     let gate = LogGate::default();
-    let log = logging::install(&config.log, &gate);
-    let log = log.map_err(|error| fail(format!("Error starting agent: {error}")))?;
+    let log = logging::install(&config.log, &gate)
+        .map_err(|error| fail(format!("Error starting agent: {error}")))?;
     config.adopt_sockets(sockets);
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
-    let code = runtime.block_on(serve(&config, log, &gate));
+    let outcome = runtime.block_on(serve(&config, log, &gate));
     // A thread may be stuck in a blocking call, which must not delay the exit.
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     // If startup failed, the lines held back may explain why.
     gate.open();
-    let describe = |error| format!("Error starting agent: {}", format_error(&error));
-    match code.map_err(describe).map_err(fail)? {
-        0 => Ok(()),
-        code => Err(Exit::Code(code)),
+
+    match outcome {
+        Ok(0) => Ok(()),
+        Ok(code) => Err(Exit::Code(code)),
+        Err(error) => Err(fail(format!("Error starting agent: {}", format_error(&error)))),
     }
 }
 
@@ -66,20 +70,12 @@ fn fail(message: impl std::fmt::Display) -> Exit {
 fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
     let matches = flags::matches::<Options>("agent", arguments)?;
     let options = Options::from_arg_matches(&matches)?;
-    let mut files: Vec<(usize, PathBuf)> = Vec::new();
-    for (id, paths) in [("config_file", &options.config_file), ("config_dir", &options.config_dir)]
-    {
-        // Files and directories are merged in command-line order.
-        let positions = matches.indices_of(id).into_iter().flatten();
-        files.extend(positions.zip(paths.iter().cloned()));
-    }
-    files.sort();
     // Later settings win, so flags override the environment variables.
     let mut settings = interface_settings(|name| std::env::var(name).ok())?;
     settings.extend(options::settings(&matches)?);
     Ok(Flags {
         development: options.dev,
-        files: files.into_iter().map(|(_, path)| path).collect(),
+        files: config_paths(&options, &matches),
         format: options.config_format,
         // JSON configuration from `HERALD_LOCAL_CONFIG`, or else `CONSUL_LOCAL_CONFIG`.
         variable: environment::variable("LOCAL_CONFIG"),
@@ -88,53 +84,82 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
     })
 }
 
-/// Environment variables, as used by container images, that name a network interface. The agent
+/// Returns the paths of `-config-file` and `-config-dir` in command-line order, in which they are
+/// merged.
+fn config_paths(options: &Options, matches: &ArgMatches) -> Vec<PathBuf> {
+    let positions = |flag: &str| matches.indices_of(flag).into_iter().flatten();
+    let mut paths_by_position: BTreeMap<usize, &PathBuf> = BTreeMap::new();
+    paths_by_position.extend(positions("config_file").zip(&options.config_file));
+    paths_by_position.extend(positions("config_dir").zip(&options.config_dir));
+    paths_by_position.into_values().cloned().collect()
+}
+
+/// An environment variable, as used by container images, that names a network interface. The agent
 /// binds to that interface's first IPv4 address.
-///
-/// Each entry is `(setting, [(variable, label in error messages); 2])`. The first variable that is
-/// set wins, and a flag overrides both.
-const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
+struct InterfaceVariable {
+    name: &'static str,
+    /// What error messages show in place of a flag's name.
+    label: &'static str,
+}
+
+/// The variables for each setting. The first variable that is set wins, and a flag overrides both.
+const INTERFACE_VARIABLES: [(&str, [InterfaceVariable; 2]); 2] = [
     (
         "bind_addr",
         [
-            ("HERALD_BIND_INTERFACE", "bind (HERALD_BIND_INTERFACE)"),
-            ("CONSUL_BIND_INTERFACE", "bind (CONSUL_BIND_INTERFACE)"),
+            InterfaceVariable {
+                name: "HERALD_BIND_INTERFACE",
+                label: "bind (HERALD_BIND_INTERFACE)",
+            },
+            InterfaceVariable {
+                name: "CONSUL_BIND_INTERFACE",
+                label: "bind (CONSUL_BIND_INTERFACE)",
+            },
         ],
     ),
     (
         "client_addr",
         [
-            ("HERALD_CLIENT_INTERFACE", "client (HERALD_CLIENT_INTERFACE)"),
-            ("CONSUL_CLIENT_INTERFACE", "client (CONSUL_CLIENT_INTERFACE)"),
+            InterfaceVariable {
+                name: "HERALD_CLIENT_INTERFACE",
+                label: "client (HERALD_CLIENT_INTERFACE)",
+            },
+            InterfaceVariable {
+                name: "CONSUL_CLIENT_INTERFACE",
+                label: "client (CONSUL_CLIENT_INTERFACE)",
+            },
         ],
     ),
 ];
 
-/// Returns the settings that `INTERFACE_VARIABLES` imply. `variable` reads an environment variable.
-fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Setting>> {
+/// Returns the settings that `INTERFACE_VARIABLES` imply. `lookup` reads an environment variable.
+fn interface_settings(lookup: impl Fn(&str) -> Option<String>) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for (key, variables) in INTERFACE_VARIABLES {
-        let configured = variables.into_iter().find_map(|(name, flag)| {
-            let interface = variable(name).filter(|interface| !interface.is_empty())?;
-            Some((name, flag, interface))
-        });
-        let Some((name, flag, interface)) = configured else {
-            continue;
-        };
-        // The interface name is interpolated into an address template, so restrict its characters.
-        let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || "_-.:@".contains(ch);
-        if !interface.chars().all(is_allowed) {
-            anyhow::bail!("{name} is {interface:?}, which is not a valid interface name");
+        for variable in variables {
+            let interface = lookup(variable.name).unwrap_or_default();
+            if !interface.is_empty() {
+                let value = SettingValue::Text(address_template(variable.name, &interface)?);
+                settings.push(Setting { flag: variable.label, key, value });
+                break;
+            }
         }
-        // A dot, as in the VLAN interface `eth0.7`, must match literally.
-        let pattern = interface.replace('.', "[.]");
-        let template = format!(
-            "{{{{ GetAllInterfaces | include \"name\" \"^{pattern}$\" | include \"type\" \"IPv4\" | attr \"address\" }}}}"
-        );
-        let value = SettingValue::Text(template);
-        settings.push(Setting { flag, key, value });
     }
     Ok(settings)
+}
+
+/// Returns a template for the IPv4 address of `interface`, which is the value of `variable`.
+fn address_template(variable: &str, interface: &str) -> Result<String> {
+    // The interface name is interpolated into an address template, so restrict its characters.
+    let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || "_-.:@".contains(ch);
+    if !interface.chars().all(is_allowed) {
+        anyhow::bail!("{variable} is {interface:?}, which is not a valid interface name");
+    }
+    // A dot, as in the VLAN interface `eth0.7`, must match literally.
+    let pattern = interface.replace('.', "[.]");
+    Ok(format!(
+        "{{{{ GetAllInterfaces | include \"name\" \"^{pattern}$\" | include \"type\" \"IPv4\" | attr \"address\" }}}}"
+    ))
 }
 
 /// Runs an agent until shutdown is requested, and returns the exit code.
@@ -142,7 +167,8 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     // Install the handlers first, so that no signal is lost during startup.
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let leave = config.leave;
-    // A recovery can wait for other servers without end, so it must be visible and interruptible.
+
+    // A recovery can wait indefinitely for other servers, so it must be visible and interruptible.
     let is_recovering = config.identity.server && !recovery_files(config).is_empty();
     if is_recovering {
         gate.open();
@@ -152,25 +178,15 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
         _ = signals.wait(leave, || {}), if is_recovering => anyhow::bail!("the recovery was interrupted"),
     };
     publish_address(&agent);
-    print(&banner(config, &agent));
-    for warning in &config.warnings {
-        print(&format!("==> {warning}\n"));
-        tracing::warn!(target: "herald_agent", "{warning}");
-    }
-    print("==> Log data will now stream in as it occurs:\n\n");
-    gate.open();
-    // Testcontainers waits for Consul's line. One write keeps log lines from separating the two.
-    if environment::is_started_as_consul() {
-        print("==> Consul agent running!\n==> herald agent running!\n");
-    } else {
-        print("==> herald agent running!\n");
-    }
+    print_startup(config, &agent, gate);
+
     let stop_request = tokio::select! {
         // Dropping the future that `reload` returns does not cancel the reload, which logs its own
         // result.
         stop_request = signals.wait(leave, || drop(agent.reload())) => stop_request,
         reason = agent.wait_for_exit() => StopRequest::from_exit_reason(reason),
     };
+
     let caught_at = clock::now();
     let mut code = match stop_request {
         StopRequest::Stop { code } => code,
@@ -192,11 +208,31 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
             false
         }
     };
+
     if !all_tasks_finished {
         tracing::warn!(target: "herald_agent", "stopped without waiting for all tasks to finish");
     }
     tracing::info!(target: "herald_agent", "Exit code: code={code}");
     Ok(code)
+}
+
+/// Prints the banner, the warnings and the log lines that `gate` has held back, and then the line
+/// that says that the agent is running.
+fn print_startup(config: &Config, agent: &Agent, gate: &LogGate) {
+    print(&banner(config, agent));
+    for warning in &config.warnings {
+        print(&format!("==> {warning}\n"));
+        tracing::warn!(target: "herald_agent", "{warning}");
+    }
+    print("==> Log data will now stream in as it occurs:\n\n");
+    gate.open();
+
+    // Testcontainers waits for Consul's line. One write keeps log lines from separating the two.
+    if environment::is_started_as_consul() {
+        print("==> Consul agent running!\n==> herald agent running!\n");
+    } else {
+        print("==> herald agent running!\n");
+    }
 }
 
 /// Writes the HTTP address to the file named by `HERALD_HTTP_ADDR_FILE`, if that is set, so that
@@ -352,8 +388,8 @@ mod tests {
             "-dev -http-port=1 -node-meta a:1 -hcl x -dev -http-port=2 -node-meta b:2 -hcl y";
         let flags = read(line);
         assert_eq!(flags.fragments, ["x", "y"]);
-        let shown = flags.settings.iter();
-        let shown: Vec<String> = shown.map(|setting| format!("{:?}", setting.value)).collect();
+        let shown: Vec<String> =
+            flags.settings.iter().map(|setting| format!("{:?}", setting.value)).collect();
         assert_eq!(shown, ["Number(2)", "Pair(\"a\", \"1\")", "Pair(\"b\", \"2\")"]);
     }
 
@@ -377,35 +413,34 @@ mod tests {
         );
     }
 
+    /// Returns the label and the value of each setting that the environment `variables` imply.
+    fn settings_from(variables: &[(&str, &str)]) -> Result<Vec<String>> {
+        let environment: BTreeMap<&str, &str> = variables.iter().copied().collect();
+        let settings =
+            interface_settings(|name| environment.get(name).copied().map(str::to_owned))?;
+        Ok(settings.iter().map(|setting| format!("{} {:?}", setting.flag, setting.value)).collect())
+    }
+
     #[test]
     fn interface_variables_become_address_templates() {
-        let shown = |variables: &[(&str, &str)]| {
-            let variable = |name: &str| {
-                let found = variables.iter().find(|(key, _)| *key == name);
-                found.map(|(_, value)| (*value).to_owned())
-            };
-            let settings = interface_settings(variable).map_err(|error| error.to_string())?;
-            let settings = settings.into_iter();
-            let shown = settings.map(|setting| format!("{} {:?}", setting.flag, setting.value));
-            Ok::<Vec<String>, String>(shown.collect())
-        };
-        assert_eq!(shown(&[("CONSUL_BIND_INTERFACE", "")]), Ok(Vec::new()));
-        let both = shown(&[
+        assert!(settings_from(&[("CONSUL_BIND_INTERFACE", "")]).unwrap().is_empty());
+
+        let settings = settings_from(&[
             ("CONSUL_BIND_INTERFACE", "eth0"),
             ("HERALD_BIND_INTERFACE", "eth0.7"),
             ("CONSUL_CLIENT_INTERFACE", "lo"),
-        ]);
-        let [bind, client] = &both.unwrap()[..] else {
+        ])
+        .unwrap();
+        let [bind, client] = settings.as_slice() else {
             panic!("two settings");
         };
-        assert!(
-            bind.starts_with("bind (HERALD_BIND_INTERFACE) ") && bind.contains("^eth0[.]7$"),
-            "{bind}"
-        );
+        assert!(bind.starts_with("bind (HERALD_BIND_INTERFACE) "), "{bind}");
+        assert!(bind.contains("^eth0[.]7$"), "{bind}");
         assert!(client.contains("^lo$"), "{client}");
+
         // A name with a quote could inject further stages into the template.
-        let bad = shown(&[("CONSUL_BIND_INTERFACE", "a\" | x")]).unwrap_err();
-        assert!(bad.contains("CONSUL_BIND_INTERFACE is \"a"), "{bad}");
+        let error = settings_from(&[("CONSUL_BIND_INTERFACE", "a\" | x")]).unwrap_err();
+        assert!(error.to_string().contains("CONSUL_BIND_INTERFACE is \"a"), "{error}");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Result, bail};
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
 
 use herald_config::{Format, Setting, SettingValue};
@@ -226,12 +226,13 @@ impl Flag {
     fn argument(&self) -> Arg {
         // Match clap's derive, which strips the full stop from doc comments.
         let help = self.help.trim().trim_end_matches('.');
-        let flag = Arg::new(self.name).long(self.name);
-        let flag = flag.help(help).hide(self.is_hidden);
+        let flag = Arg::new(self.name).long(self.name).help(help).hide(self.is_hidden);
         match self.kind {
             Kind::Boolean => flag.num_args(0..=1).value_parser(value_parser!(bool)),
             Kind::Text(placeholder) => flag.value_name(placeholder),
-            Kind::Number(name) => flag.value_name(name).value_parser(value_parser!(i64)),
+            Kind::Number(placeholder) => {
+                flag.value_name(placeholder).value_parser(value_parser!(i64))
+            }
             Kind::Item(placeholder) | Kind::Pair(placeholder) => {
                 flag.value_name(placeholder).action(ArgAction::Append)
             }
@@ -245,9 +246,10 @@ impl Flag {
             Kind::Number(_) => SettingValue::Number(text.parse()?),
             Kind::Item(_) => SettingValue::Item(text.to_owned()),
             Kind::Pair(form) => {
-                let message = || format!("-{} {text:?} is not of the form {form}", self.name);
                 // Split at the first colon, since the value may contain more.
-                let (key, value) = text.split_once(':').with_context(message)?;
+                let Some((key, value)) = text.split_once(':') else {
+                    bail!("-{} {text:?} is not of the form {form}", self.name);
+                };
                 SettingValue::Pair(key.to_owned(), value.to_owned())
             }
         })
@@ -258,10 +260,12 @@ impl Flag {
 pub(super) fn settings(matches: &ArgMatches) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for flag in FLAGS {
-        for text in matches.get_raw(flag.name).into_iter().flatten() {
+        let Some(occurrences) = matches.get_raw(flag.name) else {
+            continue;
+        };
+        for text in occurrences {
             let value = flag.value(&text.to_string_lossy())?;
-            let (flag, key) = (flag.name, flag.key);
-            settings.push(Setting { flag, key, value });
+            settings.push(Setting { flag: flag.name, key: flag.key, value });
         }
     }
     Ok(settings)
