@@ -46,15 +46,15 @@ struct FiredEvent {
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    let (name, recipients) = (&options.name, &options.recipients);
-    ensure!(!name.is_empty(), "Event name must be specified");
-    recipients.validate()?;
+    ensure!(!options.name.is_empty(), "Event name must be specified");
+    options.recipients.validate()?;
     if options.payload.len() > 1 {
         bail!("Too many command line arguments.");
     }
+
     let client = options.connection.client()?;
     let payload = options.payload.first().cloned().unwrap_or_default();
-    let id = block_on(recipients.fire(&client, name, payload, Vec::new()))??;
+    let id = block_on(options.recipients.fire(&client, &options.name, payload, Vec::new()))??;
     print(&format!("Event ID: {}\n", escape(&id)));
     Ok(())
 }
@@ -76,10 +76,17 @@ impl Recipients {
         mut parameters: Vec<String>,
     ) -> Result<String> {
         let filters = [("node", &self.node), ("service", &self.service), ("tag", &self.tag)];
-        let non_empty = filters.iter().filter(|(_, filter)| !filter.is_empty());
-        parameters.extend(non_empty.map(|(name, filter)| format!("{name}={}", encode(filter))));
+        for (key, pattern) in filters {
+            if !pattern.is_empty() {
+                parameters.push(format!("{key}={}", encode(pattern)));
+            }
+        }
         let path = with_query(&format!("/v1/event/fire/{}", encode(name)), &parameters);
-        let fired = client.send_and_decode::<FiredEvent>(Method::PUT, &path, payload).await;
-        Ok(fired.context("Error firing event")?.1.id)
+
+        let (_headers, event) = client
+            .send_and_decode::<FiredEvent>(Method::PUT, &path, payload)
+            .await
+            .context("Error firing event")?;
+        Ok(event.id)
     }
 }

@@ -1,6 +1,6 @@
 //! `herald exec`: runs a command on agents and shows their output. It stores the command as a job
 //! in the KV store and announces it with an event. The agents write their replies under the job's
-//! key prefix. `crate::exec` has the details.
+//! key prefix. `herald_hooks::exec` has the details.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use data_encoding::BASE64;
-use itertools::Itertools;
 use serde_json::{Value, json};
 
 use herald_client::kv::{BlockingQuery, Condition, KvClient};
 use herald_client::session::{Behavior, Session, SessionClient};
+use herald_hooks::exec::{Job, JobLocation, Reply};
 use herald_http_client::HttpClient;
 use herald_local::events::REMOTE_EXEC_EVENT;
 use herald_runtime::clock;
@@ -24,7 +24,6 @@ use super::exit::Exit;
 use super::interrupt::InterruptListener;
 use super::text::{StreamEscaper, escape};
 use super::{block_on, print};
-use herald_hooks::exec::{Job, JobLocation, Reply};
 
 const SESSION_NAME: &str = "Remote Exec";
 const SESSION_TTL: Duration = Duration::from_secs(15);
@@ -32,6 +31,8 @@ const SESSION_TTL: Duration = Duration::from_secs(15);
 const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// Exit code if the command failed or did not finish on an agent.
 const EXIT_FAILED: u8 = 2;
+/// The `Flags` value of the job's KV entry.
+const JOB_FLAGS: u64 = 0;
 
 /// Runs a command on all agents with `disable_remote_exec = false`, or on those that match the
 /// filters, and shows their output. The exit code is 2 if the command failed or did not finish on
@@ -69,7 +70,8 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     options.recipients.validate()?;
     let job = options.job()?;
     let client = options.connection.client()?;
-    if block_on(options.execute(&client, &job))?? { Ok(()) } else { Err(Exit::Code(EXIT_FAILED)) }
+    let has_succeeded = block_on(options.execute(&client, &job))??;
+    if has_succeeded { Ok(()) } else { Err(Exit::Code(EXIT_FAILED)) }
 }
 
 fn parse_wait(text: &str) -> Result<Duration, String> {
@@ -86,13 +88,13 @@ impl Options {
         let mut job = Job { wait: self.wait.as_nanos().try_into()?, ..Job::default() };
         let command = self.command.join(" ");
         ensure!(!command.is_empty(), "Must specify a command to execute");
+
         if command == "-" {
             if !self.shell {
                 bail!("Cannot configure -shell=false when reading from stdin");
             }
             let mut script = Vec::new();
-            let read = std::io::stdin().read_to_end(&mut script);
-            read.context("Failed to read stdin")?;
+            std::io::stdin().read_to_end(&mut script).context("Failed to read stdin")?;
             ensure!(!script.is_empty(), "The script on stdin is empty");
             job.script = Some(BASE64.encode(&script));
         } else if self.shell {
@@ -110,15 +112,17 @@ impl Options {
         // below.
         let mut interruption = InterruptListener::listen()?;
         let sessions = SessionClient::new(client.clone(), self.read.datacenter());
-        let session = self.create_session(client, &sessions).await;
-        let session = session.context("Failed to create session")?;
+        let session =
+            self.create_session(client, &sessions).await.context("Failed to create session")?;
         self.print_verbose(&format!("Created remote execution session: {}", session.id));
+
         let location = JobLocation { prefix: self.prefix.clone(), session: session.id.clone() };
         let outcome = tokio::select! {
             outcome = self.submit_and_collect(client, &location, job) => outcome,
             Err(loss) = sessions.keep_alive(&session) => Err(loss.into()),
             () = interruption.wait() => Err(anyhow!("Interrupted")),
         };
+
         // Destroying the session also deletes the job's keys. If the request fails, they are
         // deleted when the session's TTL expires.
         if let Err(error) = sessions.destroy(&session.id).await {
@@ -133,18 +137,21 @@ impl Options {
         sessions: &SessionClient,
     ) -> Result<Session> {
         if self.read.datacenter.is_none() {
-            let session = sessions.create(SESSION_NAME, SESSION_TTL, Behavior::Delete);
-            return Ok(session.await?);
+            return Ok(sessions.create(SESSION_NAME, SESSION_TTL, Behavior::Delete).await?);
         }
+
         // A remote datacenter does not know this agent's node, so attach the session to one of that
         // datacenter's servers.
-        let parameters = [self.read.parameters(), vec!["passing=1".to_owned()]].concat();
+        let mut parameters = self.read.parameters();
+        parameters.push("passing=1".to_owned());
         let path = with_query("/v1/health/service/consul", &parameters);
         let servers: Value = client.get(&path).await?;
-        let node = servers[0]["Node"]["Node"].as_str();
+        let node =
+            servers[0]["Node"]["Node"].as_str().context("the datacenter has no healthy server")?;
+
         let body = json!({
             "Name": SESSION_NAME,
-            "Node": node.context("the datacenter has no healthy server")?,
+            "Node": node,
             "Checks": [],
             "Behavior": Behavior::Delete,
             "TTL": duration::format(SESSION_TTL),
@@ -161,69 +168,84 @@ impl Options {
         job: &Job,
     ) -> Result<bool> {
         let keys = KvClient::new(client.clone(), self.read.parameters());
-        let (key, value) = (location.job_key(), serde_json::to_vec(job)?);
+        let key = location.job_key();
+        let value = serde_json::to_vec(job)?;
         // Lock the key with the session, so that the job is deleted if `herald exec` itself dies.
         let acquire = Condition::Acquire(&location.session);
-        // 0 is the entry's `Flags` value.
-        let stored = keys.put(&key, &value, 0, acquire).await;
-        let stored = stored.context("Failed to create job file")?;
-        ensure!(stored, "Failed to create job file: {key} is locked");
+        let is_stored = keys
+            .put(&key, &value, JOB_FLAGS, acquire)
+            .await
+            .context("Failed to create job file")?;
+        ensure!(is_stored, "Failed to create job file: {key} is locked");
         self.print_verbose("Uploaded remote execution spec");
+
         // Consul agents first try a stale read of the job, so let it replicate.
         tokio::time::sleep(self.wait_repl).await;
-        let (payload, parameters) = (serde_json::to_string(location)?, self.read.datacenter());
-        let recipients = &self.recipients;
-        let fired = recipients.fire(client, REMOTE_EXEC_EVENT, payload, parameters);
-        let id = fired.await?;
+        let payload = serde_json::to_string(location)?;
+        let id = self
+            .recipients
+            .fire(client, REMOTE_EXEC_EVENT, payload, self.read.datacenter())
+            .await?;
         self.print_verbose(&format!("Fired remote execution event: {id}"));
 
         let start = clock::now();
-        let progress = self.collect_replies(&keys, location).await;
-        let progress = progress.context("Failed to read results")?;
-        let (finished, started) = (progress.codes.len(), progress.outputs.len());
+        let progress =
+            self.collect_replies(&keys, location).await.context("Failed to read results")?;
+        let finished = progress.codes.len();
+        let started = progress.outputs.len();
         for (node, mut output) in progress.outputs {
             output.end_line(&node);
         }
         print(&format!("{finished} / {started} node(s) completed / acknowledged\n"));
         let seconds = (clock::now() - start).as_secs_f64();
         self.print_verbose(&format!("Completed in {seconds:.2} seconds"));
+
         // An agent that acknowledged but never reported an exit code counts as a failure.
         Ok(finished == started && progress.codes.iter().all(|code| code == "0"))
     }
 
     /// Prints replies as they arrive, until none has arrived for the wait time.
     async fn collect_replies(&self, keys: &KvClient, location: &JobLocation) -> Result<Progress> {
-        let (mut progress, mut seen) = (Progress::default(), BTreeSet::new());
-        let (key_prefix, mut index, mut deadline) =
-            (location.key_prefix(), 0, clock::now() + self.wait);
+        let key_prefix = location.key_prefix();
+        let mut progress = Progress::default();
+        let mut seen = BTreeSet::new();
+        let mut index = 0;
+        let mut deadline = clock::now() + self.wait;
         loop {
             let wait = deadline.saturating_duration_since(clock::now());
-            let blocking = Some(BlockingQuery { index, wait });
             // An empty separator lists the keys at every depth.
-            let listed = keys.keys(&key_prefix, "", blocking).await?;
+            let listed = keys.keys(&key_prefix, "", Some(BlockingQuery { index, wait })).await?;
             index = listed.index;
-            // The list always has every key, so skip those that were already printed.
-            let unseen = listed.content.iter().filter(|&it| seen.insert(it.clone()));
-            // Sort by reply kind: in key order, an exit code would precede the output.
-            let replies =
-                unseen.filter_map(|key| location.parse_reply_key(key)).sorted().collect_vec();
+
+            let mut replies = Vec::new();
+            for key in &listed.content {
+                // The list always has every key, so skip those that were already printed.
+                let is_new = seen.insert(key.clone());
+                if is_new && let Some(reply) = location.parse_reply_key(key) {
+                    replies.push(reply);
+                }
+            }
             if replies.is_empty() && clock::now() >= deadline {
                 return Ok(progress);
             }
-            for &(node, reply) in &replies {
+
+            // Sort by node and reply kind: in key order, an exit code would precede the output.
+            replies.sort_unstable();
+            for (node, reply) in replies {
                 let value = if reply == Reply::Ack {
                     self.print_verbose(&format!("==> {node}: acknowledged"));
                     // An acknowledgement has no content, so there is nothing to fetch.
-                    None
+                    Vec::new()
                 } else {
-                    let key = location.reply_key(node, reply);
-                    keys.get(&key, None).await?.content
+                    let response = keys.get(&location.reply_key(node, reply), None).await?;
+                    response.content.map(|entry| entry.value).unwrap_or_default()
                 };
-                progress.show(node, reply, &value.map(|it| it.value).unwrap_or_default());
+                progress.show(node, reply, &value);
+
                 // While an agent runs the command, it sends a heartbeat at the interval that
                 // `-wait` sets. So wait twice as long while any agent is still running the command.
-                let is_running = progress.codes.len() < progress.outputs.len();
-                deadline = clock::now() + self.wait * if is_running { 2 } else { 1 };
+                let timeout = if progress.is_any_running() { self.wait * 2 } else { self.wait };
+                deadline = clock::now() + timeout;
             }
         }
     }
@@ -254,6 +276,11 @@ struct Output {
 }
 
 impl Progress {
+    /// Returns whether a node has replied, but has not reported its exit code yet.
+    fn is_any_running(&self) -> bool {
+        self.codes.len() < self.outputs.len()
+    }
+
     /// Records one reply of `node`, and prints the output or exit code in `value`.
     fn show(&mut self, node: &str, reply: Reply, value: &[u8]) {
         let output = self.outputs.entry(node.to_owned()).or_default();

@@ -10,12 +10,12 @@ use tokio::process::ChildStdin;
 use herald_health::subprocess::{
     ForegroundProcess, SignalPolicy, Signals, StdinMode, WaitOutcome, is_fatal, shell_command,
 };
+use herald_hooks::watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
 use herald_http_client::exchange::drive;
 
 use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape;
 use super::{block_on, flags, print};
-use herald_hooks::watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
 
 /// Any signal that would terminate a process interrupts the watch.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy { interrupts: is_fatal, may_suspend: true };
@@ -78,9 +78,12 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
 impl Options {
     fn subject(&self) -> Result<Subject> {
-        let parse_flag = |text: &str| {
-            flags::parse_bool(text)
-                .with_context(|| format!("-passingonly={text}: expected true or false"))
+        let passing_only = match &self.passingonly {
+            Some(text) => Some(
+                flags::parse_bool(text)
+                    .with_context(|| format!("-passingonly={text}: expected true or false"))?,
+            ),
+            None => None,
         };
         let selection = WatchOptions {
             kind: self.kind.clone(),
@@ -88,7 +91,7 @@ impl Options {
             prefix: self.prefix.clone(),
             service: self.service.clone(),
             tags: self.tag.clone(),
-            passing_only: self.passingonly.as_deref().map(parse_flag).transpose()?,
+            passing_only,
             state: self.state.clone(),
             name: self.name.clone(),
             filter: self.filter.clone(),
@@ -106,37 +109,44 @@ impl Options {
 async fn run_on_changes(mut watcher: Watcher, options: &Options) -> Result<()> {
     let mut signals = Signals::listen()?;
     // The first read is not retried: if it fails, the command line is most likely wrong.
-    let mut change = tokio::select! {
+    let first = tokio::select! {
         first = watcher.poll_once() => first.context("Error querying agent")?,
         () = signals.interrupted() => None,
     };
-    let report_error = |error: &ReadError, delay: Duration| {
-        let error = escape(&error.to_string()).into_owned();
-        eprintln!("Error querying agent: {error}; retrying in {delay:?}");
+    let Some(mut change) = first else {
+        return Ok(());
     };
-    while let Some(input) = change
-        && options.run_program(&input, &mut signals).await?
-    {
+
+    loop {
+        let has_completed = options.run_program(&change, &mut signals).await?;
+        if !has_completed {
+            return Ok(());
+        }
         change = tokio::select! {
-            next = watcher.next_change(report_error) => Some(next),
-            () = signals.interrupted() => None,
+            next = watcher.next_change(report_retry) => next,
+            () = signals.interrupted() => return Ok(()),
         };
     }
-    Ok(())
+}
+
+fn report_retry(error: &ReadError, delay: Duration) {
+    eprintln!("Error querying agent: {}; retrying in {delay:?}", escape(&error.to_string()));
 }
 
 impl Options {
     /// Runs the program to completion with `change` on its standard input. Returns `false` if the
     /// watch was interrupted, which terminates the program.
     async fn run_program(&self, change: &WatchUpdate, signals: &mut Signals) -> Result<bool> {
-        let (command_line, index) = (self.program.join(" "), change.index.to_string());
+        let command_line = self.program.join(" ");
         let args = if self.shell { shell_command(&command_line) } else { self.program.clone() };
+        let index = change.index.to_string();
         let variables = [(INDEX_ENV_VAR, index.as_str())];
         let mut program =
             ForegroundProcess::spawn(&args, &variables, StdinMode::Piped, SIGNAL_POLICY)
                 .with_context(|| format!("Error executing handler {command_line:?}"))?;
-        let stdin = program.take_stdin();
-        let mut stdin = ChildStdin::from_std(stdin.context("the handler has no standard input")?)?;
+
+        let pipe = program.take_stdin().context("the handler has no standard input")?;
+        let mut stdin = ChildStdin::from_std(pipe)?;
         // Ignore write errors: the program need not read its input, and a daemon it spawned may
         // hold the pipe open.
         let feed = async move {
@@ -144,6 +154,7 @@ impl Options {
             // Close the pipe, so that the program sees EOF.
             drop(stdin);
         };
+
         // Write the input and wait for the program concurrently, since a program that does not read
         // would block the write. `drive` polls both futures, and returns the result of the first
         // argument.

@@ -31,44 +31,53 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
 impl Options {
     async fn delete(&self) -> Result<()> {
-        let (key, cas) = (self.key()?, self.cas()?);
+        let key = self.key()?;
+        let cas = self.cas()?;
         let client = self.store.client()?;
+
         if self.recurse {
-            let deleted = client.delete_tree(key).await;
-            deleted.with_context(|| format!("Error! Did not delete prefix {key}"))?;
+            client
+                .delete_tree(key)
+                .await
+                .with_context(|| format!("Error! Did not delete prefix {key}"))?;
             return print_line(format!("Success! Deleted keys with prefix: {key}").as_bytes());
         }
-        let deleted = client.delete(key, cas).await;
-        let deleted = deleted.with_context(|| format!("Error deleting key {key}"))?;
-        ensure!(deleted, "Error! Did not delete key {key}: CAS failed");
+        let is_deleted =
+            client.delete(key, cas).await.with_context(|| format!("Error deleting key {key}"))?;
+        ensure!(is_deleted, "Error! Did not delete key {key}: CAS failed");
         print_line(format!("Success! Deleted key: {key}").as_bytes())
     }
 
     /// Returns the key or prefix to delete. Rejects arguments that would delete more than intended.
     fn key(&self) -> Result<&str> {
-        match (key_argument(&self.key)?, self.recurse) {
-            // An unset shell variable in a script leaves no argument, which must not delete every
-            // key.
-            (None, true) => bail!("{MISSING_KEY}; to delete all keys, pass the prefix \"\""),
-            (None | Some(""), false) => bail!(MISSING_KEY),
-            // Such a prefix typically comes from a script's `$A/$B/` in which a variable is empty.
-            (Some(_), true) if self.key.iter().any(|key| key.ends_with("//")) => {
-                bail!(
-                    "Error! The last segment of the prefix is empty, so it would delete more than intended"
-                )
-            }
-            (Some(key), _) => Ok(key),
+        let argument = key_argument(&self.key)?;
+        if !self.recurse {
+            let key = argument.unwrap_or_default();
+            ensure!(!key.is_empty(), MISSING_KEY);
+            return Ok(key);
         }
+
+        // An unset shell variable in a script leaves no argument, which must not delete every key.
+        let Some(prefix) = argument else {
+            bail!("{MISSING_KEY}; to delete all keys, pass the prefix \"\"");
+        };
+        // Such a prefix typically comes from a script's `$A/$B/` in which a variable is empty.
+        if self.key.iter().any(|typed| typed.ends_with("//")) {
+            bail!(
+                "Error! The last segment of the prefix is empty, so it would delete more than intended"
+            );
+        }
+        Ok(prefix)
     }
 
     /// Validates the check-and-set flags, and returns the expected modify index if `-cas` is set.
     fn cas(&self) -> Result<Option<u64>> {
-        match (self.cas, self.modify_index) {
-            (false, 0) => Ok(None),
-            (false, _) => bail!("Cannot specify -modify-index without -cas!"),
-            (true, 0) => bail!("Must specify -modify-index with -cas!"),
-            (true, _) if self.recurse => bail!("Cannot specify both -cas and -recurse!"),
-            (true, index) => Ok(Some(index)),
+        if !self.cas {
+            ensure!(self.modify_index == 0, "Cannot specify -modify-index without -cas!");
+            return Ok(None);
         }
+        ensure!(self.modify_index != 0, "Must specify -modify-index with -cas!");
+        ensure!(!self.recurse, "Cannot specify both -cas and -recurse!");
+        Ok(Some(self.modify_index))
     }
 }

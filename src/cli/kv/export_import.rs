@@ -23,6 +23,13 @@ struct ExportEntry {
     value: Option<String>,
 }
 
+/// One key of an import, with its full name and its decoded value.
+struct ImportEntry {
+    key: String,
+    flags: u64,
+    value: Vec<u8>,
+}
+
 /// Prints the keys that start with a prefix, with flags and values, as JSON for `herald kv import`.
 #[derive(Debug, clap::Parser)]
 pub(super) struct ExportOptions {
@@ -35,12 +42,13 @@ pub(super) struct ExportOptions {
 pub(super) fn export(options: &ExportOptions) -> Result<()> {
     let prefix = key_argument(&options.prefix)?.unwrap_or_default();
     let client = options.store.client()?;
-    let entries = block_on(client.list(prefix, None))?.context(READ_FAILED)?;
-    let entries = entries.content.into_iter().map(|entry| ExportEntry {
+    let listed = block_on(client.list(prefix, None))?.context(READ_FAILED)?;
+    let entries = listed.content.into_iter().map(|entry| ExportEntry {
         key: entry.key,
         flags: entry.flags,
         value: Some(BASE64.encode(&entry.value)),
     });
+
     let mut json = Vec::new();
     // Indent with tabs, as Consul's exports do.
     let mut serializer = Serializer::with_formatter(&mut json, PrettyFormatter::with_indent(b"\t"));
@@ -67,26 +75,33 @@ pub(super) fn import(options: &ImportOptions) -> Result<()> {
 
 impl ImportOptions {
     async fn import(&self) -> Result<()> {
-        let write_error = |key: &str| format!("Error! Failed writing data for key {key}");
         // Everything is validated before the first write.
-        let mut writes = Vec::new();
-        for ExportEntry { key, flags, value } in self.entries()? {
-            let value = decode_base64(value.unwrap_or_default().into_bytes())
-                .with_context(|| format!("Error base 64 decoding value for key {key}"))?;
-            let key = match self.prefix.trim_matches('/') {
-                "" => key,
-                prefix => format!("{prefix}/{key}"),
-            };
-            ensure!(!key.is_empty(), "{}: Missing key name", write_error(&key));
-            writes.push((key, value, flags));
+        let mut entries = Vec::new();
+        for exported in self.entries()? {
+            entries.push(self.decode(exported)?);
         }
+
         let client = self.store.client()?;
-        for (key, value, flags) in writes {
-            let written = client.put(&key, &value, flags, Condition::Always).await;
-            written.with_context(|| write_error(&key))?;
+        for ImportEntry { key, flags, value } in entries {
+            client
+                .put(&key, &value, flags, Condition::Always)
+                .await
+                .with_context(|| write_error(&key))?;
             print_line(format!("Imported: {key}").as_bytes())?;
         }
         Ok(())
+    }
+
+    /// Decodes the value of an entry, and puts `-prefix` before its key.
+    fn decode(&self, exported: ExportEntry) -> Result<ImportEntry> {
+        let value = decode_base64(exported.value.unwrap_or_default().into_bytes())
+            .with_context(|| format!("Error base 64 decoding value for key {}", exported.key))?;
+        let key = match self.prefix.trim_matches('/') {
+            "" => exported.key,
+            prefix => format!("{prefix}/{}", exported.key),
+        };
+        ensure!(!key.is_empty(), "{}: Missing key name", write_error(&key));
+        Ok(ImportEntry { key, flags: exported.flags, value })
     }
 
     fn entries(&self) -> Result<Vec<ExportEntry>> {
@@ -100,4 +115,8 @@ impl ImportOptions {
         let entries: Option<_> = serde_json::from_slice(&json).context("Cannot unmarshal data")?;
         Ok(entries.unwrap_or_default())
     }
+}
+
+fn write_error(key: &str) -> String {
+    format!("Error! Failed writing data for key {key}")
 }

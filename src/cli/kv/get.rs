@@ -9,6 +9,9 @@ use super::shared::{KvFlags, MISSING_KEY, READ_FAILED, key_argument};
 use crate::cli::block_on;
 use crate::cli::data::print_line;
 
+/// The column at which `-detailed` prints the value of each field.
+const VALUE_COLUMN: usize = 17;
+
 /// Prints the value of a key, and fails if it does not exist. With -recurse or -keys it lists all
 /// keys that start with a prefix.
 #[derive(Debug, clap::Parser)]
@@ -45,11 +48,15 @@ impl Options {
         // An empty prefix is valid and lists everything.
         ensure!(self.keys || self.recurse || !key.is_empty(), MISSING_KEY);
         let client = self.store.client()?;
+
         if self.keys {
-            let names = client.keys(key, &self.separator, None).await;
-            let names = names.context(READ_FAILED)?.content;
-            return names.iter().try_for_each(|it| print_line(it.as_bytes()));
+            let names = client.keys(key, &self.separator, None).await.context(READ_FAILED)?.content;
+            for name in names {
+                print_line(name.as_bytes())?;
+            }
+            return Ok(());
         }
+
         let entries = if self.recurse {
             client.list(key, None).await.context(READ_FAILED)?.content
         } else {
@@ -68,10 +75,12 @@ impl Options {
     /// Formats one entry for output: its value, preceded by its metadata or key if the flags ask
     /// for that.
     fn show(&self, entry: Entry) -> Vec<u8> {
-        let label = match (self.detailed, self.recurse) {
-            (true, _) => details(&entry),
-            (false, true) => format!("{}:", entry.key),
-            (false, false) => String::new(),
+        let label = if self.detailed {
+            details(&entry)
+        } else if self.recurse {
+            format!("{}:", entry.key)
+        } else {
+            String::new()
         };
         let value =
             if self.base64 { BASE64.encode(&entry.value).into_bytes() } else { entry.value };
@@ -92,6 +101,6 @@ fn details(entry: &Entry) -> String {
         format!("Session          {session}"),
     ];
     // Align the value with the other fields, but leave no trailing spaces if it is empty.
-    let gap = if entry.value.is_empty() { 0 } else { 12 };
-    format!("{}\nValue{:gap$}", fields.join("\n"), "")
+    let width = if entry.value.is_empty() { 0 } else { VALUE_COLUMN };
+    format!("{}\n{:width$}", fields.join("\n"), "Value")
 }

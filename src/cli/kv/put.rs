@@ -1,6 +1,6 @@
 //! `herald kv put`: writes a key.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 
 use herald_client::kv::Condition;
 
@@ -54,20 +54,18 @@ impl Options {
         let (key, value) = self.key_and_value()?;
         let condition = self.condition()?;
         validate_key(key).context(WRITE_FAILED)?;
+
         let client = self.store.client()?;
-        let written = client.put(key, &value, self.flags, condition).await;
+        let is_written =
+            client.put(key, &value, self.flags, condition).await.context(WRITE_FAILED)?;
         // A failed condition is not an HTTP error: the agent returns `false`.
-        let success = match (written.context(WRITE_FAILED)?, condition) {
-            (true, Condition::Always | Condition::Cas(_)) => "Data written to",
-            (true, Condition::Acquire(_)) => "Lock acquired on",
-            (true, Condition::Release(_)) => "Lock released on",
-            (false, Condition::Always) => bail!("Error! Did not write to {key}"),
-            (false, Condition::Cas(0)) => bail!(
-                "Error! Did not write to {key}: CAS performed with index=0 and key already exists."
-            ),
-            (false, Condition::Cas(_)) => bail!("Error! Did not write to {key}: CAS failed"),
-            (false, Condition::Acquire(_)) => bail!("Error! Did not acquire lock"),
-            (false, Condition::Release(_)) => bail!("Error! Did not release lock"),
+        if !is_written {
+            return Err(condition_error(key, condition));
+        }
+        let success = match condition {
+            Condition::Always | Condition::Cas(_) => "Data written to",
+            Condition::Acquire(_) => "Lock acquired on",
+            Condition::Release(_) => "Lock released on",
         };
         print_line(format!("Success! {success}: {key}").as_bytes())
     }
@@ -97,5 +95,18 @@ impl Options {
             (false, false, true) => Condition::Release(&self.session),
             _ => bail!("Error! Only one of -cas, -acquire and -release can be given"),
         })
+    }
+}
+
+/// Returns the error for a write to `key` whose `condition` did not hold.
+fn condition_error(key: &str, condition: Condition<'_>) -> anyhow::Error {
+    match condition {
+        Condition::Always => anyhow!("Error! Did not write to {key}"),
+        Condition::Cas(0) => anyhow!(
+            "Error! Did not write to {key}: CAS performed with index=0 and key already exists."
+        ),
+        Condition::Cas(_) => anyhow!("Error! Did not write to {key}: CAS failed"),
+        Condition::Acquire(_) => anyhow!("Error! Did not acquire lock"),
+        Condition::Release(_) => anyhow!("Error! Did not release lock"),
     }
 }

@@ -39,6 +39,8 @@ const MAX_NAME_PART_BYTES: usize = 512;
 /// The session's TTL, and the timeout of each request.
 const TTL: Duration = Duration::from_secs(15);
 const ACQUISITION_FAILED: &str = "Lock acquisition failed";
+/// Exit code with `-child-exit-code` if the program fails.
+const EXIT_PROGRAM_FAILED: u8 = 2;
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     interrupts: |signal| matches!(signal, Signal::SIGINT | Signal::SIGTERM),
     // If this command were suspended, it would stop renewing its session, yet `fg` would resume the
@@ -102,34 +104,45 @@ struct Job<'a> {
     retries: u64,
 }
 
+/// Why the program must be stopped before it exits by itself.
+enum StopReason {
+    /// This command has received SIGINT or SIGTERM.
+    Interrupted,
+    /// The program cannot go on. `title` precedes `error` in the report.
+    Failed { title: &'static str, error: Error },
+}
+
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let has_succeeded = block_on(options.job()?.run())??;
     if options.child_exit_code && !has_succeeded {
-        return Err(Exit::Code(2));
+        return Err(Exit::Code(EXIT_PROGRAM_FAILED));
     }
     Ok(())
 }
 
 impl Options {
+    /// Validates the options.
     fn job(&self) -> Result<Job<'_>> {
         ensure!(self.limit > 0, "Lock holder limit must be positive");
-        let words = self.prefix_and_program.split_first();
-        let words = words.filter(|(_, program)| !program.is_empty());
-        let (prefix, program) = words.context("Key prefix and child command must be specified")?;
+        let (prefix, program) = match self.prefix_and_program.as_slice() {
+            [prefix, program @ ..] if !program.is_empty() => (prefix, program),
+            _ => bail!("Key prefix and child command must be specified"),
+        };
         let timeout = match self.timeout.or(self.try_for) {
             Some(SignedDuration::Negative(_)) => bail!("Timeout must be positive"),
             // As in Consul, a timeout of zero means no limit.
             Some(SignedDuration::NonNegative(timeout)) if !timeout.is_zero() => Some(timeout),
             _ => None,
         };
-        let retries = u64::try_from(self.monitor_retry).ok();
+        ensure!(self.monitor_retry >= 0, "Number for 'monitor-retry' must be >= 0");
+
         Ok(Job {
             options: self,
             prefix: prefix.strip_prefix('/').unwrap_or(prefix),
             program,
             limit: usize::try_from(self.limit)?,
             timeout,
-            retries: retries.context("Number for 'monitor-retry' must be >= 0")?,
+            retries: u64::try_from(self.monitor_retry)?,
         })
     }
 }
@@ -144,33 +157,37 @@ impl Job<'_> {
         let mut http = self.options.connection.client()?;
         // A request that outlasts the TTL is useless, since the session may have expired by then.
         http.timeout = TTL;
+
         let mut parameters = self.options.read.datacenter();
         let sessions = SessionClient::new(http.clone(), parameters.clone());
-        let created = sessions.create(&self.session_name(), TTL, self.behavior()).await;
-        let session = created.context("failed to create session");
-        let session = session.context(ACQUISITION_FAILED)?;
+        let session = sessions
+            .create(&self.session_name(), TTL, self.behavior())
+            .await
+            .context("failed to create session")
+            .context(ACQUISITION_FAILED)?;
+
         // A stale read could show the lock as held after another contender has taken it.
         parameters.push("consistent=".to_owned());
-        // Drop the empty segments of the prefix, because the agent would redirect a path that
-        // contains `//`.
-        let segments = self.prefix.split('/').filter(|it| !it.is_empty());
         let lock = Lock {
             kv: KvClient::new(http, parameters),
-            directory: segments.flat_map(|it| [it, "/"]).collect(),
+            directory: self.directory(),
             limit: self.limit,
             session: session.id.clone(),
         };
         let renewal = sessions.keep_alive(&session);
         let outcome = Box::pin(self.hold(&lock, renewal, &mut signals)).await;
+
         // Release even after a failure, because an acquisition that was cancelled may still have
         // succeeded on the servers.
         let released = lock.release().await;
         // If this fails, the session expires by its TTL.
         drop(sessions.destroy(&session.id).await);
+
         // Report errors only now that the session is cleaned up.
         let has_succeeded = outcome?;
         released.context("Lock release failed")?;
-        if lock.clean_up().await.context("Lock cleanup failed")? {
+        let is_cleaned_up = lock.clean_up().await.context("Lock cleanup failed")?;
+        if is_cleaned_up {
             self.print_verbose("Cleanup succeeded");
         } else {
             self.print_verbose("Cleanup aborted, lock in use");
@@ -187,66 +204,76 @@ impl Job<'_> {
         signals: &mut Signals,
     ) -> Result<bool> {
         let mut renewal = pin!(renewal);
-        self.print_verbose(&match (self.limit, self.prefix) {
-            (1, _) => format!("Setting up lock at path: {}", lock.key()),
-            (limit, prefix) => format!("Setting up semaphore (limit {limit}) at prefix: {prefix}"),
-        });
+        if self.limit == 1 {
+            self.print_verbose(&format!("Setting up lock at path: {}", lock.key()));
+        } else {
+            self.print_verbose(&format!(
+                "Setting up semaphore (limit {}) at prefix: {}",
+                self.limit, self.prefix
+            ));
+        }
+
         self.print_verbose("Attempting lock acquisition");
         // The `select!` is biased, so that a pending interrupt or session loss wins over starting
         // the program.
-        let acquired = tokio::select! {
+        let attempt = tokio::select! {
             biased;
             () = signals.interrupted() => Ok(false),
             Err(loss) = &mut renewal => Err(loss.into()),
             acquired = lock.acquire(self.timeout) => acquired,
         };
-        ensure!(
-            acquired.context(ACQUISITION_FAILED)?,
-            "Shutdown triggered or timeout during lock acquisition"
-        );
+        let is_acquired = attempt.context(ACQUISITION_FAILED)?;
+        ensure!(is_acquired, "Shutdown triggered or timeout during lock acquisition");
+
         self.print_verbose("Starting handler");
         let mut program = match self.start() {
             Ok(program) => program,
-            Err(error) => return Ok(report("Error starting handler", Err(error))),
+            Err(error) => {
+                report_error("Error starting handler", &error);
+                return Ok(false);
+            }
         };
+
         // Wait for whichever comes first: the program exits, the session is lost, or the lock is
         // taken away.
-        let failure = tokio::select! {
+        let reason = tokio::select! {
             outcome = program.wait(signals) => match outcome {
                 WaitOutcome::Exited(status) => {
                     self.print_verbose("Child terminated, releasing lock");
                     return Ok(report_status(status));
                 }
-                WaitOutcome::Interrupted => None,
+                WaitOutcome::Interrupted => StopReason::Interrupted,
                 WaitOutcome::NeedsTerminal => {
                     let error = anyhow!("it needs the terminal, but this command runs in the background");
-                    Some(("Handler stopped", error))
+                    StopReason::Failed { title: "Handler stopped", error }
                 }
             },
-            Err(loss) = renewal => Some(("Lock lost", loss.into())),
-            Err(loss) = lock.monitor(self.retries) => Some(("Lock lost", loss)),
+            Err(loss) = renewal => StopReason::Failed { title: "Lock lost", error: loss.into() },
+            Err(error) = lock.monitor(self.retries) => StopReason::Failed { title: "Lock lost", error },
         };
-        Ok(self.stop(program, failure).await)
+        Ok(self.stop(program, reason).await)
     }
 
     fn start(&self) -> Result<ForegroundProcess> {
-        let (words, variables) = (self.command_line(), [("CONSUL_LOCK_HELD", "true")]);
+        let words = self.command_line();
+        let variables = [("CONSUL_LOCK_HELD", "true")];
         let input = if self.options.pass_stdin { StdinMode::Inherited } else { StdinMode::Null };
-        let program = ForegroundProcess::spawn(&words, &variables, input, SIGNAL_POLICY);
-        program.with_context(|| format!("exec: {:?}", words[0]))
+        ForegroundProcess::spawn(&words, &variables, input, SIGNAL_POLICY)
+            .with_context(|| format!("exec: {:?}", words[0]))
     }
 
-    /// Terminates the program, and returns whether it exited successfully. `failure` holds the
-    /// title and the error to report, or is `None` after an interrupt.
-    async fn stop(&self, mut program: ForegroundProcess, failure: Option<(&str, Error)>) -> bool {
+    /// Terminates the program, and returns whether it exited successfully.
+    async fn stop(&self, mut program: ForegroundProcess, reason: StopReason) -> bool {
         // Terminate the program before printing anything: printing to a full pipe could block, and
         // the program would keep running.
         let termination = program.terminate().await;
-        if let Some((title, error)) = failure {
-            report(title, Err(error));
-            self.print_verbose(&format!("{title}, killing child"));
-        } else {
-            self.print_verbose("Shutdown triggered, killing child");
+
+        match reason {
+            StopReason::Interrupted => self.print_verbose("Shutdown triggered, killing child"),
+            StopReason::Failed { title, error } => {
+                report_error(title, &error);
+                self.print_verbose(&format!("{title}, killing child"));
+            }
         }
         self.print_verbose(&format!("Terminating child pid {}", program.id()));
         if termination.was_killed {
@@ -257,12 +284,26 @@ impl Job<'_> {
         report_status(termination.status)
     }
 
+    /// Returns the prefix with a trailing slash. Empty segments are dropped, because the agent would
+    /// redirect a path that contains `//`.
+    fn directory(&self) -> String {
+        self.prefix
+            .split('/')
+            .filter(|segment| !segment.is_empty())
+            .flat_map(|segment| [segment, "/"])
+            .collect()
+    }
+
     fn session_name(&self) -> String {
-        let program = self.program.join(" ");
-        let [program, prefix] =
-            [&program, self.prefix].map(|text| truncate_utf8(text, MAX_NAME_PART_BYTES));
-        let explicit = self.options.name.clone().filter(|name| !name.is_empty());
-        explicit.unwrap_or_else(|| format!("herald lock for '{program}' at '{prefix}'"))
+        if let Some(name) = &self.options.name
+            && !name.is_empty()
+        {
+            return name.clone();
+        }
+        let command_line = self.program.join(" ");
+        let program = truncate_utf8(&command_line, MAX_NAME_PART_BYTES);
+        let prefix = truncate_utf8(self.prefix, MAX_NAME_PART_BYTES);
+        format!("herald lock for '{program}' at '{prefix}'")
     }
 
     /// Returns the session behaviour. A semaphore contender's key must be deleted with its session.
@@ -289,24 +330,20 @@ impl Job<'_> {
 
 /// If the program failed, prints its exit status in Go's wording. Returns whether it succeeded.
 fn report_status(status: ExitStatus) -> bool {
-    let outcome = match (status.code(), status.signal().map(Signal::try_from)) {
-        (Some(0), _) => Ok(()),
-        (Some(code), _) => Err(anyhow!("exit status {code}")),
-        (_, Some(Ok(Signal::SIGTERM))) => Err(anyhow!("signal: terminated")),
-        (_, Some(Ok(Signal::SIGKILL))) => Err(anyhow!("signal: killed")),
-        _ => Err(anyhow!(status)),
+    let error = match (status.code(), status.signal().map(Signal::try_from)) {
+        (Some(0), _) => return true,
+        (Some(code), _) => anyhow!("exit status {code}"),
+        (_, Some(Ok(Signal::SIGTERM))) => anyhow!("signal: terminated"),
+        (_, Some(Ok(Signal::SIGKILL))) => anyhow!("signal: killed"),
+        _ => anyhow!(status),
     };
-    report("Error running handler", outcome)
+    report_error("Error running handler", &error);
+    false
 }
 
-/// Prints the error in `outcome`, if any, without ending the command. Returns whether `outcome` is
-/// `Ok`.
-fn report(title: &str, outcome: Result<()>) -> bool {
-    let Err(error) = outcome else {
-        return true;
-    };
+/// Prints an error without ending the command.
+fn report_error(title: &str, error: &Error) {
     // Avoid `eprintln!`, which would panic before the lock is released if the terminal is gone.
-    let line = format!("{title}: {}\n", escape_lines(&format_error(&error)));
+    let line = format!("{title}: {}\n", escape_lines(&format_error(error)));
     drop(io::stderr().write_all(line.as_bytes()));
-    false
 }

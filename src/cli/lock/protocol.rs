@@ -63,26 +63,31 @@ impl Lock {
     /// Waits until this session holds the lock. Returns `false` if `timeout` expires first. Always
     /// checks the lock at least once.
     pub(super) async fn acquire(&self, timeout: Option<Duration>) -> Result<bool> {
-        let (start, mut blocking) = (clock::now(), None);
+        let start = clock::now();
+        let mut blocking = None;
         loop {
             let response = self.read(blocking).await.context("failed to read lock")?;
             let state = self.parse_state(&response.content)?;
             let is_full = state.holders.len() >= self.limit;
             // Do not attempt a write while all slots are taken; just wait for a change.
             if !is_full {
-                let acquired = self.try_acquire(state).await;
-                if acquired.context("failed to acquire lock")? {
+                let is_acquired =
+                    self.try_acquire(state).await.context("failed to acquire lock")?;
+                if is_acquired {
                     return Ok(true);
                 }
             }
+
             // A lock-delay expires without changing a key, so it cannot wake a blocking query.
-            let wait = if is_full { BLOCKING_WAIT } else { RETRY_DELAY };
-            let remaining = timeout.map_or(wait, |it| it.saturating_sub(start.elapsed()));
-            if remaining.is_zero() {
-                return Ok(false);
+            let mut wait = if is_full { BLOCKING_WAIT } else { RETRY_DELAY };
+            if let Some(timeout) = timeout {
+                let remaining = timeout.saturating_sub(start.elapsed());
+                if remaining.is_zero() {
+                    return Ok(false);
+                }
+                wait = wait.min(remaining);
             }
-            let (index, wait) = (response.index, wait.min(remaining));
-            blocking = Some(BlockingQuery { index, wait });
+            blocking = Some(BlockingQuery { index: response.index, wait });
         }
     }
 
@@ -91,19 +96,21 @@ impl Lock {
     /// # Errors
     /// The lock is lost, or a read has failed more than `retries` times in a row.
     pub(super) async fn monitor(&self, retries: u64) -> Result<Infallible> {
-        let (mut blocking, mut failures) = (None, 0);
+        let mut blocking = None;
+        let mut failures = 0;
         loop {
             match self.read(blocking).await {
                 Ok(Indexed { index, content }) => {
                     let is_held = self.parse_state(&content)?.holders.contains(&self.session);
                     ensure!(is_held, "the session no longer holds the lock");
-                    let wait = BLOCKING_WAIT;
-                    (blocking, failures) = (Some(BlockingQuery { index, wait }), 0);
+                    blocking = Some(BlockingQuery { index, wait: BLOCKING_WAIT });
+                    failures = 0;
                 }
                 Err(error) if failures >= retries => bail!(error),
                 Err(_) => {
                     // Make the next read non-blocking, so that recovery is noticed immediately.
-                    (blocking, failures) = (None, failures + 1);
+                    blocking = None;
+                    failures += 1;
                     sleep(RETRY_DELAY).await;
                 }
             }
@@ -118,10 +125,16 @@ impl Lock {
             self.kv.put(&self.key(), b"", LOCK_FLAGS, release).await?;
             return Ok(());
         }
+
         for _ in 0..MAX_RELEASE_ATTEMPTS {
-            let mut state = self.parse_state(&self.read(None).await?.content)?;
+            let mut state = self.read_state().await?;
+            let was_holder = state.holders.remove(&self.session);
+            if !was_holder {
+                break;
+            }
             // Retry only if the check-and-set lost a race with another contender.
-            if !state.holders.remove(&self.session) || self.write_holders(state).await? {
+            let is_written = self.write_holders(state).await?;
+            if is_written {
                 break;
             }
         }
@@ -130,12 +143,16 @@ impl Lock {
 
     /// Deletes the `.lock` key. Returns `false`, and keeps the key, if other sessions are using it.
     pub(super) async fn clean_up(&self) -> Result<bool> {
-        let state = self.parse_state(&self.read(None).await?.content)?;
+        let state = self.read_state().await?;
         if !state.holders.is_empty() {
             return Ok(false);
         }
+        // The key does not exist, so there is nothing to delete.
+        if state.cas == 0 {
+            return Ok(true);
+        }
         // Delete by check-and-set, so that the key survives if someone acquires it in the meantime.
-        Ok(state.cas == 0 || self.kv.delete(&self.key(), Some(state.cas)).await?)
+        Ok(self.kv.delete(&self.key(), Some(state.cas)).await?)
     }
 
     /// Returns the key that all contenders share.
@@ -150,10 +167,12 @@ impl Lock {
         if self.limit == 1 {
             return Ok(self.kv.put(&self.key(), b"", LOCK_FLAGS, acquire).await?);
         }
+
         // Acquire the contender key first, or others would consider this holder dead.
         if !state.is_contender {
             let key = format!("{}{}", self.directory, self.session);
-            if !self.kv.put(&key, b"", SEMAPHORE_FLAGS, acquire).await? {
+            let is_acquired = self.kv.put(&key, b"", SEMAPHORE_FLAGS, acquire).await?;
+            if !is_acquired {
                 return Ok(false);
             }
         }
@@ -164,15 +183,19 @@ impl Lock {
     /// Stores the holders in `state` by check-and-set. Returns `false` if the key has changed since
     /// `state` was read.
     async fn write_holders(&self, state: LockState) -> Result<bool> {
-        let holders = state.holders.into_iter().map(|session| (session, true));
-        let value = serde_json::to_vec(&SemaphoreValue {
-            limit: self.limit,
-            holders: Some(holders.collect()),
-        })?;
-        let (key, cas) = (self.key(), Condition::Cas(state.cas));
-        Ok(self.kv.put(&key, &value, SEMAPHORE_FLAGS, cas).await?)
+        let holders = state.holders.into_iter().map(|session| (session, true)).collect();
+        let value =
+            serde_json::to_vec(&SemaphoreValue { limit: self.limit, holders: Some(holders) })?;
+        Ok(self.kv.put(&self.key(), &value, SEMAPHORE_FLAGS, Condition::Cas(state.cas)).await?)
     }
 
+    /// Reads the current state, without blocking.
+    async fn read_state(&self) -> Result<LockState> {
+        let response = self.read(None).await?;
+        self.parse_state(&response.content)
+    }
+
+    /// Reads the entries that [`Self::parse_state`] needs.
     async fn read(
         &self,
         blocking: Option<BlockingQuery>,
@@ -182,15 +205,15 @@ impl Lock {
             return self.kv.list(&self.directory, blocking).await;
         }
         let Indexed { index, content } = self.kv.get(&self.key(), blocking).await?;
-        let content = content.into_iter().collect();
-        Ok(Indexed { index, content })
+        Ok(Indexed { index, content: content.into_iter().collect() })
     }
 
     /// Determines the holders from `entries`. Fails if the `.lock` key is used for another purpose.
     fn parse_state(&self, entries: &[Entry]) -> Result<LockState> {
-        let sessions = entries.iter().filter_map(|entry| entry.session.clone());
-        let mut sessions: BTreeSet<String> = sessions.collect();
+        let mut sessions: BTreeSet<String> =
+            entries.iter().filter_map(|entry| entry.session.clone()).collect();
         let is_contender = sessions.contains(&self.session);
+
         let key = self.key();
         let lock_entry = entries.iter().find(|entry| entry.key == key);
         match lock_entry {
