@@ -20,9 +20,19 @@ use super::{VERSION, print};
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The EDNS payload size that the queries advertise, as resolvers do.
 const EDNS_PAYLOAD_BYTES: u16 = 1232;
-/// The demo's instances: ID, address and port.
-const INSTANCES: [(&str, &str, u16); 3] =
-    [("hello-1", "10.0.0.1", 8001), ("hello-2", "10.0.0.2", 8002), ("hello-3", "10.0.0.3", 8003)];
+const INSTANCES: [Instance; 3] = [
+    Instance { id: "hello-1", address: "10.0.0.1", port: 8001 },
+    Instance { id: "hello-2", address: "10.0.0.2", port: 8002 },
+    Instance { id: "hello-3", address: "10.0.0.3", port: 8003 },
+];
+
+/// An instance of the demo's service.
+#[derive(Clone, Copy)]
+struct Instance {
+    id: &'static str,
+    address: &'static str,
+    port: u16,
+}
 
 /// Starts an agent on free ports, registers three instances of a service, and queries them over
 /// DNS. It then fails the check of one instance and queries again.
@@ -34,10 +44,10 @@ pub(super) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    tokio::runtime::Runtime::new()?.block_on(demonstrate(options.stay))
+    tokio::runtime::Runtime::new()?.block_on(demonstrate(options))
 }
 
-async fn demonstrate(stay: bool) -> Result<()> {
+async fn demonstrate(options: &Options) -> Result<()> {
     // Use port 0 everywhere, so that the demo can run next to a real agent.
     let any_port = |flag, key| Setting { flag, key, value: SettingValue::Number(0) };
     let config = Config::load(&Flags {
@@ -51,24 +61,25 @@ async fn demonstrate(stay: bool) -> Result<()> {
         ],
         ..Flags::default()
     })?;
-    let started = Agent::start(&config).await;
-    let agent = started.context("cannot start an agent")?;
+    let agent = Agent::start(&config).await.context("cannot start an agent")?;
+
     // Stop the agent even if a step failed.
-    let result = show(&agent, stay).await;
+    let result = show(&agent, options).await;
     agent.stop().await;
     result
 }
 
-/// Runs the steps of the demo against `agent`. With `stay`, then waits for an interrupt.
-async fn show(agent: &Agent, stay: bool) -> Result<()> {
+/// Runs the steps of the demo against `agent`. With `-stay`, it then waits for an interrupt.
+async fn show(agent: &Agent, options: &Options) -> Result<()> {
     let dns = *agent.dns_addresses().first().context("DNS is disabled")?;
     let http = *agent.http_addresses().first().context("HTTP is disabled")?;
     announce(&format!("An agent is running: HTTP on {http}, DNS on {dns} (UDP and TCP)."));
+
     let demo = Demo { dns, client: HttpClient::new(http.to_string().parse()?, None, TIMEOUT) };
     demo.register().await?;
     demo.show_all().await?;
     demo.show_failure().await?;
-    if stay {
+    if options.stay {
         demo.stay_running(http).await?;
     } else {
         announce("All answers were as expected. (herald demo -stay keeps the agent running.)");
@@ -91,7 +102,7 @@ impl Demo {
         announce(
             "Three instances of \"hello\" register over HTTP, each with a TTL check that passes:",
         );
-        for (id, address, port) in INSTANCES {
+        for Instance { id, address, port } in INSTANCES {
             let body = json!({
                 "ID": id, "Name": "hello", "Address": address, "Port": port,
                 "Check": {"TTL": "10m", "Status": "passing"},
@@ -104,22 +115,24 @@ impl Demo {
     async fn show_all(&self) -> Result<()> {
         announce("DNS returns all three immediately:");
         let answer = self.dig("hello.service.consul SRV").await?;
-        expect("ports", &answer.ports(), &INSTANCES.map(|(.., port)| port))?;
+        expect("ports", &answer.ports(), &INSTANCES.map(|instance| instance.port))?;
         expect_glue(&answer, INSTANCES.len())?;
+
         let answer = self.dig("hello.service.consul A").await?;
-        let addresses = INSTANCES.map(|(_, address, _)| address);
+        let addresses = INSTANCES.map(|instance| instance.address);
         expect("addresses", &answer.data(), &addresses)
     }
 
     async fn show_failure(&self) -> Result<()> {
-        let [(failed, ..), healthy @ ..] = INSTANCES;
+        let [Instance { id: failed, .. }, healthy @ ..] = INSTANCES;
         announce(&format!("The check of {failed} fails:"));
         // The check of a service has the ID `service:<service ID>` by default.
         let path = format!("/v1/agent/check/fail/service:{failed}?note=out%20of%20order");
         self.put(&path, &Value::Null).await?;
+
         announce("DNS no longer returns that instance:");
         let answer = self.dig("hello.service.consul SRV").await?;
-        expect("ports", &answer.ports(), &healthy.map(|(.., port)| port))?;
+        expect("ports", &answer.ports(), &healthy.map(|instance| instance.port))?;
         expect_glue(&answer, healthy.len())
     }
 
@@ -135,18 +148,20 @@ impl Demo {
     }
 
     /// Sends a DNS query and prints it with its answer.
-    async fn dig(&self, question: &str) -> Result<Answer> {
-        let (ip, port) = (self.dns.ip(), self.dns.port());
-        print(&format!("\n; <<>> herald {VERSION} <<>> @{ip} -p {port} {question}\n"));
-        let question: Question = question.parse()?;
-        let question = question.with_edns(EDNS_PAYLOAD_BYTES);
+    async fn dig(&self, name_and_type: &str) -> Result<Answer> {
+        let ip = self.dns.ip();
+        let port = self.dns.port();
+        print(&format!("\n; <<>> herald {VERSION} <<>> @{ip} -p {port} {name_and_type}\n"));
+
+        let question = name_and_type.parse::<Question>()?.with_edns(EDNS_PAYLOAD_BYTES);
         let answer = send_query(self.dns, Transport::Udp, &question, TIMEOUT).await?;
         print(&answer.to_string());
         Ok(answer)
     }
 
     async fn stay_running(&self, http: SocketAddr) -> Result<()> {
-        let (ip, port) = (self.dns.ip(), self.dns.port());
+        let ip = self.dns.ip();
+        let port = self.dns.port();
         let mut interruption = InterruptListener::listen()?;
         announce("The agent keeps running until you press ^C. Try these commands:");
         print(&format!(
@@ -177,8 +192,7 @@ where
 /// which saves clients a second query.
 fn expect_glue(answer: &Answer, count: usize) -> Result<()> {
     let targets = answer.targets();
-    let glued_targets = targets.iter().filter(|it| answer.glue(it).is_some());
-    let glue_count = glued_targets.count();
+    let glue_count = targets.iter().filter(|target| answer.glue(target).is_some()).count();
     ensure!(
         glue_count == count,
         "wrong answer: {glue_count} targets have a glue address, expected {count}"

@@ -12,6 +12,7 @@ use herald_http_client::{HttpClient, encode};
 
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;
+use super::members::STATUS_ALIVE;
 use super::table::{row, table};
 use super::text::{Format, escape, items, plain, truncate_to_seconds};
 use super::{Command, block_on, commands, print};
@@ -43,61 +44,74 @@ struct TailOptions {
 
 fn tail(options: &TailOptions) -> Result<()> {
     let client = options.connection.client()?;
-    let [name, address, status] = [&options.name, &options.client, &options.status]
-        .map(|it| encode(it.as_deref().unwrap_or_default()));
+    let name = encode(options.name.as_deref().unwrap_or_default());
+    let address = encode(options.client.as_deref().unwrap_or_default());
+    let status = encode(options.status.as_deref().unwrap_or_default());
     let path = format!("/v1/agent/dns/queries?name={name}&client={address}&status={status}");
-    block_on(follow(&client, &path, options.json))?
+    let format = if options.json { Format::Json } else { Format::Text };
+    block_on(follow(&client, &path, format))?
 }
 
-async fn follow(client: &HttpClient, path: &str, is_json: bool) -> Result<()> {
+/// Prints the stream of answers until interrupted or until standard output is closed.
+async fn follow(client: &HttpClient, path: &str, format: Format) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
-    let (mut pending, mut is_closed) = (Vec::new(), false);
-    let ended = client.stream(path, |bytes| {
-        pending.extend_from_slice(bytes);
-        let complete = pending.iter().rposition(|it| *it == b'\n').map_or(0, |it| it + 1);
-        let lines = String::from_utf8_lossy(&pending[..complete]).into_owned();
-        pending.drain(..complete);
-        let text = if is_json { lines } else { lines.lines().map(describe).collect() };
+    let mut buffer = Vec::new();
+    let mut is_stdout_closed = false;
+    let stream = client.stream(path, |bytes| {
+        buffer.extend_from_slice(bytes);
+        let lines = take_complete_lines(&mut buffer);
+        let text = match format {
+            Format::Json => lines,
+            Format::Text => lines.lines().map(describe).collect(),
+        };
+
         let mut out = std::io::stdout().lock();
         // A closed pipe ends the command.
-        is_closed = out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err();
-        if is_closed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err() {
+            is_stdout_closed = true;
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
     });
+
     tokio::select! {
-        ended = ended => ended.context("Error following the DNS answers")?,
+        ended = stream => ended.context("Error following the DNS answers")?,
         () = interruption.wait() => return Ok(()),
     }
-    if !is_closed {
+    if !is_stdout_closed {
         bail!("The stream ended: the agent has stopped or crashed.");
     }
     Ok(())
 }
 
-/// Converts a line of JSON to one for people.
+/// Removes everything up to and including the last newline from `buffer`, and returns it.
+fn take_complete_lines(buffer: &mut Vec<u8>) -> String {
+    let Some(last_newline) = buffer.iter().rposition(|byte| *byte == b'\n') else {
+        return String::new();
+    };
+    let lines = String::from_utf8_lossy(&buffer[..=last_newline]).into_owned();
+    buffer.drain(..=last_newline);
+    lines
+}
+
+/// Converts a line of the stream from JSON to text.
 fn describe(json: &str) -> String {
     let Ok(line) = serde_json::from_str::<Line>(json) else {
-        let lost = serde_json::from_str::<Value>(json).unwrap_or_default();
+        // Any other line counts the answers that the agent has dropped.
+        let notice = serde_json::from_str::<Value>(json).unwrap_or_default();
         return format!(
             "--- {} answers are missing here, because they were not read in time\n",
-            lost["Lost"]
+            notice["Lost"]
         );
     };
-    let Line {
-        time,
-        client,
-        transport,
-        name,
-        record_type,
-        status,
-        records,
-        bytes,
-        microseconds,
-        ..
-    } = &line;
-    let errors = line.errors.iter().map(|(code, text)| format!(" EDE {code} {text}")).join(",");
+
+    let question = format!("{}. {}", line.name, line.record_type);
+    let size = format!("{} records {} bytes", line.records, line.bytes);
     let flag = if line.truncated { " TC" } else { "" };
+    let errors = line.errors.iter().map(|(code, text)| format!(" EDE {code} {text}")).join(",");
+    let Line { time, client, transport, status, microseconds, .. } = &line;
     let text = format!(
-        "{time} {client} {transport} {name}. {record_type} {status} {records} records {bytes} bytes {microseconds} µs{flag}{errors}"
+        "{time} {client} {transport} {question} {status} {size} {microseconds} µs{flag}{errors}"
     );
     format!("{}\n", escape(text.trim_end()))
 }
@@ -121,46 +135,55 @@ struct CallersOptions {
 }
 
 fn callers(options: &CallersOptions) -> Result<()> {
-    let (client, service) =
-        (options.connection.client()?, encode(options.service.as_deref().unwrap_or_default()));
+    let client = options.connection.client()?;
+    let service = encode(options.service.as_deref().unwrap_or_default());
     let path = format!("/v1/dns/callers?service={service}&missing={}", options.missing);
-    let list: Value = block_on(client.get(&path))?.context("Error listing the callers")?;
+    let report: Value = block_on(client.get(&path))?.context("Error listing the callers")?;
     if options.format == Format::Json {
-        print(&format!("{list:#}\n"));
+        print(&format!("{report:#}\n"));
         return Ok(());
     }
-    if list["Agents"] == 0 {
+    let counting_agents = &report["Agents"];
+    if *counting_agents == 0 {
         bail!("No agent counts its callers: set dns_config.callers.enabled.");
     }
-    let mut rows = vec![row!["Name", "Client", "Node", "Services", "Queries", "Last query"]];
-    rows.extend(items(&list["Callers"]).iter().map(|it| {
-        let (services, time) =
-            (items(&it["Services"]).iter().map(plain).join(","), plain(&it["LastSeen"]));
-        row![
-            plain(&it["Name"]),
-            plain(&it["Client"]),
-            plain(&it["Node"]),
-            services,
-            it["Queries"],
-            truncate_to_seconds(&time)
-        ]
-    }));
-    print(&if rows.len() > 1 { table(&rows) } else { "No query was counted.\n".to_owned() });
-    if list["Omitted"] != 0 {
-        print(&format!("{} earlier callers are not listed.\n", list["Omitted"]));
+
+    print(&callers_table(items(&report["Callers"])));
+    if report["Omitted"] != 0 {
+        print(&format!("{} earlier callers are not listed.\n", report["Omitted"]));
     }
-    if list["Incomplete"] == true {
+    if report["Incomplete"] == true {
         print(
             "Callers may be missing, because there were too many: see dns_config.callers.max_entries.\n",
         );
     }
-    // An agent that does not count may have callers too.
+
+    // Show the total as well, because an agent that does not count may have callers too.
     let members: Vec<Value> = block_on(client.get("/v1/agent/members"))?.unwrap_or_default();
-    let alive = members.iter().filter(|it| it["Status"] == 1).count();
-    let since = truncate_to_seconds(&plain(&list["Since"]));
+    let alive = members.iter().filter(|member| member["Status"] == STATUS_ALIVE).count();
+    let since = truncate_to_seconds(&plain(&report["Since"]));
     print(&format!(
-        "\nCounted by {} of {alive} agents, since {since} or earlier.\n",
-        list["Agents"]
+        "\nCounted by {counting_agents} of {alive} agents, since {since} or earlier.\n"
     ));
     Ok(())
+}
+
+fn callers_table(callers: &[Value]) -> String {
+    if callers.is_empty() {
+        return "No query was counted.\n".to_owned();
+    }
+    let mut rows = vec![row!["Name", "Client", "Node", "Services", "Queries", "Last query"]];
+    for caller in callers {
+        let services = items(&caller["Services"]).iter().map(plain).join(",");
+        let last_seen = truncate_to_seconds(&plain(&caller["LastSeen"]));
+        rows.push(row![
+            plain(&caller["Name"]),
+            plain(&caller["Client"]),
+            plain(&caller["Node"]),
+            services,
+            caller["Queries"],
+            last_seen
+        ]);
+    }
+    table(&rows)
 }

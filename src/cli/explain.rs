@@ -5,7 +5,7 @@ use itertools::Itertools;
 use serde_json::Value;
 
 use herald_http_client::encode;
-use herald_wire::explanation::{ClientAnswer, Explanation, Instances, Records};
+use herald_wire::explanation::{ClientAnswer, Explanation, InstanceReport, Instances, Records};
 
 use super::connection::ConnectionFlags;
 use super::table::{row, table};
@@ -32,7 +32,10 @@ pub(super) struct Options {
 
 pub(super) fn run(options: &Options) -> Result<()> {
     let mut path = path(&options.question)?;
-    path.extend(options.client.map(|it| format!("&client={it}")));
+    if let Some(address) = options.client {
+        path = format!("{path}&client={address}");
+    }
+
     let client = options.connection.client()?;
     let error_context = "Error explaining";
     match options.format.as_str() {
@@ -59,7 +62,7 @@ fn path(question: &[String]) -> Result<String> {
         [name] => Ok(path_for(name)),
         [name, record_type] => Ok(format!("{}&type={}", path_for(name), encode(record_type))),
         [] => bail!("A name is required, for example: herald explain web.service.consul SRV"),
-        [..] => bail!("Expected a name and an optional type, got {count} arguments"),
+        _ => bail!("Expected a name and an optional type, got {count} arguments"),
     }
 }
 
@@ -76,6 +79,7 @@ fn show(explanation: &Explanation) {
     rows.push(row!["State:", format!("index {}", explanation.index)]);
     rows.extend(explanation.notes.iter().map(|note| row!["Note:", note]));
     print(&table(&rows));
+
     if let Some(instances) = &explanation.instances {
         show_instances(instances);
     }
@@ -84,26 +88,34 @@ fn show(explanation: &Explanation) {
 }
 
 fn show_instances(instances: &Instances) {
-    let (registered, included) = (instances.registered, instances.included);
+    let registered = instances.registered;
+    let included = instances.included;
     print(&format!("\nInstances: {registered} registered, {included} in the answer\n"));
     let listed = instances.shown.len();
     if listed < registered {
         print(&format!("Only the first {listed} are listed.\n"));
     }
+
     let mut rows = vec![row!["In", "Node", "ID", "Address", "Port", "Why"]];
-    rows.extend(instances.shown.iter().map(|it| {
-        let included = if it.included { "yes" } else { "no" };
-        row![included, it.node, it.id, it.address, it.port, it.reason]
-    }));
+    for instance in &instances.shown {
+        let InstanceReport { node, id, address, port, reason, .. } = instance;
+        rows.push(row![yes_or_no(instance.included), node, id, address, port, reason]);
+    }
     print(&table(&rows));
+    show_failing_checks(&instances.shown);
+}
+
+fn show_failing_checks(instances: &[InstanceReport]) {
     let mut rows = vec![row!["Node", "ID", "Check", "Since", "Output"]];
-    rows.extend(instances.shown.iter().filter_map(|it| {
-        let check = it.check.as_ref()?;
+    for instance in instances {
+        let Some(check) = &instance.check else {
+            continue;
+        };
         // Show only the first line, to keep the table readable.
         let output = check.output.lines().next().unwrap_or_default();
         let since = format_since(check.since.as_deref());
-        Some(row![it.node, it.id, check.id, since, output])
-    }));
+        rows.push(row![instance.node, instance.id, check.id, since, output]);
+    }
     // The first row is the header. If it is the only row, no instance has a failing check.
     if rows.len() > 1 {
         print(&format!("\n{}", table(&rows)));
@@ -112,14 +124,14 @@ fn show_instances(instances: &Instances) {
 
 /// Prints a table of the responses that different kinds of DNS client would get.
 fn show_answers(answers: &[ClientAnswer]) {
-    let header = row!["Client", "Status", "Records", "Bytes", "TC", "Left out"];
-    let mut rows = vec![header];
-    rows.extend(answers.iter().map(|it| {
-        let tc = if it.truncated { "yes" } else { "no" };
-        let limit = it.limit.as_deref().unwrap_or("nothing");
-        row![it.client, it.status, it.records, it.bytes, tc, limit]
-    }));
+    let mut rows = vec![row!["Client", "Status", "Records", "Bytes", "TC", "Left out"]];
+    for answer in answers {
+        let ClientAnswer { client, status, records, bytes, .. } = answer;
+        let limit = answer.limit.as_deref().unwrap_or("nothing");
+        rows.push(row![client, status, records, bytes, yes_or_no(answer.truncated), limit]);
+    }
     print(&format!("\n{}", table(&rows)));
+
     // The clients usually get the same extended error, so print it once.
     for error in answers.iter().flat_map(|answer| &answer.errors).dedup() {
         print(&format!("Extended error {}\n", escape(error)));
@@ -133,8 +145,14 @@ fn show_records(records: &Records) {
         ("Authority", &records.authority),
         ("Additional", &records.additional),
     ];
-    for (name, records) in sections.iter().filter(|(_, records)| !records.is_empty()) {
-        let records = records.iter().map(|it| escape_except_tabs(it)).join("\n");
-        print(&format!("\n{name} (UDP with EDNS 1232):\n{records}\n"));
+    for (name, section) in sections {
+        if !section.is_empty() {
+            let lines = section.iter().map(|record| escape_except_tabs(record)).join("\n");
+            print(&format!("\n{name} (UDP with EDNS 1232):\n{lines}\n"));
+        }
     }
+}
+
+fn yes_or_no(condition: bool) -> &'static str {
+    if condition { "yes" } else { "no" }
 }

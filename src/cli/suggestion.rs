@@ -37,13 +37,14 @@ impl KnownNames {
         // Stale reads also work without a leader.
         let services: Map<String, Value> = client.get("/v1/catalog/services?stale=").await?;
         let nodes: Vec<Value> = client.get("/v1/catalog/nodes?stale=").await?;
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_ascii_lowercase();
-        let domain = text(&agent["DebugConfig"]["DNSDomain"]);
+
+        let lowercase = |value: &Value| value.as_str().unwrap_or_default().to_ascii_lowercase();
+        let domain = lowercase(&agent["DebugConfig"]["DNSDomain"]);
         Ok(Self {
             domain: domain.trim_end_matches('.').to_owned(),
-            datacenter: text(&agent["Config"]["Datacenter"]),
-            services: services.keys().map(|it| it.to_ascii_lowercase()).collect(),
-            nodes: nodes.iter().map(|node| text(&node["Node"])).collect(),
+            datacenter: lowercase(&agent["Config"]["Datacenter"]),
+            services: services.keys().map(|name| name.to_ascii_lowercase()).collect(),
+            nodes: nodes.iter().map(|node| lowercase(&node["Node"])).collect(),
         })
     }
 
@@ -51,15 +52,22 @@ impl KnownNames {
     fn suggest(&self, name: &str) -> Option<String> {
         let domain = &self.domain;
         let relative = self.strip_domain(name)?;
-        match self.correct(relative).map(|it| format!("{it}.{domain}")) {
+        if let Some(corrected) = self.correct(relative) {
+            let suggestion = format!("{corrected}.{domain}");
             // If every label is already right, the name fails for another reason.
-            Some(corrected) => (corrected != name).then(|| format!("did you mean {corrected}?")),
-            // A dotted name without a match gets no hint. A single word gets the general syntax.
-            None if name.contains('.') => None,
-            None => Some(format!(
-                "use {name}.service.{domain} for a service, or {name}.node.{domain} for a node"
-            )),
+            if suggestion == name {
+                return None;
+            }
+            return Some(format!("did you mean {suggestion}?"));
         }
+
+        // A dotted name without a match gets no hint. A single word gets the general syntax.
+        if name.contains('.') {
+            return None;
+        }
+        Some(format!(
+            "use {name}.service.{domain} for a service, or {name}.node.{domain} for a node"
+        ))
     }
 
     /// Strips the domain, which may be misspelt or missing. Returns `None` for the domain itself.
@@ -67,39 +75,59 @@ impl KnownNames {
         if name == self.domain {
             return None;
         }
-        let misspelt = || {
-            let (relative, last) = name.rsplit_once('.')?;
-            closest_match(last, &[&self.domain]).map(|_| relative)
-        };
-        let relative = name.strip_suffix(&format!(".{}", self.domain));
-        Some(relative.or_else(misspelt).unwrap_or(name))
+        if let Some(relative) = name.strip_suffix(&format!(".{}", self.domain)) {
+            return Some(relative);
+        }
+        // The last label may be a misspelling of the domain.
+        if let Some((relative, last_label)) = name.rsplit_once('.')
+            && closest_match(last_label, &[&self.domain]).is_some()
+        {
+            return Some(relative);
+        }
+        Some(name)
     }
 
     /// Corrects a name without its domain.
     fn correct(&self, relative: &str) -> Option<String> {
         let labels: Vec<&str> = relative.split('.').collect();
-        // Set aside the local datacenter's label, and append it again afterwards.
-        let (labels, datacenter) = match labels.split_last()? {
-            (last, rest) if *last == self.datacenter => (rest, format!(".{last}")),
-            _ => (&labels[..], String::new()),
-        };
-        let corrected = match labels {
-            [] => return None,
-            // The name has no `service` or `node` label. A node with exactly this name wins over a
-            // service whose name is only similar.
-            [word] => match closest(word, &self.services) {
-                Some(service) if service == *word || !self.nodes.iter().any(|it| it == word) => {
-                    format!("{service}.service")
+        let (last, others) = labels.split_last()?;
+        if *last == self.datacenter {
+            // Set aside the local datacenter's label, and append it again afterwards.
+            let corrected = self.correct_labels(others)?;
+            return Some(format!("{corrected}.{last}"));
+        }
+        self.correct_labels(&labels)
+    }
+
+    /// Corrects the labels that precede the datacenter and the domain.
+    fn correct_labels(&self, labels: &[&str]) -> Option<String> {
+        match labels {
+            [] => None,
+            [word] => self.correct_word(word),
+            [name_labels @ .., keyword] => {
+                if closest_match(keyword, &["service", "node"])? == "node" {
+                    // Node names may contain dots.
+                    let node = closest(&name_labels.join("."), &self.nodes)?;
+                    Some(format!("{node}.node"))
+                } else {
+                    let service = self.correct_service(name_labels)?;
+                    Some(format!("{service}.service"))
                 }
-                _ => format!("{}.node", closest(word, &self.nodes)?),
-            },
-            [name_labels @ .., keyword] => match closest_match(keyword, &["service", "node"])? {
-                // Node names may contain dots.
-                "node" => format!("{}.node", closest(&name_labels.join("."), &self.nodes)?),
-                _ => format!("{}.service", self.correct_service(name_labels)?),
-            },
-        };
-        Some(corrected + &datacenter)
+            }
+        }
+    }
+
+    /// Corrects a name that has no `service` or `node` label, and adds that label.
+    fn correct_word(&self, word: &str) -> Option<String> {
+        // A node with exactly this name wins over a service whose name is only similar.
+        let is_node = self.nodes.iter().any(|node| node == word);
+        if let Some(service) = closest(word, &self.services)
+            && (service == word || !is_node)
+        {
+            return Some(format!("{service}.service"));
+        }
+        let node = closest(word, &self.nodes)?;
+        Some(format!("{node}.node"))
     }
 
     /// Corrects the service name in `labels`, the labels that precede `.service`. They have the
@@ -111,8 +139,9 @@ impl KnownNames {
             return Some(format!("_{}.{tag}", closest(service, &self.services)?));
         }
         let (service, tags) = labels.split_last()?;
-        let service = closest(service, &self.services)?;
-        Some([tags, &[service]].concat().join("."))
+        let mut corrected = tags.to_vec();
+        corrected.push(closest(service, &self.services)?);
+        Some(corrected.join("."))
     }
 }
 

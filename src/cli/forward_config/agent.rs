@@ -1,6 +1,5 @@
 //! Queries a running agent for its DNS addresses and domains.
 
-use std::iter::once;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -46,6 +45,13 @@ struct Member {
     advertised: IpAddr,
 }
 
+/// The protocol that a resolver uses to query the agent.
+#[derive(Clone, Copy)]
+pub(super) enum Protocol {
+    Plain,
+    Tls,
+}
+
 /// Fetches the agent's description.
 pub(super) fn fetch(connection: &ConnectionFlags) -> Result<AgentSelf> {
     block_on(connection.client()?.get("/v1/agent/self"))?
@@ -53,15 +59,14 @@ pub(super) fn fetch(connection: &ConnectionFlags) -> Result<AgentSelf> {
 }
 
 impl AgentSelf {
-    /// Returns one address of the agent that this machine can reach, for plain DNS or for DNS over
-    /// TLS.
+    /// Returns one address at which this machine can reach the agent with `protocol`.
     pub(super) fn reachable_address(
         &self,
         connection: &ConnectionFlags,
-        tls: bool,
+        protocol: Protocol,
     ) -> Result<SocketAddr> {
         let remote = remote_address(&connection.address()?, self.member.advertised);
-        let server = self.listener(tls, remote)?;
+        let server = self.listener(protocol, remote)?;
         if remote.is_some() && server.ip().is_loopback() {
             eprintln!(
                 "The agent serves DNS only on {server}: use these settings on its own machine."
@@ -73,17 +78,18 @@ impl AgentSelf {
     /// Returns the address of each server in the datacenter, with this agent's DNS port.
     pub(super) fn servers(&self, connection: &ConnectionFlags) -> Result<Vec<SocketAddr>> {
         // Other servers' DNS ports are unknown, so assume that they match this agent's.
-        let listener = self.listener(false, Some(self.member.advertised))?;
+        let listener = self.listener(Protocol::Plain, Some(self.member.advertised))?;
         let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
             .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
         if peers.is_empty() {
             bail!("The agent knows no servers: use -dns-addr");
         }
+
         // The returned addresses are printed as the zone's primary name servers. Warn if this agent
         // is one of them, but does not serve DNS on the address that is printed for it.
-        if listener.ip() != self.member.advertised
-            && peers.iter().any(|it| it.ip() == self.member.advertised)
-        {
+        let advertised = self.member.advertised;
+        let is_primary = peers.iter().any(|peer| peer.ip() == advertised);
+        if is_primary && listener.ip() != advertised {
             eprintln!(
                 "This server serves DNS on {listener}, not on its advertised address: see addresses.dns."
             );
@@ -94,11 +100,16 @@ impl AgentSelf {
 
     /// Returns `domain`, and `alt_domain` if it is set.
     pub(super) fn domains(&self) -> Result<Vec<String>> {
-        let alternative = self.dns.alt_domain.iter().filter(|it| !it.is_empty());
-        let domains = once(&self.dns.domain).chain(alternative);
-        domains.map(|it| validate_name(it)).collect()
+        let mut domains = vec![validate_name(&self.dns.domain)?];
+        if let Some(alt_domain) = &self.dns.alt_domain
+            && !alt_domain.is_empty()
+        {
+            domains.push(validate_name(alt_domain)?);
+        }
+        Ok(domains)
     }
 
+    /// Returns the name of the TSIG key for zone transfers, if the agent has one.
     pub(super) fn key_name(&self) -> Result<Option<String>> {
         self.dns.key_name.as_deref().map(validate_name).transpose()
     }
@@ -110,19 +121,21 @@ impl AgentSelf {
         validate_name(&format!("{role}.{datacenter}.{domain}"))
     }
 
-    fn listener(&self, tls: bool, remote: Option<IpAddr>) -> Result<SocketAddr> {
-        let (urls, protocol, setting) = if tls {
-            (&self.dns.tls_urls, "DNS over TLS", "ports.dns_tls")
-        } else {
-            (&self.dns.urls, "DNS", "ports.dns")
+    /// Returns the address of one listener for `protocol`. `remote` is as for [`choose_listener`].
+    fn listener(&self, protocol: Protocol, remote: Option<IpAddr>) -> Result<SocketAddr> {
+        let (urls, protocol_name, setting) = match protocol {
+            Protocol::Plain => (&self.dns.urls, "DNS", "ports.dns"),
+            Protocol::Tls => (&self.dns.tls_urls, "DNS over TLS", "ports.dns_tls"),
         };
-        let listeners = urls.iter().map(|url| {
-            let address = url.split_once("://").and_then(|(_, it)| it.parse().ok());
-            address.with_context(|| format!("The agent reports an invalid DNS address: {url:?}"))
-        });
-        let listeners: Vec<_> = listeners.try_collect()?;
+        let mut listeners = Vec::new();
+        for url in urls {
+            let address = parse_listener_url(url)
+                .with_context(|| format!("The agent reports an invalid DNS address: {url:?}"))?;
+            listeners.push(address);
+        }
+
         let listener = choose_listener(&listeners, remote).with_context(|| {
-            format!("{protocol} is disabled on this agent: set {setting}, or select another agent with -dns-addr")
+            format!("{protocol_name} is disabled on this agent: set {setting}, or select another agent with -dns-addr")
         })?;
         ensure!(
             listener.port() != 0,
@@ -130,6 +143,12 @@ impl AgentSelf {
         );
         Ok(listener)
     }
+}
+
+/// Returns the address in a URL such as `tcp://127.0.0.1:8600`.
+fn parse_listener_url(url: &str) -> Option<SocketAddr> {
+    let (_scheme, address) = url.split_once("://")?;
+    address.parse().ok()
 }
 
 /// Validates a name reported by the agent, because it ends up in a configuration file.
@@ -146,16 +165,17 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
     // A host name is not resolved here; the agent's advertised address stands in for it.
     let ip = target.host.parse().unwrap_or(advertised);
     let is_local = target.host == "localhost" || ip.is_loopback() || ip.is_unspecified();
-    (!is_local).then_some(ip)
+    if is_local { None } else { Some(ip) }
 }
 
 /// Picks one of the agent's DNS listen addresses, and replaces a wildcard with a concrete address.
 /// `remote` is the agent's address as seen from this machine, or `None` if the agent runs on this
 /// machine. Returns `None` if there is no listener.
 fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Option<SocketAddr> {
-    let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
+    let is_reachable = |listener: &&SocketAddr| remote.is_none() || !listener.ip().is_loopback();
     // Fall back to a loopback listener; the caller warns about that.
-    let listener = listeners.iter().find(reachable).or(listeners.first())?;
+    let listener = listeners.iter().find(is_reachable).or(listeners.first())?;
+
     let ip = match (listener.ip(), remote) {
         (ip, _) if !ip.is_unspecified() => ip,
         (IpAddr::V4(_), None) => Ipv4Addr::LOCALHOST.into(),
@@ -173,7 +193,8 @@ mod tests {
     /// Returns the DNS address chosen for an agent that has the space-separated `listeners`, is
     /// queried at the HTTP address `http`, and advertises 10.0.0.9.
     fn chosen(listeners: &str, http: &str) -> String {
-        let listeners: Vec<_> = listeners.split(' ').map(|it| it.parse().unwrap()).collect();
+        let listeners: Vec<_> =
+            listeners.split(' ').map(|address| address.parse().unwrap()).collect();
         let remote = remote_address(&http.parse().unwrap(), [10, 0, 0, 9].into());
         choose_listener(&listeners, remote).unwrap().to_string()
     }

@@ -14,7 +14,7 @@ mod secondary;
 mod snippets;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::ValueEnum as _;
@@ -23,6 +23,7 @@ use itertools::Itertools;
 use herald_document::{parse_domain, parse_name_server, parse_tsig_secret};
 use herald_types::Network;
 
+use self::agent::Protocol;
 use self::secondary::{Key, Primaries, Secondary};
 use self::snippets::{Forwarding, Resolver, Tls};
 use super::connection::ConnectionFlags;
@@ -101,18 +102,25 @@ pub(super) fn run(options: &Options) -> Result<()> {
     {
         bail!("-client-subnet works with unbound and dnsmasq");
     }
+
     if let Some(secondary) = options.secondary {
         print(&secondary.snippet(&options.primaries()?));
         return Ok(());
     }
-    let resolver = options.resolver.ok_or_else(|| {
-        let all = Resolver::value_variants().iter();
-        let values = all.filter_map(Resolver::to_possible_value);
-        let names = values.map(|it| it.get_name().to_owned()).join(", ");
-        anyhow!("forward-config needs a resolver: {names}")
-    })?;
+    let Some(resolver) = options.resolver else {
+        bail!("forward-config needs a resolver: {}", resolver_names());
+    };
     print(&resolver.snippet(&options.forwarding()?)?);
     Ok(())
+}
+
+/// Lists the resolvers as the user types them.
+fn resolver_names() -> String {
+    Resolver::value_variants()
+        .iter()
+        .filter_map(Resolver::to_possible_value)
+        .map(|choice| choice.get_name().to_owned())
+        .join(", ")
 }
 
 impl Options {
@@ -125,37 +133,48 @@ impl Options {
         if !self.tls && (self.tls_name.is_some() || self.tls_ca.is_some()) {
             bail!("-tls-name and -tls-ca need -tls");
         }
-        let (servers, default_domains, default_name) = if self.dns_addr.is_empty() {
+
+        let mut servers = self.servers();
+        let mut default_domains = vec![DEFAULT_DOMAIN.to_owned()];
+        let mut default_tls_name = None;
+        if self.dns_addr.is_empty() {
             let agent = agent::fetch(&self.connection)?;
-            let server = agent.reachable_address(&self.connection, self.tls)?;
-            (vec![server], agent.domains()?, Some(agent.certificate_name()?))
-        } else {
-            (self.servers(), vec![DEFAULT_DOMAIN.to_owned()], None)
-        };
-        let tls = self.tls.then(|| {
-            let name = self.tls_name.clone().or(default_name);
-            anyhow::Ok(Tls {
-                name: name
-                    .context("-tls with -dns-addr needs -tls-name, such as server.dc1.consul")?,
-                ca_file: self.tls_ca.clone(),
-            })
-        });
+            let protocol = if self.tls { Protocol::Tls } else { Protocol::Plain };
+            servers = vec![agent.reachable_address(&self.connection, protocol)?];
+            default_domains = agent.domains()?;
+            default_tls_name = Some(agent.certificate_name()?);
+        }
+
         let domains = if self.domain.is_empty() { default_domains } else { self.domain.clone() };
         let reverse_zones = self.reverse.iter().copied().flat_map(reverse::zones);
         Ok(Forwarding {
             servers: servers.into_iter().unique().collect(),
             domains: domains.into_iter().unique().collect(),
             reverse_zones: reverse_zones.unique().collect(),
-            tls: tls.transpose()?,
+            tls: self.tls_settings(default_tls_name)?,
             has_client_subnet: self.client_subnet,
         })
+    }
+
+    /// Returns the settings for `-tls`, or `None` without that flag. `-tls-name` overrides
+    /// `default_name`.
+    fn tls_settings(&self, default_name: Option<String>) -> Result<Option<Tls>> {
+        if !self.tls {
+            return Ok(None);
+        }
+        let name = self
+            .tls_name
+            .clone()
+            .or(default_name)
+            .context("-tls with -dns-addr needs -tls-name, such as server.dc1.consul")?;
+        Ok(Some(Tls { name, ca_file: self.tls_ca.clone() }))
     }
 
     /// Returns the addresses of `-dns-addr`, whose default port depends on `-tls`.
     fn servers(&self) -> Vec<SocketAddr> {
         let port = if self.tls { DEFAULT_DNS_TLS_PORT } else { DEFAULT_DNS_PORT };
-        let parsed = self.dns_addr.iter().map(|it| parse_name_server(it, port));
-        parsed.flatten().collect()
+        // `validate_server` has already rejected the addresses that do not parse.
+        self.dns_addr.iter().filter_map(|address| parse_name_server(address, port).ok()).collect()
     }
 
     /// Collects the zone and its primaries from the flags, and from the agent unless `-dns-addr` is
@@ -167,30 +186,27 @@ impl Options {
         if self.tls || self.tls_name.is_some() || self.tls_ca.is_some() {
             bail!("-secondary does not support -tls");
         }
-        let (servers, domains, key_name) = if self.dns_addr.is_empty() {
+
+        let mut servers = self.servers();
+        let mut agent_domains = Vec::new();
+        let mut agent_key_name = None;
+        if self.dns_addr.is_empty() {
             let agent = agent::fetch(&self.connection)?;
-            let servers = agent.servers(&self.connection)?;
-            (servers, agent.domains()?, agent.key_name()?)
-        } else {
-            (self.servers(), Vec::new(), None)
-        };
-        let key = match (self.key_name.clone().or(key_name), &self.key_file) {
+            servers = agent.servers(&self.connection)?;
+            agent_domains = agent.domains()?;
+            agent_key_name = agent.key_name()?;
+        }
+
+        let key_name = self.key_name.clone().or(agent_key_name);
+        let key = match (key_name, &self.key_file) {
             (None, None) => None,
             (None, Some(_)) => bail!("-key-file needs -key-name"),
             (Some(name), None) => bail!("the key {name} needs -key-file, a file with its secret"),
-            (Some(name), Some(path)) => {
-                let text = std::fs::read_to_string(path);
-                let text = text.with_context(|| format!("Cannot read {}", path.display()))?;
-                let secret = text.trim().to_owned();
-                // Validate the secret now, rather than print settings that the name server rejects.
-                parse_tsig_secret(&secret)
-                    .map_err(|reason| anyhow!("{}: {reason}", path.display()))?;
-                Some(Key { name, secret })
-            }
+            (Some(name), Some(path)) => Some(Key { name, secret: read_tsig_secret(path)? }),
         };
         // The zone is `-domain` if given, or else the agent's main domain. `alt_domain` is never
         // used.
-        let zone = self.domain.iter().cloned().chain(domains).next();
+        let zone = self.domain.first().or(agent_domains.first()).cloned();
         Ok(Primaries {
             servers: servers.into_iter().unique().collect(),
             zone: zone.unwrap_or_else(|| DEFAULT_DOMAIN.to_owned()),
@@ -200,14 +216,27 @@ impl Options {
     }
 }
 
+/// Reads the base64 secret of a TSIG key.
+fn read_tsig_secret(path: &Path) -> Result<String> {
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("Cannot read {}", path.display()))?;
+    let secret = text.trim();
+    // Validate the secret now, rather than print settings that the name server rejects.
+    parse_tsig_secret(secret).map_err(|reason| anyhow!("{}: {reason}", path.display()))?;
+    Ok(secret.to_owned())
+}
+
+/// Checks an address, but returns its text, because the default port depends on `-tls`.
 fn validate_server(text: &str) -> Result<String, &'static str> {
-    parse_name_server(text, DEFAULT_DNS_PORT).map(|_| text.to_owned())
+    parse_name_server(text, DEFAULT_DNS_PORT)?;
+    Ok(text.to_owned())
 }
 
 /// Accepts a path that every resolver's syntax can quote without escapes.
 fn parse_ca_path(text: &str) -> Result<String, &'static str> {
-    let needs_escape = |it: char| it.is_control() || ['"', '\'', '\\'].contains(&it);
-    let is_valid = text.starts_with('/') && !text.contains(needs_escape);
-    let path = is_valid.then(|| text.to_owned());
-    path.ok_or("expected an absolute path without quotes or backslashes")
+    let needs_escape = |ch: char| ch.is_control() || ['"', '\'', '\\'].contains(&ch);
+    if !text.starts_with('/') || text.contains(needs_escape) {
+        return Err("expected an absolute path without quotes or backslashes");
+    }
+    Ok(text.to_owned())
 }

@@ -7,6 +7,11 @@ use itertools::Itertools;
 
 use herald_types::Network;
 
+/// A label of an IPv4 reverse name is one byte of the address.
+const IPV4_LABEL_BITS: u8 = 8;
+/// A label of an IPv6 reverse name is one hexadecimal digit of the address.
+const IPV6_LABEL_BITS: u8 = 4;
+
 /// Parses the value of `-reverse`.
 pub(super) fn parse_network(text: &str) -> Result<Network> {
     let network: Network = text.parse()?;
@@ -22,25 +27,30 @@ pub(super) fn parse_network(text: &str) -> Result<Network> {
 /// Returns the reverse zones that cover exactly `network`. There are several if the prefix length
 /// is not a whole number of DNS labels, as in 10.0.0.0/22.
 pub(super) fn zones(network: Network) -> Vec<String> {
-    let (first_address, address_bits, label_bits) = match network.address {
-        IpAddr::V4(ip) => (ip.to_bits().into(), 32, 8),
-        IpAddr::V6(ip) => (ip.to_bits(), 128, 4),
+    let (first_address, address_bits, label_bits): (u128, u8, u8) = match network.address {
+        IpAddr::V4(ip) => (ip.to_bits().into(), 32, IPV4_LABEL_BITS),
+        IpAddr::V6(ip) => (ip.to_bits(), 128, IPV6_LABEL_BITS),
     };
-    // Round up to a label boundary: 8 bits for IPv4, 4 for IPv6.
+    // Round the prefix length up to a label boundary. Each added bit doubles the number of zones.
     let zone_bits = network.prefix.next_multiple_of(label_bits);
-    let zone_name = |zone: u128| {
-        // Reverse names list the least significant label first.
-        let shifts = (0..zone_bits).step_by(label_bits.into());
-        let labels = shifts.map(|shift| (zone >> shift) % (1 << label_bits));
-        if network.address.is_ipv4() {
-            format!("{}.in-addr.arpa", labels.format("."))
-        } else {
-            format!("{:x}.ip6.arpa", labels.format("."))
-        }
-    };
+    let zone_count: u128 = 1 << (zone_bits - network.prefix);
     // Drop the host bits, which leaves the number of the first zone.
     let first_zone = first_address >> (address_bits - zone_bits);
-    // Each bit added by the rounding doubles the number of zones.
-    let offsets = 0..1 << (zone_bits - network.prefix);
-    offsets.map(|offset| zone_name(first_zone + offset)).collect()
+
+    let mut names = Vec::new();
+    for offset in 0..zone_count {
+        let labels = split_into_labels(first_zone + offset, zone_bits, label_bits);
+        if network.address.is_ipv4() {
+            names.push(format!("{}.in-addr.arpa", labels.format(".")));
+        } else {
+            names.push(format!("{:x}.ip6.arpa", labels.format(".")));
+        }
+    }
+    names
+}
+
+/// Splits the number of a zone into labels, the least significant first, as in a reverse name.
+fn split_into_labels(zone: u128, zone_bits: u8, label_bits: u8) -> impl Iterator<Item = u128> {
+    let label_mask: u128 = (1 << label_bits) - 1;
+    (0..zone_bits).step_by(label_bits.into()).map(move |shift| (zone >> shift) & label_mask)
 }

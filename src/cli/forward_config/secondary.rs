@@ -55,8 +55,10 @@ impl Primaries {
 
     /// Calls `write` with the key's name and secret, or returns an empty string if there is no key.
     fn with_key(&self, write: impl Fn(&str, &str) -> String) -> String {
-        let key = self.key.as_ref();
-        key.map(|key| write(&key.name, &key.secret)).unwrap_or_default()
+        match &self.key {
+            Some(key) => write(&key.name, &key.secret),
+            None => String::new(),
+        }
     }
 }
 
@@ -66,8 +68,9 @@ fn bind(primaries: &Primaries) -> String {
         format!("key \"{name}\" {{ algorithm hmac-sha256; secret \"{secret}\"; }};\n")
     });
     let key_clause = primaries.with_key(|name, _| format!(" key \"{name}\""));
-    let servers = primaries
-        .each_server("\n", |it| format!("        {} port {}{key_clause};", it.ip(), it.port()));
+    let servers = primaries.each_server("\n", |server| {
+        format!("        {} port {}{key_clause};", server.ip(), server.port())
+    });
     let addresses = primaries.servers.iter().map(SocketAddr::ip).unique();
     let tcp_only_servers =
         addresses.map(|ip| format!("server {ip} {{ tcp-only yes; }};")).join("\n");
@@ -105,11 +108,18 @@ fn knot(primaries: &Primaries) -> String {
         format!("key:\n  - id: {name}\n    algorithm: hmac-sha256\n    secret: {secret}\n")
     });
     let key_line = primaries.with_key(|name, _| format!("\n    key: {name}"));
-    let ids = (1..=primaries.servers.len()).map(|number| format!("herald-{number}"));
-    let remotes = ids.clone().zip(&primaries.servers).map(|(id, it)| {
-        let (ip, port) = (it.ip(), it.port());
-        format!("  - id: {id}\n    address: {ip}@{port}{key_line}")
-    });
+
+    let mut ids = Vec::new();
+    let mut remote_entries = Vec::new();
+    for (position, server) in primaries.servers.iter().enumerate() {
+        let id = format!("herald-{}", position + 1);
+        let address = format!("{}@{}", server.ip(), server.port());
+        remote_entries.push(format!("  - id: {id}\n    address: {address}{key_line}"));
+        ids.push(id);
+    }
+    let remotes = remote_entries.join("\n");
+    let remote_ids = ids.join(", ");
+
     let signing = if primaries.is_signed {
         format!(
             "    # Knot creates and rolls the keys. `keymgr {zone} dnskey` prints the resolvers' trust anchor.\n    dnssec-signing: on\n"
@@ -117,7 +127,6 @@ fn knot(primaries: &Primaries) -> String {
     } else {
         String::new()
     };
-    let (remotes, ids) = (remotes.format("\n"), ids.format(", "));
     format!(
         "\
 # Save as /etc/knot/herald.conf, include that file in knot.conf and restart Knot.
@@ -129,7 +138,7 @@ server:
 {remotes}
 zone:
   - domain: {zone}
-    master: [{ids}]
+    master: [{remote_ids}]
     # Stores the zone only in the journal: writing a file on each change costs eight times the CPU.
     zonefile-sync: -1
     zonefile-load: none
@@ -144,8 +153,9 @@ fn nsd(primaries: &Primaries) -> String {
         format!("key:\n    name: {name}\n    algorithm: hmac-sha256\n    secret: \"{secret}\"\n")
     });
     let key_name = primaries.key.as_ref().map_or("NOKEY", |key| &key.name);
-    let servers = primaries.each_server("\n", |it| {
-        let (ip, port) = (it.ip(), it.port());
+    let servers = primaries.each_server("\n", |server| {
+        let ip = server.ip();
+        let port = server.port();
         format!("    request-xfr: {ip}@{port} {key_name}\n    allow-notify: {ip} {key_name}")
     });
     format!(

@@ -61,11 +61,10 @@ impl Resolver {
     /// # Errors
     /// The resolver does not support that many servers, their port, or TLS.
     pub(super) fn snippet(self, forwarding: &Forwarding) -> Result<String> {
-        ensure!(
-            forwarding.tls.is_none()
-                || matches!(self, Self::SystemdResolved | Self::Unbound | Self::Knot),
-            "-tls works with systemd-resolved, unbound and knot-resolver"
-        );
+        let supports_tls = matches!(self, Self::SystemdResolved | Self::Unbound | Self::Knot);
+        if forwarding.tls.is_some() && !supports_tls {
+            bail!("-tls works with systemd-resolved, unbound and knot-resolver");
+        }
         match self {
             Self::SystemdResolved => Ok(systemd_resolved(forwarding)),
             Self::Dnsmasq => Ok(dnsmasq(forwarding)),
@@ -94,8 +93,10 @@ impl Forwarding {
     /// Returns the suffix that adds the certificate's name to an address, or an empty string without
     /// TLS. systemd-resolved and Unbound share this syntax.
     fn name_suffix(&self) -> String {
-        let tls = self.tls.as_ref();
-        tls.map(|tls| format!("#{}", tls.name)).unwrap_or_default()
+        match &self.tls {
+            Some(tls) => format!("#{}", tls.name),
+            None => String::new(),
+        }
     }
 
     fn validate_server_count(&self, resolver: &str, max: usize) -> Result<()> {
@@ -107,19 +108,9 @@ impl Forwarding {
 
 fn systemd_resolved(forwarding: &Forwarding) -> String {
     let name = forwarding.name_suffix();
-    let servers = forwarding.each_server(" ", |it| format!("{it}{name}"));
+    let servers = forwarding.each_server(" ", |server| format!("{server}{name}"));
     let zones = forwarding.each_zone(" ", |zone| format!("~{zone}"));
-    let tls = forwarding.tls.as_ref().map_or(String::new(), |tls| {
-        let ca_file = tls.ca_file.as_deref().unwrap_or("your CA's certificate");
-        format!(
-            "\
-# systemd-resolved trusts only the system's CAs: copy {ca_file} to
-# /usr/local/share/ca-certificates/herald.crt and run update-ca-certificates.
-# This setting is also the default for links: set DNSOverTLS=no on those whose servers lack TLS.
-DNSOverTLS=yes
-"
-        )
-    });
+    let tls = forwarding.tls.as_ref().map(systemd_resolved_tls).unwrap_or_default();
     format!(
         "\
 # Save as /etc/systemd/resolved.conf.d/herald.conf and restart systemd-resolved.
@@ -133,9 +124,22 @@ Domains={zones}
     )
 }
 
+fn systemd_resolved_tls(tls: &Tls) -> String {
+    let ca_file = tls.ca_file.as_deref().unwrap_or("your CA's certificate");
+    format!(
+        "\
+# systemd-resolved trusts only the system's CAs: copy {ca_file} to
+# /usr/local/share/ca-certificates/herald.crt and run update-ca-certificates.
+# This setting is also the default for links: set DNSOverTLS=no on those whose servers lack TLS.
+DNSOverTLS=yes
+"
+    )
+}
+
 fn dnsmasq(forwarding: &Forwarding) -> String {
     let servers = forwarding.each_zone("\n", |zone| {
-        forwarding.each_server("\n", |it| format!("server=/{zone}/{}#{}", it.ip(), it.port()))
+        forwarding
+            .each_server("\n", |server| format!("server=/{zone}/{}#{}", server.ip(), server.port()))
     });
     let domains = forwarding.domains.join("/");
     let subnet = if forwarding.has_client_subnet {
@@ -168,30 +172,32 @@ fn unbound(forwarding: &Forwarding) -> String {
     let insecure = per_zone("domain-insecure", "");
     let private = per_zone("private-domain", "");
     let local = per_zone("local-zone", " transparent");
+
     let name = forwarding.name_suffix();
-    let servers = forwarding
-        .each_server("\n", |it| format!("    stub-addr: {}@{}{name}", it.ip(), it.port()));
-    let (trust, use_tls) = forwarding.tls.as_ref().map_or_else(Default::default, |tls| {
-        let trust = match &tls.ca_file {
-            Some(path) => {
-                format!("    # Applies to all zones.\n    tls-cert-bundle: \"{path}\"\n")
-            }
-            None => "    tls-system-cert: yes\n".to_owned(),
-        };
-        (trust, "\n    stub-tls-upstream: yes")
+    let servers = forwarding.each_server("\n", |server| {
+        format!("    stub-addr: {}@{}{name}", server.ip(), server.port())
     });
+    let trust = match &forwarding.tls {
+        Some(Tls { ca_file: Some(path), .. }) => {
+            format!("    # Applies to all zones.\n    tls-cert-bundle: \"{path}\"\n")
+        }
+        Some(Tls { ca_file: None, .. }) => "    tls-system-cert: yes\n".to_owned(),
+        None => String::new(),
+    };
+    let use_tls = if forwarding.tls.is_some() { "\n    stub-tls-upstream: yes" } else { "" };
     let stubs = forwarding
         .each_zone("\n", |zone| format!("stub-zone:\n    name: \"{zone}.\"\n{servers}{use_tls}"));
+
     let subnet = if forwarding.has_client_subnet {
-        let servers =
-            forwarding.each_server("\n", |it| format!("    send-client-subnet: {}", it.ip()));
+        let servers = forwarding
+            .each_server("\n", |server| format!("    send-client-subnet: {}", server.ip()));
         format!(
             "    {TRUST_NOTE}    module-config: \"subnetcache validator iterator\"\n{servers}\n"
         )
     } else {
         String::new()
     };
-    let loopback = if forwarding.servers.iter().any(|it| it.ip().is_loopback()) {
+    let loopback = if forwarding.servers.iter().any(|server| server.ip().is_loopback()) {
         "    # Lets Unbound query an agent on this machine.\n    do-not-query-localhost: no\n"
     } else {
         ""
@@ -213,7 +219,8 @@ server:
 
 fn bind(forwarding: &Forwarding) -> String {
     let names = forwarding.each_zone(" ", |zone| format!("\"{zone}\";"));
-    let servers = forwarding.each_server(" ", |it| format!("{} port {};", it.ip(), it.port()));
+    let servers =
+        forwarding.each_server(" ", |server| format!("{} port {};", server.ip(), server.port()));
     let zones = forwarding.each_zone("\n", |zone| {
         format!(
             "zone \"{zone}\" {{\n    type forward;\n    forward only;\n    \
@@ -263,13 +270,15 @@ fn coredns(forwarding: &Forwarding) -> Result<String> {
 fn knot(forwarding: &Forwarding) -> Result<String> {
     forwarding.validate_server_count("Knot Resolver", MAX_KNOT_SERVERS)?;
     let zones = forwarding.each_zone(", ", |zone| format!("'{zone}.'"));
-    let servers = forwarding.each_server(", ", |it| {
-        let address = format!("'{}@{}'", it.ip(), it.port());
-        let Some(Tls { name, ca_file }) = &forwarding.tls else {
-            return address;
-        };
-        let ca_file = ca_file.as_ref().map(|path| format!(", ca_file='{path}'"));
-        format!("{{{address}, hostname='{name}'{}}}", ca_file.unwrap_or_default())
+    let servers = forwarding.each_server(", ", |server| {
+        let address = format!("'{}@{}'", server.ip(), server.port());
+        match &forwarding.tls {
+            Some(Tls { name, ca_file: Some(path) }) => {
+                format!("{{{address}, hostname='{name}', ca_file='{path}'}}")
+            }
+            Some(Tls { name, ca_file: None }) => format!("{{{address}, hostname='{name}'}}"),
+            None => address,
+        }
     });
     let action = if forwarding.tls.is_some() { "TLS_FORWARD" } else { "FORWARD" };
     Ok(format!(
@@ -306,7 +315,7 @@ packetcache-servfail-ttl=0
 }
 
 fn resolv_conf(forwarding: &Forwarding) -> Result<String> {
-    if let Some(server) = forwarding.servers.iter().find(|it| it.port() != DNS_PORT) {
+    if let Some(server) = forwarding.servers.iter().find(|server| server.port() != DNS_PORT) {
         bail!(
             "resolv.conf cannot specify a port, and {server} is not on port {DNS_PORT}: start the \
              agent with -dns-port={DNS_PORT} (it needs CAP_NET_BIND_SERVICE), or put a resolver \
@@ -314,7 +323,7 @@ fn resolv_conf(forwarding: &Forwarding) -> Result<String> {
         );
     }
     forwarding.validate_server_count("resolv.conf", MAX_RESOLV_CONF_SERVERS)?;
-    let servers = forwarding.each_server("\n", |it| format!("nameserver {}", it.ip()));
+    let servers = forwarding.each_server("\n", |server| format!("nameserver {}", server.ip()));
     Ok(format!(
         "\
 # Put at the top of /etc/resolv.conf, and keep your own nameserver line below.
