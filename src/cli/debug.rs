@@ -33,8 +33,14 @@ const REPEATED: [(&str, &str); 2] = [
     ("metrics.txt", "/v1/agent/metrics?format=prometheus"),
     ("servers.json", "/v1/operator/summary"),
 ];
-/// The size at which the capture of the log ends.
-const MAX_LOG_BYTES: usize = 64 << 20;
+/// The size at which the capture of the log ends: 64 MiB.
+const MAX_LOG_BYTES: usize = 64 * 1024 * 1024;
+
+/// One file of the archive.
+struct CapturedFile {
+    name: String,
+    content: Vec<u8>,
+}
 
 /// Records an agent's configuration, host, members, metrics and debug log, and the health of the
 /// servers, in an archive for a bug report. The archive has no tokens, keys or stored values, but it does
@@ -64,71 +70,76 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if path.exists() {
         bail!("Capture validation failed: {} exists already", path.display());
     }
+
     let client = options.connection.client()?;
     block_on(client.get::<Value>("/v1/agent/self"))?.context("Error querying agent")?;
+
     // The file is created first, so that a bad path does not waste a recording.
-    let written = private_file::replace_with(&path, |file, _| {
+    private_file::replace_with(&path, |archive, _| {
         eprintln!("Recording for {:?}", options.duration);
-        let mut builder = Builder::new(file);
-        for (file_name, content) in block_on(capture(&client, options))?? {
-            builder.add(&format!("{name}/{file_name}"), &content)?;
+        let mut builder = Builder::new(archive);
+        let files = block_on(capture(&client, options))??;
+        for file in files {
+            builder.add(&format!("{name}/{}", file.name), &file.content)?;
         }
         builder.finish()
-    });
-    written.with_context(|| format!("Error writing {}", path.display()))?;
+    })
+    .with_context(|| format!("Error writing {}", path.display()))?;
     print(&format!("Saved debug archive: {}\n", path.display()));
     Ok(())
 }
 
-/// Returns the names and contents of the archive's files.
-async fn capture(
-    client: &HttpClient,
-    options: &Options,
-) -> std::io::Result<Vec<(String, Vec<u8>)>> {
-    let (mut files, mut log, mut interruption) =
-        (Vec::new(), Vec::new(), InterruptListener::listen()?);
-    let sample = async {
-        for (name, path) in ONCE {
-            files.push((name.to_owned(), fetch(client, path).await));
-        }
-        let mut elapsed = Duration::ZERO;
-        loop {
-            for (name, path) in REPEATED {
-                files
-                    .push((format!("{}ms/{name}", elapsed.as_millis()), fetch(client, path).await));
-            }
-            let Some(rest) = options.duration.checked_sub(elapsed).filter(|it| !it.is_zero())
-            else {
-                break;
-            };
-            tokio::time::sleep(rest.min(options.interval)).await;
-            elapsed += rest.min(options.interval);
-        }
-    };
-    let record_log = async {
-        let streamed = client.stream("/v1/agent/monitor?loglevel=debug", |bytes| {
-            log.extend_from_slice(bytes);
-            if log.len() < MAX_LOG_BYTES {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        });
-        if let Err(error) = streamed.await {
-            eprintln!("The log was not recorded to the end: {error}");
-        }
-        std::future::pending::<()>().await;
-    };
+/// Records until `-duration` has passed or the command is interrupted, and returns the files.
+async fn capture(client: &HttpClient, options: &Options) -> std::io::Result<Vec<CapturedFile>> {
+    let mut interruption = InterruptListener::listen()?;
+    let mut files = Vec::new();
+    let mut log = Vec::new();
     tokio::select! {
-        () = sample => {}
-        () = record_log => {}
+        () = sample_endpoints(client, options, &mut files) => {}
+        () = record_log(client, &mut log) => {}
         () = interruption.wait() => {}
     }
-    files.push(("herald.log".to_owned(), log));
+    files.push(CapturedFile { name: "herald.log".to_owned(), content: log });
     Ok(files)
 }
 
-/// Returns the body of a response, whatever its status. An error is worth reporting too.
+/// Adds the responses of `ONCE` to `files`, and those of `REPEATED` at every interval.
+async fn sample_endpoints(client: &HttpClient, options: &Options, files: &mut Vec<CapturedFile>) {
+    for (name, path) in ONCE {
+        let content = fetch(client, path).await;
+        files.push(CapturedFile { name: name.to_owned(), content });
+    }
+
+    let mut elapsed = Duration::ZERO;
+    loop {
+        for (name, path) in REPEATED {
+            let content = fetch(client, path).await;
+            files.push(CapturedFile { name: format!("{}ms/{name}", elapsed.as_millis()), content });
+        }
+        let remaining = options.duration.saturating_sub(elapsed);
+        if remaining.is_zero() {
+            return;
+        }
+        let pause = remaining.min(options.interval);
+        tokio::time::sleep(pause).await;
+        elapsed += pause;
+    }
+}
+
+/// Appends the agent's debug log to `log`. Never returns, so that the other captures go on if the
+/// log ends early.
+async fn record_log(client: &HttpClient, log: &mut Vec<u8>) {
+    let streamed = client.stream("/v1/agent/monitor?loglevel=debug", |bytes| {
+        log.extend_from_slice(bytes);
+        if log.len() < MAX_LOG_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    if let Err(error) = streamed.await {
+        eprintln!("The log was not recorded to the end: {error}");
+    }
+    std::future::pending::<()>().await;
+}
+
+/// Returns the body of a response, whatever its status, or the text of the error.
 async fn fetch(client: &HttpClient, path: &str) -> Vec<u8> {
     match client.send(Method::GET, path, Vec::new().into()).await {
         Ok(response) => response.body.into(),

@@ -1,6 +1,7 @@
 //! `herald doctor`: looks for common faults. The agent does most of the checks; this host's resolver is
 //! checked here.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -18,6 +19,10 @@ use super::{block_on, print};
 
 /// How long this host's resolver may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Exit code if the worst finding is a warning.
+const EXIT_WARNING: u8 = 2;
+/// Exit code if there is a failure.
+const EXIT_FAILURE: u8 = 3;
 
 /// Checks what goes wrong in practice, and prints the fix for each fault: the ports between the agent
 /// and the others over UDP and TCP, the number and health of voters, clocks, disk space, the age of the
@@ -37,30 +42,45 @@ pub(super) struct Options {
 
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let client = options.connection.client()?;
-    let (findings, resolver) = block_on(async {
+    let (diagnosis, resolver_finding) = block_on(async {
         tokio::join!(client.get("/v1/agent/diagnosis"), check_resolver(&client))
     })?;
-    let mut findings: Vec<Finding> = findings.context("Error querying agent")?;
-    findings.push(resolver);
+    let mut findings: Vec<Finding> = diagnosis.context("Error querying agent")?;
+    findings.push(resolver_finding);
     report(&findings, options.format)
 }
 
 /// Prints findings, and returns the exit code of the worst.
 pub(super) fn report(findings: &[Finding], format: Format) -> Result<(), Exit> {
-    let mut rows = Vec::new();
-    for it in findings {
-        rows.push(row![it.status, it.check, it.text]);
-        rows.extend((!it.fix.is_empty()).then(|| row!["", "", format!("Fix: {}", it.fix)]));
+    match format {
+        Format::Text => print(&findings_table(findings)),
+        Format::Json => print(&format!("{:#}\n", json!(findings))),
     }
-    print(&match format {
-        Format::Text => table(&rows),
-        Format::Json => format!("{:#}\n", json!(findings)),
-    });
-    match findings.iter().map(|it| it.status).max() {
-        Some(Status::Failure) => Err(Exit::Code(3)),
-        Some(Status::Warning) => Err(Exit::Code(2)),
+    match findings.iter().map(|finding| finding.status).max() {
+        Some(Status::Failure) => Err(Exit::Code(EXIT_FAILURE)),
+        Some(Status::Warning) => Err(Exit::Code(EXIT_WARNING)),
         _ => Ok(()),
     }
+}
+
+fn findings_table(findings: &[Finding]) -> String {
+    let mut rows = Vec::new();
+    for finding in findings {
+        rows.push(row![finding.status, finding.check, finding.text]);
+        if !finding.fix.is_empty() {
+            rows.push(row!["", "", format!("Fix: {}", finding.fix)]);
+        }
+    }
+    table(&rows)
+}
+
+/// Returns the first address that this host's resolver has for `name`, if it answers in time.
+async fn resolve(name: &str) -> Option<IpAddr> {
+    let lookup = tokio::net::lookup_host((name, 0));
+    let Ok(Ok(mut addresses)) = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await else {
+        return None;
+    };
+    addresses.next().map(|address| address.ip())
 }
 
 /// Looks up the servers as a program on this host would.
@@ -68,14 +88,11 @@ async fn check_resolver(client: &HttpClient) -> Finding {
     const CHECK: &str = "resolver";
     let agent: Value = client.get("/v1/agent/self").await.unwrap_or_default();
     let domain = agent["DebugConfig"]["DNSDomain"].as_str().unwrap_or("consul");
-    // The final dot keeps search domains out of it.
+    // The final dot stops the resolver from appending search domains.
     let name = format!("{SERVERS_SERVICE}.service.{}.", domain.trim_end_matches('.'));
-    let lookup =
-        tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
-    match lookup.ok().and_then(Result::ok).and_then(|mut it| it.next()) {
-        Some(address) => {
-            Status::Ok.finding(CHECK, format!("{name} resolves to {}", address.ip()), "")
-        }
+
+    match resolve(&name).await {
+        Some(ip) => Status::Ok.finding(CHECK, format!("{name} resolves to {ip}"), ""),
         None => Status::Warning.finding(
             CHECK,
             format!("programs on this host cannot resolve {name}"),

@@ -16,7 +16,9 @@ use super::table::{row, table};
 use super::text::{Format, truncate_to_seconds};
 use super::{block_on, print};
 
+/// Position of the column `Author` in the table.
 const AUTHOR_COLUMN: usize = 5;
+const READ_FAILED: &str = "Error reading the history";
 
 /// Lists recent changes of health status, registrations, membership and leadership, oldest first.
 /// The servers retain 10,000 changes. Times are in UTC. Any server can answer, as with -stale, so
@@ -66,33 +68,20 @@ struct Change {
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    let (client, error_context) = (options.connection.client()?, "Error reading the history");
+    let client = options.connection.client()?;
     let path = options.path();
-    let (headers, response) = block_on(client.send_and_decode::<Value>(Method::GET, &path, ""))?
-        .context(error_context)?;
-    let known_leader = headers.get("x-consul-knownleader");
-    if known_leader.is_some_and(|it| it == "false") {
+    let (headers, response) =
+        block_on(client.send_and_decode::<Value>(Method::GET, &path, ""))?.context(READ_FAILED)?;
+    if headers.get("x-consul-knownleader").is_some_and(|known_leader| known_leader == "false") {
         eprintln!("The server has no leader: changes since it lost the leader are missing.");
     }
-    if let Format::Json = options.format {
+    if options.format == Format::Json {
         print(&format!("{response:#}\n"));
         return Ok(());
     }
-    let changes = Vec::<Change>::deserialize(response).context(error_context)?;
-    let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Author", "Output"]];
-    // The API returns the newest first, but a terminal is read from the bottom.
-    rows.extend(changes.iter().rev().map(|it| {
-        let output = it.output.lines().next().unwrap_or_default();
-        let time = truncate_to_seconds(&it.time);
-        row![time, it.service, it.text, it.from, it.to, it.author, output]
-    }));
-    // Without ACLs, no change has an author.
-    if changes.iter().all(|it| it.author.is_empty()) {
-        for row in &mut rows {
-            row.remove(AUTHOR_COLUMN);
-        }
-    }
-    print(&table(&rows));
+
+    let changes = Vec::<Change>::deserialize(response).context(READ_FAILED)?;
+    print(&changes_table(&changes));
     let limit = options.limit.get();
     if changes.is_empty() {
         eprintln!(
@@ -102,6 +91,26 @@ pub(super) fn run(options: &Options) -> Result<()> {
         eprintln!("Showing the newest {limit}; raise -limit to see more.");
     }
     Ok(())
+}
+
+/// Renders `changes` oldest first. The API returns the newest first, but a terminal is read from
+/// the bottom.
+fn changes_table(changes: &[Change]) -> String {
+    let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Author", "Output"]];
+    for change in changes.iter().rev() {
+        let Change { service, text, from, to, author, .. } = change;
+        let time = truncate_to_seconds(&change.time);
+        let output = change.output.lines().next().unwrap_or_default();
+        rows.push(row![time, service, text, from, to, author, output]);
+    }
+
+    // Without ACLs, no change has an author.
+    if changes.iter().all(|change| change.author.is_empty()) {
+        for row in &mut rows {
+            row.remove(AUTHOR_COLUMN);
+        }
+    }
+    table(&rows)
 }
 
 impl Options {

@@ -28,6 +28,11 @@ const WATCH_WAIT: &str = "3s";
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of TLS mismatches that are listed.
 const MAX_TLS_MISMATCHES: usize = 10;
+/// Exit code if something is degraded.
+const EXIT_DEGRADED: u8 = 2;
+/// Exit code if there is an outage.
+const EXIT_OUTAGE: u8 = 3;
+const READ_FAILED: &str = "Error reading the status";
 
 /// Shows what is down, why and since when, and whether the servers have a quorum.
 ///
@@ -55,6 +60,13 @@ pub(super) struct Options {
     /// Maximum time for -wait. Default 5m.
     #[arg(long, value_name = "time", default_value = "5m", value_parser = parse_duration)]
     timeout: Duration,
+}
+
+/// The overview as the agent sends it.
+struct OverviewResponse {
+    /// The `X-Consul-Index` header, for the next blocking query.
+    index: u64,
+    body: Value,
 }
 
 #[derive(Deserialize)]
@@ -100,8 +112,8 @@ struct Server {
     alive: bool,
 }
 
-#[derive(Deserialize)]
 /// One reason why instances are down.
+#[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Cause {
     text: String,
@@ -130,18 +142,19 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     if options.watch {
         return Ok(block_on(watch(&client, options.format))??);
     }
+
     // This comes first, because a mismatch can be the reason why the overview cannot be read.
     let has_mismatches = block_on(report_security(&client))?;
-    let (_, response) =
-        block_on(fetch_overview(&client, 0))?.context("Error reading the status")?;
+    let response = block_on(fetch_overview(&client, 0))?.context(READ_FAILED)?;
     let summary = block_on(servers::fetch(&client))?;
-    let (overview, text) = describe(&response, &summary, options.format)?;
-    print(&text);
+    let overview = response.decode()?;
+    print(&render(&response, &overview, &summary, options.format));
     block_on(report_guard(&client))?;
+
     match overview.status.as_str() {
         "passing" if !has_mismatches && !servers::is_degraded(&summary) => Ok(()),
-        "passing" | "warning" => Err(Exit::Code(2)),
-        _ => Err(Exit::Code(3)),
+        "passing" | "warning" => Err(Exit::Code(EXIT_DEGRADED)),
+        _ => Err(Exit::Code(EXIT_OUTAGE)),
     }
 }
 
@@ -150,18 +163,22 @@ pub(super) fn explain_missing_leader() {
     let Some(client) = FIRST_CLIENT.get() else {
         return;
     };
-    let Ok(Ok((_, response))) = block_on(fetch_overview(client, 0)) else {
+    let Ok(Ok(response)) = block_on(fetch_overview(client, 0)) else {
         return;
     };
-    match Overview::deserialize(response) {
-        Ok(it) if it.servers.is_empty() => eprintln!("{}", escape(&it.headline)),
-        Ok(it) if it.leader.is_empty() => eprintln!(
+    let Ok(overview) = response.decode() else {
+        return;
+    };
+
+    // If there is a leader, the election is over, or the error came from another datacenter.
+    if overview.servers.is_empty() {
+        eprintln!("{}", escape(&overview.headline));
+    } else if overview.leader.is_empty() {
+        eprintln!(
             "Servers: {}.\nStart the missing servers. If they are lost for good, see `herald operator raft recover -h`.\n\
              Reads and `snapshot save` still work with -stale.",
-            escape(&it.quorum())
-        ),
-        // The election is over, or the error came from another datacenter.
-        _ => {}
+            escape(&overview.quorum())
+        );
     }
 }
 
@@ -172,11 +189,13 @@ async fn report_security(client: &HttpClient) -> bool {
     // If the agent cannot be queried, reading the overview reports that.
     let members: Vec<Member> = client.get("/v1/agent/members").await.unwrap_or_default();
     members::report_if_open(&members);
+
     let mismatches = members::tls_mismatches(&members);
     for text in mismatches.iter().take(MAX_TLS_MISMATCHES) {
         eprintln!("TLS: {}", escape(text));
     }
-    if let more @ 1.. = mismatches.len().saturating_sub(MAX_TLS_MISMATCHES) {
+    let more = mismatches.len().saturating_sub(MAX_TLS_MISMATCHES);
+    if more > 0 {
         eprintln!("TLS: {more} more agents cannot call a server");
     }
     !mismatches.is_empty()
@@ -196,50 +215,62 @@ async fn report_guard(client: &HttpClient) {
     }
 }
 
-/// Fetches the overview and its `X-Consul-Index`, with a blocking query on `index` unless that
-/// is 0. Any server can answer this read, so it needs no leader.
-async fn fetch_overview(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestError> {
+/// Fetches the overview, with a blocking query on `index` unless that is 0. Any server can answer
+/// this read, so it needs no leader.
+async fn fetch_overview(client: &HttpClient, index: u64) -> Result<OverviewResponse, RequestError> {
     let path = format!("/v1/internal/ui/overview?stale&wait={WATCH_WAIT}&index={index}");
-    let (headers, response) = client.send_and_decode(Method::GET, &path, "").await?;
-    let index = headers.get("x-consul-index");
-    let index = index.and_then(|it| it.to_str().ok()?.parse().ok());
-    Ok((index.unwrap_or_default(), response))
+    let (headers, body) = client.send_and_decode::<Value>(Method::GET, &path, "").await?;
+    let header = headers.get("x-consul-index").and_then(|header| header.to_str().ok());
+    let new_index = header.and_then(|digits| digits.parse().ok()).unwrap_or(0);
+    Ok(OverviewResponse { index: new_index, body })
 }
 
+impl OverviewResponse {
+    fn decode(&self) -> Result<Overview> {
+        Overview::deserialize(&self.body).context(READ_FAILED)
+    }
+}
+
+/// Prints the status on every change, until interrupted.
 async fn watch(client: &HttpClient, format: Format) -> Result<()> {
     let mut interruption = InterruptListener::listen()?;
-    let watch_loop = async {
-        report_security(client).await;
-        // The first read is not retried: if it fails, the command line is most likely wrong.
-        let first = fetch_overview(client, 0).await;
-        let mut response = Ok(first.context("Error reading the status")?);
-        let mut last_printed = String::new();
-        loop {
-            let (index, text) = match response {
-                Ok((index, response)) => {
-                    (index, describe(&response, &servers::fetch(client).await, format)?.1)
-                }
-                // Later errors are shown and retried. An index of 0 makes the next read
-                // non-blocking.
-                Err(error) => (0, describe_error(&error, format)),
-            };
-            // The query also returns on a timeout, or for a change that the output does not show.
-            if text != last_printed {
-                // JSON needs no separator, since programs read one value after another.
-                if format == Format::Text {
-                    let now = clock::Utc::new(clock::since_epoch()).to_string();
-                    print(&format!("--- {}\n", truncate_to_seconds(&now)));
-                }
-                print(&text);
-                last_printed = text;
-            }
-            tokio::time::sleep(WATCH_INTERVAL).await;
-            response = fetch_overview(client, index).await;
-        }
-    };
     tokio::select! {
-        failure = watch_loop => failure,
+        failure = print_changes(client, format) => failure,
         () = interruption.wait() => Ok(()),
+    }
+}
+
+/// Prints the status, and again on every change. Returns only with an error.
+async fn print_changes(client: &HttpClient, format: Format) -> Result<()> {
+    report_security(client).await;
+    // The first read is not retried: if it fails, the command line is most likely wrong.
+    let first = fetch_overview(client, 0).await.context(READ_FAILED)?;
+    let mut latest: Result<OverviewResponse, RequestError> = Ok(first);
+    let mut last_printed = String::new();
+    loop {
+        let (index, text) = match latest {
+            Ok(response) => {
+                let summary = servers::fetch(client).await;
+                let overview = response.decode()?;
+                (response.index, render(&response, &overview, &summary, format))
+            }
+            // Later errors are shown and retried. An index of 0 makes the next read non-blocking.
+            Err(error) => (0, describe_error(&error, format)),
+        };
+
+        // The query also returns on a timeout, or for a change that the output does not show.
+        if text != last_printed {
+            // JSON needs no separator, since programs read one value after another.
+            if format == Format::Text {
+                let now = clock::Utc::new(clock::since_epoch()).to_string();
+                print(&format!("--- {}\n", truncate_to_seconds(&now)));
+            }
+            print(&text);
+            last_printed = text;
+        }
+
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        latest = fetch_overview(client, index).await;
     }
 }
 
@@ -250,40 +281,44 @@ fn describe_error(error: &RequestError, format: Format) -> String {
     }
 }
 
-/// Decodes the overview, and returns it together with its rendering in `format`. The text also
-/// shows `summary`, which is about the servers.
-fn describe(response: &Value, summary: &Value, format: Format) -> Result<(Overview, String)> {
-    let overview = Overview::deserialize(response).context("Error reading the status")?;
-    let text = match format {
-        // Until the cluster has been bootstrapped there is nothing to count.
-        Format::Text if overview.servers.is_empty() => {
-            escape(&overview.headline).to_string() + "\n"
-        }
-        Format::Text => {
-            let tables = [overview.causes(), overview.services(), overview.failovers()];
-            overview.summary(summary) + &tables.concat()
-        }
-        Format::Json => format!("{response:#}\n"),
-    };
-    Ok((overview, text))
+/// Renders `response` as JSON, or as text from its decoded `overview` and the servers' `summary`.
+fn render(
+    response: &OverviewResponse,
+    overview: &Overview,
+    summary: &Value,
+    format: Format,
+) -> String {
+    if format == Format::Json {
+        return format!("{:#}\n", response.body);
+    }
+    // Until the cluster has been bootstrapped there is nothing to count.
+    if overview.servers.is_empty() {
+        return format!("{}\n", escape(&overview.headline));
+    }
+    [overview.summary(summary), overview.causes(), overview.services(), overview.failovers()]
+        .concat()
 }
 
 impl Overview {
+    /// Renders the headline and the counts. `servers` is the summary of the servers.
     fn summary(&self, servers: &Value) -> String {
-        let (services, instances, nodes) = (&self.services, &self.instances, &self.nodes);
+        let Self { services, instances, nodes, .. } = self;
+        let has_leader = !self.leader.is_empty();
         // Without a leader, the health of instances in the catalog cannot change. Whether a node is
         // up is still known from gossip.
-        let (instances_line, staleness_note) = if self.leader.is_empty() {
-            let down = instances.all.saturating_sub(instances.up);
-            let staleness_note = " (as of the last leader)";
-            (format!("{down} down, {} total{staleness_note}", instances.all), staleness_note)
+        let staleness_note = if has_leader { "" } else { " (as of the last leader)" };
+        let services_line = format!(
+            "{} down, {} degraded, {} total{staleness_note}",
+            services.down, services.degraded, services.all
+        );
+        let instances_line = if has_leader {
+            format!("{} of {} up", instances.up, instances.all)
         } else {
-            (format!("{} of {} up", instances.up, instances.all), "")
+            let down = instances.all.saturating_sub(instances.up);
+            format!("{down} down, {} total{staleness_note}", instances.all)
         };
-        let (down, degraded, all) = (services.down, services.degraded, services.all);
-        let services_line =
-            format!("{down} down, {degraded} degraded, {all} total{staleness_note}");
         let nodes_up = nodes.all.saturating_sub(nodes.down);
+
         let mut rows = vec![
             row!["Servers:", self.quorum()],
             row!["Services:", services_line],
@@ -291,7 +326,7 @@ impl Overview {
             row!["Nodes:", format!("{nodes_up} of {} up", nodes.all)],
         ];
         rows.extend(servers::rows(servers));
-        if self.leader.is_empty() {
+        if !has_leader {
             let works = "DNS and stale reads, with the state shown here";
             let fails = "writes and other reads: catalog, keys, sessions, locks";
             rows.extend([row!["Works:", works], row!["Fails:", fails]]);
@@ -301,14 +336,20 @@ impl Overview {
 
     /// Describes how many servers are alive, the size of the quorum, and the leader.
     fn quorum(&self) -> String {
-        let not_alive = self.servers.iter().filter(|server| !server.alive);
-        let not_alive = not_alive.map(|server| &server.name).collect_vec();
-        let (total, needed) = (self.servers.len(), self.servers.len() / 2 + 1);
+        let not_alive = self
+            .servers
+            .iter()
+            .filter(|server| !server.alive)
+            .map(|server| &server.name)
+            .collect_vec();
+        let total = self.servers.len();
+        let needed = total / 2 + 1;
         let leader = match self.leader.as_str() {
             "" => "no leader".to_owned(),
             leader => format!("leader is {leader}"),
         };
         let alive = total - not_alive.len();
+
         let text = format!("{alive} of {total} alive, quorum is {needed}, {leader}");
         if not_alive.is_empty() {
             return text;
@@ -318,46 +359,51 @@ impl Overview {
 
     fn causes(&self) -> String {
         let rows = self.causes.iter().map(|cause| {
-            let mut names = cause.services.iter().map(|it| &it.name).join(", ");
+            let mut names = cause.services.iter().map(|service| &service.name).join(", ");
             if cause.more > 0 {
                 names = format!("{names} and {} more", cause.more);
             }
             let since = format_since(cause.since.as_deref());
             row![cause.text, cause.instances, since, names]
         });
-        let head = row!["Cause", "Instances", "Since", "Services"];
-        section(head, rows, self.cause_count)
+        let header = row!["Cause", "Instances", "Since", "Services"];
+        section(header, rows, self.cause_count)
     }
 
     fn services(&self) -> String {
-        let rows = self.troubled.iter().map(|it| {
-            let state = if it.up == 0 { "down" } else { "degraded" };
-            let up = format!("{} of {}", it.up, it.all);
-            let since = format_since(it.since.as_deref());
-            row![it.name, state, up, since, it.output]
+        let rows = self.troubled.iter().map(|service| {
+            let state = if service.up == 0 { "down" } else { "degraded" };
+            let up = format!("{} of {}", service.up, service.all);
+            let since = format_since(service.since.as_deref());
+            row![service.name, state, up, since, service.output]
         });
         let troubled_count = self.services.down.saturating_add(self.services.degraded);
         section(row!["Service", "State", "Up", "Since", "Why"], rows, troubled_count)
     }
 
     fn failovers(&self) -> String {
-        let rows = self.failing_over.iter().map(|it| {
-            let answered_by = it.answered_by.as_deref().unwrap_or("none");
-            row![it.name, answered_by, it.datacenters]
+        let rows = self.failing_over.iter().map(|failover| {
+            let answered_by = failover.answered_by.as_deref().unwrap_or("none");
+            row![failover.name, answered_by, failover.datacenters]
         });
-        let head = row!["Failing over", "Answered by", "Datacenters"];
-        section(head, rows, self.failing_over.len())
+        let header = row!["Failing over", "Answered by", "Datacenters"];
+        section(header, rows, self.failing_over.len())
     }
 }
 
 /// Renders a table after a blank line. `total` is the number of entries: if `rows` has fewer, a
 /// last line says how many are omitted.
-fn section(head: Vec<String>, rows: impl Iterator<Item = Vec<String>>, total: usize) -> String {
-    let rows = std::iter::once(head).chain(rows).collect_vec();
-    // `rows` includes the header.
-    match total.saturating_sub(rows.len() - 1) {
-        _ if total == 0 => String::new(),
-        0 => format!("\n{}", table(&rows)),
-        more => format!("\n{}and {more} more\n", table(&rows)),
+fn section(header: Vec<String>, rows: impl Iterator<Item = Vec<String>>, total: usize) -> String {
+    if total == 0 {
+        return String::new();
+    }
+    let mut lines = rows.collect_vec();
+    let omitted = total.saturating_sub(lines.len());
+    lines.insert(0, header);
+
+    if omitted == 0 {
+        format!("\n{}", table(&lines))
+    } else {
+        format!("\n{}and {omitted} more\n", table(&lines))
     }
 }

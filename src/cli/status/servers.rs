@@ -25,20 +25,25 @@ pub(super) async fn fetch(client: &HttpClient) -> Value {
 
 /// Returns the names of the servers whose report has `flag` set.
 fn flagged(summary: &Value, flag: &str) -> String {
-    let servers = items(&summary["Servers"]).iter().filter(|it| it[flag] == true);
-    servers.map(|it| plain(&it["Name"])).join(", ")
+    items(&summary["Servers"])
+        .iter()
+        .filter(|server| server[flag] == true)
+        .map(|server| plain(&server["Name"]))
+        .join(", ")
 }
 
 /// Returns the report of the server that has the newest scheduled snapshot.
 fn newest_backup(summary: &Value) -> Option<&Value> {
-    let servers = items(&summary["Servers"]).iter().filter(|it| it["Backup"].is_object());
-    servers.max_by_key(|it| it["Backup"]["LastSuccess"].as_str().and_then(clock::Utc::parse))
+    items(&summary["Servers"])
+        .iter()
+        .filter(|server| server["Backup"].is_object())
+        .max_by_key(|server| server["Backup"]["LastSuccess"].as_str().and_then(clock::Utc::parse))
 }
 
 /// Describes the problems that the servers report about themselves.
 fn problems(summary: &Value) -> Vec<String> {
-    let servers = items(&summary["Servers"]).iter();
-    servers
+    items(&summary["Servers"])
+        .iter()
         .flat_map(|server| items(&server["Problems"]))
         .map(|problem| format!("{}; {}", plain(&problem["Text"]), plain(&problem["Fix"])))
         .collect()
@@ -49,119 +54,147 @@ pub(super) fn is_degraded(summary: &Value) -> bool {
     summary["Health"]["Healthy"] == false
         || !items(&summary["Health"]["LeftOut"]).is_empty()
         || !problems(summary).is_empty()
-        || newest_backup(summary).is_some_and(|it| it["Backup"]["Overdue"] == true)
-        || ["DiskLow", "Outside"].iter().any(|it| !flagged(summary, it).is_empty())
+        || newest_backup(summary).is_some_and(|server| server["Backup"]["Overdue"] == true)
+        || !flagged(summary, "DiskLow").is_empty()
+        || !flagged(summary, "Outside").is_empty()
 }
 
-/// Returns the lines of the status that the summary has something for.
+/// Returns the rows that the summary adds to the status table.
 pub(super) fn rows(summary: &Value) -> Vec<Vec<String>> {
-    let (mut rows, health) = (Vec::new(), &summary["Health"]);
+    let health = &summary["Health"];
+    let mut rows = Vec::new();
     if health.is_object() {
-        rows.push(row!["Tolerance:", tolerance(health)]);
+        rows.push(row!["Tolerance:", tolerance(health, items(&health["Servers"]))]);
     }
     if summary.is_object() {
-        rows.push(row![
-            "Backup:",
-            newest_backup(summary).map_or("none is scheduled".to_owned(), backup)
-        ]);
+        match newest_backup(summary) {
+            Some(server) => rows.push(row!["Backup:", backup(server)]),
+            None => rows.push(row!["Backup:", "none is scheduled"]),
+        }
     }
     if summary["Upgrade"].is_object() {
         rows.push(row!["Rollback:", upgrade::describe(&summary["Upgrade"])]);
     }
-    for (label, names, consequence) in [
-        ("Disk full:", flagged(summary, "DiskLow"), "new data is rejected"),
-        (
-            "Outside:",
-            flagged(summary, "Outside"),
-            "not in the Raft configuration, so its data is outdated; the leader's log says why",
-        ),
-        (
-            "Left out:",
-            items(&health["LeftOut"]).iter().map(plain).join(", "),
-            "not in the Raft configuration since the recovery; its log says how to add it",
-        ),
-        (
-            "Removed:",
-            items(&health["Removed"]).iter().map(plain).join(", "),
-            "dead, and no longer a voter",
-        ),
-    ] {
-        rows.extend((!names.is_empty()).then(|| row![label, format!("{names}: {consequence}")]));
+
+    let mut list_servers = |label: &str, names: &str, consequence: &str| {
+        if !names.is_empty() {
+            rows.push(row![label, format!("{names}: {consequence}")]);
+        }
+    };
+    list_servers("Disk full:", &flagged(summary, "DiskLow"), "new data is rejected");
+    list_servers(
+        "Outside:",
+        &flagged(summary, "Outside"),
+        "not in the Raft configuration, so its data is outdated; the leader's log says why",
+    );
+    list_servers(
+        "Left out:",
+        &join_names(&health["LeftOut"]),
+        "not in the Raft configuration since the recovery; its log says how to add it",
+    );
+    list_servers("Removed:", &join_names(&health["Removed"]), "dead, and no longer a voter");
+
+    for problem in problems(summary) {
+        rows.push(row!["Problem:", problem]);
     }
-    rows.extend(problems(summary).into_iter().map(|text| row!["Problem:", text]));
     rows
 }
 
-fn tolerance(health: &Value) -> String {
-    let servers = items(&health["Servers"]);
-    let unhealthy = servers.iter().filter(|it| it["Healthy"] != true).collect_vec();
-    let spare = health["FailureTolerance"]
-        .as_u64()
-        .filter(|it| *it > 0)
-        .map_or("none".to_owned(), |it| it.to_string());
-    let text = format!(
-        "{} of {} servers, {spare} may fail",
-        servers.len() - unhealthy.len(),
-        servers.len()
-    );
-    let problems =
-        unhealthy.iter().map(|it| format!("{}: {}", plain(&it["Name"]), plain(&it["Problem"])));
-    [text].into_iter().chain(problems).join("; ")
+fn join_names(names: &Value) -> String {
+    items(names).iter().map(plain).join(", ")
 }
 
+/// Describes how many of `servers` are healthy, how many may fail, and what is wrong with the others.
+fn tolerance(health: &Value, servers: &[Value]) -> String {
+    let unhealthy = servers.iter().filter(|server| server["Healthy"] != true).collect_vec();
+    let healthy_count = servers.len() - unhealthy.len();
+    let spare = match failure_tolerance(health) {
+        0 => "none".to_owned(),
+        count => count.to_string(),
+    };
+
+    let mut parts = vec![format!("{healthy_count} of {} servers, {spare} may fail", servers.len())];
+    for server in unhealthy {
+        parts.push(format!("{}: {}", plain(&server["Name"]), plain(&server["Problem"])));
+    }
+    parts.join("; ")
+}
+
+/// Returns the number of servers that may fail without the loss of the quorum.
+fn failure_tolerance(health: &Value) -> u64 {
+    health["FailureTolerance"].as_u64().unwrap_or(0)
+}
+
+/// Describes the scheduled snapshots of one server.
 fn backup(server: &Value) -> String {
-    let (name, backup) = (plain(&server["Name"]), &server["Backup"]);
-    let last = match backup["LastSuccess"].as_str() {
-        Some(time) => format!("saved by {name} at {}", truncate_to_seconds(time)),
+    let backup = &server["Backup"];
+    let last_success = match backup["LastSuccess"].as_str() {
+        Some(time) => {
+            format!("saved by {} at {}", plain(&server["Name"]), truncate_to_seconds(time))
+        }
         None => "none saved yet".to_owned(),
     };
-    let overdue = (backup["Overdue"] == true).then_some("overdue");
-    [last.as_str()].into_iter().chain(overdue).chain(backup["Error"].as_str()).join("; ")
+
+    let mut parts = vec![last_success.as_str()];
+    if backup["Overdue"] == true {
+        parts.push("overdue");
+    }
+    if let Some(error) = backup["Error"].as_str() {
+        parts.push(error);
+    }
+    parts.join("; ")
 }
 
 /// Waits until a server may be stopped, and prints on standard error what it is waiting for.
 pub(super) async fn wait_until_safe(client: &HttpClient, timeout: Duration) -> Result<()> {
-    let (start, mut safe_since, mut last_reason) = (clock::now(), None, String::new());
+    let start = clock::now();
+    let mut safe_since = None;
+    let mut last_reason = String::new();
     loop {
-        // An agent that is restarting cannot be reached, but a refusal will not go away.
-        let objection = match find_objection(client).await {
-            Err(error) if is_status(&error, &[403]) => return Err(error.into()),
-            result => result.unwrap_or_else(|error| Some(error.to_string())),
+        let unsafe_reason = match reason_not_to_stop(client).await {
+            Ok(reason) => reason,
+            // A missing permission is permanent.
+            Err(error) if is_forbidden(&error) => return Err(error.into()),
+            // Other errors are retried, because an agent that is restarting cannot be reached.
+            Err(error) => Some(error.to_string()),
         };
-        match objection {
-            None if safe_since.get_or_insert_with(clock::now).elapsed() >= STABLE_TIME => {
+
+        if let Some(reason) = unsafe_reason {
+            if start.elapsed() >= timeout {
+                bail!("It is not safe to stop a server: {reason}");
+            }
+            // The lag of a server changes all the time, and is not worth a line for each value.
+            let without_digits = reason.replace(char::is_numeric, "");
+            if without_digits != last_reason {
+                eprintln!("Waiting: {}", escape(&reason));
+            }
+            last_reason = without_digits;
+            safe_since = None;
+        } else {
+            let since = safe_since.get_or_insert_with(clock::now);
+            if since.elapsed() >= STABLE_TIME {
                 print("All servers are healthy, and it is safe to stop one.\n");
                 return Ok(());
-            }
-            None => {}
-            Some(reason) if start.elapsed() >= timeout => {
-                bail!("It is not safe to stop a server: {reason}")
-            }
-            Some(reason) => {
-                // The lag of a server changes all the time, and is not worth a line for each value.
-                let without_digits = reason.replace(char::is_numeric, "");
-                if without_digits != last_reason {
-                    eprintln!("Waiting: {}", escape(&reason));
-                }
-                (safe_since, last_reason) = (None, without_digits);
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn is_status(error: &RequestError, codes: &[u16]) -> bool {
-    matches!(error, RequestError::Status { status, .. } if codes.contains(&status.as_u16()))
+fn is_forbidden(error: &RequestError) -> bool {
+    matches!(error, RequestError::Status { status, .. } if status.as_u16() == 403)
 }
 
 /// Returns why no server should be stopped now, if there is a reason.
-async fn find_objection(client: &HttpClient) -> Result<Option<String>, RequestError> {
-    let mut health: Value = client.get("/v1/operator/autopilot/state").await?;
-    if health["Healthy"] == true && health["FailureTolerance"].as_u64() > Some(0) {
+async fn reason_not_to_stop(client: &HttpClient) -> Result<Option<String>, RequestError> {
+    let health: Value = client.get("/v1/operator/autopilot/state").await?;
+    if health["Healthy"] == true && failure_tolerance(&health) > 0 {
         return Ok(None);
     }
     // This endpoint has the servers by ID, where the summary has a list.
-    let servers = health["Servers"].as_object().into_iter();
-    health["Servers"] = servers.flat_map(|by_id| by_id.values().cloned()).collect();
-    Ok(Some(tolerance(&health)))
+    let servers: Vec<Value> = match health["Servers"].as_object() {
+        Some(by_id) => by_id.values().cloned().collect(),
+        None => Vec::new(),
+    };
+    Ok(Some(tolerance(&health, &servers)))
 }
