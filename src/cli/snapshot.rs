@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use herald_acl::object::{MANAGEMENT_POLICY_ID, Object as _, Token};
+use herald_http_client::HttpClient;
 use herald_import::LeftOut;
 use herald_runtime::private_file;
 use herald_store::State;
@@ -27,10 +28,13 @@ pub(super) const COMMANDS: [Command; 4] = commands! {
 };
 
 const PATH: &str = "/v1/snapshot";
-/// The size of the pieces in which a file is uploaded.
-const CHUNK_BYTES: u64 = 256 << 10;
+/// The size of the chunks in which a file is uploaded: 256 KiB.
+const CHUNK_BYTES: u64 = 256 * 1024;
 /// Maximum number of management tokens that are named before a restore.
 const MAX_NAMED_TOKENS: usize = 5;
+/// The column at which `inspect` prints its values. Scripts cut them out at Consul's column.
+const VALUE_COLUMN: usize = 13;
+const BYTES_PER_KB: u64 = 1_000;
 
 /// The file that a command works on.
 #[derive(Debug, clap::Args)]
@@ -57,13 +61,22 @@ impl FileArgument {
     }
 }
 
-/// Decodes a snapshot of herald or of Consul. For Consul's, also returns what herald leaves out.
-fn decode(contents: &Contents) -> Result<(State, LeftOut)> {
+/// The records of a snapshot.
+struct Decoded {
+    state: State,
+    /// What herald leaves out of a snapshot of Consul.
+    left_out: LeftOut,
+}
+
+/// Decodes a snapshot of herald or of Consul.
+fn decode(contents: &Contents) -> Result<Decoded> {
     match contents.decode() {
+        Ok(state) => Ok(Decoded { state, left_out: LeftOut::default() }),
         Err(ArchiveError::Foreign) => {
-            Ok(herald_import::read_archive(contents).map(|it| (it.state, it.left_out))?)
+            let imported = herald_import::read_archive(contents)?;
+            Ok(Decoded { state: imported.state, left_out: imported.left_out })
         }
-        own => Ok((own?, LeftOut::default())),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -89,31 +102,56 @@ struct SaveOptions {
 }
 
 fn save(options: &SaveOptions) -> Result<()> {
-    let (target, client) = (options.file.path()?, options.connection.client()?);
+    let target = options.file.path()?;
+    let client = options.connection.client()?;
     // The new file is renamed into place, which would replace a device such as /dev/stdout.
-    let is_special = target == Path::new("-")
-        || target.metadata().is_ok_and(|it| !it.is_file())
-        || target.starts_with("/dev") && target.is_symlink();
-    ensure!(!is_special, "Error saving snapshot: {} is not a regular file", target.display());
+    ensure!(
+        !is_special_file(target),
+        "Error saving snapshot: {} is not a regular file",
+        target.display()
+    );
+
     let path = with_query(PATH, &options.read.parameters());
-    let write_error = || format!("Error writing unverified snapshot file {}", target.display());
-    let saved = private_file::replace_with(target, |file, temporary| {
-        let (mut progress, mut written) = (Progress::new("Received", None), Ok(()));
-        let download = client.stream(&path, |bytes| {
-            progress.add(bytes.len());
-            written = file.write_all(bytes);
-            if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
-        block_on(download)?.context("Error saving snapshot")?;
-        written?;
-        archive::read(File::open(temporary)?, MAX_STATE_BYTES)
+    let saved = private_file::replace_with(target, |file, temporary_path| {
+        let mut progress = Progress::new("Received", None);
+        download(&client, &path, file, &mut progress)?;
+        archive::read(File::open(temporary_path)?, MAX_STATE_BYTES)
             .context("Error verifying snapshot file")
     });
-    let saved = saved.map_err(|error| {
-        if error.is::<io::Error>() { error.context(write_error()) } else { error }
-    })?;
-    print(&format!("Saved and verified snapshot to index {}\n", saved.meta.index));
+    let contents = match saved {
+        Ok(contents) => contents,
+        Err(error) if error.is::<io::Error>() => {
+            let context = format!("Error writing unverified snapshot file {}", target.display());
+            return Err(error.context(context));
+        }
+        Err(error) => return Err(error),
+    };
+    print(&format!("Saved and verified snapshot to index {}\n", contents.meta.index));
     Ok(())
+}
+
+/// Returns whether `path` is `-`, a link in /dev, or anything else that exists and is not a file.
+fn is_special_file(path: &Path) -> bool {
+    let is_not_a_file = path.metadata().is_ok_and(|metadata| !metadata.is_file());
+    let is_link_in_dev = path.starts_with("/dev") && path.is_symlink();
+    path == Path::new("-") || is_not_a_file || is_link_in_dev
+}
+
+/// Writes the response to a request for `path` into `file`.
+fn download(
+    client: &HttpClient,
+    path: &str,
+    file: &mut File,
+    progress: &mut Progress,
+) -> Result<()> {
+    let mut written: io::Result<()> = Ok(());
+    let stream = client.stream(path, |bytes| {
+        progress.add(bytes.len());
+        written = file.write_all(bytes);
+        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    block_on(stream)?.context("Error saving snapshot")?;
+    Ok(written?)
 }
 
 /// Replaces the catalog, keys, sessions, prepared queries and ACLs with those of a snapshot that herald or
@@ -131,25 +169,23 @@ struct RestoreOptions {
 }
 
 fn restore(options: &RestoreOptions) -> Result<()> {
-    let (file, client) = (options.file.open()?, options.connection.client()?);
+    let file = options.file.open()?;
+    let client = options.connection.client()?;
     // This read fails without ACLs.
-    let own = block_on(client.get::<Value>("/v1/acl/token/self"))?.ok();
-    // If the file is unusable, the leader will say why.
-    let contents =
-        options.file.read().ok().filter(|it| own.is_some() || it.meta.release.is_empty());
-    if let Some((state, left_out)) = contents.and_then(|it| decode(&it).ok()) {
-        let tokens = own.map(|it| token_notice(&state, &it["SecretID"]));
-        eprint!("{}{}", left_out_notice(&left_out), tokens.unwrap_or_default());
-    }
+    let own_token = block_on(client.get::<Value>("/v1/acl/token/self"))?.ok();
+    warn_about_losses(&options.file, own_token.as_ref());
+
     let mut progress = Progress::new("Sent", Some(file.metadata()?.len()));
     let chunks = std::iter::from_fn(move || {
-        // After a read error, the leader rejects the archive as incomplete.
         let mut chunk = Vec::new();
-        progress.add((&file).take(CHUNK_BYTES).read_to_end(&mut chunk).ok()?);
-        (!chunk.is_empty()).then_some(chunk)
+        // After a read error, the leader rejects the archive as incomplete.
+        let bytes = (&file).take(CHUNK_BYTES).read_to_end(&mut chunk).ok()?;
+        progress.add(bytes);
+        if chunk.is_empty() { None } else { Some(chunk) }
     });
     let path = with_query(PATH, &options.read.datacenter());
     block_on(client.upload(&path, chunks))?.context("Error restoring snapshot")?;
+
     print("Restored snapshot\n");
     eprintln!(
         "Nodes that have an agent keep their current services and checks, because agents own them."
@@ -157,16 +193,45 @@ fn restore(options: &RestoreOptions) -> Result<()> {
     Ok(())
 }
 
+/// Says on standard error what a restore of `file` leaves out, and whether it replaces `own_token`.
+/// Prints nothing if the file is unusable, because the leader will say why.
+fn warn_about_losses(file: &FileArgument, own_token: Option<&Value>) {
+    let Ok(contents) = file.read() else {
+        return;
+    };
+    // Nothing is left out of herald's own snapshots, so without a token there is nothing to say.
+    let is_from_herald = !contents.meta.release.is_empty();
+    if is_from_herald && own_token.is_none() {
+        return;
+    }
+    let Ok(Decoded { state, left_out }) = decode(&contents) else {
+        return;
+    };
+
+    eprint!("{}", left_out_notice(&left_out));
+    if let Some(token) = own_token {
+        eprint!("{}", token_notice(&state, &token["SecretID"]));
+    }
+}
+
 /// Says which tokens will manage the cluster once `state` is restored, unless `secret` is one of them.
 fn token_notice(state: &State, secret: &Value) -> String {
-    let tokens = state.acl.all(Token::KIND).map(|row| Token::from_row(&state.acl, row));
-    let managers: Vec<_> =
-        tokens.filter(|it| it.policies.iter().any(|it| it.id == MANAGEMENT_POLICY_ID)).collect();
-    if managers.iter().any(|it| *secret == json!(it.secret)) {
+    let is_management =
+        |token: &Token| token.policies.iter().any(|policy| policy.id == MANAGEMENT_POLICY_ID);
+    let managers: Vec<Token> = state
+        .acl
+        .all(Token::KIND)
+        .map(|row| Token::from_row(&state.acl, row))
+        .filter(is_management)
+        .collect();
+    if managers.iter().any(|token| *secret == json!(token.secret)) {
         return String::new();
     }
+
     let mut rows = vec![row!["AccessorID", "Description"]];
-    rows.extend(managers.iter().take(MAX_NAMED_TOKENS).map(|it| row![it.accessor, it.description]));
+    for token in managers.iter().take(MAX_NAMED_TOKENS) {
+        rows.push(row![token.accessor, token.description]);
+    }
     let advice = if managers.is_empty() {
         "It has no management token: run `herald acl bootstrap` afterwards.\n".to_owned()
     } else {
@@ -197,9 +262,9 @@ fn inspect(options: &InspectOptions) -> Result<()> {
     if !meta.release.is_empty() {
         rows.extend([row!["Release", meta.release], row!["Format", meta.format]]);
     }
-    // Scripts cut the values out at Consul's column.
+
     for row in rows {
-        print(&format!("{:13}{}\n", row[0], escape(&row[1])));
+        print(&format!("{:VALUE_COLUMN$}{}\n", row[0], escape(&row[1])));
     }
     print("\n");
     Ok(())
@@ -215,7 +280,7 @@ struct VerifyOptions {
 
 fn verify(options: &VerifyOptions) -> Result<()> {
     let contents = options.file.read()?;
-    let (state, left_out) = decode(&contents).context("Error verifying snapshot")?;
+    let Decoded { state, left_out } = decode(&contents).context("Error verifying snapshot")?;
     print(&format!("Verified snapshot at index {}\n\n", contents.meta.index));
     print(&table(&[
         row!["Nodes", state.catalog.node_count()],
@@ -232,22 +297,27 @@ fn verify(options: &VerifyOptions) -> Result<()> {
 /// A line on a terminal that counts the bytes of a transfer. Dropping it erases the line.
 struct Progress {
     verb: &'static str,
-    total: Option<u64>,
+    total_bytes: Option<u64>,
     bytes: u64,
     is_shown: bool,
 }
 
 impl Progress {
-    fn new(verb: &'static str, total: Option<u64>) -> Self {
-        Self { verb, total, bytes: 0, is_shown: io::stderr().is_terminal() }
+    fn new(verb: &'static str, total_bytes: Option<u64>) -> Self {
+        Self { verb, total_bytes, bytes: 0, is_shown: io::stderr().is_terminal() }
     }
 
     fn add(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
-        if self.is_shown {
-            let total =
-                self.total.map(|it| format!(" of {}", it.div_ceil(1_000))).unwrap_or_default();
-            eprint!("\r{} {}{total} kB", self.verb, self.bytes.div_ceil(1_000));
+        if !self.is_shown {
+            return;
+        }
+        let done_kb = self.bytes.div_ceil(BYTES_PER_KB);
+        if let Some(total) = self.total_bytes {
+            let total_kb = total.div_ceil(BYTES_PER_KB);
+            eprint!("\r{} {done_kb} of {total_kb} kB", self.verb);
+        } else {
+            eprint!("\r{} {done_kb} kB", self.verb);
         }
     }
 }
@@ -255,6 +325,7 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.is_shown {
+            // Move to the start of the line, and erase to its end.
             eprint!("\r\x1b[K");
         }
     }

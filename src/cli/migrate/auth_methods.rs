@@ -28,6 +28,7 @@ pub(super) fn snapshot_warning(listed: &[ListedMethod], members: &[Value]) -> Op
     if listed.len() < 2 || !members.iter().any(is_affected) {
         return None;
     }
+
     let text = format!(
         "this Consul writes only the first of its {} auth methods into a snapshot, so a backup lacks the \
          others, and Consul itself loses them when it restarts from one",
@@ -38,10 +39,12 @@ pub(super) fn snapshot_warning(listed: &[ListedMethod], members: &[Value]) -> Op
     Some(Status::Warning.finding(CHECK, text, fix))
 }
 
+/// Returns whether this build of Consul writes only the first auth method into a snapshot.
 /// `build` is a version and a revision, such as `1.8.7:a1b2c3d4`.
 fn saves_only_the_first(build: &str) -> bool {
     let numbers = build.split(|character: char| !character.is_ascii_digit());
     let version: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
+    // Consul corrected this in 1.8.10 and 1.9.5.
     matches!(version[..], [1, 0..=7, ..] | [1, 8, 0..=9, ..] | [1, 9, 0..=4, ..])
 }
 
@@ -63,6 +66,7 @@ pub(super) fn compare(listed: &[ListedMethod], imported: &Acl) -> Vec<Finding> {
         let text = format!("would be lost, with its binding rules: {name}");
         findings.push(Status::Warning.finding(CHECK, text, fix));
     }
+
     for row in imported.all(AuthMethod::KIND) {
         let name = AuthMethod::from_row(imported, row).name;
         let is_listed = listed.iter().any(|method| method.name.eq_ignore_ascii_case(&name));

@@ -22,6 +22,7 @@ pub(super) fn rehearse(settings: &Value) -> Result<Takeover, Finding> {
         let text = format!("{path:?} was not examined: {reason}");
         Status::Warning.finding(CHECK, text, RUN_THERE)
     };
+
     let Some(directory) = Directory::detect(Path::new(path)) else {
         return Err(not_examined("it has no files of Consul here"));
     };
@@ -31,6 +32,7 @@ pub(super) fn rehearse(settings: &Value) -> Result<Takeover, Finding> {
         Ok(false) => return Err(not_examined("Consul is not running on it here")),
         Err(error) => return Err(not_examined(&describe(&error))),
     }
+
     let is_server = settings["ServerMode"] == true;
     directory.rehearse(is_server).map_err(|error| {
         let text = format!("herald would not start: {}", describe(&error));
@@ -46,9 +48,11 @@ pub(super) fn compare(config: &Config, settings: &Value) -> Option<Finding> {
         None => identity.data_dir.as_deref()?,
     };
     let running = Path::new(settings["DataDir"].as_str()?).canonicalize().ok()?;
+
     // Files without `data_dir` have a warning of their own.
     let is_missing = configured == Path::new(ASSUMED_DATA_DIR);
-    if is_missing || configured.canonicalize().is_ok_and(|path| path == running) {
+    let is_same = configured.canonicalize().is_ok_and(|path| path == running);
+    if is_missing || is_same {
         return None;
     }
     let text = format!(
@@ -71,11 +75,14 @@ pub(super) fn check(
         let fix = "to take over Consul's, remove the subdirectory herald of data_dir";
         return vec![Status::Warning.finding(CHECK, text, fix)];
     };
+
     let mut losses: Vec<String> = files.skipped.iter().map(describe).collect();
     if let Some(config) = config {
         let mut limits = config.local.limits.clone();
         // A flag may set this, and the files do not show it.
-        limits.enable_script_checks |= settings["EnableRemoteScriptChecks"] == true;
+        if settings["EnableRemoteScriptChecks"] == true {
+            limits.enable_script_checks = true;
+        }
         let is_server = settings["ServerMode"] == true;
         let node = config.identity.node.clone();
         losses.extend(files.registrations.refusals(limits, is_server, node));

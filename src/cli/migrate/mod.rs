@@ -9,24 +9,28 @@ mod tls_checks;
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_acl::object::{Object as _, Policy};
+use herald_api::wire::NodeService;
 use herald_config::{Config, Flags};
 use herald_http_client::HttpClient;
 use herald_import::Imported;
 use herald_operator::doctor::{Finding, Status};
 use herald_store::State;
 use herald_store::archive::{self, MAX_STATE_BYTES};
+use herald_store::catalog::Instance;
 
 use self::auth_methods::ListedMethod;
 use super::connection::ConnectionFlags;
 use super::exit::Exit;
-use super::text::Format;
-use super::{Command, block_on, commands, doctor};
+use super::members::{STATUS_ALIVE, STATUS_FAILED};
+use super::text::{Format, items};
+use super::{Command, block_on, commands, doctor, validate};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
     "check" => check(Options): "Says what would work, what would be lost, and what to change",
@@ -57,13 +61,11 @@ struct Options {
 
 fn check(options: &Options) -> Result<(), Exit> {
     let client = options.connection.client()?;
-    let get = |path| {
-        block_on(client.get::<Value>(path))?
-            .with_context(|| format!("Error querying Consul for {path}"))
-    };
-    let (agent, members) = (get("/v1/agent/self")?, get("/v1/agent/members")?);
-    let members: &[Value] = members.as_array().map_or(&[], Vec::as_slice);
+    let agent = query_consul(&client, "/v1/agent/self")?;
+    let member_list = query_consul(&client, "/v1/agent/members")?;
+    let members = items(&member_list);
     let settings = &agent["DebugConfig"];
+
     let mut findings = check_members(&agent, members);
     findings.extend(check_agent(settings));
     let methods = list_auth_methods(&client, settings, &mut findings)?;
@@ -74,7 +76,9 @@ fn check(options: &Options) -> Result<(), Exit> {
         Ok(takeover) => takeover.imported.take(),
         Err(_) => None,
     };
-    // The leader keeps the snapshot that it sends, and would restart from it.
+    // Do not request a snapshot that loses auth methods: the leader keeps the snapshot that it
+    // sends, and would restart from it.
+
     if imported.is_none() && snapshot_warning.is_none() {
         imported = Some(fetch_state(&client)?);
     }
@@ -104,6 +108,11 @@ fn check(options: &Options) -> Result<(), Exit> {
     doctor::report(&findings, options.format)
 }
 
+fn query_consul(client: &HttpClient, path: &str) -> Result<Value> {
+    block_on(client.get::<Value>(path))?
+        .with_context(|| format!("Error querying Consul for {path}"))
+}
+
 /// Returns Consul's auth methods, or adds a finding that says why it cannot.
 fn list_auth_methods(
     client: &HttpClient,
@@ -124,15 +133,17 @@ fn list_auth_methods(
     }
 }
 
+/// Downloads a snapshot from Consul, and converts it as a takeover would.
 fn fetch_state(client: &HttpClient) -> Result<Imported> {
     // The archive has every secret, so it stays in memory.
     let mut bytes = Vec::new();
-    let download = client.stream("/v1/snapshot", |more| {
-        bytes.extend_from_slice(more);
+    let download = client.stream("/v1/snapshot", |chunk| {
+        bytes.extend_from_slice(chunk);
         ControlFlow::Continue(())
     });
     block_on(download)?.context("Error getting a snapshot from Consul")?;
-    let contents = archive::read(&*bytes, MAX_STATE_BYTES)?;
+
+    let contents = archive::read(bytes.as_slice(), MAX_STATE_BYTES)?;
     anyhow::ensure!(
         contents.meta.release.is_empty(),
         "The servers already run herald {}",
@@ -143,99 +154,104 @@ fn fetch_state(client: &HttpClient) -> Result<Imported> {
 
 /// Lists the first names, and counts the others.
 fn some_of<T: std::fmt::Display>(names: &[T]) -> String {
-    let more = names.len().checked_sub(MAX_NAMES).filter(|it| *it > 0);
-    let more = more.map(|it| format!(" and {it} more")).unwrap_or_default();
-    format!("{}{more}", names.iter().take(MAX_NAMES).join(", "))
+    let listed = names.iter().take(MAX_NAMES).join(", ");
+    match names.len().saturating_sub(MAX_NAMES) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
 }
 
 fn check_members(agent: &Value, members: &[Value]) -> Vec<Finding> {
     const CHECK: &str = "members";
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let tag = |member: &Value, name: &str| text(&member["Tags"][name]);
-    let names = |wanted: &dyn Fn(&Value) -> bool| {
-        members.iter().filter(|it| wanted(it)).map(|it| text(&it["Name"])).collect_vec()
-    };
-    // Status 1 is alive, and 4 is failed.
-    let servers = names(&|it| tag(it, "role") == "consul" && it["Status"] == 1);
-    let clients = names(&|it| tag(it, "role") == "node" && it["Status"] == 1).len();
-    let version = text(&agent["Config"]["Version"]);
+    // The role of a server is `consul`, and that of a client agent is `node`.
+    let servers = member_names(members, "consul", STATUS_ALIVE);
+    let failed_servers = member_names(members, "consul", STATUS_FAILED);
+    let client_count = member_names(members, "node", STATUS_ALIVE).len();
+    let version = agent["Config"]["Version"].as_str().unwrap_or_default();
+
     let summary = format!(
-        "Consul {version} has {} servers ({}) and {clients} client agents",
+        "Consul {version} has {} servers ({}) and {client_count} client agents",
         servers.len(),
         some_of(&servers)
     );
     let mut findings = vec![Status::Ok.finding(CHECK, summary, "")];
-    let failed = names(&|it| tag(it, "role") == "consul" && it["Status"] == 4);
-    if !failed.is_empty() {
+
+    if !failed_servers.is_empty() {
+        let text = format!("these servers have failed: {}", some_of(&failed_servers));
         let fix = "bring them back or `consul force-leave` them, and do not start Consul there after the move";
-        findings.push(Status::Warning.finding(
-            CHECK,
-            format!("these servers have failed: {}", some_of(&failed)),
-            fix,
-        ));
+        findings.push(Status::Warning.finding(CHECK, text, fix));
     }
-    let apart =
-        names(&|it| !tag(it, "segment").is_empty() || !matches!(&*tag(it, "ap"), "" | "default"));
-    if !apart.is_empty()
-        || version.contains("+ent")
-        || agent["Stats"]["build"]["version_metadata"] == "ent"
-    {
-        let text = "herald has no namespaces, admin partitions or network segments".to_owned();
-        findings.push(Status::Failure.finding(
-            CHECK,
-            text,
-            "move to Consul's community edition first",
-        ));
+
+    let is_enterprise =
+        version.contains("+ent") || agent["Stats"]["build"]["version_metadata"] == "ent";
+    if is_enterprise || members.iter().any(is_in_segment_or_partition) {
+        let text = "herald has no namespaces, admin partitions or network segments";
+        let fix = "move to Consul's community edition first";
+        findings.push(Status::Failure.finding(CHECK, text, fix));
     }
     findings
+}
+
+/// Returns the names of the members that have this `role` and `status`.
+fn member_names<'a>(members: &'a [Value], role: &str, status: u8) -> Vec<&'a str> {
+    members
+        .iter()
+        .filter(|member| tag(member, "role") == role && member["Status"] == status)
+        .map(|member| member["Name"].as_str().unwrap_or_default())
+        .collect()
+}
+
+/// Returns whether a member is in a network segment or an admin partition other than the default.
+fn is_in_segment_or_partition(member: &Value) -> bool {
+    let is_in_default_partition = matches!(tag(member, "ap"), "" | "default");
+    !tag(member, "segment").is_empty() || !is_in_default_partition
+}
+
+fn tag<'a>(member: &'a Value, name: &str) -> &'a str {
+    member["Tags"][name].as_str().unwrap_or_default()
 }
 
 /// Checks the settings that the agent runs with, which include its flags.
-fn check_agent(config: &Value) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let mut add = |status: Status, text: &str, fix| {
-        findings.push(status.finding("agent", text.to_owned(), fix));
-    };
-    if config["ServerMode"] == true && config["Bootstrap"] != true && config["BootstrapExpect"] == 0
-    {
-        let fix = "set bootstrap_expect to the number of servers";
-        add(
-            Status::Failure,
-            "herald's servers would not form a cluster, because they do not take over Consul's votes",
-            fix,
-        );
+fn check_agent(settings: &Value) -> Option<Finding> {
+    let is_server = settings["ServerMode"] == true;
+    let can_bootstrap = settings["Bootstrap"] == true || settings["BootstrapExpect"] != 0;
+    if !is_server || can_bootstrap {
+        return None;
     }
-    findings
+    let text =
+        "herald's servers would not form a cluster, because they do not take over Consul's votes";
+    let fix = "set bootstrap_expect to the number of servers";
+    Some(Status::Failure.finding("agent", text, fix))
 }
 
+/// Reports what herald would take over and lose, and what in the state would stop working.
 fn check_state(imported: &Imported) -> Vec<Finding> {
     const CHECK: &str = "state";
-    let mut findings =
-        vec![Status::Ok.finding(CHECK, format!("herald would take over {}", imported.kept()), "")];
-    let lost = imported.left_out.losses().map(|it| format!("would be lost: {it}"));
-    findings.extend(lost.map(|text| Status::Warning.finding(CHECK, text, "")));
+    let summary = format!("herald would take over {}", imported.kept());
+    let mut findings = vec![Status::Ok.finding(CHECK, summary, "")];
+    for loss in imported.left_out.losses() {
+        findings.push(Status::Warning.finding(CHECK, format!("would be lost: {loss}"), ""));
+    }
+
     let mesh = mesh_services(&imported.state);
     if !mesh.is_empty() {
         let text = format!(
             "these services use the mesh, and would get neither certificates nor routes: {}",
             some_of(&mesh)
         );
-        findings.push(Status::Failure.finding(
-            "mesh",
-            text,
-            "connect them directly, through DNS or the catalog",
-        ));
+        let fix = "connect them directly, through DNS or the catalog";
+        findings.push(Status::Failure.finding("mesh", text, fix));
     }
+
     let acl = &imported.state.acl;
-    for policy in acl.all(Policy::KIND).map(|row| Policy::from_row(acl, row)) {
-        if let Err(problem) = herald_acl::rule::parse(policy.rules.as_deref().unwrap_or_default()) {
+    for row in acl.all(Policy::KIND) {
+        let policy = Policy::from_row(acl, row);
+        let rules = policy.rules.as_deref().unwrap_or_default();
+        if let Err(problem) = herald_acl::rule::parse(rules) {
             let text =
                 format!("herald cannot read the rules of the policy {}: {problem}", policy.name);
-            findings.push(Status::Failure.finding(
-                "acl",
-                text,
-                "rewrite them; until then, its tokens would be refused",
-            ));
+            let fix = "rewrite them; until then, its tokens would be refused";
+            findings.push(Status::Failure.finding("acl", text, fix));
         }
     }
     findings
@@ -243,12 +259,16 @@ fn check_state(imported: &Imported) -> Vec<Finding> {
 
 /// Returns the names of the proxies, gateways and mesh-native services.
 fn mesh_services(state: &State) -> Vec<&str> {
-    let uses_mesh = |instance: &std::sync::Arc<herald_store::catalog::Instance>| {
-        let row = herald_api::wire::NodeService::new(instance);
-        !row.kind.is_empty() || row.connect.native
+    let uses_mesh = |instance: &Arc<Instance>| {
+        let service = NodeService::new(instance);
+        !service.kind.is_empty() || service.connect.native
     };
-    let services = state.catalog.services().filter(|it| it.instances().any(uses_mesh));
-    services.map(|it| it.name.as_str()).collect()
+    state
+        .catalog
+        .services()
+        .filter(|service| service.instances().any(uses_mesh))
+        .map(|service| service.name.as_str())
+        .collect()
 }
 
 /// Adds the findings about `files`. Returns their configuration, if it is valid.
@@ -259,8 +279,9 @@ fn check_files(files: &[PathBuf], findings: &mut Vec<Finding>) -> Option<Config>
         findings.push(Status::Warning.finding(CHECK, "no files were checked", fix));
         return None;
     }
+
     let flags = Flags { files: files.to_vec(), ..Flags::default() };
-    match Config::load_partial(&flags).and_then(|config| config.validate().map(|()| config)) {
+    match validate::load(&flags) {
         Ok(config) => {
             findings.push(Status::Ok.finding(CHECK, "herald would start with these files", ""));
             for warning in &config.warnings {

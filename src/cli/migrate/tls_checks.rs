@@ -25,7 +25,6 @@ struct Candidate {
 /// Runs the checks in `config`, and those that programs have registered in Consul's `files`.
 pub(super) async fn run(config: Option<&Config>, files: Option<&AgentFiles>) -> Vec<Finding> {
     let runner = CheckRunner::new(RunnerConfig::default());
-    let mut findings = Vec::new();
     let mut candidates = Vec::new();
     if let Some(config) = config {
         config.local.limits.apply_to(&runner);
@@ -35,17 +34,24 @@ pub(super) async fn run(config: Option<&Config>, files: Option<&AgentFiles>) -> 
         candidates.extend(registered(files));
     }
     candidates.retain(|candidate| candidate.kind.uses_tls());
-    let runs = stream::iter(&candidates).map(|candidate| try_once(&runner, candidate));
-    let results: Vec<_> = runs.buffered(MAX_RUNS).collect().await;
-    let passed = results.iter().filter(|warning| warning.is_none()).count();
+
+    let warnings: Vec<Option<Finding>> = stream::iter(&candidates)
+        .map(|candidate| try_once(&runner, candidate))
+        .buffered(MAX_RUNS)
+        .collect()
+        .await;
+
+    let mut findings = Vec::new();
+    let passed = warnings.iter().filter(|warning| warning.is_none()).count();
     if passed > 0 {
-        let text = format!("{passed} of {} checks with TLS work in herald", results.len());
+        let text = format!("{passed} of {} checks with TLS work in herald", warnings.len());
         findings.push(Status::Ok.finding(CHECK, text, ""));
     }
-    findings.extend(results.into_iter().flatten());
+    findings.extend(warnings.into_iter().flatten());
     findings
 }
 
+/// Returns the checks that the configuration files define, on their own or in a service.
 fn in_files(config: &Config) -> Vec<Candidate> {
     let mut candidates = Vec::new();
     let mut add = |location: String, kind: &CheckKind| {
@@ -66,15 +72,19 @@ fn in_files(config: &Config) -> Vec<Candidate> {
     candidates
 }
 
-/// The registered checks come from their files, because Consul's API omits their definitions.
+/// Returns the checks that programs have registered. They come from Consul's files, because its API
+/// omits their definitions.
 fn registered(files: &AgentFiles) -> Vec<Candidate> {
-    let checks = files.registrations.checks.iter();
-    let candidates = checks.map(|(id, check)| Candidate {
-        name: format!("the check {id}"),
-        kind: check.kind.clone(),
-        origin: CheckOrigin::Api { service_address: None },
-    });
-    candidates.collect()
+    files
+        .registrations
+        .checks
+        .iter()
+        .map(|(id, check)| Candidate {
+            name: format!("the check {id}"),
+            kind: check.kind.clone(),
+            origin: CheckOrigin::Api { service_address: None },
+        })
+        .collect()
 }
 
 /// Returns a warning if the check is critical.

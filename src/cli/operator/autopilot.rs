@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use itertools::Itertools as _;
 use serde_json::{Value, json};
 
 use herald_http_client::Method;
@@ -34,6 +33,10 @@ const SETTINGS: [&str; 8] = [
     "UpgradeVersionTag",
 ];
 
+/// The fields of a server that `state` prints, which are also the headings of its table.
+const STATE_COLUMNS: [&str; 8] =
+    ["Name", "Address", "Status", "Healthy", "HeraldVersion", "LastContact", "Lag", "Problem"];
+
 /// Shows the settings of autopilot.
 #[derive(Debug, clap::Parser)]
 struct GetOptions {
@@ -46,6 +49,7 @@ fn get_config(options: &GetOptions) -> Result<()> {
         options.target.get(CONFIGURATION).context("Error querying Autopilot configuration")?;
     for name in SETTINGS {
         let value = &settings[name];
+        // A tag is printed as JSON, with its quotes.
         let text = if name.ends_with("Tag") { value.to_string() } else { plain(value) };
         print(&format!("{name} = {}\n", escape(&text)));
     }
@@ -58,7 +62,7 @@ struct SetOptions {
     #[command(flatten)]
     target: Target,
     /// Whether dead servers are removed from the Raft configuration, where that makes the quorum smaller.
-    #[arg(long, value_name = "bool", value_parser = |it: &str| parse_bool(it).ok_or("expected true or false"))]
+    #[arg(long, value_name = "bool", value_parser = parse_bool_setting)]
     cleanup_dead_servers: Option<bool>,
     /// How late a server's response to the leader may be before the server is unhealthy.
     #[arg(long, value_name = "time", value_parser = parse_duration)]
@@ -76,35 +80,52 @@ struct SetOptions {
     #[arg(long, value_name = "key")]
     redundancy_zone_tag: Option<String>,
     /// A setting of Consul Enterprise, which is stored but has no effect.
-    #[arg(long, value_name = "bool", value_parser = |text: &str| parse_bool(text).ok_or("expected true or false"))]
+    #[arg(long, value_name = "bool", value_parser = parse_bool_setting)]
     disable_upgrade_migration: Option<bool>,
     /// A setting of Consul Enterprise, which is stored but has no effect.
     #[arg(long, value_name = "key")]
     upgrade_version_tag: Option<String>,
 }
 
+fn parse_bool_setting(text: &str) -> Result<bool, &'static str> {
+    parse_bool(text).ok_or("expected true or false")
+}
+
+impl SetOptions {
+    /// Returns each setting with the value of its flag, which is null if the flag is not given.
+    fn changes(&self) -> [(&'static str, Value); 8] {
+        let last_contact_threshold = self.last_contact_threshold.map(duration::format);
+        let stabilization_time = self.server_stabilization_time.map(duration::format);
+        [
+            ("CleanupDeadServers", json!(self.cleanup_dead_servers)),
+            ("LastContactThreshold", json!(last_contact_threshold)),
+            ("MaxTrailingLogs", json!(self.max_trailing_logs)),
+            ("MinQuorum", json!(self.min_quorum)),
+            ("ServerStabilizationTime", json!(stabilization_time)),
+            ("RedundancyZoneTag", json!(self.redundancy_zone_tag)),
+            ("DisableUpgradeMigration", json!(self.disable_upgrade_migration)),
+            ("UpgradeVersionTag", json!(self.upgrade_version_tag)),
+        ]
+    }
+}
+
 fn set_config(options: &SetOptions) -> Result<()> {
-    let values = [
-        json!(options.cleanup_dead_servers),
-        json!(options.last_contact_threshold.map(duration::format)),
-        json!(options.max_trailing_logs),
-        json!(options.min_quorum),
-        json!(options.server_stabilization_time.map(duration::format)),
-        json!(options.redundancy_zone_tag),
-        json!(options.disable_upgrade_migration),
-        json!(options.upgrade_version_tag),
-    ];
     // Consul's servers reset what is left out, so send everything, on the condition that it is current.
     let mut settings =
         options.target.get(CONFIGURATION).context("Error querying Autopilot configuration")?;
-    for (name, value) in SETTINGS.into_iter().zip(values).filter(|(_, it)| !it.is_null()) {
-        settings[name] = value;
+    for (name, value) in options.changes() {
+        if !value.is_null() {
+            settings[name] = value;
+        }
     }
+
     let condition = vec![format!("cas={}", settings["ModifyIndex"])];
-    let is_set = options.target.request(Method::PUT, CONFIGURATION, condition, &settings);
-    let is_set = is_set.context("Error setting Autopilot configuration")?;
+    let response = options
+        .target
+        .request(Method::PUT, CONFIGURATION, condition, &settings)
+        .context("Error setting Autopilot configuration")?;
     anyhow::ensure!(
-        is_set == true,
+        response == true,
         "Configuration could not be atomically updated, please try again"
     );
     print("Configuration updated!\n");
@@ -127,17 +148,24 @@ fn state(options: &StateOptions) -> Result<()> {
         print(&format!("{state:#}\n"));
         return Ok(());
     }
-    let columns =
-        ["Name", "Address", "Status", "Healthy", "HeraldVersion", "LastContact", "Lag", "Problem"];
-    let servers = state["Servers"].as_object().into_iter().flat_map(|it| it.values());
-    let rows = servers.map(|it: &Value| columns.map(|name| plain(&it[name]))).sorted();
+
     print(&table(&[
         row!["Healthy:", state["Healthy"]],
         row!["Failure Tolerance:", state["FailureTolerance"]],
     ]));
-    print(&format!(
-        "\n{}",
-        table(&[columns.map(str::to_owned)].into_iter().chain(rows).collect_vec())
-    ));
+    print(&format!("\n{}", servers_table(&state)));
     Ok(())
+}
+
+/// Renders the servers in autopilot's `state`, sorted by name.
+fn servers_table(state: &Value) -> String {
+    let mut rows = Vec::new();
+    if let Some(servers) = state["Servers"].as_object() {
+        for server in servers.values() {
+            rows.push(STATE_COLUMNS.map(|field| plain(&server[field])));
+        }
+    }
+    rows.sort();
+    rows.insert(0, STATE_COLUMNS.map(str::to_owned));
+    table(&rows)
 }

@@ -83,22 +83,26 @@ struct Server {
 }
 
 fn list_peers(options: &ListOptions) -> Result<()> {
-    let (target, client) = (&options.target, options.target.connection.client()?);
-    let configuration = target.get("raft/configuration").context("Error getting the servers")?;
-    let configuration = Configuration::deserialize(configuration)?;
+    let target = &options.target;
+    let client = target.connection.client()?;
+    let response = target.get("raft/configuration").context("Error getting the servers")?;
+    let configuration = Configuration::deserialize(response)?;
     if configuration.servers.is_empty() {
         bail!("Error getting the servers: this server is not in a cluster yet");
     }
+
     // The gossip members only refine the `State` column, so the peers are listed even if reading
     // the members fails. The servers of a remote datacenter are members only of the WAN pool.
     let is_remote = target.read.datacenter.is_some();
     let pool = if is_remote { "?wan=1" } else { "" };
-    let members = block_on(client.get(&format!("/v1/agent/members{pool}")))?;
-    let members: Vec<Member> = members.unwrap_or_default();
-    // Only a leader knows how far the others are, and without one the request would wait.
-    let has_leader = configuration.servers.iter().any(|it| it.leader);
-    let autopilot = has_leader.then(|| target.get("autopilot/state").ok()).flatten();
-    print(&table(&rows(configuration, &members, &autopilot.unwrap_or_default())));
+    let members: Vec<Member> =
+        block_on(client.get(&format!("/v1/agent/members{pool}")))?.unwrap_or_default();
+
+    // Only a leader knows how far the others are behind, and without one the request would wait.
+    let has_leader = configuration.servers.iter().any(|server| server.leader);
+    let autopilot =
+        if has_leader { target.get("autopilot/state").unwrap_or_default() } else { Value::Null };
+    print(&table(&rows(configuration, &members, &autopilot)));
     Ok(())
 }
 
@@ -108,15 +112,18 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
     if server.leader {
         return "leader";
     }
-    // A renamed server appears as several members with the same ID.
-    let matching = members.iter().filter(|entry| entry.tag("id") == server.id);
-    let statuses: Vec<_> = matching.map(Member::status).collect();
-    match statuses.first() {
-        // Without gossip information, assume that a non-leader is a follower.
-        _ if members.is_empty() || statuses.contains(&"alive") => "follower",
-        Some(status) => status,
-        None => "unknown",
+    // Without gossip information, assume that a non-leader is a follower.
+    if members.is_empty() {
+        return "follower";
     }
+
+    // A renamed server appears as several members with the same ID.
+    let statuses: Vec<&str> =
+        members.iter().filter(|member| member.tag("id") == server.id).map(Member::status).collect();
+    if statuses.contains(&"alive") {
+        return "follower";
+    }
+    statuses.first().copied().unwrap_or("unknown")
 }
 
 /// Builds the table. It has two more columns if `autopilot` is the state of autopilot, and not null.
@@ -125,26 +132,32 @@ fn rows(configuration: Configuration, members: &[Member], autopilot: &Value) -> 
     if !autopilot.is_null() {
         header.extend(row!["Commit Index", "Trails Leader By"]);
     }
-    let rows = configuration.servers.into_iter().map(|it| {
-        let (state, health) = (state(&it, members), &autopilot["Servers"][&it.id]);
-        let lag = match health["Lag"].as_u64() {
-            None => String::new(),
-            Some(_) if it.leader => "-".to_owned(),
-            Some(1) => "1 commit".to_owned(),
-            Some(lag) => format!("{lag} commits"),
-        };
-        row![
-            it.node,
-            it.id,
-            it.address,
-            state,
-            it.voter,
-            it.protocol_version,
+
+    let mut rows = vec![header];
+    for server in configuration.servers {
+        let health = &autopilot["Servers"][&server.id];
+        rows.push(row![
+            server.node,
+            server.id,
+            server.address,
+            state(&server, members),
+            server.voter,
+            server.protocol_version,
             plain(&health["LastIndex"]),
-            lag
-        ]
-    });
-    std::iter::once(header).chain(rows).collect()
+            format_lag(&server, health)
+        ]);
+    }
+    rows
+}
+
+/// Formats how far `server` trails the leader, according to autopilot's report of its `health`.
+fn format_lag(server: &Server, health: &Value) -> String {
+    match health["Lag"].as_u64() {
+        None => String::new(),
+        Some(_) if server.leader => "-".to_owned(),
+        Some(1) => "1 commit".to_owned(),
+        Some(lag) => format!("{lag} commits"),
+    }
 }
 
 fn remove_peer(options: &RemoveOptions) -> Result<()> {
@@ -157,7 +170,10 @@ fn remove_peer(options: &RemoveOptions) -> Result<()> {
         _ => bail!("Error removing peer: cannot give both an address and id"),
     };
     let mut parameters = parameter(key, std::slice::from_ref(value));
-    parameters.extend(options.force.then(|| "force".to_owned()));
+    if options.force {
+        parameters.push("force".to_owned());
+    }
+
     options
         .target
         .request(Method::DELETE, "raft/peer", parameters, &Value::Null)
@@ -177,9 +193,13 @@ struct TransferOptions {
 }
 
 fn transfer_leader(options: &TransferOptions) -> Result<()> {
-    let id = parameter("id", options.id.as_slice());
-    let reply = options.target.request(Method::POST, "raft/transfer-leader", id, &Value::Null);
-    let leader = plain(&reply.context("Error transferring leadership")?["Leader"]);
+    let parameters = parameter("id", options.id.as_slice());
+    let response = options
+        .target
+        .request(Method::POST, "raft/transfer-leader", parameters, &Value::Null)
+        .context("Error transferring leadership")?;
+    let leader = plain(&response["Leader"]);
+    // A table escapes its cells.
     print(&table(&[row![format!("Success: the leader is {leader}")]]));
     Ok(())
 }
@@ -195,14 +215,20 @@ struct UsageOptions {
 }
 
 fn usage(options: &UsageOptions) -> Result<()> {
-    let global = options.all_datacenters.then(|| "global".to_owned()).into_iter().collect();
-    let reply = options
+    let mut parameters = Vec::new();
+    if options.all_datacenters {
+        parameters.push("global".to_owned());
+    }
+    let response = options
         .target
-        .request(Method::GET, "usage", global, &Value::Null)
+        .request(Method::GET, "usage", parameters, &Value::Null)
         .context("Error fetching usage information")?;
+
     let mut rows = vec![row!["Datacenter", "Nodes", "Services", "Instances"]];
-    for (name, it) in reply["Usage"].as_object().into_iter().flatten() {
-        rows.push(row![name, it["Nodes"], it["Services"], it["ServiceInstances"]]);
+    if let Some(datacenters) = response["Usage"].as_object() {
+        for (name, counts) in datacenters {
+            rows.push(row![name, counts["Nodes"], counts["Services"], counts["ServiceInstances"]]);
+        }
     }
     print(&table(&rows));
     Ok(())
@@ -251,6 +277,7 @@ mod tests {
         let text = listed(&format!("[{members}]"));
         assert!(text.contains("127.0.0.2:8300  failed   true"), "{text}");
         assert!(text.contains("127.0.0.3:8300  unknown  true"), "{text}");
+
         // Server 2 is alive again under a new name, while its old name is still listed as failed.
         let renamed = [members, member(2, "new", 1)].join(",");
         let text = listed(&format!("[{renamed}]"));

@@ -39,8 +39,7 @@ pub(super) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    let data_dir = options.data_dir.as_deref();
-    let data_dir = data_dir.context("recover needs -data-dir")?;
+    let data_dir = options.data_dir.as_deref().context("recover needs -data-dir")?;
     if options.keep.len() > 1 {
         bail!(
             "-keep takes one server: the others join as new servers and replicate everything from it"
@@ -50,7 +49,9 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if keep.is_none() && options.discard_from.is_some() {
         bail!("-discard-from needs -keep");
     }
-    print(&block_on(recover(data_dir, keep, options.discard_from))??);
+
+    let report = block_on(recover(data_dir, keep, options.discard_from))??;
+    print(&report);
     Ok(())
 }
 
@@ -61,14 +62,14 @@ async fn recover(
     keep: Option<NodeId>,
     discard_from: Option<u64>,
 ) -> Result<String> {
-    let mut server =
-        StoppedServer::open(&raft_directory(&herald_import::own_directory(data_dir))).await?;
+    let directory = raft_directory(&herald_import::own_directory(data_dir));
+    let mut server = StoppedServer::open(&directory).await?;
     let result = match keep {
         None => Ok(describe(&server, data_dir)),
         Some(id) if server.id() == id.into() => continue_alone(&mut server, discard_from).await,
         // Check that the ID belongs to a known server. A mistyped ID must not make every server
         // discard its Raft log.
-        Some(id) if !server.servers().iter().any(|it| it.id == id.into()) => {
+        Some(id) if !server.servers().iter().any(|known| known.id == id.into()) => {
             Err(RecoverError::Unknown(id.into()))
         }
         Some(id) => move_log_aside(&server, id),
@@ -82,15 +83,18 @@ async fn recover(
 /// instructions.
 fn describe(server: &StoppedServer, data_dir: &Path) -> String {
     let (term, index) = server.last_term_and_index();
-    let (id, servers) = (server.id(), server.servers());
+    let id = server.id();
+    let servers = server.servers();
     let mut rows = vec![row!["Node", "ID", "Address", "Voter"]];
-    for it in servers {
-        rows.push(row![it.peer.name, it.id, it.peer.address, it.voter]);
+    for known in servers {
+        rows.push(row![known.peer.name, known.id, known.peer.address, known.voter]);
     }
-    let voters = servers.iter().filter(|server| server.voter).count();
+    let voters = servers.iter().filter(|known| known.voter).count();
+    let quorum = voters / 2 + 1;
+
     format!(
         "This is server {id}. Its log ends in term {term} at index {index}.\n\n{}\n\
-         The cluster needs {} of its {voters} voters. If that many can be restarted, restart \
+         The cluster needs {quorum} of its {voters} voters. If that many can be restarted, restart \
          them instead of recovering.\n\
          Otherwise, with all servers stopped:\n\
          1. Run this command on each remaining server. Choose the one with the highest term, and \
@@ -99,7 +103,6 @@ fn describe(server: &StoppedServer, data_dir: &Path) -> String {
             herald operator raft recover -data-dir={} -keep=ID\n\
          3. Start the chosen server first, then the others.\n",
         table(&rows),
-        voters / 2 + 1,
         data_dir.display()
     )
 }

@@ -1,6 +1,6 @@
 //! The flags that select the cluster on which an operator's command acts.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, bail};
 use serde_json::Value;
 
 use herald_http_client::Method;
@@ -28,19 +28,19 @@ impl Target {
     ) -> Result<Value> {
         parameters.extend(self.read.parameters());
         let path = with_query(&format!("/v1/operator/{path}"), &parameters);
-        let response = block_on(self.connection.client()?.send_json(method, &path, body))?;
-        let response = response.map_err(|error| {
-            if error.to_string().contains("rpc: can't find ") {
-                anyhow!("the leader runs an earlier release, which does not have this")
-            } else {
-                error.into()
+        let client = self.connection.client()?;
+
+        let response = match block_on(client.send_json(method, &path, body))? {
+            Ok(response) => response,
+            Err(error) if error.to_string().contains("rpc: can't find ") => {
+                bail!("the leader runs an earlier release, which does not have this")
             }
-        })?;
-        Ok(if response.body.is_empty() {
-            Value::Null
-        } else {
-            serde_json::from_slice(&response.body)?
-        })
+            Err(error) => return Err(error.into()),
+        };
+        if response.body.is_empty() {
+            return Ok(Value::Null);
+        }
+        Ok(serde_json::from_slice(&response.body)?)
     }
 
     pub(super) fn get(&self, path: &str) -> Result<Value> {

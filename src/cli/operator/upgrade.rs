@@ -24,7 +24,8 @@ struct StatusOptions {
 }
 
 fn status(options: &StatusOptions) -> Result<()> {
-    print_upgrade(&options.target.get("upgrade").context("Error reading the upgrade's status")?);
+    let upgrade = options.target.get("upgrade").context("Error reading the upgrade's status")?;
+    print_upgrade(&upgrade);
     Ok(())
 }
 
@@ -38,8 +39,11 @@ struct FinalizeOptions {
 }
 
 fn finalize(options: &FinalizeOptions) -> Result<()> {
-    let upgrade = options.target.request(Method::PUT, "upgrade/finalize", Vec::new(), &Value::Null);
-    print_upgrade(&upgrade.context("Error finalizing the upgrade")?);
+    let upgrade = options
+        .target
+        .request(Method::PUT, "upgrade/finalize", Vec::new(), &Value::Null)
+        .context("Error finalizing the upgrade")?;
+    print_upgrade(&upgrade);
     Ok(())
 }
 
@@ -53,7 +57,8 @@ fn print_upgrade(upgrade: &Value) {
 
 /// Says whether the servers can go back to the previous release, and until when.
 pub(in crate::cli) fn describe(upgrade: &Value) -> String {
-    let (outdated, delay) = (items(&upgrade["Outdated"]), plain(&upgrade["FinalizeIn"]));
+    let outdated = items(&upgrade["Outdated"]);
+    let delay = plain(&upgrade["FinalizeIn"]);
     if upgrade["CanGoBack"] != true {
         format!("not possible, the data needs herald {} or later", plain(&upgrade["Release"]))
     } else if !outdated.is_empty() {
