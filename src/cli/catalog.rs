@@ -21,6 +21,11 @@ pub(super) const COMMANDS: [Command; 4] = commands! {
     "services" => services(ServicesOptions): "Lists the services of a datacenter",
 };
 
+/// Length of a node ID, which is a UUID, in characters.
+const FULL_ID_CHARS: usize = 36;
+/// Length of the first group of digits in a node ID.
+const SHORT_ID_CHARS: usize = 8;
+
 /// Lists all known datacenters.
 #[derive(Debug, clap::Parser)]
 struct DatacentersOptions {
@@ -85,46 +90,58 @@ fn nodes(options: &NodesOptions) -> Result<()> {
         Some(service) => format!("/v1/catalog/service/{}", encode(service)),
         None => "/v1/catalog/nodes".to_owned(),
     };
+
     let nodes: Vec<Node> =
         block_on(client.get(&with_query(&path, &parameters)))?.context("Error listing nodes")?;
     if nodes.is_empty() {
         // Like Consul, report this on standard error but exit with 0.
         eprintln!("No nodes match the given query - try expanding your search.");
-        let by_service = options.service.as_ref().map(|_| "service:read");
-        report_missing_permission(&client, &[&["node:read"], by_service.as_slice()].concat());
+        let mut permissions = vec!["node:read"];
+        if options.service.is_some() {
+            permissions.push("service:read");
+        }
+        report_missing_permission(&client, &permissions);
         return Ok(());
     }
-    let mut header = row!["Node", "ID", "Address", "DC"];
-    if options.detailed {
-        header.extend(row!["TaggedAddresses", "Meta"]);
-    }
-    let mut rows = vec![header];
-    // A node appears once for each of its instances.
-    for node in nodes.into_iter().unique_by(|node| node.name.clone()) {
-        // Show the whole UUID, or only its first group of digits.
-        let length = if options.detailed { 36 } else { 8 };
-        let id: String = node.id.chars().take(length).collect();
-        let mut row = row![node.name, id, node.address, node.datacenter];
-        if options.detailed {
-            let maps = [node.tagged_addresses, node.meta];
-            row.extend(maps.map(|map| format_pairs(&map.unwrap_or_default(), ", ")));
-        }
-        rows.push(row);
-    }
-    print(&table(&rows));
+    print(&table(&options.rows(nodes)));
     Ok(())
+}
+
+impl NodesOptions {
+    /// Builds the table of `nodes`, including its header.
+    fn rows(&self, nodes: Vec<Node>) -> Vec<Vec<String>> {
+        let mut header = row!["Node", "ID", "Address", "DC"];
+        if self.detailed {
+            header.extend(row!["TaggedAddresses", "Meta"]);
+        }
+        let id_chars = if self.detailed { FULL_ID_CHARS } else { SHORT_ID_CHARS };
+
+        let mut rows = vec![header];
+        // A node appears once for each of its instances.
+        for node in nodes.into_iter().unique_by(|node| node.name.clone()) {
+            let id: String = node.id.chars().take(id_chars).collect();
+            let mut row = row![node.name, id, node.address, node.datacenter];
+            if self.detailed {
+                row.push(format_pairs(&node.tagged_addresses.unwrap_or_default(), ", "));
+                row.push(format_pairs(&node.meta.unwrap_or_default(), ", "));
+            }
+            rows.push(row);
+        }
+        rows
+    }
 }
 
 /// Converts `key=value` conditions to `node-meta` query parameters.
 fn meta_parameters(conditions: &[String]) -> Result<Vec<String>> {
-    let parameter = |condition: &String| {
+    let mut parameters = Vec::new();
+    for condition in conditions {
         let (key, value) = condition
             .split_once('=')
             .with_context(|| format!("-node-meta {condition:?} is not of the form key=value"))?;
         // The flag separates with `=`, the API with `:`.
-        Ok(format!("node-meta={}", encode(&format!("{key}:{value}"))))
-    };
-    conditions.iter().map(parameter).collect()
+        parameters.push(format!("node-meta={}", encode(&format!("{key}:{value}"))));
+    }
+    Ok(parameters)
 }
 
 /// Removes an instance from the catalog, through any agent. Its own agent may be gone, or may keep
@@ -145,16 +162,15 @@ struct RemoveOptions {
 
 fn remove(options: &RemoveOptions) -> Result<()> {
     let id = options.id.as_deref().context("Missing ID argument")?;
-    let parameters = [
-        parameter("dc", options.datacenter.as_slice()),
-        parameter("node", options.node.as_slice()),
-    ];
-    let path = with_query(&format!("/v1/catalog/remove/{}", encode(id)), &parameters.concat());
+    let mut parameters = parameter("dc", options.datacenter.as_slice());
+    parameters.extend(parameter("node", options.node.as_slice()));
+    let path = with_query(&format!("/v1/catalog/remove/{}", encode(id)), &parameters);
+
     let client = options.connection.client()?;
-    let (_, node): (_, String) = block_on(client.send_and_decode(Method::PUT, &path, ""))?
+    let (_headers, node_name) = block_on(client.send_and_decode::<String>(Method::PUT, &path, ""))?
         .context("Error removing the instance")?;
     // The name is empty if the token may not read it.
-    let node = if node.is_empty() { "its node" } else { &node };
+    let node = if node_name.is_empty() { "its node" } else { &node_name };
     print_lines([format!("Removed {id} from {node}. It stays away until it is re-registered.")]);
     Ok(())
 }
@@ -198,23 +214,28 @@ fn services(options: &ServicesOptions) -> Result<()> {
     let mut parameters = options.read.parameters();
     parameters.extend(meta_parameters(&options.node_meta)?);
     parameters.extend(parameter("filter", options.filter.as_slice()));
+
     let services: BTreeMap<String, BTreeSet<String>> = match &options.node {
         Some(node) => {
             let path = with_query(&format!("/v1/catalog/node/{}", encode(node)), &parameters);
             // The API returns `null` for an unknown node.
             let found: Option<NodeServices> =
                 block_on(client.get(&path))?.context("Error listing services")?;
-            tags_by_service(found)
+            found.map(tags_by_service).unwrap_or_default()
         }
         None => block_on(client.get(&with_query("/v1/catalog/services", &parameters)))?
             .context("Error listing services")?,
     };
     if services.is_empty() {
         eprintln!("No services match the given query - try expanding your search.");
-        let by_node = options.node.as_ref().map(|_| "node:read");
-        report_missing_permission(&client, &[&["service:read"], by_node.as_slice()].concat());
+        let mut permissions = vec!["service:read"];
+        if options.node.is_some() {
+            permissions.push("node:read");
+        }
+        report_missing_permission(&client, &permissions);
         return Ok(());
     }
+
     if !options.tags {
         print_lines(services.into_keys());
         return Ok(());
@@ -226,11 +247,11 @@ fn services(options: &ServicesOptions) -> Result<()> {
 }
 
 /// Groups the instances of a node by service name, and merges their tags.
-fn tags_by_service(node_services: Option<NodeServices>) -> BTreeMap<String, BTreeSet<String>> {
+fn tags_by_service(node: NodeServices) -> BTreeMap<String, BTreeSet<String>> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
-    for (_, instance) in node_services.into_iter().flat_map(|node| node.services) {
+    for instance in node.services.into_values() {
         let tags = services.entry(instance.service).or_default();
-        tags.extend(instance.tags.into_iter().flatten());
+        tags.extend(instance.tags.unwrap_or_default());
     }
     services
 }

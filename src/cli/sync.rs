@@ -1,5 +1,6 @@
 //! `herald sync`: keeps the catalog equal to another system.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -64,58 +65,74 @@ struct KubernetesOptions {
 }
 
 fn kubernetes(options: &KubernetesOptions) -> Result<()> {
-    let is_valid = |it: char| it.is_ascii_alphanumeric() || it == '-';
+    let is_valid = |ch: char| ch.is_ascii_alphanumeric() || ch == '-';
     ensure!(
         !options.cluster.is_empty() && options.cluster.chars().all(is_valid),
         "-cluster must consist of letters, digits and dashes"
     );
+
     let replica = Replica::new(options.connection.client()?, &options.cluster)?;
     if options.purge {
         block_on(replica.purge())?.context("Error removing the cluster's node")?;
         print(&format!("Removed the instances of the cluster {}.\n", options.cluster));
         return Ok(());
     }
-    let (api, gate) = (options.api_server()?, LogGate::default());
+
+    let api = options.api_server()?;
+    let gate = LogGate::default();
     logging::install(&Log::default(), &gate)?;
     gate.open();
-    block_on(async {
-        let mut interruption = InterruptListener::listen()?;
-        let metrics = async {
-            let Some(address) = options.metrics_addr else {
-                return std::future::pending().await;
-            };
-            let listener = Endpoint::new(address)
-                .listen()
-                .and_then(TcpListener::from_std)
-                .with_context(|| format!("Cannot listen on {address}"))?;
-            anyhow::Ok(replica.serve_metrics(listener).await)
-        };
-        let result = tokio::select! {
-            never = replica.run(&api, options.all) => match never {},
-            failed = metrics => failed.map(drop),
-            () = interruption.wait() => Ok(()),
-        };
-        replica.release().await;
-        result
-    })?
+    block_on(run_replica(&replica, &api, options))?
+}
+
+/// Runs `replica` until the command is interrupted, or cannot serve its metrics.
+async fn run_replica(
+    replica: &Replica,
+    api: &ApiServer,
+    options: &KubernetesOptions,
+) -> Result<()> {
+    let mut interruption = InterruptListener::listen()?;
+    let result = tokio::select! {
+        never = replica.run(api, options.all) => match never {},
+        failed = serve_metrics(replica, options.metrics_addr) => failed.map(drop),
+        () = interruption.wait() => Ok(()),
+    };
+    replica.release().await;
+    result
+}
+
+/// Serves the replica's metrics on `address`, if there is one. Returns only if it cannot listen.
+async fn serve_metrics(replica: &Replica, address: Option<SocketAddr>) -> Result<Infallible> {
+    let Some(address) = address else {
+        return std::future::pending().await;
+    };
+    let listener = Endpoint::new(address)
+        .listen()
+        .and_then(TcpListener::from_std)
+        .with_context(|| format!("Cannot listen on {address}"))?;
+    Ok(replica.serve_metrics(listener).await)
+}
+
+/// Returns the API server's address from the variables that Kubernetes sets in every pod.
+fn api_address_in_pod() -> Option<HttpAddress> {
+    let host = std::env::var("KUBERNETES_SERVICE_HOST").ok()?;
+    let port = std::env::var("KUBERNETES_SERVICE_PORT").ok()?.parse().ok()?;
+    Some(HttpAddress::Secure(Target::new(&host, port)))
 }
 
 impl KubernetesOptions {
     fn api_server(&self) -> Result<ApiServer> {
-        let in_pod = || {
-            let [host, port] =
-                ["HOST", "PORT"].map(|it| std::env::var(format!("KUBERNETES_SERVICE_{it}")).ok());
-            Some(HttpAddress::Secure(Target::new(&host?, port?.parse().ok()?)))
-        };
-        let address = self.api.clone().or_else(in_pod);
-        let address = address
-            .context("This is not a pod, so -api, -api-token-file and -api-ca-file are required")?;
+        let address =
+            self.api.clone().or_else(api_address_in_pod).context(
+                "This is not a pod, so -api, -api-token-file and -api-ca-file are required",
+            )?;
         // The token must not cross the network in the clear.
         let mut client = HttpClient::new(address.with_tls(), None, TIMEOUT);
         client.tls = Some(TlsClient::new(&TlsSettings {
             ca_file: Some(self.api_ca_file.clone()),
             ..TlsSettings::default()
         })?);
+
         std::fs::metadata(&self.api_token_file)
             .with_context(|| format!("Cannot read {}", self.api_token_file.display()))?;
         Ok(ApiServer { client, token_file: self.api_token_file.clone() })

@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use itertools::Itertools as _;
 use rcgen::{
     Certificate, CertificateParams, ExtendedKeyUsagePurpose, GeneralSubtree, KeyPair,
@@ -35,6 +35,14 @@ const CA: [Command; 1] = commands! {
 const CERT: [Command; 1] = commands! {
     "create" => create_certificate(CertificateOptions): "Creates a certificate and its key",
 };
+
+/// Maximum value of `-days`: about 100 years.
+const MAX_DAYS: u64 = 36_500;
+const SECONDS_PER_DAY: u64 = 86_400;
+/// Permissions of a certificate file, which everybody may read.
+const CERTIFICATE_MODE: u32 = 0o644;
+/// Permissions of a key file, which only its owner may read.
+const KEY_MODE: u32 = 0o600;
 
 /// Creates a certificate authority in the current directory. Every agent needs a copy of the
 /// certificate, `consul-agent-ca.pem`. Keep the key, `consul-agent-ca-key.pem`, away from the agents:
@@ -103,13 +111,17 @@ fn create_ca(options: &CaOptions) -> Result<()> {
         options.name_constraint || options.additional_name_constraint.is_empty(),
         "-additional-name-constraint needs -name-constraint"
     );
+
     let mut params = ca_params(options.common_name.clone(), Some(options.days));
-    let domains = [options.domain.clone(), "localhost".to_owned()].into_iter();
-    let domains = domains.chain(options.additional_name_constraint.clone());
-    params.name_constraints = options.name_constraint.then(|| NameConstraints {
-        permitted_subtrees: domains.map(GeneralSubtree::DnsName).collect(),
-        excluded_subtrees: Vec::new(),
-    });
+    if options.name_constraint {
+        let mut domains = vec![options.domain.clone(), "localhost".to_owned()];
+        domains.extend_from_slice(&options.additional_name_constraint);
+        params.name_constraints = Some(NameConstraints {
+            permitted_subtrees: domains.into_iter().map(GeneralSubtree::DnsName).collect(),
+            excluded_subtrees: Vec::new(),
+        });
+    }
+
     let key = herald_pki::generate_key()?;
     let files = Files::new(&ca_stem(&options.domain));
     files.save(&params.self_signed(&key)?, &key)
@@ -122,7 +134,8 @@ fn create_certificate(options: &CertificateOptions) -> Result<()> {
         (false, false, true) => "cli",
         _ => bail!("Please provide either -server, -client, or -cli"),
     };
-    let (datacenter, domain) = (&options.dc, &options.domain);
+    let datacenter = &options.dc;
+    let domain = &options.domain;
     let mut params = options.params(&format!("{role}.{datacenter}.{domain}"))?;
     params.use_authority_key_identifier_extension = true;
 
@@ -130,39 +143,49 @@ fn create_certificate(options: &CertificateOptions) -> Result<()> {
     let ca_file = options.ca.as_ref().unwrap_or(&defaults.certificate);
     let ca_key_file = options.key.as_ref().unwrap_or(&defaults.key);
     let authority = match Authority::read(ca_file.as_ref(), ca_key_file.as_ref()) {
+        Ok(authority) => authority,
         Err(error @ PkiError::Read { .. }) => {
             bail!("{error} (`herald tls ca create` creates a CA)")
         }
-        authority => authority?,
+        Err(error) => return Err(error.into()),
     };
+
     let key = herald_pki::generate_key()?;
     let certificate = authority.sign(&params, &key)?;
     print(&format!("==> Using {ca_file} and {ca_key_file}\n"));
     if authority.expiry() < params.not_after.unix_timestamp() {
         eprintln!("The CA expires before this certificate, which stops working at that time too.");
     }
-    let stem = |number: u16| format!("{datacenter}-{role}-{domain}-{number}");
-    let mut candidates = (0..u16::MAX).map(|number| Files::new(&stem(number)));
-    let files = candidates.find(|files| !files.any_exists());
-    files.context("No file name is free")?.save(&certificate, &key)
+
+    let files = (0..u16::MAX)
+        .map(|number| Files::new(&format!("{datacenter}-{role}-{domain}-{number}")))
+        .find(|candidate| !candidate.any_exists())
+        .context("No file name is free")?;
+    files.save(&certificate, &key)
 }
 
 impl CertificateOptions {
     /// Returns the content of a certificate whose main name is `name`.
     fn params(&self, name: &str) -> Result<CertificateParams> {
         ensure!(self.server || self.node.is_none(), "-node requires -server");
-        let node = self.node.iter().map(|node| format!("{node}.{name}"));
-        let names = [name.to_owned(), "localhost".to_owned()].into_iter();
-        let names = names.chain(node).chain(self.additional_dnsname.clone());
         let mut params = common_params(name, Some(self.days));
-        for name in names.unique() {
-            let name = SanType::DnsName(name.try_into()?);
-            params.subject_alt_names.push(name);
+
+        let mut host_names = vec![name.to_owned(), "localhost".to_owned()];
+        if let Some(node) = &self.node {
+            host_names.push(format!("{node}.{name}"));
         }
-        let loopback = (!self.cli).then_some(IpAddr::from(Ipv4Addr::LOCALHOST));
-        let addresses = loopback.iter().chain(&self.additional_ipaddress).unique();
-        let addresses = addresses.map(|address| SanType::IpAddress(*address));
-        params.subject_alt_names.extend(addresses);
+        host_names.extend_from_slice(&self.additional_dnsname);
+        for host_name in host_names.into_iter().unique() {
+            params.subject_alt_names.push(SanType::DnsName(host_name.try_into()?));
+        }
+
+        let mut addresses = Vec::new();
+        if !self.cli {
+            addresses.push(IpAddr::from(Ipv4Addr::LOCALHOST));
+        }
+        addresses.extend_from_slice(&self.additional_ipaddress);
+        params.subject_alt_names.extend(addresses.into_iter().unique().map(SanType::IpAddress));
+
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         // A client agent is a TLS server too, for HTTPS and DNS.
         if !self.cli {
@@ -172,6 +195,7 @@ impl CertificateOptions {
     }
 }
 
+/// Returns the start of the names of the CA's files.
 fn ca_stem(domain: &str) -> String {
     format!("{domain}-agent-ca")
 }
@@ -193,40 +217,44 @@ impl Files {
 
     /// Writes both files, or neither.
     fn save(&self, certificate: &Certificate, key: &KeyPair) -> Result<()> {
-        let key = key_pem(key)?;
-        create_file(&self.certificate, &certificate.pem(), 0o644)?;
-        create_file(&self.key, &key, 0o600)
-            .inspect_err(|_| drop(fs::remove_file(&self.certificate)))?;
-        let Self { certificate, key } = self;
-        print(&format!("==> Saved {certificate}\n==> Saved {key}\n"));
+        let key_text = key_pem(key)?;
+        create_file(&self.certificate, &certificate.pem(), CERTIFICATE_MODE)?;
+        if let Err(error) = create_file(&self.key, &key_text, KEY_MODE) {
+            drop(fs::remove_file(&self.certificate));
+            return Err(error);
+        }
+        print(&format!("==> Saved {}\n==> Saved {}\n", self.certificate, self.key));
         Ok(())
     }
 }
 
 /// Creates a file with the permissions `mode`. Leaves no partial file behind.
 fn create_file(path: &str, content: &str, mode: u32) -> Result<()> {
-    let mut options = OpenOptions::new();
-    let mut file = match options.write(true).create_new(true).mode(mode).open(path) {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!("{path} already exists."),
-        opened => opened.with_context(|| format!("Cannot create {path}"))?,
-    };
-    let written = file.write_all(content.as_bytes());
-    let written = written.and_then(|()| file.sync_all());
-    let written = written.inspect_err(|_| drop(fs::remove_file(path)));
+    let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    if opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::AlreadyExists) {
+        bail!("{path} already exists.");
+    }
+    let mut file = opened.with_context(|| format!("Cannot create {path}"))?;
+
+    let written = file.write_all(content.as_bytes()).and_then(|()| file.sync_all());
+    if written.is_err() {
+        drop(fs::remove_file(path));
+    }
     written.with_context(|| format!("Cannot write {path}"))
 }
 
 fn parse_days(text: &str) -> Result<Duration> {
-    let days = text.parse().ok().filter(|days| (1..=36_500).contains(days));
-    let days: u64 = days.context("expected a whole number from 1 to 36500")?;
-    Ok(Duration::from_secs(days * 86_400))
+    match text.parse::<u64>() {
+        Ok(days @ 1..=MAX_DAYS) => Ok(Duration::from_secs(days * SECONDS_PER_DAY)),
+        _ => bail!("expected a whole number from 1 to {MAX_DAYS}"),
+    }
 }
 
 /// Parses a host name, which may start with a wildcard label.
 fn parse_host_name(text: &str) -> Result<String> {
     ensure!(text.parse::<IpAddr>().is_err(), "use -additional-ipaddress for an IP address");
-    let parsed = DnsName::try_from(text.strip_prefix("*.").unwrap_or(text));
-    parsed.map_err(|_| anyhow!("expected a host name"))?;
+    let without_wildcard = text.strip_prefix("*.").unwrap_or(text);
+    ensure!(DnsName::try_from(without_wildcard).is_ok(), "expected a host name");
     // A name in a certificate has no final dot (RFC 5280 §4.2.1.6).
     Ok(text.trim_end_matches('.').to_ascii_lowercase())
 }

@@ -17,6 +17,9 @@ use crate::cli::{block_on, print};
 /// Exit code if the agent applied the change but not every server confirmed it.
 const EXIT_UNCONFIRMED: u8 = 2;
 
+/// How much longer than `-wait` the request may take.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+
 /// The start of the agent's error message for an instance that it does not have.
 const UNKNOWN_INSTANCE: &str = "No service registered";
 
@@ -43,17 +46,18 @@ pub(super) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
-    let (id, undo) = (&options.id, options.undo);
+    let id = &options.id;
     let mut client = options.connection.client()?;
     // This command may run as a service's stop hook, which must not hang even if the agent does.
-    client.timeout = options.wait + Duration::from_secs(5);
+    client.timeout = options.wait + TIMEOUT_MARGIN;
     let wait = duration::format(options.wait);
-    let query = format!("enable={}&wait={}", !undo, encode(&wait));
+    let query = format!("enable={}&wait={}", !options.undo, encode(&wait));
     let path = format!("/v1/agent/service/drain/{}?{query}", encode(id));
+
     match block_on(client.send_and_decode(Method::PUT, &path, String::new()))? {
-        Ok((_, report)) => print_report(&report, &escape(id), undo, &wait),
+        Ok((_headers, report)) => print_report(&report, options),
         // When a systemd unit first starts, `-undo` runs before the service is registered.
-        Err(error) if undo && is_not_found(&error, UNKNOWN_INSTANCE) => {
+        Err(error) if options.undo && is_not_found(&error, UNKNOWN_INSTANCE) => {
             let message = format!("Service is not registered, so not drained: {id}");
             print(&format!("{}\n", escape(&message)));
             Ok(())
@@ -62,24 +66,29 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
             let hint = "Use -http-addr to select the agent where it is registered.";
             Err(anyhow!("This agent has no instance with ID {id:?}. {hint}").into())
         }
-        Err(error) => Err(anyhow!(error)
-            .context(format!("Error changing the drain of service {id:?}"))
-            .into()),
+        Err(error) => {
+            let context = format!("Error changing the drain of service {id:?}");
+            Err(Exit::Error(anyhow!(error).context(context)))
+        }
     }
 }
 
 /// Prints whether all servers confirmed, and fails if they did not.
-fn print_report(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Result<(), Exit> {
-    let reason = match (report.confirmed.len(), report.unconfirmed.as_slice()) {
-        (0, []) => "it knows no live server".to_owned(),
-        (count, []) => {
-            let action = if undo { "Ended the drain of" } else { "Drained" };
-            print(&format!("{action} service: {id} ({count} of {count} servers confirmed)\n"));
-            return Ok(());
-        }
-        (_, servers) => {
-            format!("no confirmation arrived within {wait} from {}", servers.iter().join(", "))
-        }
+fn print_report(report: &DrainReport, options: &Options) -> Result<(), Exit> {
+    let id = escape(&options.id);
+    let count = report.confirmed.len();
+    if count > 0 && report.unconfirmed.is_empty() {
+        let action = if options.undo { "Ended the drain of" } else { "Drained" };
+        print(&format!("{action} service: {id} ({count} of {count} servers confirmed)\n"));
+        return Ok(());
+    }
+
+    let reason = if report.unconfirmed.is_empty() {
+        "it knows no live server".to_owned()
+    } else {
+        let wait = duration::format(options.wait);
+        let servers = report.unconfirmed.iter().join(", ");
+        format!("no confirmation arrived within {wait} from {servers}")
     };
     eprintln!("The agent applied the change to service {id} and keeps syncing it, but {reason}.");
     Err(Exit::Code(EXIT_UNCONFIRMED))

@@ -87,6 +87,7 @@ fn register(options: &RegisterOptions) -> Result<()> {
         // All files are validated before the first registration.
         (None, files) => from_files(files)?,
     };
+
     let client = options.connection.client()?;
     let path = with_query("/v1/agent/service/register", &options.read.parameters());
     for service in services {
@@ -108,11 +109,12 @@ fn deregister(options: &DeregisterOptions) -> Result<(), Exit> {
         (Some(id), []) => vec![id.clone()],
         (None, files) => ids_from_files(files)?,
     };
+
     let client = options.connection.client()?;
     let mut outcome = Ok(());
     for id in ids {
-        let path = format!("/v1/agent/service/deregister/{}", encode(&id));
-        let path = with_query(&path, &options.read.parameters());
+        let endpoint = format!("/v1/agent/service/deregister/{}", encode(&id));
+        let path = with_query(&endpoint, &options.read.parameters());
         match block_on(client.put(&path, &Value::Null))? {
             Err(error) if is_not_found(&error, "Unknown service ID") => {
                 // The hint is optional, so a failure to list the services is not reported.
@@ -134,10 +136,12 @@ fn deregister(options: &DeregisterOptions) -> Result<(), Exit> {
 /// Returns the hint to append to the error message about `unknown`, an ID that the agent does not
 /// have. `registered` holds the agent's services by ID.
 fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
-    let ids: Vec<&str> = registered.keys().map(String::as_str).collect();
     // A common error is to give the service name instead of an instance ID.
-    let by_name = registered.iter().find(|(_, it)| it["Service"] == unknown);
-    let by_name = by_name.map(|(id, _)| id.as_str());
+    let by_name = registered
+        .iter()
+        .find(|(_, instance)| instance["Service"] == unknown)
+        .map(|(id, _)| id.as_str());
+    let ids: Vec<&str> = registered.keys().map(String::as_str).collect();
     match by_name.or_else(|| herald_document::closest_match(unknown, &ids)) {
         Some(id) => format!(", did you mean {id:?}?"),
         None => {
@@ -147,16 +151,18 @@ fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
 }
 
 fn string_field<'a>(service: &'a Value, key: &str) -> Option<&'a str> {
-    let mut members = service.as_object()?.iter();
     // Files may spell a key in any case.
-    let (_, value) = members.find(|(name, _)| name.eq_ignore_ascii_case(key))?;
+    let (_, value) =
+        service.as_object()?.iter().find(|(name, _)| name.eq_ignore_ascii_case(key))?;
     value.as_str()
 }
 
 /// Returns a service's ID, or its name if it has no ID.
 fn service_id(service: &Value) -> Option<String> {
-    let id = string_field(service, "id").filter(|id| !id.is_empty());
-    id.or_else(|| string_field(service, "name")).map(str::to_owned)
+    match string_field(service, "id") {
+        Some(id) if !id.is_empty() => Some(id.to_owned()),
+        _ => string_field(service, "name").map(str::to_owned),
+    }
 }
 
 /// Builds the API's definition of the service `name` from the flags.
@@ -182,19 +188,21 @@ fn from_flags(name: &str, options: &RegisterOptions) -> Result<Value> {
 
 /// Splits each `key=value` argument of the flag named `flag`.
 fn split_pairs<'a>(flag: &str, pairs: &'a [String]) -> Result<Vec<(&'a str, &'a str)>> {
-    let split: Option<Vec<_>> = pairs.iter().map(|pair| pair.split_once('=')).collect();
-    split.with_context(|| format!("-{flag}: expected key=value"))
+    pairs
+        .iter()
+        .map(|pair| pair.split_once('=').with_context(|| format!("-{flag}: expected key=value")))
+        .collect()
 }
 
 fn tagged_address(target: &str) -> Result<Value> {
     // Split at the last colon, since an IPv6 address contains others.
-    let (address, port) = target
+    let (host, digits) = target
         .rsplit_once(':')
         .with_context(|| format!("-tagged-address {target:?} is not of the form address:port"))?;
-    let port: u16 = port
+    let port: u16 = digits
         .parse()
         .with_context(|| format!("-tagged-address {target:?} has no port from 0 to 65535"))?;
-    let address = address.trim_start_matches('[').trim_end_matches(']');
+    let address = host.trim_start_matches('[').trim_end_matches(']');
     Ok(json!({"address": address, "port": port}))
 }
 
@@ -236,29 +244,20 @@ fn service_for_api(service: Value) -> Value {
         return service;
     };
     let mut translated = Map::new();
-    let (mut checks, mut trailing_checks) = (Vec::new(), Vec::new());
-    for (key, value) in members {
-        let key = key.replace('_', "").to_ascii_lowercase();
-        let value = match key.as_str() {
-            "checks" | "check" => {
-                let is_list_key = key == "checks";
-                let target = if is_list_key { &mut checks } else { &mut trailing_checks };
-                match value {
-                    Value::Array(values) => target.extend(values.into_iter().map(check_for_api)),
-                    value => target.push(check_for_api(value)),
-                }
-                continue;
+    let mut checks = Vec::new();
+    let mut trailing_checks = Vec::new();
+    for (file_key, value) in members {
+        let key = key_for_api(&file_key);
+        match key.as_str() {
+            "checks" => checks.extend(checks_for_api(value)),
+            "check" => trailing_checks.extend(checks_for_api(value)),
+            _ => {
+                let converted = field_for_api(&key, value);
+                translated.insert(key, converted);
             }
-            "weights" => weights_for_api(value),
-            // The API expects a list here, even if it has only one element.
-            "tags" => value,
-            // The API expects a list here. The file reader has unwrapped a list of one object, so
-            // restore it.
-            "ports" if value.is_object() => Value::Array(vec![value]),
-            _ => unwrap_single(value),
-        };
-        translated.insert(key, value);
+        }
     }
+
     // Checks without an ID are numbered by position. Put the entries of `checks` before those of
     // `check`, so that they get the same IDs as when an agent loads the file itself.
     checks.append(&mut trailing_checks);
@@ -266,6 +265,31 @@ fn service_for_api(service: Value) -> Value {
         translated.insert("checks".to_owned(), Value::Array(checks));
     }
     Value::Object(translated)
+}
+
+fn key_for_api(file_key: &str) -> String {
+    file_key.replace('_', "").to_ascii_lowercase()
+}
+
+/// Converts the value of a service's field other than its checks.
+fn field_for_api(key: &str, value: Value) -> Value {
+    match key {
+        "weights" => weights_for_api(value),
+        // The API expects a list here, even if it has only one element.
+        "tags" => value,
+        // The API expects a list here. The file reader has unwrapped a list of one object, so
+        // restore it.
+        "ports" if value.is_object() => Value::Array(vec![value]),
+        _ => unwrap_single(value),
+    }
+}
+
+/// Converts one check, or a list of checks.
+fn checks_for_api(value: Value) -> Vec<Value> {
+    match value {
+        Value::Array(checks) => checks.into_iter().map(check_for_api).collect(),
+        check => vec![check_for_api(check)],
+    }
 }
 
 /// Unwraps a single-element list, which files may use for a scalar.
@@ -281,11 +305,11 @@ fn weights_for_api(weights: Value) -> Value {
     let Value::Object(members) = weights else {
         return weights;
     };
-    let mut complete =
-        Map::from_iter([("passing".to_owned(), json!(1)), ("warning".to_owned(), json!(1))]);
-    let explicit = members.into_iter();
-    complete.extend(explicit.map(|(key, value)| (key.to_ascii_lowercase(), value)));
-    Value::Object(complete)
+    let mut complete = json!({"passing": 1, "warning": 1});
+    for (key, weight) in members {
+        complete[key.to_ascii_lowercase()] = weight;
+    }
+    complete
 }
 
 /// Converts a check from the file format to the API's: keys lose their underscores, and `id`
@@ -294,16 +318,17 @@ fn check_for_api(check: Value) -> Value {
     let Value::Object(members) = check else {
         return check;
     };
-    let translate = |(key, value): (String, Value)| {
-        let key = key.replace('_', "").to_ascii_lowercase();
+    let mut translated = Map::new();
+    for (file_key, value) in members {
+        let key = key_for_api(&file_key);
         match key.as_str() {
-            "id" => ("checkid".to_owned(), unwrap_single(value)),
+            "id" => translated.insert("checkid".to_owned(), unwrap_single(value)),
             // The API expects lists here, even if they have only one element.
-            "args" | "scriptargs" => (key, value),
-            _ => (key, unwrap_single(value)),
-        }
-    };
-    members.into_iter().map(translate).collect()
+            "args" | "scriptargs" => translated.insert(key, value),
+            _ => translated.insert(key, unwrap_single(value)),
+        };
+    }
+    Value::Object(translated)
 }
 
 #[cfg(test)]
