@@ -47,7 +47,8 @@ pub(super) fn peek(data_dir: &Path) -> JournalContent {
     content
 }
 
-/// The IDs that the journals contain, used to skip removals of entries that were never written.
+/// The IDs that the journals may contain, used to skip removals of entries that were never written.
+/// An ID too many costs a needless record, whereas a missing one loses a removal.
 #[derive(Debug, Default)]
 struct StoredIds {
     services: BTreeSet<ServiceId>,
@@ -56,8 +57,7 @@ struct StoredIds {
 }
 
 impl StoredIds {
-    /// Returns whether `record` would change the journals. This assumes that each ID occurs only
-    /// once in a write, so a removal never refers to an entry of the same write.
+    /// Returns whether `record` would change journals that contain these IDs.
     fn is_changed_by(&self, record: &Record) -> bool {
         match record {
             Record::Service(..) | Record::Check(..) | Record::State(..) => true,
@@ -179,7 +179,12 @@ impl JournalFiles {
     ) -> Result<(), FileError> {
         // Compact before appending: the snapshot does not contain the new registrations yet.
         if journal.needs_rewrite() {
-            let rewritten = journal.rewrite(snapshot());
+            let records = snapshot();
+            // The snapshot may have entries whose deferred write is still to come.
+            for record in &records {
+                stored_ids.apply(record);
+            }
+            let rewritten = journal.rewrite(records);
             // After a failed rewrite the old file is still usable, unless a failed write has left
             // it in an unknown state. In that case the append below fails.
             if let Err(error) = rewritten {
@@ -187,8 +192,14 @@ impl JournalFiles {
             }
         }
 
+        // A removal may also refer to an entry that an earlier record of this write adds.
+        let mut added_ids = StoredIds::default();
         for line in &mut lines {
-            line.retain(|record| stored_ids.is_changed_by(record));
+            line.retain(|record| {
+                let is_needed = stored_ids.is_changed_by(record) || added_ids.is_changed_by(record);
+                added_ids.apply(record);
+                is_needed
+            });
         }
         lines.retain(|line| !line.is_empty());
         if lines.is_empty() {
@@ -196,7 +207,7 @@ impl JournalFiles {
         }
 
         journal.append(&lines)?;
-        // Update the IDs only after a successful write, so that they match the file.
+        // Update the IDs only after a successful write, so that a failed removal is written again.
         for record in lines.iter().flatten() {
             stored_ids.apply(record);
         }

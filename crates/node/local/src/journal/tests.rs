@@ -217,6 +217,37 @@ fn removal_of_unknown_id_writes_nothing() {
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
 }
 
+#[test]
+fn entry_that_one_write_adds_and_removes_stays_removed() {
+    let data_dir = DataDir::new();
+    let (mut files, _) = data_dir.open();
+    let check: CheckId = "service:a".parse().unwrap();
+    let registration = vec![web("a"), Record::Check(check.clone(), Arc::new(ttl("", 10)))];
+    let removal = vec![Record::RemoveService("a".parse().unwrap()), Record::RemoveCheck(check)];
+
+    files.append_registrations(vec![registration, removal], Vec::new).unwrap();
+
+    drop(files);
+    let (_files, content) = data_dir.open();
+    assert!(content.services.is_empty());
+    assert!(content.checks.is_empty());
+}
+
+#[test]
+fn entry_that_only_a_rewrite_has_written_can_be_removed() {
+    let data_dir = DataDir::new();
+    let (mut files, _) = data_dir.open();
+    // A failed sync makes the next write begin with a rewrite.
+    files.registrations.file = unsyncable_file();
+    files.append_registrations(vec![vec![web("a")]], Vec::new).unwrap_err();
+    let removal = vec![Record::RemoveService("b".parse().unwrap())];
+
+    files.append_registrations(vec![removal], || vec![web("b"), web("c")]).unwrap();
+
+    drop(files);
+    assert_eq!(data_dir.services(), ["c"]);
+}
+
 /// Returns a file that can be written and truncated, but on which `fsync` fails. It is the procfs
 /// file that holds this thread's name.
 fn unsyncable_file() -> File {
