@@ -146,8 +146,8 @@ fn is_same_service(stored: &Service, local_entry: &Service, servers: Servers) ->
     comparable == *local_entry
 }
 
-/// Returns whether the catalog's check matches the agent's. Passthrough fields are treated as in
-/// `is_same_service`.
+/// Returns whether the catalog's check matches the agent's. Passthrough fields are ignored if only
+/// one side has any.
 fn is_same_check(stored: &Check, local_entry: &Check, ignore_output: bool) -> bool {
     // Consul's servers before 1.10 do not store a check's interval and timeout.
     let ignore_passthrough = local_entry.passthrough.is_some() != stored.passthrough.is_some();
@@ -160,13 +160,18 @@ fn is_same_check(stored: &Check, local_entry: &Check, ignore_output: bool) -> bo
     if ignore_output {
         comparable.output.clone_from(&local_entry.output);
     }
-    comparable.passthrough.clone_from(&local_entry.passthrough);
+    if ignore_passthrough {
+        comparable.passthrough.clone_from(&local_entry.passthrough);
+    }
     comparable == *local_entry
 }
 
 #[cfg(test)]
 mod tests {
-    use herald_types::{Address, Locality, Meta, PassthroughFields};
+    use std::time::Duration;
+
+    use herald_api::wire::check_schedule;
+    use herald_types::{Address, CheckType, Locality, Meta, PassthroughFields, Status};
 
     use super::*;
     use crate::definition::tests::service;
@@ -205,5 +210,30 @@ mod tests {
         assert!(is_same_node(&node(None), &local, Servers::Consul));
         assert!(!is_same_node(&node(None), &local, Servers::Herald));
         assert!(!is_same_node(&node(Some("b")), &local, Servers::Consul));
+    }
+
+    #[test]
+    fn deferred_output_does_not_hide_another_interval() {
+        let check = |output: &str, interval_seconds: u64| Check {
+            id: "c".parse().unwrap(),
+            name: "c".into(),
+            status: Status::Passing,
+            notes: "".into(),
+            output: output.into(),
+            service_id: None,
+            check_type: CheckType::Http,
+            definition: None,
+            passthrough: check_schedule(
+                Duration::from_secs(interval_seconds),
+                Duration::from_secs(1),
+            ),
+        };
+        let local = check("new", 10);
+        let ignore_output = true;
+
+        assert!(is_same_check(&check("old", 10), &local, ignore_output));
+        assert!(!is_same_check(&check("old", 20), &local, ignore_output));
+        let without_schedule = Check { passthrough: None, ..check("old", 20) };
+        assert!(is_same_check(&without_schedule, &local, ignore_output));
     }
 }
