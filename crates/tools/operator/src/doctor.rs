@@ -236,7 +236,10 @@ fn check_voters(summary: &Summary) -> Finding {
     }
 
     let voters = health.servers.iter().filter(|server| server.is_voter).count();
-    if voters.is_multiple_of(2) {
+    if voters == 0 {
+        let fix = "compare with `herald operator raft list-peers`";
+        Status::Failure.finding(CHECK, "the leader reports no voter", fix)
+    } else if voters.is_multiple_of(2) {
         let text = format!("{voters} voters survive no more failures than {}", voters - 1);
         Status::Warning.finding(CHECK, text, "add a server, so that their number is odd")
     } else if voters == 1 {

@@ -62,6 +62,11 @@ fn cluster_without_a_leader_is_a_failure() {
 }
 
 #[test]
+fn report_without_a_voter_is_a_failure() {
+    assert_eq!(verdict(check_voters(&voters(0, None))), "failure: the leader reports no voter");
+}
+
+#[test]
 fn number_of_voters_should_be_odd_and_more_than_one() {
     for (count, expected) in [
         (1, "warning: writes stop whenever the only voter does"),
