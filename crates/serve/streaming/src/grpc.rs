@@ -101,12 +101,15 @@ async fn read_body(mut body: RecvStream) -> Result<Vec<u8>, Status> {
 
 /// Decodes a request's body, which is one message with its prefix.
 pub(crate) fn unframe<T: Message + Default>(body: &[u8]) -> Result<T, Status> {
-    match body.split_at_checked(PREFIX_BYTES) {
-        Some(([UNCOMPRESSED, ..], message)) => {
-            T::decode(message).map_err(|_| invalid("is malformed"))
-        }
-        _ => Err(invalid("is compressed or incomplete")),
+    let Some(([UNCOMPRESSED, length @ ..], message)) = body.split_first_chunk::<PREFIX_BYTES>()
+    else {
+        return Err(invalid("is compressed or incomplete"));
+    };
+    // Decoding alone would accept a message that is cut between two fields.
+    if u32::try_from(message.len()) != Ok(u32::from_be_bytes(*length)) {
+        return Err(invalid("is malformed"));
     }
+    T::decode(message).map_err(|_| invalid("is malformed"))
 }
 
 fn invalid(reason: &str) -> Status {
@@ -242,6 +245,15 @@ mod tests {
     #[test]
     fn cut_message_and_invalid_text_are_malformed() {
         for body in [&WEB[..WEB.len() - 1], b"\0\0\0\0\x03\x12\x01\xff"] {
+            assert_invalid(unframe(body), "the request is malformed");
+        }
+    }
+
+    #[test]
+    fn message_must_have_the_length_in_its_prefix() {
+        let without_key = &WEB[..PREFIX_BYTES + 2];
+        let with_another_topic = [WEB, &b"\x08\x02"[..]].concat();
+        for body in [without_key, with_another_topic.as_slice()] {
             assert_invalid(unframe(body), "the request is malformed");
         }
     }
