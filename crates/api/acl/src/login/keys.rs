@@ -63,6 +63,8 @@ enum FetchError {
     TooManyRedirects,
     #[error("the issuer's metadata has no valid jwks_uri")]
     NoKeySet,
+    #[error("the issuer uses https, but its jwks_uri uses http")]
+    InsecureKeySet,
     #[error("the response has no usable key")]
     NoKey,
 }
@@ -177,8 +179,7 @@ impl KeySource {
         url.set_path(&format!("{issuer_path}/.well-known/openid-configuration"));
 
         let metadata = self.fetch_document(&url).await?;
-        let jwks_uri = metadata["jwks_uri"].as_str().ok_or(FetchError::NoKeySet)?;
-        parse_url(jwks_uri).map_err(|_| FetchError::NoKeySet)
+        jwks_url(&self.url, &metadata)
     }
 
     async fn fetch_document(&self, url: &Url) -> Result<Value, FetchError> {
@@ -255,6 +256,17 @@ pub(super) fn verify<'a>(
     keys.iter()
         .filter(|key| key.id.is_none() || jwt.key_id.is_none() || key.id == jwt.key_id)
         .find_map(|key| jwt.verify(algorithm, &key.public))
+}
+
+/// Returns the URL of the JWKS that the `metadata` of `issuer` names.
+fn jwks_url(issuer: &Url, metadata: &Value) -> Result<Url, FetchError> {
+    let jwks_uri = metadata["jwks_uri"].as_str().ok_or(FetchError::NoKeySet)?;
+    let url = parse_url(jwks_uri).map_err(|_| FetchError::NoKeySet)?;
+    // Anyone on the path could replace keys that are fetched over http.
+    if issuer.scheme() == "https" && url.scheme() == "http" {
+        return Err(FetchError::InsecureKeySet);
+    }
+    Ok(url)
 }
 
 /// Resolves the `Location` of a redirect from `url`.
@@ -339,6 +351,19 @@ mod tests {
         assert_eq!(target("//b.example/k").unwrap(), "https://b.example/k");
         assert_eq!(target("http://a.example/"), Err(FetchError::InsecureRedirect));
         assert_eq!(target("file:///keys"), Err(FetchError::InvalidRedirect));
+    }
+
+    #[test]
+    fn discovery_never_leaves_https() {
+        let discover = |issuer: &str, jwks_uri: &str| {
+            jwks_url(&parse_url(issuer).unwrap(), &serde_json::json!({"jwks_uri": jwks_uri}))
+        };
+        assert!(discover("https://a.example", "https://b.example/keys").is_ok());
+        assert!(discover("http://a.example", "http://a.example/keys").is_ok());
+        assert_eq!(
+            discover("https://a.example", "http://a.example/keys"),
+            Err(FetchError::InsecureKeySet)
+        );
     }
 
     fn source_at(url: &str) -> KeySource {
