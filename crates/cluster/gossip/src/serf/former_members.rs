@@ -7,9 +7,10 @@ use std::collections::HashSet;
 pub(super) struct FormerMembers(HashSet<String>);
 
 impl FormerMembers {
-    /// Adds a name. If there are already `limit` names, evicts an arbitrary one.
+    /// Adds a name. If it is new and there are already `limit` names, evicts an arbitrary one.
     pub(super) fn insert(&mut self, name: &str, limit: usize) {
         if self.0.len() >= limit
+            && !self.contains(name)
             && let Some(evicted) = self.0.iter().next().cloned()
         {
             self.0.remove(&evicted);
@@ -19,5 +20,26 @@ impl FormerMembers {
 
     pub(super) fn contains(&self, name: &str) -> bool {
         self.0.contains(&name.to_ascii_lowercase())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_name_evicts_another() {
+        let mut former = FormerMembers::default();
+        former.insert("a", 2);
+        former.insert("b", 2);
+
+        for known in ["A", "B"] {
+            former.insert(known, 2);
+            assert!(former.contains("a") && former.contains("b"), "{known}");
+        }
+
+        former.insert("c", 2);
+        assert!(former.contains("c"));
+        assert_eq!(former.0.len(), 2);
     }
 }
