@@ -37,13 +37,49 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
+/// The command line.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Arguments {
+    scenario: Option<Scenario>,
+    smoke: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Scenario {
+    Seed(u64),
+    Loss,
+    Large,
+}
+
+impl Arguments {
+    /// Parses the arguments after the program's name. Returns `None` if one is unknown, or if there
+    /// is more than one scenario.
+    fn parse(words: impl Iterator<Item = String>) -> Option<Self> {
+        let mut arguments = Self::default();
+        for word in words {
+            match word.as_str() {
+                "--smoke" => arguments.smoke = true,
+                _ if arguments.scenario.is_some() => return None,
+                "loss" => arguments.scenario = Some(Scenario::Loss),
+                "large" => arguments.scenario = Some(Scenario::Large),
+                seed => arguments.scenario = Some(Scenario::Seed(seed.parse().ok()?)),
+            }
+        }
+        Some(arguments)
+    }
+}
+
 fn main() -> ExitCode {
-    let smoke = std::env::args().any(|argument| argument == "--smoke");
-    let result = match std::env::args().nth(1).as_deref() {
-        Some("loss") if smoke => loss(10, Duration::from_secs(30)),
-        Some("loss") => loss(100, Duration::from_secs(3_600)),
-        Some("large") => large(if smoke { 100 } else { 10_000 }),
-        _ => return properties_and_costs(smoke),
+    let Some(Arguments { scenario, smoke }) = Arguments::parse(std::env::args().skip(1)) else {
+        eprintln!("usage: herald-gossip-sim [SEED | loss | large] [--smoke]");
+        return ExitCode::FAILURE;
+    };
+    let result = match scenario {
+        None => return properties_and_costs(None, smoke),
+        Some(Scenario::Seed(seed)) => return properties_and_costs(Some(seed), smoke),
+        Some(Scenario::Loss) if smoke => loss(10, Duration::from_secs(30)),
+        Some(Scenario::Loss) => loss(100, Duration::from_secs(3_600)),
+        Some(Scenario::Large) => large(if smoke { 100 } else { 10_000 }),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -122,8 +158,7 @@ fn print_times(title: &str, mut times: Vec<Duration>) {
 
 /// Checks every property. Unless a seed is given on the command line, also measures a join storm
 /// (all members joining at once) and the cost of an idle pool.
-fn properties_and_costs(smoke: bool) -> ExitCode {
-    let chosen_seed: Option<u64> = std::env::args().find_map(|argument| argument.parse().ok());
+fn properties_and_costs(chosen_seed: Option<u64>, smoke: bool) -> ExitCode {
     let mut failed = false;
     println!(
         "{:50} {:>6} {:>9} {:>9} {:>9} {:>7} {:>7}",

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::properties::{self, Property};
 use crate::scenarios::{self, Detection};
+use crate::{Arguments, Scenario};
 
 /// Checks `property` with each seed in `0..seeds`.
 fn assert_property(property: &Property, seeds: u64) {
@@ -53,4 +54,28 @@ fn failed_members_are_marked_unreachable_within_a_median_of_2500_ms() {
 fn join_storm_converges_within_ten_seconds() {
     let took = scenarios::storm(0, 150).unwrap().took;
     assert!(took.as_secs() <= 10, "{took:?}");
+}
+
+fn parse_arguments(line: &str) -> Option<Arguments> {
+    Arguments::parse(line.split_whitespace().map(str::to_owned))
+}
+
+#[test]
+fn flag_may_precede_or_follow_the_scenario() {
+    for (line, scenario) in [
+        ("--smoke", None),
+        ("--smoke loss", Some(Scenario::Loss)),
+        ("large --smoke", Some(Scenario::Large)),
+        ("--smoke 7", Some(Scenario::Seed(7))),
+    ] {
+        assert_eq!(parse_arguments(line), Some(Arguments { scenario, smoke: true }), "{line}");
+    }
+    assert_eq!(parse_arguments(""), Some(Arguments { scenario: None, smoke: false }));
+}
+
+#[test]
+fn unknown_argument_and_second_scenario_are_refused() {
+    for line in ["lost", "--smoky", "loss large", "loss 7"] {
+        assert_eq!(parse_arguments(line), None, "{line}");
+    }
 }
