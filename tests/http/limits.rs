@@ -4,9 +4,11 @@
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use tokio::net::UnixStream;
 use tokio::sync::Notify;
 
 use herald_http::Config;
+use herald_testkit::Directory;
 
 use crate::support::cluster::{TestCluster, wait_until};
 use crate::support::http::{Connection, get, put};
@@ -194,6 +196,23 @@ async fn connections_over_the_limits_are_rejected() {
     let mut second = Connection::open(api.address).await;
     assert_eq!(second.reply().await.unwrap().status, 503);
     assert!(limit_hit_once(&api, "Connections"));
+}
+
+#[tokio::test]
+async fn unix_connection_over_the_total_limit_is_counted_for_that_limit() {
+    let directory = Directory::new();
+    let path = directory.0.join("http.sock");
+    let api = start_with_limits(|config| {
+        config.max_connections = 1;
+        config.listen_unix = vec![path.clone()];
+    })
+    .await;
+
+    let _first = UnixStream::connect(&path).await.unwrap();
+    let _second = UnixStream::connect(&path).await.unwrap();
+
+    crate::support::eventually(async || limit_hit_once(&api, "Connections")).await;
+    assert!(!limit_hit_once(&api, "ClientConnections"));
 }
 
 #[tokio::test]

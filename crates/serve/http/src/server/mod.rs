@@ -13,6 +13,7 @@ mod requests;
 pub(crate) mod response_budget;
 pub(crate) mod unix;
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -156,11 +157,7 @@ impl Server {
         loop {
             match listener.accept().await {
                 Ok((stream, client)) => self.admit(stream, canonical(client), tls.as_ref()),
-                Err(error) => {
-                    tracing::warn!("http cannot accept a connection: {error}");
-                    // The error is likely to persist, and retrying immediately would spin.
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                }
+                Err(error) => back_off(error).await,
             }
         }
     }
@@ -170,14 +167,20 @@ impl Server {
     async fn accept_unix(self: Arc<Self>, listener: UnixListener) {
         let client = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         loop {
-            let Ok((stream, _)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-                continue;
+            let stream = match listener.accept().await {
+                Ok((stream, _)) => stream,
+                Err(error) => {
+                    back_off(error).await;
+                    continue;
+                }
             };
             self.metrics.record_accepted();
-            let Ok(permit) = self.clients.try_acquire(client.ip()) else {
-                self.reject(None, client.ip(), Limit::ClientConnections);
-                continue;
+            let permit = match self.clients.try_acquire(client.ip()) {
+                Ok(permit) => permit,
+                Err(reached) => {
+                    self.reject(None, client.ip(), reached);
+                    continue;
+                }
             };
 
             let server = Arc::clone(&self);
@@ -197,14 +200,10 @@ impl Server {
         let permit = match self.clients.try_acquire(client.ip()) {
             Ok(permit) => permit,
             Err(reached) => {
-                let limit = match reached {
-                    LimitReached::All => Limit::Connections,
-                    LimitReached::Client => Limit::ClientConnections,
-                };
                 // An HTTPS client could read the error only after a handshake, which is too
                 // expensive for a connection that is over the limit.
                 let plain_stream = if tls.is_some() { None } else { Some(stream) };
-                self.reject(plain_stream, client.ip(), limit);
+                self.reject(plain_stream, client.ip(), reached);
                 return;
             }
         };
@@ -233,8 +232,12 @@ impl Server {
         }
     }
 
-    /// Counts and logs a connection that is over `limit`, and sends an error on `stream`, if given.
-    fn reject(&self, stream: Option<TcpStream>, client: IpAddr, limit: Limit) {
+    /// Counts and logs a connection that is over a limit, and sends an error on `stream`, if given.
+    fn reject(&self, stream: Option<TcpStream>, client: IpAddr, reached: LimitReached) {
+        let limit = match reached {
+            LimitReached::All => Limit::Connections,
+            LimitReached::Client => Limit::ClientConnections,
+        };
         self.metrics.record_limit_hit(limit);
         let Rejection { status, text, hint } = Rejection::for_limit(limit);
         if self.rejection_log.should_log(client) {
@@ -263,6 +266,13 @@ impl Server {
             drop(permit);
         });
     }
+}
+
+/// Logs a failed accept and waits. The error is likely to persist, and retrying immediately would
+/// spin.
+async fn back_off(error: io::Error) {
+    tracing::warn!("http cannot accept a connection: {error}");
+    tokio::time::sleep(ACCEPT_BACKOFF).await;
 }
 
 /// The wording with which a connection over a limit is rejected.
