@@ -77,7 +77,11 @@ fn resolve(name: &str, look_up: fn(&str) -> io::Result<Option<u32>>) -> io::Resu
         return Ok(None);
     }
     if name.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Ok(name.parse().ok());
+        return match name.parse::<u32>() {
+            // `chown` takes the highest ID to mean "unchanged".
+            Ok(id) if id != u32::MAX => Ok(Some(id)),
+            _ => Err(io::Error::other(format!("the user or group ID {name} is out of range"))),
+        };
     }
     match look_up(name)? {
         Some(id) => Ok(Some(id)),
@@ -91,4 +95,18 @@ fn user_id(name: &str) -> io::Result<Option<u32>> {
 
 fn group_id(name: &str) -> io::Result<Option<u32>> {
     Ok(Group::from_name(name)?.map(|group| group.gid.as_raw()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numeric_id_must_be_in_range() {
+        assert_eq!(resolve("4294967294", user_id).unwrap(), Some(u32::MAX - 1));
+        for id in ["4294967295", "4294967296"] {
+            let error = resolve(id, user_id).unwrap_err();
+            assert_eq!(error.to_string(), format!("the user or group ID {id} is out of range"));
+        }
+    }
 }
