@@ -72,10 +72,10 @@ pub(crate) struct RequestTimer {
 }
 
 impl RequestTimer {
-    /// Starts timing a request.
-    pub(crate) fn start(method: &Method, uri: &Uri) -> Self {
+    /// Starts timing a request. `console_path` begins and ends with a slash.
+    pub(crate) fn start(method: &Method, uri: &Uri, console_path: &str) -> Self {
         Self {
-            group: group_label(uri.path()),
+            group: group_label(uri.path(), console_path),
             method: method_label(method),
             waits: if may_block(uri.query().unwrap_or_default()) { Waits::Yes } else { Waits::No },
             started_at: clock::now(),
@@ -147,7 +147,7 @@ fn may_block(query: &str) -> bool {
 }
 
 /// Returns the endpoint group that `path` belongs to.
-fn group_label(path: &str) -> &'static str {
+fn group_label(path: &str, console_path: &str) -> &'static str {
     let (version, rest) =
         path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
     let name = rest.split('/').next().unwrap_or_default();
@@ -161,7 +161,21 @@ fn group_label(path: &str) -> &'static str {
         ("v1", "txn") => "txn",
         ("v1", "operator") => "operator",
         ("v1", "status") => "status",
-        ("v1", "internal") | ("ui", _) => "ui",
+        ("v1", "internal") => "ui",
+        _ if path.starts_with(console_path) => "ui",
         _ => "other",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn console_is_in_the_group_ui_at_its_configured_path() {
+        assert_eq!(group_label("/ui/main.js", "/ui/"), "ui");
+        assert_eq!(group_label("/a/b/main.js", "/a/b/"), "ui");
+        assert_eq!(group_label("/v1/internal/ui/nodes", "/a/b/"), "ui");
+        assert_eq!(group_label("/ui/main.js", "/a/b/"), "other");
     }
 }

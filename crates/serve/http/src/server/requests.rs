@@ -190,7 +190,8 @@ pub(super) async fn handle_request(
     client: SocketAddr,
     local: IpAddr,
 ) -> Response<Body> {
-    let timer = metrics::RequestTimer::start(request.method(), request.uri());
+    let console_path = &server.config.console.path;
+    let timer = metrics::RequestTimer::start(request.method(), request.uri(), console_path);
     // Take a second handle to the body now, because the router consumes the request.
     let unread_body = request.body().share();
     let is_read = request.method().is_safe();
