@@ -284,3 +284,13 @@ async fn debug_config_shows_gossip_settings_and_hides_the_key() {
     assert_eq!(debug_config["GossipLANProbeInterval"], "100ms");
     agent.stop().await;
 }
+
+#[tokio::test]
+#[ignore = "needs IPv6"]
+async fn agent_that_binds_to_an_ipv6_address_is_a_member_at_that_address() {
+    let agent = TestAgent::with_config(r#"{"bind_addr": "::1"}"#).await;
+    let listed = get(agent.http_address(), "/v1/agent/members").await.json();
+    assert_eq!(listed[0]["Addr"], "::1");
+    assert_eq!(listed[0]["Port"], agent.lan().port());
+    agent.stop().await;
+}
