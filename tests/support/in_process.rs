@@ -75,7 +75,7 @@ impl Control for TestControl {
         }
         // Without gossip pools, report one fixed member.
         vec![Member {
-            name: "<n1>".to_owned(),
+            name: "member".to_owned(),
             address: [127, 0, 0, 1].into(),
             port: 8301,
             tags: BTreeMap::new().into(),
