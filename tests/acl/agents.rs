@@ -109,7 +109,10 @@ async fn new_server_gets_the_tokens_in_a_snapshot() {
     wait_until(async || {
         manage(first, "PUT /v1/kv/a", json!(new_id())).await;
         let exported = metrics(first, ROOT).await;
-        (3..10).any(|count| exported.contains(&format!("raft_snapshot_seconds_count {count}")))
+        let count = exported
+            .lines()
+            .find_map(|line| line.strip_prefix("herald_raft_snapshot_seconds_count "));
+        count.is_some_and(|count| count.parse::<f64>().unwrap() >= 3.0)
     })
     .await;
 
