@@ -144,10 +144,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs IPv6"]
     async fn ipv6_wildcard_reaches_ipv4_peers() {
-        let Ok(sockets) = bind("[::]:0".parse().unwrap()) else {
-            return; // A machine without IPv6.
-        };
+        let sockets = bind("[::]:0".parse().unwrap()).unwrap();
         let peer = UdpSocket::bind("127.0.21.203:0").await.unwrap();
         let peer_address = peer.local_addr().unwrap();
 
