@@ -41,9 +41,8 @@ pub fn record(
             "proxy" | "filled_proxy" | "stored_check" => json!({"type": "object"}),
             _ => panic!("the rule {rule} has no schema"),
         };
-        // Only `list`, `proxy` and a field without a rule always write the key. The other rules may
-        // omit it.
-        if matches!(rule, "" | "list" | "proxy") {
+        // These rules, and a field without one, always write the key. The others may omit it.
+        if matches!(rule, "" | "list" | "proxy" | "duration_or_zero") {
             required.push(key);
         }
     }
@@ -117,5 +116,21 @@ impl<T: Schema> Schema for Vec<T> {
 impl<T: Schema> Schema for Map<'_, T> {
     fn schema(named: &mut NamedSchemas) -> Json {
         map(&T::schema(named))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn duration_is_required_only_if_zero_is_written() {
+        let describe: Describe = <i64 as Schema>::schema;
+        let fields = [("Omitted", "duration", describe), ("Written", "duration_or_zero", describe)];
+        let mut named = NamedSchemas::new();
+
+        record("Timers", &fields, &mut named);
+
+        assert_eq!(named["Timers"]["required"], json!(["Written"]));
     }
 }
