@@ -29,7 +29,7 @@ type EntryKey = (NodeName, Option<String>);
 impl Api {
     /// Returns a state that contains at least the requested part of the catalog, without blocking.
     /// Nothing is redacted, so on a server the caller needs permission to read all services
-    /// and the requested nodes.
+    /// and the requested node.
     ///
     /// # Errors
     /// [`MethodError`].
@@ -39,11 +39,8 @@ impl Api {
         subset: CatalogSubset<'_>,
     ) -> Result<Arc<State>, MethodError> {
         if let Route::Local(server) = self.route(context)? {
-            let nodes = match subset {
-                CatalogSubset::All => Resource::Node.read_all(),
-                _ => Resource::Node.read(subset.node()),
-            };
-            server.authorize(context, &[nodes, Resource::Service.read_all()]).await?;
+            let node = Resource::Node.read(subset.node());
+            server.authorize(context, &[node, Resource::Service.read_all()]).await?;
         }
         self.fetch_unchecked(context, subset).await
     }

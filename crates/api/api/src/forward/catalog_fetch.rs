@@ -14,8 +14,6 @@ use crate::{MethodError, Read as _, ReadMeta};
 /// The part of the catalog to fetch.
 #[derive(Clone, Copy, Debug)]
 pub enum CatalogSubset<'a> {
-    /// All nodes, services and checks.
-    All,
     /// One node with its services and checks.
     Node(&'a NodeName),
     /// The checks on one node.
@@ -23,10 +21,9 @@ pub enum CatalogSubset<'a> {
 }
 
 impl<'a> CatalogSubset<'a> {
-    /// Returns the node's name, or an empty string for all nodes.
+    /// Returns the node's name.
     pub fn node(self) -> &'a str {
         match self {
-            Self::All => "",
             Self::Node(name) | Self::Checks(name) => name.as_str(),
         }
     }
@@ -55,8 +52,10 @@ impl Forwarder {
             index = index.max(self.fetch_index(&non_blocking, method).await?);
         }
         // Fetch the rows last, so that they are at least as new as the index.
-        let fetch = self.fetch_fragment(&non_blocking, CatalogSubset::All);
-        let (fragment, meta) = fetch.await?;
+        let request = encode(&NodeRequest::default());
+        let bytes = self.read(&non_blocking, internal::NodeDump::METHOD, &request).await?;
+        let mut fragment = Fragment::default();
+        let meta = ReadMeta::from(read_response(&bytes, ResponseRows::Dump, &mut fragment)?);
         let state = State::from_catalog(fragment.finish(index), index);
         Ok((state, ReadMeta { index, ..meta }))
     }
@@ -97,14 +96,8 @@ impl Forwarder {
             let bytes = self.read(context, method, &request).await?;
             read_response(&bytes, ResponseRows::NodeServices, &mut fragment)?;
         }
-        let (method, rows) = match subset {
-            CatalogSubset::All => (internal::NodeDump::METHOD, ResponseRows::Dump),
-            CatalogSubset::Node(_) | CatalogSubset::Checks(_) => {
-                (health::NodeChecks::METHOD, ResponseRows::Checks)
-            }
-        };
-        let bytes = self.read(context, method, &request).await?;
-        let meta = ReadMeta::from(read_response(&bytes, rows, &mut fragment)?);
+        let bytes = self.read(context, health::NodeChecks::METHOD, &request).await?;
+        let meta = ReadMeta::from(read_response(&bytes, ResponseRows::Checks, &mut fragment)?);
         Ok((fragment, meta))
     }
 }
