@@ -28,9 +28,12 @@
 
 mod cached_read;
 mod catalog;
+mod config;
+mod error;
 mod failovers;
 mod fetch_limiter;
 mod heartbeat;
+mod key;
 mod servers;
 mod shared;
 mod source;
@@ -39,148 +42,29 @@ mod task;
 mod tests;
 mod watcher;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use smart_default::SmartDefault;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use herald_api::encoding::{CachedRead, ForwardedResponses};
+use herald_api::encoding::ForwardedResponses;
 use herald_api::{Api, MethodError};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
-use herald_store::partial::{AbsentNames, CatalogKey, Presence};
+use herald_store::partial::{AbsentNames, Presence};
 use herald_store::{Reader, Writer};
-use herald_types::{Datacenter, NodeName, ServiceName};
+use herald_types::Datacenter;
 
+use self::config::Config;
+pub use self::error::CacheError;
 pub use self::failovers::Failovers;
+pub use self::key::CacheKey;
 use self::servers::ServerSource;
-use self::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions};
-use self::task::{CacheTask, EntryRequest, RequestKind};
+use self::task::{CacheTask, Dependencies, EntryRequest, RequestKind};
 
 /// Capacity of the cache task's request queue.
 const MAX_QUEUED_REQUESTS: usize = 4_096;
-
-/// Identifies what an entry caches.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
-pub enum CacheKey {
-    /// All instances of a service.
-    #[display("service {:?}", _0.as_str())]
-    Service(ServiceName),
-    /// A node.
-    #[display("node {:?}", _0.as_str())]
-    Node(NodeName),
-    /// The node or service that has an IP address, for reverse lookups.
-    #[display("address {_0}")]
-    Address(IpAddr),
-    /// The response to an API read.
-    #[display("a cached read of {}", _0.method)]
-    Read(Arc<CachedRead>),
-}
-
-impl From<CatalogKey> for CacheKey {
-    fn from(key: CatalogKey) -> Self {
-        match key {
-            CatalogKey::Service(name) => Self::Service(name),
-            CatalogKey::Node(name) => Self::Node(name),
-            CatalogKey::Address(ip) => Self::Address(ip),
-        }
-    }
-}
-
-impl CacheKey {
-    /// Returns the name in the catalog, or `None` for an API response.
-    fn catalog_key(&self) -> Option<CatalogKey> {
-        match self {
-            Self::Service(name) => Some(CatalogKey::Service(name.clone())),
-            Self::Node(name) => Some(CatalogKey::Node(name.clone())),
-            Self::Address(ip) => Some(CatalogKey::Address(*ip)),
-            Self::Read(_) => None,
-        }
-    }
-
-    /// Returns whether the entry caches an API response rather than a DNS name.
-    fn is_read(&self) -> bool {
-        matches!(self, Self::Read(_))
-    }
-
-    /// Returns whether the entry is polled every few seconds, because no blocking query reports its
-    /// changes.
-    fn is_polled(&self) -> bool {
-        match self {
-            Self::Service(_) | Self::Node(_) => false,
-            Self::Address(_) => true,
-            Self::Read(read) => read.is_polled,
-        }
-    }
-}
-
-/// Failure to determine whether a name exists. A retry may succeed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CacheError {
-    /// Too many uncached names are being fetched.
-    #[error("too many uncached names are being fetched, try again")]
-    Busy,
-    /// The read from the servers failed.
-    #[error(transparent)]
-    Read(#[from] MethodError),
-    /// A server's response could not be applied.
-    #[error("invalid response from a server: {0}")]
-    InvalidResponse(String),
-    /// The agent is stopping.
-    #[error("agent is stopping")]
-    Stopping,
-}
-
-/// The limits whose values differ between the cache of the local datacenter and that of a remote
-/// one. The defaults are for the local datacenter.
-#[derive(Clone, Copy, Debug, SmartDefault)]
-#[expect(clippy::struct_field_names, reason = "every field is a limit")]
-struct Config {
-    /// Maximum number of entries of DNS names.
-    #[default(8_192)]
-    max_entries: usize,
-    /// Maximum memory of all entries together, in bytes. The newest entry is retained whatever its
-    /// size.
-    #[default(u64::MAX)]
-    max_bytes: u64,
-    /// Maximum delay before retrying a failed read of the `consul` entry, which detects when the
-    /// servers are back.
-    #[default(Duration::from_secs(5))]
-    max_heartbeat_backoff: Duration,
-    /// Maximum backoff of the other entries. It can be long, because the `consul` entry wakes them
-    /// when the servers are back.
-    #[default(Duration::from_secs(60))]
-    max_backoff: Duration,
-}
-
-impl Config {
-    /// Returns the limits for a remote datacenter. Failed reads are retried sooner, because gossip
-    /// does not notify the cache when that datacenter fails or recovers.
-    fn remote() -> Self {
-        Self {
-            max_entries: shared::MAX_BLOCKING_QUERIES,
-            max_bytes: 64 << 20,
-            max_heartbeat_backoff: Duration::from_secs(1),
-            max_backoff: Duration::from_secs(5),
-        }
-    }
-}
-
-/// Called for each response of a server, with the time since that server last heard from the
-/// leader.
-type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
-
-/// The dependencies that the cache starts with.
-struct Dependencies {
-    writer: Writer,
-    /// Reads what `writer` writes.
-    reader: Reader,
-    source: Arc<dyn CacheSource>,
-    on_contact: ContactCallback,
-}
 
 /// A handle to the cache of one datacenter. Clones share it.
 #[derive(Clone, Debug)]
@@ -235,7 +119,13 @@ impl AgentCache {
     fn start(config: Config, dependencies: Dependencies, metrics: &Metrics, tasks: &Tasks) -> Self {
         let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let cache_task = CacheTask::new(config, dependencies, metrics, tasks);
-        let cache = cache_task.new_handle(requests);
+        let cache = Self {
+            requests,
+            wakeup: cache_task.shared.wakeup.clone(),
+            count: Arc::clone(&cache_task.shared.entry_count),
+            absent: cache_task.absent.clone(),
+            responses: cache_task.responses.clone(),
+        };
         tasks.spawn(cache_task.run(receiver));
         cache
     }

@@ -19,7 +19,7 @@ use herald_store::catalog::fragment::Fragment;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 
-use super::CacheKey;
+use super::key::CacheKey;
 use super::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions, UpdateFuture};
 
 /// The servers of one datacenter.

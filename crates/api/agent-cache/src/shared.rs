@@ -10,17 +10,14 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use herald_api::MethodError;
 
-use super::{CacheKey, CacheSource, Config, EntryUpdate};
+use super::config::Config;
+use super::key::CacheKey;
+use super::source::{CacheSource, EntryUpdate};
 
 /// Number of consecutive regressions (responses whose Raft index is lower than the entry's) after
 /// which an entry accepts the lower index. A lagging server causes an occasional regression; servers
 /// whose indexes were reset cause one with every response.
 pub(super) const MAX_REGRESSIONS: u8 = 3;
-
-/// Maximum number of concurrent blocking queries. It is a little below the number of concurrent
-/// calls that the connection allows, so that the entry of the `consul` service, which serves as the
-/// heartbeat, can always be read.
-pub(super) const MAX_BLOCKING_QUERIES: usize = 1_000;
 
 /// How long a read of the `consul` service blocks. It is well below the age at which a DNS answer
 /// counts as stale.

@@ -13,7 +13,7 @@ use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Consistency, Index, Node};
 
-use super::CacheKey;
+use super::key::CacheKey;
 
 /// The options of a read.
 #[derive(Clone, Debug)]

@@ -21,21 +21,20 @@ use herald_runtime::clock;
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::negative_cache::NegativeCache;
 use herald_runtime::task::Tasks;
-use herald_store::Reader;
 use herald_store::partial::{AbsentNames, Presence};
+use herald_store::{Reader, Writer};
 use herald_types::{Consistency, Index, SERVERS_SERVICE};
 
 use super::catalog::{PartialCatalog, UpdateError};
+use super::config::{Config, MAX_BLOCKING_QUERIES};
+use super::error::CacheError;
 use super::fetch_limiter::FetchLimiter;
+use super::key::CacheKey;
 use super::shared::{
-    FetchKey, HEARTBEAT_INTERVAL, MAX_BLOCKING_QUERIES, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport,
-    Shared,
+    FetchKey, HEARTBEAT_INTERVAL, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared,
 };
+use super::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions};
 use super::watcher::EntryWatcher;
-use super::{
-    AgentCache, CacheError, CacheKey, Config, ContactCallback, Dependencies, EntryContent,
-    EntryUpdate, ReadOptions,
-};
 
 /// Maximum number of address entries, which cache the node or service that has an IP address. They
 /// are expensive: a server must scan its catalog to find an address, and no blocking query reports
@@ -70,6 +69,19 @@ const MAX_QUEUED_REPORTS: usize = 64;
 /// When the entry limit is reached, 1/64 of the entries are evicted at once, so that the least
 /// recently used entry need not be searched for on every insert.
 const EVICTION_DIVISOR: usize = 64;
+
+/// Called for each response of a server, with the time since that server last heard from the
+/// leader.
+pub(super) type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
+
+/// The dependencies that the cache starts with.
+pub(super) struct Dependencies {
+    pub(super) writer: Writer,
+    /// Reads what `writer` writes.
+    pub(super) reader: Reader,
+    pub(super) source: Arc<dyn CacheSource>,
+    pub(super) on_contact: ContactCallback,
+}
 
 type Reply = oneshot::Sender<Result<Presence, CacheError>>;
 
@@ -154,13 +166,13 @@ pub(super) struct CacheTask {
     /// flight.
     watched: HashSet<CacheKey>,
     /// The names in `watched` that do not exist, published for DNS.
-    absent: AbsentNames,
-    responses: ForwardedResponses,
+    pub(super) absent: AbsentNames,
+    pub(super) responses: ForwardedResponses,
     /// Limits the fetches of DNS names.
     name_limiter: FetchLimiter,
     /// Limits the fetches of `?cached` reads, which any HTTP client can cause.
     response_limiter: FetchLimiter,
-    shared: Shared,
+    pub(super) shared: Shared,
     reports: mpsc::Receiver<ReadReport>,
     metrics: CacheMetrics,
     tasks: Tasks,
@@ -224,17 +236,6 @@ impl CacheTask {
             task.start_entry(CacheKey::Service(servers), Index::ZERO, None);
         }
         task
-    }
-
-    /// Creates a handle that shares this task's state and sends it requests through `requests`.
-    pub(super) fn new_handle(&self, requests: mpsc::Sender<EntryRequest>) -> AgentCache {
-        AgentCache {
-            requests,
-            wakeup: self.shared.wakeup.clone(),
-            count: Arc::clone(&self.shared.entry_count),
-            absent: self.absent.clone(),
-            responses: self.responses.clone(),
-        }
     }
 
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<EntryRequest>) {

@@ -10,10 +10,11 @@ use tokio::sync::watch;
 use herald_api::MIN_READ_INTERVAL;
 use herald_types::{Consistency, Index};
 
-use super::shared::{
-    HEARTBEAT_INTERVAL, MAX_BLOCKING_QUERIES, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared,
-};
-use super::{CacheKey, Config, ReadOptions, heartbeat};
+use super::config::{Config, MAX_BLOCKING_QUERIES};
+use super::heartbeat;
+use super::key::CacheKey;
+use super::shared::{HEARTBEAT_INTERVAL, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared};
+use super::source::ReadOptions;
 
 /// How long each query waits for a change, while there are at most `MAX_BLOCKING_QUERIES` entries.
 const MAX_WAIT: Duration = Duration::from_secs(60);

@@ -1,5 +1,7 @@
 //! Tests that the entries of `?cached` reads take nothing from those of DNS names.
 
+use herald_api::encoding::CachedRead;
+
 use super::*;
 
 /// Returns the key of a read that differs for each `number`.

@@ -6,6 +6,7 @@ mod heartbeats;
 mod remote;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
@@ -16,9 +17,9 @@ use herald_runtime::clock;
 use herald_store::catalog::fragment::{Fragment, RowIndexes};
 use herald_store::catalog::state::AddressOwner;
 use herald_store::open_client;
-use herald_types::{Address, Index, Meta, Node, Service, Weights};
+use herald_types::{Address, Index, Meta, Node, Service, ServiceName, Weights};
 
-use super::source::UpdateFuture;
+use super::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions, UpdateFuture};
 use super::*;
 
 /// Fake servers whose services each have one instance.

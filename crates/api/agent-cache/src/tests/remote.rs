@@ -1,6 +1,8 @@
 //! Tests of features specific to the cache of a remote
 //! datacenter: watching names that do not exist, and a memory limit.
 
+use herald_store::partial::CatalogKey;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]

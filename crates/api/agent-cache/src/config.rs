@@ -1,0 +1,45 @@
+//! The limits of a cache.
+
+use std::time::Duration;
+
+use smart_default::SmartDefault;
+
+/// Maximum number of concurrent blocking queries. It is a little below the number of concurrent
+/// calls that the connection allows, so that the entry of the `consul` service, which serves as the
+/// heartbeat, can always be read.
+pub(super) const MAX_BLOCKING_QUERIES: usize = 1_000;
+
+/// The limits whose values differ between the cache of the local datacenter and that of a remote
+/// one. The defaults are for the local datacenter.
+#[derive(Clone, Copy, Debug, SmartDefault)]
+#[expect(clippy::struct_field_names, reason = "every field is a limit")]
+pub(super) struct Config {
+    /// Maximum number of entries of DNS names.
+    #[default(8_192)]
+    pub(super) max_entries: usize,
+    /// Maximum memory of all entries together, in bytes. The newest entry is retained whatever its
+    /// size.
+    #[default(u64::MAX)]
+    pub(super) max_bytes: u64,
+    /// Maximum delay before retrying a failed read of the `consul` entry, which detects when the
+    /// servers are back.
+    #[default(Duration::from_secs(5))]
+    pub(super) max_heartbeat_backoff: Duration,
+    /// Maximum backoff of the other entries. It can be long, because the `consul` entry wakes them
+    /// when the servers are back.
+    #[default(Duration::from_secs(60))]
+    pub(super) max_backoff: Duration,
+}
+
+impl Config {
+    /// Returns the limits for a remote datacenter. Failed reads are retried sooner, because gossip
+    /// does not notify the cache when that datacenter fails or recovers.
+    pub(super) fn remote() -> Self {
+        Self {
+            max_entries: MAX_BLOCKING_QUERIES,
+            max_bytes: 64 << 20,
+            max_heartbeat_backoff: Duration::from_secs(1),
+            max_backoff: Duration::from_secs(5),
+        }
+    }
+}
