@@ -37,7 +37,7 @@ impl Config {
     pub(super) fn remote() -> Self {
         Self {
             max_entries: MAX_BLOCKING_QUERIES,
-            max_bytes: 64 << 20,
+            max_bytes: 64 * 1024 * 1024,
             max_heartbeat_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_secs(5),
         }

@@ -54,11 +54,15 @@ impl Replica {
     /// Keeps the copy up to date with blocking queries, starting at its first use.
     async fn watch(self: Arc<Self>, api: Api) {
         self.requested.notified().await;
-        let (mut index, mut invalidations) = (Index::ZERO, api.access().dns_changes.subscribe());
+
+        let mut index = Index::ZERO;
+        let mut invalidations = api.access().dns_changes.subscribe();
         loop {
-            // `mem::take` resets `index` to zero, so that the read after a failure does not block.
+            // `index` is zero until this read succeeds, so that the read after a failure or an
+            // invalidation does not block.
+            let min_index = std::mem::take(&mut index);
             let result = tokio::select! {
-                result = self.read(&api, std::mem::take(&mut index)) => result,
+                result = self.read(&api, min_index) => result,
                 // Another token may see other services.
                 Ok(()) = invalidations.changed() => continue,
             };
@@ -74,9 +78,11 @@ impl Replica {
                     continue;
                 }
             };
+
             // Signal even if the list is unavailable, or `load` would wait forever. Later calls to
             // `set` fail harmlessly.
             drop(self.loaded.set(()));
+            // An invalidation ends the delay early.
             drop(tokio::time::timeout(delay, invalidations.changed()).await);
         }
     }

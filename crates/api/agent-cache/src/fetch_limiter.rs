@@ -22,22 +22,24 @@ impl FetchLimiter {
         Self { per_second, tokens: per_second, last_refill: now, in_flight: 0, max_in_flight }
     }
 
-    /// Admits a fetch if the limits allow it, and returns whether it did. The rate limit applies
-    /// only if `is_uncached` is set, which means that the name is not cached yet.
-    pub(super) fn try_acquire(&mut self, now: Instant, is_uncached: bool) -> bool {
+    /// Admits a fetch if both limits allow it, and returns whether it did.
+    pub(super) fn try_acquire(&mut self, now: Instant) -> bool {
         if self.in_flight >= self.max_in_flight {
             return false;
         }
-        if is_uncached {
-            let elapsed = now.saturating_duration_since(self.last_refill);
-            // The bucket holds one second's worth of tokens, which bounds a burst.
-            let elapsed = elapsed.min(Duration::from_secs(1)).as_secs_f64();
-            self.tokens = (self.tokens + elapsed * self.per_second).min(self.per_second);
-            self.last_refill = now;
-            if self.tokens < 1.0 {
-                return false;
-            }
-            self.tokens -= 1.0;
+        self.refill(now);
+        if self.tokens < 1.0 {
+            return false;
+        }
+        self.tokens -= 1.0;
+        self.in_flight += 1;
+        true
+    }
+
+    /// Admits a fetch if the limit on fetches in flight allows it, and returns whether it did.
+    pub(super) fn try_acquire_ignoring_rate(&mut self) -> bool {
+        if self.in_flight >= self.max_in_flight {
+            return false;
         }
         self.in_flight += 1;
         true
@@ -47,6 +49,14 @@ impl FetchLimiter {
     pub(super) fn release(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
+
+    fn refill(&mut self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.last_refill);
+        // The bucket holds one second's worth of tokens, which bounds a burst.
+        let seconds = elapsed.min(Duration::from_secs(1)).as_secs_f64();
+        self.tokens = (self.tokens + seconds * self.per_second).min(self.per_second);
+        self.last_refill = now;
+    }
 }
 
 #[cfg(test)]
@@ -54,41 +64,42 @@ mod tests {
     use super::*;
     use herald_runtime::clock;
 
+    /// Attempts 2,000 fetches that finish at once, and returns how many were admitted.
+    fn admitted_of_burst(limiter: &mut FetchLimiter) -> usize {
+        let mut admitted = 0;
+        for _ in 0..2_000 {
+            if limiter.try_acquire(clock::now()) {
+                limiter.release();
+                admitted += 1;
+            }
+        }
+        admitted
+    }
+
     #[tokio::test(start_paused = true)]
     async fn rate_is_limited() {
         let mut limiter = FetchLimiter::new(500, 64, clock::now());
-        let mut admitted = 0;
-        // Makes `tries` attempts, and returns the total number admitted since the start of the
-        // test.
-        let mut try_all = |limiter: &mut FetchLimiter, tries| {
-            for _ in 0..tries {
-                if limiter.try_acquire(clock::now(), true) {
-                    limiter.release();
-                    admitted += 1;
-                }
-            }
-            admitted
-        };
-        assert_eq!(try_all(&mut limiter, 2_000), 500);
+        assert_eq!(admitted_of_burst(&mut limiter), 500);
+
         tokio::time::advance(Duration::from_millis(100)).await;
-        assert_eq!(try_all(&mut limiter, 2_000), 550);
+        assert_eq!(admitted_of_burst(&mut limiter), 50);
+
         // However long the pause, the bucket holds only 500 tokens.
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(try_all(&mut limiter, 2_000), 1_050);
-        assert!(limiter.try_acquire(clock::now(), false), "a repeated fetch is not rate-limited");
+        assert_eq!(admitted_of_burst(&mut limiter), 500);
+        assert!(limiter.try_acquire_ignoring_rate(), "a repeated fetch is not rate-limited");
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrency_is_limited() {
         let mut limiter = FetchLimiter::new(500, 2, clock::now());
-        // With a limit of two, first and repeated fetches count alike.
-        assert!(
-            limiter.try_acquire(clock::now(), true) && limiter.try_acquire(clock::now(), false)
-        );
-        assert!(
-            !limiter.try_acquire(clock::now(), true) && !limiter.try_acquire(clock::now(), false)
-        );
+        // Both kinds of fetch count against the limit of two.
+        assert!(limiter.try_acquire(clock::now()));
+        assert!(limiter.try_acquire_ignoring_rate());
+        assert!(!limiter.try_acquire(clock::now()));
+        assert!(!limiter.try_acquire_ignoring_rate());
+
         limiter.release();
-        assert!(limiter.try_acquire(clock::now(), true));
+        assert!(limiter.try_acquire(clock::now()));
     }
 }

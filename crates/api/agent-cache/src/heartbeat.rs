@@ -30,6 +30,7 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
             // the blocking queries to the new server too.
             shared.wakeup.send_replace(());
         }
+
         // The long wait is safe only after a response has confirmed a leader.
         let response = if has_leader && is_idle(shared) {
             tokio::select! {
@@ -40,15 +41,21 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
         } else {
             send(HEARTBEAT_INTERVAL).await
         };
+
         // On a change or a failure, return. The caller's next full read fetches the change or
         // handles the failure.
-        let Some(update) = response.filter(|update| update.index == index) else {
+        let Some(update) = response else {
             return;
         };
+        if update.index != index {
+            return;
+        }
+
         report_contact(shared, update.last_contact).await;
         has_leader = update.has_leader;
         // A server without a leader responds immediately, so sleep a whole interval.
-        tokio::time::sleep(if has_leader { MIN_READ_INTERVAL } else { HEARTBEAT_INTERVAL }).await;
+        let delay = if has_leader { MIN_READ_INTERVAL } else { HEARTBEAT_INTERVAL };
+        tokio::time::sleep(delay).await;
     }
 }
 

@@ -50,6 +50,11 @@ impl CacheKey {
         matches!(self, Self::Read(_))
     }
 
+    /// Returns whether the entry caches the owner of an IP address.
+    pub(super) fn is_address(&self) -> bool {
+        matches!(self, Self::Address(_))
+    }
+
     /// Returns whether the entry is polled every few seconds, because no blocking query reports its
     /// changes.
     pub(super) fn is_polled(&self) -> bool {

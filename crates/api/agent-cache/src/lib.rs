@@ -175,8 +175,7 @@ impl AgentCache {
         let (reply, response) = oneshot::channel();
         let request = EntryRequest { key, kind, reply };
         // Fail instead of waiting for queue space, so that a flood of names cannot pile up callers.
-        let sent = self.requests.try_send(request);
-        sent.map_err(|error| match error {
+        self.requests.try_send(request).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => CacheError::Busy,
             mpsc::error::TrySendError::Closed(_) => CacheError::Stopping,
         })?;

@@ -86,8 +86,7 @@ impl ServerSource {
             is_own: false,
             ..self.read_context(options)
         };
-        let response = self.send_read(&context, read.method, &read.request, options);
-        match response.await {
+        match self.send_read(&context, read.method, &read.request, options).await {
             Ok(body) => {
                 let update = empty_update(decode::<QueryMeta<'_>>(&body)?.into());
                 Ok(update.with_content(Some(EntryContent::Response(body.into()))))
@@ -121,10 +120,13 @@ impl ServerSource {
             include_unreachable: true,
             ..ServiceRequest::default()
         });
-        let (method, rows) = (health::ServiceNodes::METHOD, ResponseRows::Health);
-        let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
-        let exists = fetched.service(name).is_some();
-        Ok(update.with_content(exists.then(|| EntryContent::Service(Box::new(fetched)))))
+        let method = health::ServiceNodes::METHOD;
+        let (fetched, update) =
+            self.fetch_rows(method, &request, ResponseRows::Health, options).await?;
+        if fetched.service(name).is_none() {
+            return Ok(update);
+        }
+        Ok(update.with_content(Some(EntryContent::Service(Box::new(fetched)))))
     }
 
     async fn fetch_node(
@@ -133,8 +135,9 @@ impl ServerSource {
         options: &ReadOptions,
     ) -> Result<EntryUpdate, MethodError> {
         let request = encode(&NodeRequest { node: name.as_str().into(), ..NodeRequest::default() });
-        let (method, rows) = (catalog::NodeServices::METHOD, ResponseRows::NodeServices);
-        let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
+        let method = catalog::NodeServices::METHOD;
+        let (fetched, update) =
+            self.fetch_rows(method, &request, ResponseRows::NodeServices, options).await?;
         let node = fetched.node(name).map(|entry| entry.node.clone());
         Ok(update.with_content(node.map(EntryContent::Node)))
     }
@@ -148,17 +151,21 @@ impl ServerSource {
         options: &ReadOptions,
     ) -> Result<EntryUpdate, MethodError> {
         let options = &ReadOptions { index: Index::ZERO, ..options.clone() };
-        let (method, rows) = (catalog::ListNodes::METHOD, ResponseRows::Nodes);
+
+        let method = catalog::ListNodes::METHOD;
         let request = address_request(ip, "Address");
-        let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
+        let (fetched, update) =
+            self.fetch_rows(method, &request, ResponseRows::Nodes, options).await?;
         // A node takes precedence, which also saves the more expensive service query.
         if let Some(entry) = fetched.nodes().next() {
             let owner = AddressOwner::Node(entry.node.name.clone());
             return Ok(update.with_content(Some(EntryContent::Owner(owner))));
         }
-        let (method, rows) = (internal::ServiceDump::METHOD, ResponseRows::Health);
+
+        let method = internal::ServiceDump::METHOD;
         let request = address_request(ip, "Service.Address");
-        let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
+        let (fetched, update) =
+            self.fetch_rows(method, &request, ResponseRows::Health, options).await?;
         let service = fetched.services().next();
         let owner = service.map(|entry| AddressOwner::Service(entry.name.clone()));
         Ok(update.with_content(owner.map(EntryContent::Owner)))
@@ -176,7 +183,8 @@ impl ServerSource {
         let context = self.read_context(options);
         let bytes = self.send_read(&context, method, request, options).await?;
         let mut fragment = Fragment::with_wan_translation(self.0.should_translate(&context));
-        let update = empty_update(read_response(&bytes, rows, &mut fragment)?.into());
+        let meta = read_response(&bytes, rows, &mut fragment)?;
+        let update = empty_update(meta.into());
         Ok((fragment.finish(update.index), update))
     }
 

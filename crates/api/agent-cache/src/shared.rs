@@ -26,9 +26,13 @@ pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a read that updates an entry, on top of the time for which it may block.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Identifies a fetch (a one-time read of a name) by its entry, and by whether the leader must
-/// confirm the result.
-pub(super) type FetchKey = (CacheKey, bool);
+/// Identifies a fetch: a one-time read of a name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct FetchKey {
+    pub(super) cache_key: CacheKey,
+    /// Whether the leader must confirm the result.
+    pub(super) needs_fresh: bool,
+}
 
 /// The state that all watchers share.
 #[derive(Clone, derive_more::Debug)]

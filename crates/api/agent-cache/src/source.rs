@@ -1,5 +1,5 @@
-//! The source of the cache's entries: reads from
-//! the servers, each about one name, and the updates that these reads return.
+//! The source of the cache's entries: reads from the servers, each about one name, and the updates
+//! that these reads return.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -121,6 +121,15 @@ struct Entry {
     _watcher: DropGuard,
 }
 
+impl Entry {
+    /// Records a response that the cache has accepted.
+    fn accept(&mut self, index: Index, presence: Presence) {
+        self.index = index;
+        self.presence = Some(presence);
+        self.regressions = 0;
+    }
+}
+
 /// The callers waiting for one fetch.
 #[derive(Debug, Default)]
 struct Waiters {
@@ -186,19 +195,24 @@ impl CacheTask {
         tasks: &Tasks,
     ) -> Self {
         let (report_sender, reports) = mpsc::channel(MAX_QUEUED_REPORTS);
-        let (entry_count, missing_count) = (Arc::default(), Arc::default());
+        let entry_count = Arc::default();
+        let missing_count = Arc::default();
         #[expect(clippy::cast_precision_loss, reason = "metric values")]
         let gauge = |name: &str, help: &str, count: &Arc<AtomicUsize>| {
             let count = Arc::clone(count);
             metrics.register_gauge_fn(name, help, move || count.load(Ordering::Relaxed) as f64);
         };
-        let help = "DNS names that this client agent caches and keeps up to date";
-        gauge("views", help, &entry_count);
+        gauge(
+            "views",
+            "DNS names that this client agent caches and keeps up to date",
+            &entry_count,
+        );
         gauge(
             "views_missing",
             "DNS names that this client agent has cached as nonexistent",
             &missing_count,
         );
+
         let now = clock::now();
         let shared = Shared {
             source: dependencies.source,
@@ -231,6 +245,7 @@ impl CacheTask {
             metrics: CacheMetrics::new(metrics),
             tasks: tasks.clone(),
         };
+
         // The entry of `consul` exists from the start, because it carries the heartbeat.
         if let Ok(servers) = SERVERS_SERVICE.parse() {
             task.start_entry(CacheKey::Service(servers), Index::ZERO, None);
@@ -250,35 +265,28 @@ impl CacheTask {
                 // `shared` holds a sender, so this channel never closes.
                 Some(report) = self.reports.recv() => self.handle_report(report),
                 _ = sweep.tick() => self.sweep(),
-                Some(()) = async { invalidations.as_mut()?.changed().await.ok() } => self.invalidate(),
+                Some(()) = next_invalidation(invalidations.as_mut()) => self.invalidate(),
             }
-            let (missing, entries) = (self.missing.len(), self.entries.len());
-            self.missing_count.store(missing, Ordering::Relaxed);
-            self.shared.entry_count.store(entries, Ordering::Relaxed);
+            self.missing_count.store(self.missing.len(), Ordering::Relaxed);
+            self.shared.entry_count.store(self.entries.len(), Ordering::Relaxed);
         }
     }
 
     fn handle_request(&mut self, request: EntryRequest) {
-        let (now, needs_fresh) = (clock::now(), request.kind == RequestKind::Fresh);
+        let now = clock::now();
+        let needs_fresh = request.kind == RequestKind::Fresh;
         if request.kind == RequestKind::Watched {
             self.watched.insert(request.key.clone());
             // The negative cache would answer the request below without ever starting an entry.
             self.missing.remove(&request.key);
         }
-        let entry = self.entries.get_mut(&request.key);
-        let cached = entry.and_then(|entry| Some((entry.presence?, entry)));
-        // A name that already has an entry does not count against the fetch rate.
-        let is_uncached = cached.is_none();
-        if !needs_fresh {
-            if let Some((presence, entry)) = cached {
-                entry.last_used = now;
-                return send_reply(request.reply, Ok(presence));
-            }
-            if self.missing.contains(&request.key, now) {
-                return send_reply(request.reply, Ok(Presence::Missing));
-            }
+
+        if !needs_fresh && let Some(presence) = self.use_cached(&request.key, now) {
+            send_reply(request.reply, Ok(presence));
+            return;
         }
-        let fetch_key = (request.key, needs_fresh);
+
+        let fetch_key = FetchKey { cache_key: request.key, needs_fresh };
         if let Some(waiters) = self.fetches.get_mut(&fetch_key) {
             if needs_fresh {
                 // The fetch in flight started before this request, so it is not fresh enough.
@@ -289,16 +297,38 @@ impl CacheTask {
             }
             return;
         }
-        let cache_key = &fetch_key.0;
-        if self.has_capacity_for(cache_key) && self.limiter(cache_key).try_acquire(now, is_uncached)
-        {
+
+        if self.admit_fetch(&fetch_key.cache_key, now) {
             self.start_fetch(fetch_key, vec![request.reply]);
         } else {
             self.metrics.rejected.inc();
             // Without an entry or a fetch, nothing would ever remove the name from `watched`.
-            self.unwatch_without_entry(cache_key);
+            self.unwatch_without_entry(&fetch_key.cache_key);
             send_reply(request.reply, Err(CacheError::Busy));
         }
+    }
+
+    /// Returns whether a name exists, if its entry or the negative cache knows. Marks the entry as
+    /// used.
+    fn use_cached(&mut self, cache_key: &CacheKey, now: Instant) -> Option<Presence> {
+        if let Some(entry) = self.entries.get_mut(cache_key)
+            && let Some(presence) = entry.presence
+        {
+            entry.last_used = now;
+            return Some(presence);
+        }
+        self.missing.contains(cache_key, now).then_some(Presence::Missing)
+    }
+
+    /// Counts a new fetch against the limits if they allow it, and returns whether they did.
+    fn admit_fetch(&mut self, cache_key: &CacheKey, now: Instant) -> bool {
+        if cache_key.is_address() && self.address_fetches() >= MAX_ADDRESS_FETCHES {
+            return false;
+        }
+        // A name that is already cached does not count against the fetch rate.
+        let is_cached = self.entries.get(cache_key).is_some_and(|entry| entry.presence.is_some());
+        let limiter = self.limiter(cache_key);
+        if is_cached { limiter.try_acquire_ignoring_rate() } else { limiter.try_acquire(now) }
     }
 
     /// Returns the limiter that admits fetches of this key.
@@ -313,30 +343,29 @@ impl CacheTask {
         }
     }
 
-    /// Returns whether the limit on concurrent address fetches allows a fetch of this key.
-    fn has_capacity_for(&self, cache_key: &CacheKey) -> bool {
-        let is_address = |it: &CacheKey| matches!(it, CacheKey::Address(_));
-        let in_flight = self.fetches.keys().filter(|(it, _)| is_address(it));
-        !is_address(cache_key) || in_flight.count() < MAX_ADDRESS_FETCHES
+    /// Returns the number of address fetches in flight.
+    fn address_fetches(&self) -> usize {
+        self.fetches.keys().filter(|fetch| fetch.cache_key.is_address()).count()
     }
 
     /// Starts a fetch that the limiter has admitted.
-    fn start_fetch(&mut self, (cache_key, needs_fresh): FetchKey, waiters: Vec<Reply>) {
+    fn start_fetch(&mut self, key: FetchKey, waiters: Vec<Reply>) {
         self.metrics.fetches.inc();
+        self.fetches.entry(key.clone()).or_default().current = waiters;
+
         let options = ReadOptions {
-            consistency: if needs_fresh { Consistency::Default } else { Consistency::Stale },
+            consistency: if key.needs_fresh { Consistency::Default } else { Consistency::Stale },
             index: Index::ZERO,
             wait: Duration::ZERO,
             timeout: FETCH_TIMEOUT,
             is_watch: false,
         };
-        let entry = self.fetches.entry((cache_key.clone(), needs_fresh)).or_default();
-        entry.current = waiters;
-        let (source, reports) = (Arc::clone(&self.shared.source), self.shared.reports.clone());
+        let source = Arc::clone(&self.shared.source);
+        let reports = self.shared.reports.clone();
         // Read in a separate task, so that a slow server does not stall the other entries.
         self.tasks.spawn(async move {
-            let outcome = source.read(&cache_key, &options).await;
-            let report = ReadReport::Fetched((cache_key, needs_fresh), outcome);
+            let outcome = source.read(&key.cache_key, &options).await;
+            let report = ReadReport::Fetched(key, outcome);
             // The send fails only when the agent is stopping.
             drop(reports.send(report).await);
         });
@@ -369,8 +398,8 @@ impl CacheTask {
     /// apply. Names are fetched again at their next use.
     fn invalidate(&mut self) {
         self.missing = NegativeCache::new(MAX_MISSING, MISSING_TTL);
-        let names = self.entries.keys().filter(|key| !key.is_read());
-        for cache_key in names.cloned().collect::<Vec<_>>() {
+        let names: Vec<_> = self.entries.keys().filter(|key| !key.is_read()).cloned().collect();
+        for cache_key in names {
             if let Err(error) = self.remove(&cache_key) {
                 tracing::error!("{cache_key} could not be evicted: {error}");
             }
@@ -390,46 +419,61 @@ impl CacheTask {
     }
 
     /// Applies the result of a finished fetch and replies to its callers.
-    fn finish_fetch(&mut self, key: FetchKey, outcome: Result<EntryUpdate, MethodError>) {
-        self.limiter(&key.0).release();
+    fn finish_fetch(&mut self, key: FetchKey, response: Result<EntryUpdate, MethodError>) {
+        let cache_key = &key.cache_key;
+        self.limiter(cache_key).release();
         let Some(waiters) = self.fetches.remove(&key) else {
             return;
         };
-        let outcome = outcome.map_err(CacheError::from).and_then(|update| {
-            let last_contact = update.last_contact;
-            let presence = self.apply_update(&key.0, update);
-            let presence =
-                presence.map_err(|error| CacheError::InvalidResponse(error.to_string()))?;
-            // Record the contact only after applying, or old data would briefly count as current.
-            self.record_contact(last_contact);
-            Ok(presence)
-        });
+
+        let outcome = match response {
+            Ok(update) => self.apply_fetched(cache_key, update),
+            Err(error) => Err(CacheError::Read(error)),
+        };
         if let Err(error) = &outcome {
             self.metrics.failed.inc();
-            self.unwatch_without_entry(&key.0);
-            tracing::debug!("failed to fetch {}: {error}", key.0);
+            self.unwatch_without_entry(cache_key);
+            tracing::debug!("failed to fetch {cache_key}: {error}");
         }
         for reply in waiters.current {
             send_reply(reply, outcome.clone());
         }
+
         if !waiters.next.is_empty() {
-            // The limiter was released above, so acquiring it again cannot fail. `false` exempts
-            // this follow-up fetch from the rate limit.
-            self.limiter(&key.0).try_acquire(clock::now(), false);
+            // The limiter was released above, so acquiring it again cannot fail.
+            self.limiter(cache_key).try_acquire_ignoring_rate();
             self.start_fetch(key, waiters.next);
         }
+    }
+
+    /// Applies the update that a fetch has returned, and records the contact with its server.
+    fn apply_fetched(
+        &mut self,
+        cache_key: &CacheKey,
+        update: EntryUpdate,
+    ) -> Result<Presence, CacheError> {
+        let last_contact = update.last_contact;
+        let presence = self
+            .apply_update(cache_key, update)
+            .map_err(|error| CacheError::InvalidResponse(error.to_string()))?;
+        // Record the contact only after applying, or old data would briefly count as current.
+        self.record_contact(last_contact);
+        Ok(presence)
     }
 
     /// Records that a server has responded.
     fn record_contact(&mut self, last_contact: Duration) {
         self.last_response_at = Some(clock::now());
         self.responses.record_contact(last_contact);
+
         let is_stale = last_contact > MAX_LAST_CONTACT;
-        if std::mem::replace(&mut self.was_stale, is_stale) && !is_stale {
+        if self.was_stale && !is_stale {
             // The servers have a leader again, but blocking queries may still be waiting on the
             // server that had lost it. Make the watchers send them again.
             self.shared.wakeup.send_replace(());
         }
+        self.was_stale = is_stale;
+
         (self.on_contact)(last_contact);
     }
 
@@ -447,15 +491,19 @@ impl CacheTask {
         {
             // An older Raft index usually comes from a lagging server. Accept it only if servers
             // that have a leader report an older index several times in a row.
-            if !(update.has_leader && entry.regressions >= MAX_REGRESSIONS) {
+            if !update.has_leader {
                 // A server without a leader may repeat old data forever, so its responses do not
                 // count.
-                entry.regressions += u8::from(update.has_leader);
+                return Ok(presence);
+            }
+            if entry.regressions < MAX_REGRESSIONS {
+                entry.regressions += 1;
                 return Ok(presence);
             }
             // The servers' state was reset, so the recorded indexes are no longer comparable.
             self.catalog.reset_indexes();
         }
+
         let Some(content) = update.content else {
             self.missing.put(cache_key.clone(), now);
             // A watched name gets an entry anyway, so that its appearance is noticed.
@@ -466,6 +514,7 @@ impl CacheTask {
             self.mark_missing(cache_key, index)?;
             return Ok(Presence::Missing);
         };
+
         self.missing.remove(cache_key);
         if !self.entries.contains_key(cache_key) {
             self.enforce_count_limit(cache_key, now)?;
@@ -486,11 +535,9 @@ impl CacheTask {
             // The source never pairs a key with another kind of content.
             (_, EntryContent::Service(_) | EntryContent::Owner(_) | EntryContent::Response(_)) => {}
         }
+
         match self.entries.get_mut(cache_key) {
-            Some(entry) => {
-                entry.index = index;
-                (entry.presence, entry.regressions) = (Some(Presence::Present), 0);
-            }
+            Some(entry) => entry.accept(index, Presence::Present),
             None => self.start_entry(cache_key.clone(), index, Some(Presence::Present)),
         }
         self.set_absent(cache_key, false);
@@ -505,8 +552,7 @@ impl CacheTask {
         match self.entries.get_mut(cache_key) {
             // Retain the entry and its watcher, and drop only the data.
             Some(entry) if is_watched || is_pinned(cache_key) => {
-                entry.index = index;
-                (entry.presence, entry.regressions) = (Some(Presence::Missing), 0);
+                entry.accept(index, Presence::Missing);
                 self.set_absent(cache_key, is_watched);
                 self.release_data(cache_key)
             }
@@ -543,8 +589,12 @@ impl CacheTask {
                 () = watcher.run() => {}
             }
         });
-        self.address_entries += usize::from(matches!(cache_key, CacheKey::Address(_)));
-        self.response_entries += usize::from(cache_key.is_read());
+
+        match cache_key {
+            CacheKey::Address(_) => self.address_entries += 1,
+            CacheKey::Read(_) => self.response_entries += 1,
+            CacheKey::Service(_) | CacheKey::Node(_) => {}
+        }
         let entry = Entry {
             generation: self.last_generation,
             index,
@@ -561,8 +611,11 @@ impl CacheTask {
         self.watched.remove(cache_key);
         self.set_absent(cache_key, false);
         if self.entries.remove(cache_key).is_some() {
-            self.address_entries -= usize::from(matches!(cache_key, CacheKey::Address(_)));
-            self.response_entries -= usize::from(cache_key.is_read());
+            match cache_key {
+                CacheKey::Address(_) => self.address_entries -= 1,
+                CacheKey::Read(_) => self.response_entries -= 1,
+                CacheKey::Service(_) | CacheKey::Node(_) => {}
+            }
         }
         self.release_data(cache_key)
     }
@@ -587,7 +640,7 @@ impl CacheTask {
         if cache_key.is_read() {
             return Ok(());
         }
-        let is_address = matches!(cache_key, CacheKey::Address(_));
+        let is_address = cache_key.is_address();
         let (count, max) = if is_address {
             (self.address_entries, MAX_ADDRESS_ENTRIES)
         } else {
@@ -597,41 +650,56 @@ impl CacheTask {
         if count < max {
             return Ok(());
         }
-        let oldest = self.oldest_first(now).filter(|key| !key.is_read());
+
         // Only evicting an address entry frees capacity under the address limit.
-        let oldest = oldest.filter(|it| !is_address || matches!(it, CacheKey::Address(_)));
+        let frees_capacity =
+            |key: &CacheKey| if is_address { key.is_address() } else { !key.is_read() };
         let evict_count = (count - max + 1).max(max / EVICTION_DIVISOR);
-        oldest.take(evict_count).try_for_each(|cache_key| self.remove(&cache_key))
+        for oldest in self.oldest_first(now).filter(frees_capacity).take(evict_count) {
+            self.remove(&oldest)?;
+        }
+        Ok(())
     }
 
     /// Evicts the least recently used entries, except `newest`, until the entries fit within their
     /// memory limit.
     fn enforce_memory_limit(&mut self, newest: &CacheKey, now: Instant) -> Result<(), UpdateError> {
-        // Cached responses have their own limits, so that they never evict a DNS name.
-        let is_full = |task: &Self| match newest {
-            CacheKey::Read(_) => task.responses.is_full(),
-            _ => task.reader.catalog().bytes() > task.shared.config.max_bytes,
-        };
-        if !is_full(self) {
+        if !self.is_memory_full(newest) {
             return Ok(());
         }
-        for cache_key in self.oldest_first(now).filter(|it| it != newest) {
-            if cache_key.is_read() == newest.is_read() {
-                self.remove(&cache_key)?;
-                if !is_full(self) {
-                    break;
-                }
+        for cache_key in self.oldest_first(now) {
+            let shares_limit = cache_key.is_read() == newest.is_read();
+            if !shares_limit || cache_key == *newest {
+                continue;
+            }
+            self.remove(&cache_key)?;
+            if !self.is_memory_full(newest) {
+                break;
             }
         }
         Ok(())
     }
 
+    /// Returns whether the limit that applies to entries of this kind is exceeded.
+    fn is_memory_full(&self, cache_key: &CacheKey) -> bool {
+        // Cached responses have their own limits, so that they never evict a DNS name.
+        if cache_key.is_read() {
+            self.responses.is_full()
+        } else {
+            self.reader.catalog().bytes() > self.shared.config.max_bytes
+        }
+    }
+
     /// Returns the evictable entries, least recently used first.
     fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = CacheKey> + use<> {
         self.refresh_last_used(now);
-        let entries = self.entries.iter().filter(|(it, _)| !is_pinned(it));
-        let mut oldest: Vec<_> = entries.map(|(it, entry)| (entry.last_used, it.clone())).collect();
-        oldest.sort_by_key(|(used, _)| *used);
+        let mut oldest: Vec<_> = self
+            .entries
+            .iter()
+            .filter(|(cache_key, _)| !is_pinned(cache_key))
+            .map(|(cache_key, entry)| (entry.last_used, cache_key.clone()))
+            .collect();
+        oldest.sort_by_key(|(last_used, _)| *last_used);
         oldest.into_iter().map(|(_, cache_key)| cache_key)
     }
 
@@ -640,20 +708,19 @@ impl CacheTask {
         let now = clock::now();
         self.missing.sweep(now);
         self.refresh_last_used(now);
+
         // A reachable server would have answered a heartbeat within this time.
         let max_silence = HEARTBEAT_INTERVAL + READ_TIMEOUT;
         if self.last_response_at.is_none_or(|time| now - time > max_silence) {
             return;
         }
-        let entries = self.entries.iter().filter(|(cache_key, entry)| {
-            let max_idle = match cache_key {
-                CacheKey::Address(_) => MAX_ADDRESS_IDLE,
-                CacheKey::Read(read) if !read.is_polled => MAX_RESPONSE_IDLE,
-                _ => MAX_IDLE,
-            };
-            !is_pinned(cache_key) && now - entry.last_used > max_idle
-        });
-        let unused: Vec<_> = entries.map(|(cache_key, _)| cache_key.clone()).collect();
+
+        let mut unused = Vec::new();
+        for (cache_key, entry) in &self.entries {
+            if !is_pinned(cache_key) && now - entry.last_used > max_idle(cache_key) {
+                unused.push(cache_key.clone());
+            }
+        }
         for cache_key in unused {
             self.evict(&cache_key);
         }
@@ -688,6 +755,20 @@ impl CacheTask {
 /// Returns whether this is the entry of `consul`, which is never removed.
 fn is_pinned(cache_key: &CacheKey) -> bool {
     matches!(cache_key, CacheKey::Service(name) if name.as_str() == SERVERS_SERVICE)
+}
+
+/// Returns the time after which an unused entry of this key is removed.
+fn max_idle(cache_key: &CacheKey) -> Duration {
+    match cache_key {
+        CacheKey::Address(_) => MAX_ADDRESS_IDLE,
+        CacheKey::Read(read) if !read.is_polled => MAX_RESPONSE_IDLE,
+        _ => MAX_IDLE,
+    }
+}
+
+/// Waits for the next invalidation. Returns `None` at once if the source sends none.
+async fn next_invalidation(invalidations: Option<&mut watch::Receiver<()>>) -> Option<()> {
+    invalidations?.changed().await.ok()
 }
 
 fn send_reply(reply: Reply, outcome: Result<Presence, CacheError>) {

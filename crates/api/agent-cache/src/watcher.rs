@@ -1,6 +1,7 @@
 //! Keeps one entry (a cached copy of a service, node, address owner or API response) up to date with
 //! a loop of blocking queries.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use super::config::{Config, MAX_BLOCKING_QUERIES};
 use super::heartbeat;
 use super::key::CacheKey;
 use super::shared::{HEARTBEAT_INTERVAL, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared};
-use super::source::ReadOptions;
+use super::source::{EntryUpdate, ReadOptions};
 
 /// How long each query waits for a change, while there are at most `MAX_BLOCKING_QUERIES` entries.
 const MAX_WAIT: Duration = Duration::from_secs(60);
@@ -83,34 +84,23 @@ impl EntryWatcher {
     pub(super) async fn run(mut self) {
         let mut wakeup = self.shared.wakeup.subscribe();
         let mut failures = 0_u32;
-        let is_polled = self.key.is_polled();
         loop {
             // Sleep before the first poll too, because the initial fetch has just read the entry.
             // After a failure, the backoff replaces this delay.
-            if is_polled && failures == 0 {
+            if self.key.is_polled() && failures == 0 {
                 tokio::time::sleep(jittered(POLL_INTERVAL)).await;
             }
+
             // Only wake-ups that arrive from here on concern this read.
             wakeup.mark_unchanged();
-            match self.read(is_polled, &mut wakeup).await {
+            match self.read(&mut wakeup).await {
                 Outcome::Reported => {
                     // Servers are reachable again, so wake the watchers that are backing off.
                     if self.is_heartbeat && failures > 0 {
                         self.shared.wakeup.send_replace(());
                     }
                     failures = 0;
-                    let is_lagging = self.regressions > 0;
-                    tokio::time::sleep(if is_lagging {
-                        REGRESSION_DELAY
-                    } else {
-                        MIN_READ_INTERVAL
-                    })
-                    .await;
-                    // Once the data is current, cheap heartbeats replace full reads until it
-                    // changes.
-                    if self.is_heartbeat && !is_lagging {
-                        heartbeat::run_until_change(&self.shared, self.index).await;
-                    }
+                    self.wait_before_next_read().await;
                 }
                 Outcome::Failed => {
                     failures = failures.saturating_add(1);
@@ -123,27 +113,17 @@ impl EntryWatcher {
     }
 
     /// Performs one read and reports the result to the cache task.
-    async fn read(&mut self, is_polled: bool, wakeup: &mut watch::Receiver<()>) -> Outcome {
+    async fn read(&mut self, wakeup: &mut watch::Receiver<()>) -> Outcome {
+        let permits = Arc::clone(&self.shared.permits);
         // The heartbeat needs no permit, so that other entries cannot starve it. Cached responses
         // take none, so that they cannot make DNS names wait; their number has its own limit.
         let _permit = if self.is_heartbeat || self.key.is_read() {
             None
         } else {
-            self.shared.permits.acquire().await.ok()
+            permits.acquire().await.ok()
         };
-        let options = ReadOptions {
-            consistency: Consistency::Stale,
-            // If the last response had an older index, the server's indexes may have been reset. Do
-            // not block then, because they may never reach this entry's index.
-            index: if self.regressions > 0 { Index::ZERO } else { self.index },
-            wait: if self.is_heartbeat {
-                HEARTBEAT_INTERVAL
-            } else {
-                wait_time(self.shared.entry_count.load(Ordering::Relaxed))
-            },
-            timeout: READ_TIMEOUT,
-            is_watch: true,
-        };
+
+        let options = self.read_options();
         let interrupted = async {
             // `shared` holds the sender, so this cannot fail.
             drop(wakeup.changed().await);
@@ -161,19 +141,14 @@ impl EntryWatcher {
                 return Outcome::Failed;
             }
         };
+
+        // A response can change with its token's permissions, which does not move its index.
+        let may_differ = self.key.is_polled() || self.key.is_read();
         // After a response with an older index, the cache task may have accepted the older data. It
         // must then see this update, even if the index seems unchanged.
-        // A response can also change with its token's permissions, which does not move its index.
-        let may_differ = is_polled || self.key.is_read();
         let has_changed = may_differ || update.index != self.index || self.regressions > 0;
-        // The cache task decides in the same way whether to accept an older index (see
-        // `CacheTask::apply_update`), so that both tasks agree on the entry's index.
-        if update.index < self.index && !(update.has_leader && self.regressions >= MAX_REGRESSIONS)
-        {
-            self.regressions += u8::from(update.has_leader);
-        } else {
-            (self.index, self.regressions) = (update.index, 0);
-        }
+        self.record_index(&update);
+
         let report = ReadReport::Watched {
             key: self.key.clone(),
             generation: self.generation,
@@ -183,6 +158,50 @@ impl EntryWatcher {
         match self.shared.reports.send(report).await {
             Ok(()) => Outcome::Reported,
             Err(_) => Outcome::Stopped,
+        }
+    }
+
+    fn read_options(&self) -> ReadOptions {
+        // If the last response had an older index, the server's indexes may have been reset. Do not
+        // block then, because they may never reach this entry's index.
+        let index = if self.regressions > 0 { Index::ZERO } else { self.index };
+        let wait = if self.is_heartbeat {
+            HEARTBEAT_INTERVAL
+        } else {
+            wait_time(self.shared.entry_count.load(Ordering::Relaxed))
+        };
+        ReadOptions {
+            consistency: Consistency::Stale,
+            index,
+            wait,
+            timeout: READ_TIMEOUT,
+            is_watch: true,
+        }
+    }
+
+    /// Adopts the Raft index of a response, or counts the response as a regression.
+    fn record_index(&mut self, update: &EntryUpdate) {
+        // The cache task decides in the same way whether to accept an older index (see
+        // `CacheTask::apply_update`), so that both tasks agree on the entry's index.
+        let is_reset = update.has_leader && self.regressions >= MAX_REGRESSIONS;
+        if update.index >= self.index || is_reset {
+            self.index = update.index;
+            self.regressions = 0;
+        } else if update.has_leader {
+            self.regressions += 1;
+        }
+    }
+
+    /// Waits after a successful read, until the next one is due.
+    async fn wait_before_next_read(&self) {
+        if self.regressions > 0 {
+            tokio::time::sleep(REGRESSION_DELAY).await;
+            return;
+        }
+        tokio::time::sleep(MIN_READ_INTERVAL).await;
+        // Once the data is current, cheap heartbeats replace full reads until it changes.
+        if self.is_heartbeat {
+            heartbeat::run_until_change(&self.shared, self.index).await;
         }
     }
 
@@ -221,8 +240,7 @@ mod tests {
     #[test]
     fn backoff_grows_up_to_its_limit() {
         let config = Config::default();
-        // `max` is the upper bound of the delay, in milliseconds.
-        for (failures, is_heartbeat, max) in [
+        for (failures, is_heartbeat, max_millis) in [
             (1, true, 100),
             (2, true, 200),
             (3, false, 400),
@@ -230,8 +248,8 @@ mod tests {
             (33, true, 5_000),
             (u32::MAX, false, 60_000),
         ] {
-            let (delay, max) =
-                (backoff(&config, failures, is_heartbeat), Duration::from_millis(max));
+            let delay = backoff(&config, failures, is_heartbeat);
+            let max = Duration::from_millis(max_millis);
             assert!(delay >= max / 2 && delay <= max, "{failures}: {delay:?}");
         }
     }

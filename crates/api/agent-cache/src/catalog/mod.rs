@@ -93,11 +93,12 @@ impl PartialCatalog {
             node_indexes: BTreeMap::new(),
         };
         diff.replace(update);
-        let (operations, indexes) = (diff.operations, diff.node_indexes);
+        let ServiceDiff { operations, node_indexes, .. } = diff;
         self.apply(operations)?;
+
         // Record the indexes only after the command has succeeded, so that a failure changes
         // nothing.
-        self.nodes.extend(indexes);
+        self.nodes.extend(node_indexes);
         self.services.insert(name.clone(), index);
         self.forget_nodes(&old_catalog, name);
         Ok(())
@@ -141,8 +142,7 @@ impl PartialCatalog {
         };
         indexes.has_entry = false;
         let catalog = self.writer.catalog();
-        let entry = catalog.node(name);
-        let has_instances = entry.is_some_and(|it| it.instances().count() > 0);
+        let has_instances = catalog.node(name).is_some_and(|node| node.instances().count() > 0);
         if !has_instances {
             self.nodes.remove(name);
             let node = Deregistration::Node(name.clone());
@@ -154,9 +154,12 @@ impl PartialCatalog {
     /// Forgets all recorded Raft indexes, so that the next updates are accepted however old they
     /// look. Call this after the servers' indexes were reset.
     pub(super) fn reset_indexes(&mut self) {
-        self.services.values_mut().for_each(|index| *index = Index::ZERO);
+        for index in self.services.values_mut() {
+            *index = Index::ZERO;
+        }
         for indexes in self.nodes.values_mut() {
-            (indexes.node, indexes.checks) = (Index::ZERO, Index::ZERO);
+            indexes.node = Index::ZERO;
+            indexes.checks = Index::ZERO;
         }
     }
 
@@ -223,34 +226,48 @@ impl ServiceDiff<'_> {
         // The checks have their own index, because a node entry updates the node without them.
         if indexes.checks <= self.index {
             indexes.checks = self.index;
-            let checks = entry.node_checks();
-            let checks = checks.filter(|it| !self.has_newer_owner(cached_node, &it.check.id, None));
-            let checks: Vec<_> = checks.map(|it| it.check.clone()).collect();
-            for cached in cached_node.into_iter().flat_map(|it| it.node_checks()) {
-                if entry.check(&cached.check.id).is_none() {
-                    let id = cached.check.id.clone();
-                    self.remove(Deregistration::Check(name.clone(), id));
-                }
+            if let Some(cached_node) = cached_node {
+                self.remove_missing_node_checks(cached_node, entry);
             }
+
+            let checks = entry
+                .node_checks()
+                .filter(|stored| !self.has_newer_owner(cached_node, &stored.check.id, None))
+                .map(|stored| stored.check.clone())
+                .collect();
             let mut registration = register_node(&entry.node, checks);
             // The node's own entry may have stored a newer version of the node, even though these
             // checks are the newest.
             registration.skip_node_update = indexes.node > self.index;
             self.register(registration);
-            if cached_node.is_some_and(|it| it.unreachable) != entry.unreachable {
+
+            let was_unreachable = cached_node.is_some_and(|node| node.unreachable);
+            if was_unreachable != entry.unreachable {
                 let mark = Operation::SetUnreachable(name.clone(), entry.unreachable);
                 self.operations.push(mark);
             }
         } else if indexes.node <= self.index {
             self.register(register_node(&entry.node, Vec::new()));
         }
+
         indexes.node = indexes.node.max(self.index);
         self.node_indexes.insert(name.clone(), indexes);
     }
 
+    /// Removes the node's own checks that are cached but missing from the update.
+    fn remove_missing_node_checks(&mut self, cached_node: &NodeEntry, updated_node: &NodeEntry) {
+        for cached in cached_node.node_checks() {
+            if updated_node.check(&cached.check.id).is_none() {
+                let id = cached.check.id.clone();
+                self.remove(Deregistration::Check(updated_node.node.name.clone(), id));
+            }
+        }
+    }
+
+    /// Updates an instance and its checks, unless a newer version is cached.
     fn put_instance(&mut self, entry: &NodeEntry, instance: &Instance) {
         let cached_node = self.before.node(&instance.node);
-        let cached = cached_node.and_then(|it| it.instance(&instance.service.id));
+        let cached = cached_node.and_then(|node| node.instance(&instance.service.id));
         if let Some(cached) = cached {
             let cached_service = &cached.service.name;
             // A newer update has already assigned this instance ID to another service.
@@ -262,7 +279,7 @@ impl ServiceDiff<'_> {
             if cached_service == self.name && cached.is_same(instance) && has_same_history {
                 return;
             }
-            // It has been replaced by a new instance with the same ID.
+            // The cached instance has been replaced by a new one with the same ID.
             if instance.never_healthy && !cached.never_healthy {
                 let id = instance.service.id.clone();
                 self.remove(Deregistration::Service(instance.node.clone(), id));
@@ -275,18 +292,24 @@ impl ServiceDiff<'_> {
                 }
             }
         }
+
         let owner = Some(&instance.service.id);
-        let checks = instance.checks.iter();
-        let checks = checks.filter(|it| !self.has_newer_owner(cached_node, &it.check.id, owner));
-        let checks = checks.map(|it| it.check.clone()).collect();
+        let checks = instance
+            .checks
+            .iter()
+            .filter(|stored| !self.has_newer_owner(cached_node, &stored.check.id, owner))
+            .map(|stored| stored.check.clone())
+            .collect();
         let registration = Registration {
             // `put_node` has already decided whether to update the node.
             skip_node_update: true,
             service: Some((*instance.service).clone()),
             ..register_node(&entry.node, checks)
         };
-        // The catalog derives `never_healthy` from the changes that it sees, and this one may have missed the time
-        // when the instance was healthy. So replay that. Readers see only the end of the command.
+
+        // A catalog derives `never_healthy` from the changes that it sees, and the cached one may have
+        // missed the time when the instance was healthy. So register it as healthy first. Readers see
+        // only the state at the end of the command.
         if instance.has_critical_check() && !instance.never_healthy {
             let mut healthy = registration.clone();
             for check in &mut healthy.checks {
@@ -331,16 +354,18 @@ impl ServiceDiff<'_> {
         let mut removed: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
         for instance in instances_of(self.before, self.name) {
             let updated_node = update.node(&instance.node);
-            let updated = updated_node.and_then(|it| it.instance(&instance.service.id));
-            if updated.is_none_or(|it| it.service.name != *self.name) {
+            let updated = updated_node.and_then(|node| node.instance(&instance.service.id));
+            if updated.is_none_or(|updated| updated.service.name != *self.name) {
                 let ids = removed.entry(&instance.node).or_default();
                 ids.insert(&instance.service.id);
             }
         }
+
         for (node, ids) in removed {
-            let entry = self.before.node(node);
+            let cached_node = self.before.node(node);
             let has_entry = self.cache.indexes_of(node).has_entry;
-            let has_other_instances = entry.is_some_and(|it| it.instances().count() > ids.len());
+            let has_other_instances =
+                cached_node.is_some_and(|cached| cached.instances().count() > ids.len());
             // Removing the node removes its instances too.
             if !has_entry && !has_other_instances && !instances_by_node.contains_key(node) {
                 self.remove(Deregistration::Node(node.clone()));
@@ -365,8 +390,7 @@ fn instances_of<'a>(
     catalog: &'a Catalog,
     name: &ServiceName,
 ) -> impl Iterator<Item = &'a Arc<Instance>> + use<'a> {
-    let service = catalog.service(name).into_iter();
-    service.flat_map(|it| it.instances())
+    catalog.service(name).into_iter().flat_map(|service| service.instances())
 }
 
 /// Builds a registration of a node without its ID, with the given checks.

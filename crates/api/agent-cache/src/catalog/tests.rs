@@ -128,20 +128,17 @@ fn check(number: u8, owner: Option<u8>, status: Status) -> Check {
 /// that service.
 fn service_update(state: &Catalog, name: &ServiceName) -> Catalog {
     let mut fragment = Fragment::default();
-    let entry = state.service(name).into_iter();
-    for instance in entry.flat_map(|it| it.instances()) {
+    for instance in instances_of(state, name) {
         let node_entry = state.node(&instance.node).unwrap();
         let indexes = RowIndexes::default();
         fragment.put_node((*node_entry.node).clone(), indexes).unwrap();
         let service = (*instance.service).clone();
         fragment.put_instance(&instance.node, service, indexes).unwrap();
-        for check in node_entry.node_checks().chain(&instance.checks) {
-            let owner = check
-                .check
-                .service_id
-                .as_ref()
-                .map(|_| CheckOwner { name: name.clone(), tags: Vec::new() });
-            let check = check.check.clone();
+        for stored in node_entry.node_checks().chain(&instance.checks) {
+            let check = stored.check.clone();
+            let is_service_check = check.service_id.is_some();
+            let owner =
+                is_service_check.then(|| CheckOwner { name: name.clone(), tags: Vec::new() });
             fragment.put_check(&instance.node, check, owner, indexes).unwrap();
         }
     }
@@ -201,6 +198,10 @@ impl TestCatalogs {
         })));
     }
 
+    fn deregister(&mut self, target: Deregistration) {
+        self.apply_on_servers(Operation::Deregister(target));
+    }
+
     fn fetch(&mut self, name: &ServiceName) {
         let state = self.servers.catalog();
         let index = state.index_of(&WatchKey::ServiceHealth(name.clone()));
@@ -251,20 +252,12 @@ impl TestCatalogs {
                 self.register(node, None, None, Some(check(id, owner, status)));
             }
             Step::RemoveInstance(node, number) => {
-                self.apply_on_servers(Operation::Deregister(Deregistration::Service(
-                    node_name(node),
-                    id(number),
-                )));
+                self.deregister(Deregistration::Service(node_name(node), id(number)));
             }
             Step::RemoveCheck(node, number) => {
-                self.apply_on_servers(Operation::Deregister(Deregistration::Check(
-                    node_name(node),
-                    check_id(number),
-                )));
+                self.deregister(Deregistration::Check(node_name(node), check_id(number)));
             }
-            Step::RemoveNode(node) => {
-                self.apply_on_servers(Operation::Deregister(Deregistration::Node(node_name(node))));
-            }
+            Step::RemoveNode(node) => self.deregister(Deregistration::Node(node_name(node))),
             Step::Fetch(name) => self.fetch(&service_name(name)),
             Step::Deliver(name) => self.deliver(&service_name(name)),
             Step::Drop(name) => self.drop_service(&service_name(name)),
@@ -301,9 +294,10 @@ impl TestCatalogs {
         for name in self.nodes.clone() {
             self.fetch_node(name);
         }
+
         for name in (0..SERVICES).map(service_name) {
-            let expected = dns_entry(&self.servers_reader, &name);
-            let expected = expected.filter(|_| self.entries.contains(&name));
+            let is_cached = self.entries.contains(&name);
+            let expected = if is_cached { dns_entry(&self.servers_reader, &name) } else { None };
             assert_eq!(dns_entry(&self.reader, &name), expected, "{name:?}");
         }
         for name in self.nodes.iter().map(NodeName::folded) {
@@ -320,8 +314,8 @@ impl TestCatalogs {
 /// and of registered instances.
 fn dns_entry(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     let slot = reader.dns().service(&name.folded())?;
-    let view = slot.load();
-    let view = view.as_ref()?;
+    let loaded = slot.load();
+    let view = loaded.as_ref()?;
     // `eligible(false)` returns the instances that DNS answers with, including those with a
     // warning.
     let mut lines: Vec<_> = view
@@ -329,9 +323,13 @@ fn dns_entry(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
         .eligible(false)
         .instances()
         .iter()
-        .map(|it| {
-            let (node, id) = (it.node.name.as_str(), it.id.as_str());
-            format!("{node} {id} {:?} {:?} {} {}", it.v4, it.tags, it.port, it.warning)
+        .map(|instance| {
+            let node = instance.node.name.as_str();
+            let id = instance.id.as_str();
+            format!(
+                "{node} {id} {:?} {:?} {} {}",
+                instance.v4, instance.tags, instance.port, instance.warning
+            )
         })
         .collect();
     lines.sort();
@@ -348,6 +346,8 @@ proptest! {
             world.step(step);
         }
         world.assert_equal();
+
+        // Once all entries are evicted, nothing stays cached.
         for name in world.entries.clone() {
             world.drop_service(&name);
         }
@@ -369,6 +369,7 @@ fn dns_slot_stays_valid_when_a_service_changes() {
     world.fetch(&name);
     world.deliver(&name);
     let slot = world.reader.dns().service(&name.folded()).unwrap();
+
     // The instance moves to node 1.
     for step in [Step::Instance(1, 0, 0, 80), Step::RemoveInstance(0, 0)] {
         world.step(step);
@@ -385,7 +386,9 @@ fn older_update_does_not_overwrite_a_node() {
     // Node 0 has an instance of service 0 and one of service 1.
     world.step(Step::Instance(0, 0, 0, 80));
     world.step(Step::Instance(0, 1, 1, 80));
-    let (first, second) = (service_name(0), service_name(1));
+    let first = service_name(0);
+    let second = service_name(1);
+
     // The response for the first service is read before the node's check fails, but is delivered
     // after the newer response for the second service.
     world.fetch(&first);
@@ -393,6 +396,7 @@ fn older_update_does_not_overwrite_a_node() {
     world.fetch(&second);
     world.deliver(&second);
     world.deliver(&first);
+
     for name in [first, second] {
         let lines = dns_entry(&world.reader, &name).unwrap();
         assert_eq!(lines, ["1 critical of 1"], "{name:?}");

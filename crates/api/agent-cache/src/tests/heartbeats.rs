@@ -4,13 +4,23 @@
 
 use super::*;
 
-/// Waits 5 s to settle, then returns the number of heartbeats, watcher reads and reports of server
-/// contact during the next minute.
-async fn count_calls_for_a_minute(world: &TestCache) -> [usize; 3] {
+/// How often the cache was active during one minute.
+#[derive(Debug, PartialEq, Eq)]
+struct Counts {
+    heartbeats: usize,
+    /// Reads by watchers.
+    watches: usize,
+    /// Reports of contact with a server.
+    contacts: usize,
+}
+
+/// Waits 5 s to settle, then counts the calls of the next minute.
+async fn count_calls_for_a_minute(world: &TestCache) -> Counts {
     let servers = &world.servers;
-    let take_counts = || {
-        [&servers.heartbeats, &servers.watches, &world.contacts]
-            .map(|count| count.swap(0, Ordering::Relaxed))
+    let take_counts = || Counts {
+        heartbeats: servers.heartbeats.swap(0, Ordering::Relaxed),
+        watches: servers.watches.swap(0, Ordering::Relaxed),
+        contacts: world.contacts.swap(0, Ordering::Relaxed),
     };
     servers.changed.notify_waiters();
     advance(SECOND * 5).await;
@@ -24,14 +34,16 @@ async fn idle_agent_stays_fresh_without_calls_and_sees_changes_immediately() {
     let world = TestCache::new(Config::default());
     world.servers.set("consul", Some(8300));
     // No new call is made, yet contact is reported every two seconds.
-    assert_eq!(count_calls_for_a_minute(&world).await, [0, 0, 30]);
+    let counts = count_calls_for_a_minute(&world).await;
+    assert_eq!(counts, Counts { heartbeats: 0, watches: 0, contacts: 30 });
+
     world.servers.set("consul", Some(8301));
     advance(SECOND / 100).await;
     assert_eq!(world.port("consul"), Some(8301));
+
     advance(SECOND * 5).await;
     world.servers.down.store(true, Ordering::Relaxed);
-    let [.., contacts] = count_calls_for_a_minute(&world).await;
-    assert_eq!(contacts, 0);
+    assert_eq!(count_calls_for_a_minute(&world).await.contacts, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -48,7 +60,7 @@ async fn heartbeats_are_periodic_with_other_entries_or_without_a_leader() {
         }
         let counts = count_calls_for_a_minute(&world).await;
         // A heartbeat every two seconds, and at most one blocking query per minute.
-        assert!(matches!(counts, [29..=30, 0..=1, _]), "{counts:?}");
+        assert!(matches!(counts, Counts { heartbeats: 29..=30, watches: 0..=1, .. }), "{counts:?}");
     }
 }
 
@@ -58,7 +70,7 @@ async fn servers_without_heartbeat_support_are_polled_instead() {
     world.servers.is_consul.store(true, Ordering::Relaxed);
     let counts = count_calls_for_a_minute(&world).await;
     // A watcher read, and a report of contact, every two seconds.
-    assert!(matches!(counts, [_, 29..=30, 29..=30]), "{counts:?}");
+    assert!(matches!(counts, Counts { watches: 29..=30, contacts: 29..=30, .. }), "{counts:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,14 +80,16 @@ async fn blocking_queries_follow_the_heartbeat_to_another_server() {
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
     advance(SECOND * 5).await;
-    let [_, reads_without_switches, _] = count_calls_for_a_minute(&world).await;
+    let without_switches = count_calls_for_a_minute(&world).await;
+
     let switch_servers = async {
         for _ in 0..5 {
             advance(SECOND * 10).await;
             world.servers.server_changed.store(true, Ordering::Relaxed);
         }
     };
-    let ([_, reads_with_switches, _], ()) =
-        tokio::join!(count_calls_for_a_minute(&world), switch_servers);
-    assert_eq!((reads_without_switches, reads_with_switches), (1, 5));
+    let (with_switches, ()) = tokio::join!(count_calls_for_a_minute(&world), switch_servers);
+
+    assert_eq!(without_switches.watches, 1);
+    assert_eq!(with_switches.watches, 5);
 }

@@ -1,5 +1,4 @@
-//! Tests of the cache, with fake servers and a
-//! paused clock.
+//! Tests of the cache, with fake servers and a paused clock.
 
 mod cached_reads;
 mod heartbeats;
@@ -59,27 +58,32 @@ impl FakeServers {
 
     /// Returns the servers' current response for `key`. The only node is `n1`, at 10.0.0.1.
     fn current_update(&self, key: &CacheKey) -> EntryUpdate {
-        let last = Index(self.index.lock().max(1));
-        let ports = self.ports.lock();
-        let content = match key {
-            CacheKey::Service(name) => ports.get(name).map(|(port, index)| {
-                (EntryContent::Service(Box::new(state_of(name, *port))), *index)
-            }),
-            CacheKey::Node(name) => {
-                (name.as_str() == "n1").then(|| (EntryContent::Node(Arc::new(node())), Index(1)))
-            }
-            CacheKey::Read(_) => Some((EntryContent::Response(bytes::Bytes::new()), Index(1))),
-            CacheKey::Address(ip) => {
-                let owner = AddressOwner::Node("n1".parse().unwrap());
-                (*ip == IpAddr::from([10, 0, 0, 1]))
-                    .then_some((EntryContent::Owner(owner), Index(1)))
-            }
-        };
-        EntryUpdate {
+        let latest_index = Index(self.index.lock().max(1));
+        let missing = EntryUpdate {
             has_leader: !self.partitioned.load(Ordering::Relaxed),
-            index: content.as_ref().map_or(last, |(_, index)| *index),
+            index: latest_index,
             last_contact: Duration::ZERO,
-            content: content.map(|(content, _)| content),
+            content: None,
+        };
+        let present =
+            |content, index| EntryUpdate { index, content: Some(content), ..missing.clone() };
+
+        match key {
+            CacheKey::Service(name) => match self.ports.lock().get(name) {
+                Some(&(port, index)) => {
+                    present(EntryContent::Service(Box::new(state_of(name, port))), index)
+                }
+                None => missing,
+            },
+            CacheKey::Node(name) if name.as_str() == "n1" => {
+                present(EntryContent::Node(Arc::new(node())), Index(1))
+            }
+            CacheKey::Address(ip) if *ip == IpAddr::from([10, 0, 0, 1]) => {
+                let owner = AddressOwner::Node("n1".parse().unwrap());
+                present(EntryContent::Owner(owner), Index(1))
+            }
+            CacheKey::Node(_) | CacheKey::Address(_) => missing,
+            CacheKey::Read(_) => present(EntryContent::Response(bytes::Bytes::new()), Index(1)),
         }
     }
 
@@ -185,7 +189,8 @@ struct TestCache {
 impl TestCache {
     fn new(config: Config) -> Self {
         let servers = Arc::new(FakeServers::default());
-        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let metrics = Metrics::new();
+        let tasks = Tasks::new();
         let (writer, reader) = open_client();
         let contacts = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&contacts);
@@ -209,7 +214,7 @@ impl TestCache {
     fn port(&self, name: &str) -> Option<u16> {
         let slot = self.reader.dns().service(name.as_bytes())?;
         let view = slot.load();
-        view.as_ref()?.all.eligible(false).instances().get(0).map(|it| it.port)
+        view.as_ref()?.all.eligible(false).instances().get(0).map(|instance| instance.port)
     }
 
     /// Returns the value of a metric. Callers end `name` with a space, so that longer names do not
@@ -240,10 +245,12 @@ async fn concurrent_requests_share_one_fetch_and_later_ones_need_none() {
     let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     let requests = (0..100).map(|_| -> BoxedFetch<'_> { Box::pin(world.fetch("web")) });
+
     for result in join_requests(requests.collect()).await {
         assert_eq!(result, Ok(Presence::Present));
     }
     assert_eq!((world.reads(), world.port("web")), (1, Some(80)));
+
     assert_eq!(world.fetch("WEB").await, Ok(Presence::Present));
     assert_eq!(world.reads(), 1);
 }
@@ -255,7 +262,7 @@ type BoxedFetch<'a> =
 async fn join_requests(mut requests: Vec<BoxedFetch<'_>>) -> Vec<Result<Presence, CacheError>> {
     let mut results = Vec::new();
     std::future::poll_fn(|context| {
-        requests.retain_mut(|it| match it.as_mut().poll(context) {
+        requests.retain_mut(|request| match request.as_mut().poll(context) {
             std::task::Poll::Ready(result) => {
                 results.push(result);
                 false
@@ -273,14 +280,17 @@ async fn entries_track_changes_and_removals() {
     let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
+
     world.servers.set("web", Some(81));
     advance(SECOND / 5).await;
     assert_eq!(world.port("web"), Some(81));
+
     world.servers.set("web", None);
     advance(SECOND / 5).await;
     assert_eq!(world.port("web"), None);
     assert_eq!(world.fetch("web").await, Ok(Presence::Missing));
     assert_eq!(world.reads(), 1, "the watcher reported the removal");
+
     world.servers.set("web", Some(82));
     advance(SECOND).await;
     assert_eq!(world.fetch("web").await, Ok(Presence::Present));
@@ -302,10 +312,12 @@ async fn missing_name_is_cached_for_one_second() {
 #[tokio::test(start_paused = true)]
 async fn nodes_and_address_owners_are_entries_too() {
     let world = TestCache::new(Config::default());
-    let (n1, n2) = ("n1".parse().unwrap(), "n2".parse().unwrap());
+    let n1 = "n1".parse().unwrap();
+    let n2 = "n2".parse().unwrap();
     assert_eq!(world.cache.fetch(CacheKey::Node(n1)).await, Ok(Presence::Present));
     assert_eq!(world.cache.fetch(CacheKey::Node(n2)).await, Ok(Presence::Missing));
     assert!(world.reader.dns().node(b"n1").is_some());
+
     let ip = IpAddr::from([10, 0, 0, 1]);
     assert_eq!(world.reader.dns().owner_of(ip), None, "not fetched yet");
     assert_eq!(world.cache.fetch(CacheKey::Address(ip)).await, Ok(Presence::Present));
@@ -321,11 +333,13 @@ async fn unused_entry_is_evicted_and_used_one_stays() {
     world.servers.set("unused", Some(80));
     world.fetch("used").await.unwrap();
     world.fetch("unused").await.unwrap();
+
     // Run for 650 s, which is longer than the ten minutes after which an unused entry is evicted.
     for _ in 0..130 {
         world.reader.dns().service(b"used").unwrap().mark_used();
         advance(SECOND * 5).await;
     }
+
     assert_eq!((world.port("used"), world.port("unused")), (Some(80), None));
     // At least the entries of `used` and `consul` remain.
     assert!(world.metric("herald_views ") >= 2.0);
@@ -336,6 +350,7 @@ async fn cached_entries_survive_an_outage_but_fetching_new_names_fails() {
     let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
+
     world.servers.down.store(true, Ordering::Relaxed);
     world.servers.changed.notify_waiters();
     advance(SECOND * 3_600).await;
@@ -345,6 +360,7 @@ async fn cached_entries_survive_an_outage_but_fetching_new_names_fails() {
     assert_eq!(world.port("web"), Some(80));
     let error = world.fetch("other").await.unwrap_err();
     assert_eq!(error, CacheError::Read(MethodError::NoServers));
+
     // Once the servers are back, contact resumes within seconds and entries in use are updated.
     world.reader.dns().service(b"web").unwrap().mark_used();
     world.servers.down.store(false, Ordering::Relaxed);
@@ -359,9 +375,11 @@ async fn flood_of_missing_names_evicts_nothing() {
     let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
-    let (mut missing, mut rejected) = (0, 0);
+
+    let mut missing = 0;
+    let mut rejected = 0;
     for batch in 0..200 {
-        let names: Vec<_> = (0..100).map(|it| format!("x{batch}-{it}")).collect();
+        let names: Vec<_> = (0..100).map(|number| format!("x{batch}-{number}")).collect();
         let requests = names.iter().map(|name| -> BoxedFetch<'_> { Box::pin(world.fetch(name)) });
         for result in join_requests(requests.collect()).await {
             match result {
@@ -371,6 +389,7 @@ async fn flood_of_missing_names_evicts_nothing() {
             }
         }
     }
+
     assert!(rejected > 10_000 && missing >= 500, "{missing} {rejected}");
     assert_eq!(missing + rejected, 20_000);
     assert_eq!(world.port("web"), Some(80));
@@ -392,8 +411,9 @@ async fn least_recently_used_entries_are_evicted_at_the_limit() {
         advance(SECOND / 10).await;
         world.reader.dns().service(b"s0").unwrap().mark_used();
     }
-    let cached = (0..100).filter(|it| world.port(&format!("s{it}")).is_some());
-    let cached: Vec<_> = cached.collect();
+
+    let cached: Vec<_> =
+        (0..100).filter(|number| world.port(&format!("s{number}")).is_some()).collect();
     // Of the eight entries, one is that of `consul`. The others are `s0`, which is in constant use,
     // and the six newest.
     assert_eq!(cached, [0, 94, 95, 96, 97, 98, 99]);
@@ -422,6 +442,7 @@ async fn index_reset_is_eventually_accepted() {
         world.servers.set("web", Some(port));
     }
     world.fetch("web").await.unwrap();
+
     // Reset the servers' Raft index. The entry accepts the lower index only after its blocking query
     // has timed out and several more reads have confirmed it.
     *world.servers.index.lock() = 1;
@@ -452,12 +473,14 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
     }
     let watches = world.servers.watches.load(Ordering::Relaxed);
     assert!(watches > 100, "the watcher keeps reading: {watches}");
+
     // The entry also ignores leaderless servers that report the service as missing: they may never
     // have received its registration.
     world.servers.set("web", None);
     *world.servers.index.lock() = 3;
     advance(SECOND * 60).await;
     assert_eq!(world.port("web"), Some(99));
+
     // The servers have a leader again, so the entry accepts their lower indexes as a reset.
     world.servers.partitioned.store(false, Ordering::Relaxed);
     world.servers.set("web", Some(8));

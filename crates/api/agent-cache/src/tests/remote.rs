@@ -1,5 +1,5 @@
-//! Tests of features specific to the cache of a remote
-//! datacenter: watching names that do not exist, and a memory limit.
+//! Tests of features specific to the cache of a remote datacenter: watching names that do not exist,
+//! and a memory limit.
 
 use herald_store::partial::CatalogKey;
 
@@ -15,12 +15,14 @@ async fn watched_name_stays_missing_without_further_fetches() {
     advance(30 * SECOND).await;
     assert_eq!(world.fetch("web").await, Ok(Presence::Missing));
     assert!(is_absent());
+
     for port in [Some(80), None, Some(81)] {
         world.servers.set("web", port);
         advance(SECOND).await;
         assert_eq!((world.port("web"), is_absent()), (port, port.is_none()));
     }
     assert_eq!(world.reads(), 1);
+
     world.servers.set("web", None);
     // Wait longer than the ten minutes after which an unused entry is evicted. One entry remains:
     // every agent permanently watches `consul`, the service that lists the servers.
@@ -37,11 +39,13 @@ async fn oldest_entries_are_evicted_at_the_memory_limit() {
         measured.servers.set(name, Some(80));
         measured.fetch(name).await.unwrap();
     }
-    let world =
-        TestCache::new(Config { max_bytes: measured.reader.catalog().bytes(), ..Config::remote() });
+    let max_bytes = measured.reader.catalog().bytes();
+    let world = TestCache::new(Config { max_bytes, ..Config::remote() });
+
     for name in names {
         world.servers.set(name, Some(80));
         assert_eq!(world.fetch(name).await, Ok(Presence::Present));
     }
+
     assert_eq!(names.map(|name| world.port(name)), [None, None, Some(80), Some(80)]);
 }
