@@ -16,11 +16,14 @@ use herald_types::{NodeName, RequestContext, ServiceName, is_localhost};
 use herald_wire::callers::{MAX_REPORT_ROWS, Report, Reported, Table};
 use herald_wire::{decode, encode, record};
 
-/// Maximum number of agents, callers and listed callers on the leader.
+/// Maximum number of agents in the leader's table.
 const MAX_AGENTS: usize = 16_384;
+/// Maximum number of callers in the leader's table.
 const MAX_CALLERS: usize = 131_072;
+/// Maximum number of callers in a response.
 const MAX_LISTED: usize = 1_000;
 
+/// Maximum time for which an agent counts as reporting after its last report.
 const MAX_LIFETIME_MILLIS: u64 = 3_600_000;
 /// Maximum size of a name, each byte of which may be escaped as four.
 const MAX_NAME_BYTES: usize = 1_024;
@@ -65,11 +68,34 @@ struct Totals {
     /// Tells agents whether this is the table that has their earlier reports. Never 0.
     id: u64,
     agents: Cache<NodeName, Reporter>,
-    /// The queries and the time of the last one, by name, client and agent.
-    callers: Table<(String, IpAddr, NodeName), (u64, u64)>,
+    callers: Table<CallerKey, QueryCount>,
 }
 
-/// An agent that counts. Times are milliseconds since the Unix epoch.
+/// Identifies one client's queries for one name, at one agent.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct CallerKey {
+    name: String,
+    client: IpAddr,
+    agent: NodeName,
+}
+
+/// Identifies one client's queries for one name, at all agents.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SumKey<'a> {
+    name: &'a str,
+    client: IpAddr,
+    /// Set for a client on this agent's own machine.
+    local_agent: Option<&'a NodeName>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct QueryCount {
+    queries: u64,
+    /// The time of the last query, in milliseconds since the Unix epoch.
+    last_seen: u64,
+}
+
+/// An agent that reports its callers. Times are milliseconds since the Unix epoch.
 #[derive(Debug)]
 struct Reporter {
     since: u64,
@@ -83,6 +109,28 @@ impl Default for Totals {
             id: rand::random_range(1..1 << 62),
             agents: Cache::new(MAX_AGENTS),
             callers: Table::new(MAX_CALLERS),
+        }
+    }
+}
+
+impl Totals {
+    /// Stores a report of `agent`. Its counts are totals, which replace those of earlier reports.
+    fn store(&mut self, agent: &NodeName, report: Report) {
+        let now = clock::timestamp().0;
+        let reporter = Reporter {
+            since: report.since.min(now),
+            expires: now + report.lifetime.min(MAX_LIFETIME_MILLIS),
+            is_incomplete: report.is_incomplete,
+        };
+        self.agents.insert(agent.clone(), reporter);
+
+        for row in report.rows {
+            let Ok(client) = row.client.parse() else {
+                continue;
+            };
+            let key = CallerKey { name: row.name, client, agent: agent.clone() };
+            let count = QueryCount { queries: row.queries, last_seen: row.last_seen.min(now) };
+            self.callers.part(row.is_missing).insert(key, count);
         }
     }
 }
@@ -109,16 +157,12 @@ impl Write for Submit {
     type Reply = u64;
 
     fn new(report: Report) -> Result<Self, MethodError> {
-        let is_valid = |it: &Reported| {
-            it.name.len() <= MAX_NAME_BYTES
-                && it.name.bytes().all(|it| it.is_ascii() && !it.is_ascii_control())
-        };
-        let is_valid = report.rows.len() <= MAX_REPORT_ROWS && report.rows.iter().all(is_valid);
-        is_valid.then_some(Self(report)).ok_or_else(|| {
-            MethodError::Invalid(
-                "Invalid report: too many rows, or a name that is not escaped".to_owned(),
-            )
-        })
+        if report.rows.len() > MAX_REPORT_ROWS || !report.rows.iter().all(has_valid_name) {
+            return Err(MethodError::invalid(
+                "Invalid report: too many rows, or a name that is not escaped",
+            ));
+        }
+        Ok(Self(report))
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -134,25 +178,13 @@ impl Write for Submit {
         if let Some(reply) = server.call_leader(context, Self::METHOD, || encode(&report)).await? {
             return Ok(decode(&reply)?);
         }
+
         let node: NodeName = report
             .node
             .parse()
-            .map_err(|it| MethodError::Invalid(format!("Invalid report: {it}")))?;
-        let totals = server.unreplicated_state::<Mutex<Totals>>();
-        let (mut totals, now) = (totals.lock().await, clock::timestamp().0);
-        let expires = now + report.lifetime.min(MAX_LIFETIME_MILLIS);
-        totals.agents.insert(
-            node.clone(),
-            Reporter { since: report.since.min(now), expires, is_incomplete: report.is_incomplete },
-        );
-        for row in report.rows {
-            if let Ok(client) = row.client.parse() {
-                totals.callers.part(row.is_missing).insert(
-                    (row.name, client, node.clone()),
-                    (row.queries, row.last_seen.min(now)),
-                );
-            }
-        }
+            .map_err(|error| MethodError::Invalid(format!("Invalid report: {error}")))?;
+        let mut totals = server.unreplicated_state::<Mutex<Totals>>().lock_owned().await;
+        totals.store(&node, report);
         Ok(totals.id)
     }
 }
@@ -184,9 +216,10 @@ impl Write for List {
         if let Some(reply) = server.call_leader(context, Self::METHOD, || encode(&self)).await? {
             return Ok(decode(&reply)?);
         }
-        let (permissions, catalog) =
-            (server.authorize(context, &[]).await?, server.reader.catalog());
-        // Lists take turns, so that many of them cannot occupy many threads.
+
+        let permissions = server.authorize(context, &[]).await?;
+        let catalog = server.reader.catalog();
+        // Lock before spawning, so that concurrent lists cannot occupy many threads.
         let mut totals = server.unreplicated_state::<Mutex<Totals>>().lock_owned().await;
         let list =
             tokio::task::spawn_blocking(move || self.list(&mut totals, &catalog, &permissions));
@@ -203,50 +236,97 @@ impl List {
         catalog: &Catalog,
         permissions: &Permissions,
     ) -> CallerList {
-        let may_read = |agent: &NodeName| permissions.allows(Resource::Agent.read(agent.as_str()));
-        if !totals.agents.iter().any(|(agent, _)| may_read(agent)) {
+        if !totals.agents.iter().any(|(agent, _)| can_read_agent(permissions, agent)) {
             return CallerList::default();
         }
+
+        let mut sums = Vec::from_iter(self.sum_counts(&mut totals.callers, catalog, permissions));
+        sums.sort_by_key(|(_, sum)| Reverse(sum.last_seen));
+        let omitted = sums.len().saturating_sub(MAX_LISTED) as u64;
+        let callers = sums
+            .into_iter()
+            .take(MAX_LISTED)
+            .map(|(key, sum)| Caller::from_sum(&key, sum, catalog, permissions))
+            .collect();
+
+        let now = clock::timestamp().0;
+        let reporters: Vec<&Reporter> = totals
+            .agents
+            .iter()
+            .filter(|(agent, reporter)| {
+                can_read_agent(permissions, agent) && now < reporter.expires
+            })
+            .map(|(_, reporter)| reporter)
+            .collect();
+        CallerList {
+            callers,
+            omitted,
+            is_incomplete: totals.callers.is_full()
+                || reporters.iter().any(|reporter| reporter.is_incomplete),
+            agents: reporters.len() as u64,
+            since: reporters.iter().map(|reporter| reporter.since).max().unwrap_or(0),
+        }
+    }
+
+    /// Adds up the counts of the requested names over all readable agents.
+    fn sum_counts<'a>(
+        &self,
+        callers: &'a mut Table<CallerKey, QueryCount>,
+        catalog: &Catalog,
+        permissions: &Permissions,
+    ) -> BTreeMap<SumKey<'a>, QueryCount> {
         // DNS also finds a service under its name with `-` in place of `_`.
         let service = self.service.to_ascii_lowercase();
         let spellings = [service.replace('_', "-"), service];
-        let mut sums = BTreeMap::<_, (u64, u64)>::new();
-        for ((name, client, agent), (queries, last_seen)) in
-            totals.callers.part(self.is_missing).iter()
-        {
-            if (self.service.is_empty() || spellings.contains(name)) && may_read(agent) {
-                // A client on loopback is a different one at each agent, unless the catalog says whose it is.
-                let is_local = client.is_loopback()
-                    && (is_localhost(*client) || owner_of(catalog, *client, permissions).is_none());
-                let sum = sums.entry((name, client, is_local.then_some(agent))).or_default();
-                *sum = (sum.0.saturating_add(*queries), sum.1.max(*last_seen));
+
+        let mut sums: BTreeMap<SumKey<'a>, QueryCount> = BTreeMap::new();
+        for (key, count) in callers.part(self.is_missing).iter() {
+            let is_requested = self.service.is_empty() || spellings.contains(&key.name);
+            if !is_requested || !can_read_agent(permissions, &key.agent) {
+                continue;
             }
+            // A client on loopback is a different one at each agent, unless the catalog has an owner
+            // for its address.
+            let client = key.client;
+            let is_local = client.is_loopback()
+                && (is_localhost(client) || owner_of(catalog, client, permissions).is_none());
+            let local_agent = is_local.then_some(&key.agent);
+
+            let sum = sums.entry(SumKey { name: &key.name, client, local_agent }).or_default();
+            sum.queries = sum.queries.saturating_add(count.queries);
+            sum.last_seen = sum.last_seen.max(count.last_seen);
         }
-        let mut sums: Vec<_> = sums.into_iter().collect();
-        sums.sort_by_key(|(_, (_, last_seen))| Reverse(*last_seen));
-        let callers =
-            sums.iter().take(MAX_LISTED).map(|((name, client, agent), (queries, last_seen))| {
-                let (node, services) = identify(catalog, **client, *agent, permissions);
-                Caller {
-                    name: (*name).clone(),
-                    client: client.to_string(),
-                    node: node.unwrap_or_default(),
-                    services: services.into_iter().take(MAX_SERVICES).collect(),
-                    queries: *queries,
-                    last_seen: *last_seen,
-                }
-            });
-        let now = clock::timestamp().0;
-        let agents =
-            || totals.agents.iter().filter(|(agent, it)| may_read(agent) && now < it.expires);
-        CallerList {
-            callers: callers.collect(),
-            omitted: sums.len().saturating_sub(MAX_LISTED) as u64,
-            is_incomplete: totals.callers.is_full() || agents().any(|(_, it)| it.is_incomplete),
-            agents: agents().count() as u64,
-            since: agents().map(|(_, it)| it.since).max().unwrap_or(0),
+        sums
+    }
+}
+
+impl Caller {
+    fn from_sum(
+        key: &SumKey<'_>,
+        sum: QueryCount,
+        catalog: &Catalog,
+        permissions: &Permissions,
+    ) -> Self {
+        let (node, services) = identify(catalog, key.client, key.local_agent, permissions);
+        Self {
+            name: key.name.to_owned(),
+            client: key.client.to_string(),
+            node: node.unwrap_or_default(),
+            services: services.into_iter().take(MAX_SERVICES).collect(),
+            queries: sum.queries,
+            last_seen: sum.last_seen,
         }
     }
+}
+
+/// Returns whether the name is within the size limit and consists of printable ASCII.
+fn has_valid_name(row: &Reported) -> bool {
+    row.name.len() <= MAX_NAME_BYTES
+        && row.name.bytes().all(|byte| byte.is_ascii() && !byte.is_ascii_control())
+}
+
+fn can_read_agent(permissions: &Permissions, name: &NodeName) -> bool {
+    permissions.allows(Resource::Agent.read(name.as_str()))
 }
 
 fn can_read_node(permissions: &Permissions, name: &NodeName) -> bool {

@@ -86,18 +86,22 @@ impl<'a> Fault<'a> {
 
     /// Returns the faults of all unhealthy instances in the catalog.
     pub(super) fn all(catalog: VisibleCatalog<'a>) -> Vec<(&'a ServiceName, Self)> {
-        let nodes = catalog.nodes();
-        nodes.flat_map(|node| Self::for_instances_on(catalog, node)).collect()
+        catalog.nodes().flat_map(|node| Self::for_instances_on(catalog, node)).collect()
     }
 
-    /// Returns the text of faults that are identical. That of a single instance keeps its addresses.
+    /// Returns the text of identical faults. If there is only one, and it belongs to an instance, its
+    /// addresses are not masked.
     pub(super) fn common_text<'b>(mut faults: impl Iterator<Item = &'b Self>) -> String
     where
         'a: 'b,
     {
-        match (faults.next(), faults.next()) {
-            (Some(Self { check: Some(check), .. }), None) => describe(check, str::to_owned),
-            (first, _) => first.map(|it| it.text.to_string()).unwrap_or_default(),
+        let Some(first) = faults.next() else {
+            return String::new();
+        };
+        let is_single = faults.next().is_none();
+        match first.check {
+            Some(check) if is_single => describe(check, str::to_owned),
+            _ => first.text.to_string(),
         }
     }
 
@@ -114,7 +118,7 @@ impl<'a> Fault<'a> {
             status_since: Some(entry.since),
             node: None,
             text: text.into(),
-            check: entry.check.service_id.as_ref().map(|_| &entry.check),
+            check: entry.check.service_id.is_some().then_some(&entry.check),
         }
     }
 }
@@ -122,11 +126,11 @@ impl<'a> Fault<'a> {
 /// Returns the first line of a check's output or maintenance reason. `mask` may replace its
 /// addresses, so that the same failure on different hosts has the same text.
 fn describe(check: &Check, mask: fn(&str) -> String) -> String {
-    let line = check.reason().lines().next().unwrap_or_default();
+    let first_line = check.reason().lines().next().unwrap_or_default();
     // Mask addresses before the final truncation, so that no partial address remains. The first,
     // more generous truncation only bounds the work.
-    let line = mask(truncate_utf8(line, 4 * MAX_TEXT_BYTES));
-    let line = truncate_utf8(&line, MAX_TEXT_BYTES);
+    let masked = mask(truncate_utf8(first_line, 4 * MAX_TEXT_BYTES));
+    let line = truncate_utf8(&masked, MAX_TEXT_BYTES);
     match line {
         "" if check.is_maintenance() => "in maintenance".to_owned(),
         _ if check.is_maintenance() => format!("in maintenance: {line}"),
@@ -144,7 +148,8 @@ fn mask_addresses(text: &str) -> String {
         // Trailing punctuation belongs to the sentence, not to the address.
         let candidate = run.trim_end_matches([':', '.']);
         // Whatever follows `://` is a host, even if it has no dot or port.
-        if !candidate.is_empty() && masked.ends_with("://") || is_address(candidate) {
+        let is_url_host = !candidate.is_empty() && masked.ends_with("://");
+        if is_url_host || is_address(candidate) {
             masked.push('…');
             masked.push_str(&run[candidate.len()..]);
         } else {

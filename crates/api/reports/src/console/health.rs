@@ -86,6 +86,7 @@ impl<'a> ServiceHealth<'a> {
     ) -> Self {
         let all = catalog.instance_count(service);
         let up = all - count(faults.iter().filter(|fault| fault.is_critical()));
+
         let status_times = || faults.iter().filter_map(|fault| fault.status_since);
         // A service has been down since its last instance failed, and degraded since its first one
         // did. An unknown time sorts before all others.
@@ -94,13 +95,7 @@ impl<'a> ServiceHealth<'a> {
             _ if faults.is_empty() => (Status::Passing, None),
             _ => (Status::Warning, status_times().min()),
         };
-        // Count the instances that share each fault. Then pick the most common fault among those
-        // with the worst status.
-        let fault_counts = faults.iter().counts_by(|it| (it.status, &it.text, it.node));
-        let fault_counts = fault_counts.into_iter();
-        // Break ties by text, so that the choice does not depend on the hash map's order.
-        let main_fault =
-            fault_counts.max_by_key(|&((status, text, _), count)| (status, count, Reverse(text)));
+
         let mut row = Self {
             name: service.name.as_str().into(),
             status: status.as_str().into(),
@@ -110,9 +105,19 @@ impl<'a> ServiceHealth<'a> {
             since: since.unwrap_or_default().0,
             ..Self::default()
         };
-        if let Some(((_, text, node), count)) = main_fault {
-            let sharing = faults.iter().filter(|it| it.text == *text && it.node == node);
-            (row.output, row.count) = (Fault::common_text(sharing).into(), count as u64);
+
+        // Count the instances that share each fault. Then pick the most common fault among those
+        // with the worst status. Break ties by text, so that the choice does not depend on the hash
+        // map's order.
+        let main_fault = faults
+            .iter()
+            .counts_by(|fault| (fault.status, &fault.text, fault.node))
+            .into_iter()
+            .max_by_key(|&((status, text, _), instances)| (status, instances, Reverse(text)));
+        if let Some(((_, text, node), instances)) = main_fault {
+            let identical = faults.iter().filter(|fault| fault.text == *text && fault.node == node);
+            row.output = Fault::common_text(identical).into();
+            row.count = instances as u64;
         }
         row
     }
@@ -122,29 +127,32 @@ impl Row for ServiceHealth<'_> {}
 
 impl<'a> NodeHealth<'a> {
     fn new(catalog: VisibleCatalog<'a>, entry: &'a NodeEntry) -> Self {
-        let fault = Fault::for_node(entry);
         let all = count(catalog.instances_on(entry));
-        let mut checks = entry.node_checks();
-        let serf_health = checks.find(|entry| entry.check.is_serf_health());
-        // For a healthy node, report since when its agent has been alive.
-        let fault_since = fault.as_ref().and_then(|it| it.since);
-        let since = fault_since.or(serf_health.map(|it| it.since));
-        let status = fault.as_ref().map_or(Status::Passing, |it| it.status);
-        let is_maintenance = fault.as_ref().is_some_and(|it| it.is_maintenance);
-        let output = fault.map(|it| it.text.to_string()).unwrap_or_default();
-        Self {
+        let instance_faults = Fault::for_instances_on(catalog, entry);
+        let down = count(instance_faults.filter(|(_, fault)| fault.is_critical()));
+        let serf_health = entry.node_checks().find(|stored| stored.check.is_serf_health());
+
+        let mut row = Self {
             name: entry.node.name.as_str().into(),
             address: entry.node.address.to_string().into(),
             has_agent: serf_health.is_some(),
-            status: status.as_str().into(),
-            up: all
-                - count(Fault::for_instances_on(catalog, entry).filter(|(_, it)| it.is_critical())),
+            status: Status::Passing.as_str().into(),
+            up: all - down,
             all,
-            since: since.unwrap_or_default().0,
-            output: output.into(),
-            is_maintenance,
+            // For a healthy node, report since when its agent has been alive.
+            since: serf_health.map_or(0, |check| check.since.0),
             meta: meta_to_wire(&entry.node.meta),
+            ..Self::default()
+        };
+        if let Some(fault) = Fault::for_node(entry) {
+            row.status = fault.status.as_str().into();
+            row.output = fault.text.to_string().into();
+            row.is_maintenance = fault.is_maintenance;
+            if let Some(since) = fault.since {
+                row.since = since.0;
+            }
         }
+        row
     }
 }
 
@@ -161,6 +169,22 @@ impl Row for LockHolder<'_> {
 pub struct ListServices {
     /// The text to find in the metadata, in lower case.
     meta: String,
+}
+
+impl ListServices {
+    /// Returns the first `key=value` in the metadata of the service's instances that contains the
+    /// text to find.
+    fn find_meta<'a>(
+        &self,
+        catalog: VisibleCatalog<'a>,
+        service: &'a ServiceEntry,
+    ) -> Option<String> {
+        catalog
+            .instances_of(service)
+            .flat_map(|instance| instance.service.meta.iter())
+            .map(|(key, value)| format!("{key}={value}"))
+            .find(|pair| pair.to_lowercase().contains(self.meta.as_str()))
+    }
 }
 
 impl Read for ListServices {
@@ -190,12 +214,10 @@ impl Read for ListServices {
         let catalog = VisibleCatalog::new(&state.catalog, viewer);
         let faults: FaultsByService<'_> = Fault::all(catalog).into_iter().into_group_map();
         catalog.services().filter_map(move |service| {
-            let pairs =
-                catalog.instances_of(service).flat_map(|instance| instance.service.meta.iter());
-            let mut pairs = pairs.map(|(key, value)| format!("{key}={value}"));
-            let meta = match &*self.meta {
-                "" => String::new(),
-                wanted => pairs.find(|it| it.to_lowercase().contains(wanted))?,
+            let meta = if self.meta.is_empty() {
+                String::new()
+            } else {
+                self.find_meta(catalog, service)?
             };
             let faults = faults.get(&service.name).map_or(&[][..], Vec::as_slice);
             let tags = service.tags().into_iter().map(Into::into);

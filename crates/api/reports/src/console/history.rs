@@ -69,7 +69,8 @@ impl Read for ListChanges {
 
     fn new(request: &HistoryRequest<'_>) -> Result<Self, MethodError> {
         let unknown_kind = |_| {
-            let (kind, known_kinds) = (quote_truncated(&request.kind), Kind::VARIANTS.join(", "));
+            let kind = quote_truncated(&request.kind);
+            let known_kinds = Kind::VARIANTS.join(", ");
             MethodError::invalid(format!("Invalid kind {kind}: expected one of {known_kinds}"))
         };
         let limit = match usize::try_from(request.limit) {
@@ -105,7 +106,7 @@ impl Read for ListChanges {
         _: &'a Datacenter,
         viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let instances = self.service.iter().flat_map(|it| instances_of(state, it));
+        let instances = self.service.iter().flat_map(|service| instances_of(state, service));
         let service_nodes: HashSet<_> = instances
             .filter(|(_, instance)| can_read_instance(viewer, instance))
             .map(|(_, instance)| &instance.node)
@@ -118,11 +119,12 @@ impl Read for ListChanges {
                     && service_nodes.contains(&entry.node)
             }
         };
+
         let entries = state.history.newest_first().filter(move |entry| {
             self.times.contains(&entry.time)
                 && self.kind.is_none_or(|kind| kind == entry.kind)
                 && self.node.as_ref().is_none_or(|node| *node == entry.node)
-                && self.service.as_ref().is_none_or(|it| affects(entry, it))
+                && self.service.as_ref().is_none_or(|service| affects(entry, service))
                 && is_visible(entry, viewer)
         });
         entries.take(self.limit).map(|entry| Change::new(entry, viewer))
@@ -148,6 +150,8 @@ impl<'a> Change<'a> {
             output: (&*entry.output).into(),
             author: (&*entry.author).into(),
         };
+
+        // In such an entry, `from` is the name of the previous leader.
         if entry.kind == Kind::Leadership && !viewer.would_allow(Resource::Node.read(&entry.from)) {
             change.from = Text::default();
         }
@@ -175,12 +179,15 @@ pub(super) fn is_visible(entry: &Entry, viewer: &Viewer) -> bool {
 /// Returns the sentence that describes a change. `entry.from` and `entry.to` are the states before
 /// and after it: `from` is empty for something new, and `to` is empty for a removed check.
 fn describe(entry: &Entry) -> String {
-    let (node, from, to) = (&entry.node, &*entry.from, &*entry.to);
+    let node = &entry.node;
+    let from = &*entry.from;
+    let to = &*entry.to;
     let subject = match &entry.instance {
         Some((_, id)) => format!("{id} on {node}"),
         None => format!("Node {node}"),
     };
     let check = entry.check.as_ref().map_or("", |id| id.as_str());
+
     // The first match wins, so maintenance must precede the general status arms.
     match (entry.kind, from, to) {
         (Kind::Status, _, states::MAINTENANCE) => format!("{subject} went into maintenance"),

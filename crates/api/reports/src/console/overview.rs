@@ -13,7 +13,9 @@ use herald_api::{MethodError, Permission, Read, Resource, Row, Viewer};
 use herald_gossip::tags;
 use herald_store::{Scope, State};
 use herald_types::excerpt::truncate_utf8;
-use herald_types::{Datacenter, Member, MemberStatus, SERVERS_SERVICE, ServiceName, Status};
+use herald_types::{
+    Datacenter, Member, MemberStatus, NodeName, SERVERS_SERVICE, ServiceName, Status,
+};
 use herald_wire::{DatacenterRequest, Text, record};
 
 use super::fault::Fault;
@@ -157,8 +159,10 @@ impl<'a> Overview<'a> {
         let catalog = VisibleCatalog::new(&state.catalog, viewer);
         let is_filtered =
             !read_whole_catalog().into_iter().all(|needed| viewer.would_allow(needed));
-        let node_faults = catalog.nodes().filter_map(Fault::for_node);
-        let node_faults: Vec<_> = node_faults.collect();
+        let is_empty = !is_filtered
+            && catalog.services().all(|service| service.name.as_str() == SERVERS_SERVICE);
+
+        let node_faults: Vec<_> = catalog.nodes().filter_map(Fault::for_node).collect();
         let instance_faults = Fault::all(catalog);
         let faults = || instance_faults.iter().map(|(_, fault)| fault);
         let all: u64 = catalog.services().map(|service| catalog.instance_count(service)).sum();
@@ -169,27 +173,11 @@ impl<'a> Overview<'a> {
             maintenance: count(faults().filter(|fault| fault.is_maintenance)),
         };
         let causes = group_causes(&node_faults, &instance_faults);
+
         let unhealthy = unhealthy_services(catalog, &instance_faults.into_iter().into_group_map());
         let down = count(unhealthy.iter().filter(|service| service.up == 0));
-        // A service fails over if it is not registered in this datacenter or has no instance up.
-        // Services that are down sort first in `unhealthy`, so the search can stop early.
-        let failing_over = state.failovers.enabled().filter(|(name, _)| {
-            let service = name.parse().ok().and_then(|name| catalog.service(&name));
-            let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
-            service.is_none() || unhealthy.iter().take_while(|it| it.up == 0).any(is_down)
-        });
-        let failing_over = failing_over
-            .filter(|(name, _)| can_read_service(viewer, name))
-            .map(FailoverRecord::new)
-            .take(MAX_CAUSES)
-            .collect();
-        let mut service_names = catalog.services().map(|it| it.name.as_str());
-        let entries = state.history.newest_first();
-        let recent = entries.filter(|entry| history::is_visible(entry, viewer)).map(|entry| {
-            let change = Change::new(entry, viewer);
-            let output = truncate_utf8(&change.output, MAX_RECENT_OUTPUT_BYTES).to_owned();
-            Change { output: output.into(), ..change }
-        });
+        let failing_over = services_failing_over(state, viewer, &unhealthy);
+
         Self {
             services: ServiceCounts {
                 all: count(catalog.services()),
@@ -201,13 +189,13 @@ impl<'a> Overview<'a> {
                 all: count(catalog.nodes()),
                 down: count(node_faults.iter().filter(|fault| fault.is_critical())),
             },
-            is_empty: !is_filtered && service_names.all(|name| name == SERVERS_SERVICE),
+            is_empty,
             // Count before truncating, so that clients know how many causes are not listed.
             cause_count: count(&causes),
             causes: causes.into_iter().take(MAX_CAUSES).collect(),
             troubled: unhealthy.into_iter().take(MAX_UNHEALTHY_SERVICES).collect(),
             failing_over,
-            recent: recent.take(MAX_RECENT_CHANGES).collect(),
+            recent: recent_changes(state, viewer),
             is_filtered,
             ..Self::default()
         }
@@ -216,13 +204,17 @@ impl<'a> Overview<'a> {
     /// Describes a datacenter whose servers have not bootstrapped yet, based on the gossip
     /// `members`.
     pub fn before_bootstrap(datacenter: &Datacenter, members: &[Member]) -> Self {
-        let servers = members.iter().filter_map(tags::Server::from_member);
-        let servers =
-            servers.filter(|it| it.datacenter == *datacenter && it.status == MemberStatus::Alive);
-        let expected_counts = servers.map(|server| u64::from(server.expect)).collect_vec();
+        let servers: Vec<_> = members
+            .iter()
+            .filter_map(tags::Server::from_member)
+            .filter(|server| {
+                server.datacenter == *datacenter && server.status == MemberStatus::Alive
+            })
+            .collect();
+        let present = count(&servers);
         // Servers may disagree on `bootstrap_expect`; report the largest value.
-        let (present, expected) =
-            (count(&expected_counts), expected_counts.iter().copied().max().unwrap_or(0));
+        let expected = servers.iter().map(|server| u64::from(server.expect)).max().unwrap_or(0);
+
         let headline = if present < expected {
             format!("No cluster yet: waiting for {expected} servers, {present} here")
         } else {
@@ -236,7 +228,7 @@ impl<'a> Overview<'a> {
     #[must_use]
     pub fn with_voters(mut self, servers: Vec<Voter>, failed: u64) -> Self {
         let leader = servers.iter().find(|server| server.is_leader);
-        self.leader = leader.map(|it| it.name.clone()).unwrap_or_default();
+        self.leader = leader.map(|server| server.name.clone()).unwrap_or_default();
         self.voters = VoterCounts {
             alive: count(servers.iter().filter(|server| server.is_alive)),
             all: count(&servers),
@@ -247,17 +239,18 @@ impl<'a> Overview<'a> {
             // includes hidden nodes.
             self.nodes.down = self.nodes.down.max(failed).min(self.nodes.all);
         }
-        let (status, mut headline) = self.summarize();
+
+        let (status, headline) = self.summarize();
+        self.status = status.as_str().into();
+        self.headline = headline;
         if self.is_filtered {
-            headline.push_str(" (this token may not read all services and nodes)");
+            self.headline.push_str(" (this token may not read all services and nodes)");
         }
-        (self.status, self.headline) = (status.as_str().into(), headline);
         self
     }
 
     /// Returns the datacenter's status and the headline.
     fn summarize(&self) -> (Status, String) {
-        let (all, degraded) = (self.services.all, self.services.degraded);
         let lost_voters = self.voters.all - self.voters.alive;
         let critical = |headline: String| (Status::Critical, headline);
         let warning = |number: u64, noun: &str, problem: &str| {
@@ -265,8 +258,13 @@ impl<'a> Overview<'a> {
             let headline = format!("No service is down, but {subject} {problem}");
             (Status::Warning, headline)
         };
-        let stopped_servers = self.servers.iter().filter(|server| server.raft_stopped);
-        let stopped_servers = stopped_servers.map(|server| &server.name).join(", ");
+        let stopped_servers = self
+            .servers
+            .iter()
+            .filter(|server| server.raft_stopped)
+            .map(|server| &server.name)
+            .join(", ");
+
         // The headline names only the most severe problem.
         if !stopped_servers.is_empty() {
             let advice = "read the log there, then restart the agent";
@@ -274,45 +272,51 @@ impl<'a> Overview<'a> {
         } else if self.leader.is_empty() {
             critical("No leader: writes fail, DNS still works".to_owned())
         } else if self.services.down > 0 {
-            let (down, failover) = (self.down_services(), self.failover_clause());
-            critical(format!("{down} down{failover}"))
+            critical(format!("{} down{}", self.down_services(), self.failover_clause()))
         } else if lost_voters > 0 {
             warning(lost_voters, "server", "not alive")
-        } else if degraded > 0 {
-            warning(degraded, "service", "degraded")
+        } else if self.services.degraded > 0 {
+            warning(self.services.degraded, "service", "degraded")
         } else if self.cause_count > 0 {
             // No instance has a fault at this point, so each cause is an unhealthy node.
             warning(self.cause_count, "node", "unhealthy")
         } else if self.is_empty {
             (Status::Passing, "Nothing is registered yet".to_owned())
         } else {
-            (Status::Passing, format!("All {all} services are healthy"))
+            (Status::Passing, format!("All {} services are healthy", self.services.all))
         }
     }
 
     /// Returns the part of the headline that follows the word "down", such as
     /// ` here; dc2 answers for web`. It is empty if no service has failed over.
     fn failover_clause(&self) -> String {
-        let records = self.failing_over.iter();
-        let failed_over = records.filter(|it| !it.answered_by.is_empty());
-        let mut clauses = failed_over
+        let clauses = self
+            .failing_over
+            .iter()
+            .filter(|record| !record.answered_by.is_empty())
             .take(MAX_NAMED_SERVICES)
-            .map(|it| format!("{} answers for {}", it.answered_by, it.name));
-        match clauses.join(", ") {
-            empty if empty.is_empty() => empty,
-            clauses => format!(" here; {clauses}"),
+            .map(|record| format!("{} answers for {}", record.answered_by, record.name))
+            .join(", ");
+        if clauses.is_empty() {
+            return String::new();
         }
+        format!(" here; {clauses}")
     }
 
     /// Names the services that are down, followed by the verb: `a, b and 2 more are`.
     fn down_services(&self) -> String {
-        let down = self.troubled.iter().filter(|service| service.up == 0);
-        let names = down.map(|it| it.name.to_string());
-        let mut names: Vec<_> = names.take(MAX_NAMED_SERVICES).collect();
-        match self.services.down.saturating_sub(count(&names)) {
-            0 => {}
-            more => names.push(format!("{more} more")),
+        let mut names: Vec<_> = self
+            .troubled
+            .iter()
+            .filter(|service| service.up == 0)
+            .take(MAX_NAMED_SERVICES)
+            .map(|service| service.name.to_string())
+            .collect();
+        let more = self.services.down.saturating_sub(count(&names));
+        if more > 0 {
+            names.push(format!("{more} more"));
         }
+
         let last = names.pop().unwrap_or_default();
         if names.is_empty() {
             return format!("{last} is");
@@ -334,10 +338,12 @@ fn unhealthy_services<'a>(
     catalog: VisibleCatalog<'a>,
     faults: &FaultsByService<'a>,
 ) -> Vec<ServiceHealth<'a>> {
-    let rows = faults.iter();
-    let rows =
-        rows.filter_map(|(name, it)| Some(ServiceHealth::new(catalog, catalog.service(name)?, it)));
-    let mut rows: Vec<_> = rows.collect();
+    let mut rows = Vec::new();
+    for (name, service_faults) in faults {
+        if let Some(service) = catalog.service(name) {
+            rows.push(ServiceHealth::new(catalog, service, service_faults));
+        }
+    }
     rows.sort_by(|left, right| {
         // Cross-multiply to compare the fractions without division.
         let by_fraction = (left.up * right.all).cmp(&(right.up * left.all));
@@ -346,48 +352,105 @@ fn unhealthy_services<'a>(
     rows
 }
 
+/// Lists the services that have a failover policy, and that are not registered in this datacenter or
+/// have no instance up. `unhealthy` is the result of [`unhealthy_services`].
+fn services_failing_over<'a>(
+    state: &'a State,
+    viewer: &Viewer,
+    unhealthy: &[ServiceHealth<'_>],
+) -> Vec<FailoverRecord<'a>> {
+    let catalog = VisibleCatalog::new(&state.catalog, viewer);
+    let is_registered =
+        |name: &str| name.parse::<ServiceName>().is_ok_and(|name| catalog.service(&name).is_some());
+    let is_down = |name: &str| {
+        // Services that are down sort first, so the search can stop early.
+        let mut down = unhealthy.iter().take_while(|service| service.up == 0);
+        down.any(|service| service.name.eq_ignore_ascii_case(name))
+    };
+    state
+        .failovers
+        .enabled()
+        .filter(|(name, _)| !is_registered(name) || is_down(name))
+        .filter(|(name, _)| can_read_service(viewer, name))
+        .map(FailoverRecord::new)
+        .take(MAX_CAUSES)
+        .collect()
+}
+
+/// Returns the latest changes that the caller may read, with their output truncated.
+fn recent_changes<'a>(state: &'a State, viewer: &Viewer) -> Vec<Change<'a>> {
+    let visible = state.history.newest_first().filter(|entry| history::is_visible(entry, viewer));
+    let mut changes = Vec::new();
+    for entry in visible.take(MAX_RECENT_CHANGES) {
+        let change = Change::new(entry, viewer);
+        let output = truncate_utf8(&change.output, MAX_RECENT_OUTPUT_BYTES).to_owned();
+        changes.push(Change { output: output.into(), ..change });
+    }
+    changes
+}
+
+/// Identical faults.
+#[derive(Default)]
+struct FaultGroup<'a, 'f> {
+    faults: Vec<&'f Fault<'a>>,
+    /// The service of each instance that has the fault.
+    services: Vec<&'a ServiceName>,
+}
+
 /// Groups identical faults: critical ones first, then by number of instances.
 fn group_causes<'a>(
     node_faults: &[Fault<'a>],
     instance_faults: &[(&'a ServiceName, Fault<'a>)],
 ) -> Vec<Cause<'a>> {
+    let mut groups: BTreeMap<_, FaultGroup<'a, '_>> = BTreeMap::new();
     // A node's fault is a cause even if the node has no instances.
-    let of_nodes = node_faults.iter().map(|fault| (None, fault));
-    let of_instances = instance_faults.iter().map(|(name, it)| (Some(*name), it));
-    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (service, fault) in of_nodes.chain(of_instances) {
-        let key = (Reverse(fault.status), &fault.text, fault.node);
-        groups.entry(key).or_default().push((service, fault));
+    for fault in node_faults {
+        let group = groups.entry((fault.status, &fault.text, fault.node)).or_default();
+        group.faults.push(fault);
     }
-    let causes = groups.into_iter().map(|((status, _, node), group)| {
-        let services = group.iter().filter_map(|(service, _)| *service).counts();
-        let instances: usize = services.values().sum();
-        let more = services.len().saturating_sub(MAX_NAMED_SERVICES) as u64;
-        // Name the services with the most affected instances, and break ties by name. Each item is
-        // a service name and its number of instances.
-        let named =
-            services.into_iter().k_smallest_by_key(MAX_NAMED_SERVICES, |it| (Reverse(it.1), it.0));
-        let named = named.map(|(name, instances)| AffectedService {
-            name: name.as_str().into(),
-            instances: instances as u64,
-        });
-        let since = group.iter().filter_map(|(_, fault)| fault.since).min();
-        let cause = Cause {
-            kind: node.map_or("output", |_| "node").into(),
-            node: node.map_or("", |name| name.as_str()).into(),
-            text: Fault::common_text(group.iter().map(|(_, fault)| *fault)).into(),
-            is_maintenance: group.iter().all(|(_, fault)| fault.is_maintenance),
-            status: status.0.as_str().into(),
-            instances: instances as u64,
-            since: since.unwrap_or_default().0,
-            services: named.collect(),
-            more,
-        };
-        ((status, Reverse(instances)), cause)
-    });
+    for (service, fault) in instance_faults {
+        let group = groups.entry((fault.status, &fault.text, fault.node)).or_default();
+        group.faults.push(fault);
+        group.services.push(*service);
+    }
+
     // The sort is stable, so causes of equal rank stay ordered by text.
-    let causes = causes.sorted_by_key(|(rank, _)| *rank);
-    causes.map(|(_, cause)| cause).collect()
+    groups
+        .into_iter()
+        .sorted_by_key(|((status, ..), group)| Reverse((*status, group.services.len())))
+        .map(|((status, _, node), group)| Cause::from_group(status, node, &group))
+        .collect()
+}
+
+impl<'a> Cause<'a> {
+    /// Describes identical faults, which have this `status` and belong to `node`, if to any.
+    fn from_group(status: Status, node: Option<&'a NodeName>, group: &FaultGroup<'a, '_>) -> Self {
+        let instances_by_service = group.services.iter().copied().counts();
+        let more = instances_by_service.len().saturating_sub(MAX_NAMED_SERVICES) as u64;
+        // Name the services with the most affected instances, and break ties by name.
+        let services = instances_by_service
+            .into_iter()
+            .k_smallest_by_key(MAX_NAMED_SERVICES, |&(name, instances)| (Reverse(instances), name))
+            .map(|(name, instances)| AffectedService {
+                name: name.as_str().into(),
+                instances: instances as u64,
+            })
+            .collect();
+
+        let kind = if node.is_some() { "node" } else { "output" };
+        let since = group.faults.iter().filter_map(|fault| fault.since).min();
+        Self {
+            kind: kind.into(),
+            node: node.map_or("", |name| name.as_str()).into(),
+            text: Fault::common_text(group.faults.iter().copied()).into(),
+            status: status.as_str().into(),
+            is_maintenance: group.faults.iter().all(|fault| fault.is_maintenance),
+            instances: group.services.len() as u64,
+            since: since.unwrap_or_default().0,
+            services,
+            more,
+        }
+    }
 }
 
 impl Row for Overview<'_> {}

@@ -41,27 +41,40 @@ pub async fn voters(
     } else {
         api.lookup::<Voters>(context).await?
     };
-    let servers = members.iter().filter_map(tags::Server::from_member);
-    let servers: Vec<_> = servers.collect();
-    let stopped_names = members.iter().filter(|member| {
-        member.status == MemberStatus::Alive && member.tags.contains_key(tags::RAFT_STOPPED)
-    });
-    let stopped_names: Vec<_> = stopped_names.map(|member| &member.name).collect();
-    let to_voter = |address: String| {
-        let candidates = servers.iter().filter(|it| it.address.to_string() == address);
+
+    let servers: Vec<_> = members.iter().filter_map(tags::Server::from_member).collect();
+    let mut voters = Vec::new();
+    for address in addresses {
+        let is_leader = address == leader;
         // A renamed machine appears as two members; prefer the live one.
-        let server = candidates.max_by_key(|it| it.status == MemberStatus::Alive);
-        let raft_stopped = server.is_some_and(|it| stopped_names.contains(&&it.name));
-        Voter {
-            name: server.map_or(&address, |it| &it.name).clone(),
-            is_leader: address == leader,
-            is_alive: !raft_stopped
-                && server.map_or(is_remote, |it| it.status == MemberStatus::Alive),
-            raft_stopped,
-            address,
-        }
-    };
-    let mut voters: Vec<_> = addresses.into_iter().map(to_voter).collect();
+        let server = servers
+            .iter()
+            .filter(|server| server.address.to_string() == address)
+            .max_by_key(|server| server.status == MemberStatus::Alive);
+        let voter = if let Some(server) = server {
+            let raft_stopped = has_raft_stopped(members, &server.name);
+            let is_alive = server.status == MemberStatus::Alive && !raft_stopped;
+            Voter { name: server.name.clone(), address, is_leader, is_alive, raft_stopped }
+        } else {
+            Voter {
+                name: address.clone(),
+                address,
+                is_leader,
+                is_alive: is_remote,
+                raft_stopped: false,
+            }
+        };
+        voters.push(voter);
+    }
     voters.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(voters)
+}
+
+/// Returns whether the live member with this name advertises that its Raft has stopped.
+fn has_raft_stopped(members: &[Member], name: &str) -> bool {
+    members.iter().any(|member| {
+        member.name == name
+            && member.status == MemberStatus::Alive
+            && member.tags.contains_key(tags::RAFT_STOPPED)
+    })
 }

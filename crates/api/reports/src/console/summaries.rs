@@ -41,6 +41,8 @@ record! {
     }
 }
 
+type SummariesByName<'a> = BTreeMap<Text<'a>, HealthSummary<'a>>;
+
 /// Accumulates a [`ServiceSummary`] one instance at a time.
 #[derive(Default)]
 struct ServiceAccumulator<'a> {
@@ -61,13 +63,16 @@ impl<'a> ServiceSummary<'a> {
             accumulator.nodes.push(node.node);
             accumulator.tags.extend(service.tags.into_iter().flatten());
             let meta = service.meta.into_iter().flat_map(|meta| meta.0);
-            let sources = meta
-                .filter(|(key, value)| key == herald_types::source::META_KEY && !value.is_empty());
-            accumulator.sources.extend(sources.map(|(_, value)| value));
+            for (key, value) in meta {
+                if key == herald_types::source::META_KEY && !value.is_empty() {
+                    accumulator.sources.insert(value);
+                }
+            }
             for check in row.checks.iter().flatten() {
                 accumulator.checks.add(check.status());
             }
         }
+
         services.into_iter().map(|(name, mut accumulator)| {
             accumulator.nodes.sort();
             Self {
@@ -88,8 +93,9 @@ impl<'a> ServiceSummary<'a> {
 impl<'a> CatalogSummary<'a> {
     /// Aggregates nodes with their services and checks.
     pub fn from_nodes(rows: impl Iterator<Item = NodeInfo<'a>>) -> Self {
-        let [mut nodes, mut services, mut checks]: [BTreeMap<_, HealthSummary<'_>>; 3] =
-            Default::default();
+        let mut nodes = SummariesByName::new();
+        let mut services = SummariesByName::new();
+        let mut checks = SummariesByName::new();
         for row in rows {
             // Keyed by instance ID, which is empty for the node's own checks.
             let mut worst_by_instance = BTreeMap::new();
@@ -99,6 +105,7 @@ impl<'a> CatalogSummary<'a> {
                 let current = worst_by_instance.entry(check.service_id).or_insert(status);
                 *current = status.max(*current);
             }
+
             // An instance or a node without checks counts as passing.
             let status_of =
                 |id: &str| worst_by_instance.get(id).copied().unwrap_or(Status::Passing);
@@ -109,11 +116,7 @@ impl<'a> CatalogSummary<'a> {
                 summary.add(status_of(&instance.id));
             }
         }
-        let [nodes, services, checks] = [nodes, services, checks].map(|summaries| {
-            let summaries = summaries.into_iter();
-            non_empty(summaries.map(|(name, it)| HealthSummary { name, ..it }).collect())
-        });
-        Self { nodes, services, checks }
+        Self { nodes: to_list(nodes), services: to_list(services), checks: to_list(checks) }
     }
 }
 
@@ -121,10 +124,16 @@ impl HealthSummary<'_> {
     /// Counts one entry with this status.
     fn add(&mut self, status: Status) {
         self.total += 1;
-        *match status {
-            Status::Passing => &mut self.passing,
-            Status::Warning => &mut self.warning,
-            Status::Critical => &mut self.critical,
-        } += 1;
+        match status {
+            Status::Passing => self.passing += 1,
+            Status::Warning => self.warning += 1,
+            Status::Critical => self.critical += 1,
+        }
     }
+}
+
+/// Lists the summaries with their names filled in, or returns `None` if there are none.
+fn to_list(summaries: SummariesByName<'_>) -> Option<Vec<HealthSummary<'_>>> {
+    let named = summaries.into_iter().map(|(name, summary)| HealthSummary { name, ..summary });
+    non_empty(named.collect())
 }
