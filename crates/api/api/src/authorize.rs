@@ -33,6 +33,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a client agent that knows no server yet tries to resolve its DNS token.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the DNS token is resolved again until that first succeeds, if servers are known.
+const FIRST_RESOLVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often a dry run evaluates the permissions that an agent needs without using them.
 pub const DRY_RUN_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
@@ -65,11 +67,13 @@ impl Api {
         needed: &[Permission<'_>],
     ) -> Result<Arc<Permissions>, MethodError> {
         let access = self.access();
-        let servers = match self.local_forwarder() {
-            None => return self.server()?.authorize(context, needed).await,
-            Some(_) if !access.config.enabled => return Ok(Arc::clone(&access.unrestricted)),
-            Some(servers) => servers,
+        let Some(servers) = self.local_forwarder() else {
+            return self.server()?.authorize(context, needed).await;
         };
+        if !access.config.enabled {
+            return Ok(Arc::clone(&access.unrestricted));
+        }
+
         let token = context.token.as_ref();
         let resolved = match access.resolve_recovery(token) {
             Some(recovery) => Ok(Arc::new(recovery)),
@@ -97,14 +101,15 @@ impl Api {
     /// Waits until the caller's permissions may differ from `permissions`, which
     /// [`Api::authorize`] returned for it.
     pub async fn permissions_changed(&self, context: &RequestContext, permissions: &Permissions) {
-        match self.server() {
-            _ if !self.access().config.enabled => pending().await,
-            _ if !permissions.is_watched => sleep(POLL_INTERVAL).await,
-            Ok(server) => server.permissions_changed(context, permissions).await,
-            Err(_) => {
-                let changed = self.tokens.changed(context.token.as_ref(), permissions);
-                until_expiry(permissions, changed).await;
-            }
+        if !self.access().config.enabled {
+            pending::<()>().await;
+        } else if !permissions.is_watched {
+            sleep(POLL_INTERVAL).await;
+        } else if let Ok(server) = self.server() {
+            server.permissions_changed(context, permissions).await;
+        } else {
+            let changed = self.tokens.changed(context.token.as_ref(), permissions);
+            until_expiry(permissions, changed).await;
         }
     }
 
@@ -153,48 +158,62 @@ impl Api {
 
     /// Starts to follow the permissions of the DNS token.
     pub fn watch_dns_permissions(&self, tasks: &Tasks) -> watch::Receiver<DnsPermissions> {
-        let (api, (sender, receiver)) = (self.clone(), watch::channel(None));
-        tasks.spawn(async move {
-            let (mut tokens, mut previous) = (api.access().tokens.subscribe(), None);
-            loop {
-                tokens.mark_unchanged();
-                let context = api.own_context(TokenKind::Dns);
-                let resolved = api.authorize(&context, &[]).await;
-                // Until a server has spoken, queries wait as they do for the catalog.
-                let is_known = |error: &MethodError| error.is_unknown_token() || previous.is_some();
-                if resolved.as_ref().err().is_some_and(|it| !is_known(it)) {
-                    sleep(if api.known_servers() == Some(0) {
-                        STARTUP_POLL_INTERVAL
-                    } else {
-                        POLL_INTERVAL / 5
-                    })
-                    .await;
-                    continue;
+        let (sender, receiver) = watch::channel(None);
+        tasks.spawn(self.clone().publish_dns_permissions(sender));
+        receiver
+    }
+
+    /// Resolves the DNS token whenever it or its permissions may have changed, and sends each new
+    /// result. Never returns.
+    async fn publish_dns_permissions(self, sender: watch::Sender<DnsPermissions>) {
+        let mut tokens = self.access().tokens.subscribe();
+        // The token and the fingerprint of its permissions, as they were last sent.
+        let mut published = None;
+        loop {
+            tokens.mark_unchanged();
+            let context = self.own_context(TokenKind::Dns);
+            let resolved = self.authorize(&context, &[]).await;
+
+            // Until a server has responded, send nothing, so that DNS queries wait as they do for
+            // the catalog.
+            let has_no_answer = resolved.as_ref().is_err_and(|error| !error.is_unknown_token());
+            if has_no_answer && published.is_none() {
+                let has_no_servers = self.known_servers() == Some(0);
+                let delay =
+                    if has_no_servers { STARTUP_POLL_INTERVAL } else { FIRST_RESOLVE_INTERVAL };
+                sleep(delay).await;
+                continue;
+            }
+
+            let fingerprint =
+                resolved.as_ref().ok().map(|permissions| permissions.fingerprint.clone());
+            let current = Some((context.token.clone(), fingerprint));
+            if current != published {
+                sender.send_replace(Some(resolved.clone()));
+                if published.is_some() {
+                    self.access().dns_changes.send_replace(());
                 }
-                let version = resolved.as_ref().ok().map(|it| it.fingerprint.clone());
-                let current = (context.token.clone(), version);
-                let earlier = previous.replace(current.clone());
-                if earlier.as_ref() != Some(&current) {
-                    sender.send_replace(Some(resolved.clone()));
-                    earlier.inspect(|_| api.access().dns_changes.send_replace(()));
+                published = current;
+            }
+
+            let changed = async {
+                match &resolved {
+                    Ok(permissions) => self.permissions_changed(&context, permissions).await,
+                    Err(_) => sleep(POLL_INTERVAL).await,
                 }
-                let changed = async {
-                    match &resolved {
-                        Ok(permissions) => api.permissions_changed(&context, permissions).await,
-                        Err(_) => sleep(POLL_INTERVAL).await,
-                    }
-                };
-                tokio::select! {
-                    () = changed => {}
-                    _ = tokens.changed() => {}
-                    () = sleep(DRY_RUN_REVIEW_INTERVAL), if api.access().is_dry_run() => {
-                        // DNS does this only once, so a reset of the findings would hide its needs.
-                        drop(resolved.as_ref().map(|permissions| permissions.visibility()));
+            };
+            tokio::select! {
+                () = changed => {}
+                _ = tokens.changed() => {}
+                () = sleep(DRY_RUN_REVIEW_INTERVAL), if self.access().is_dry_run() => {
+                    // A dry run records the permissions that are evaluated. DNS evaluates them only
+                    // once, so a reset of the findings would hide its needs.
+                    if let Ok(permissions) = &resolved {
+                        _ = permissions.visibility();
                     }
                 }
             }
-        });
-        receiver
+        }
     }
 }
 
@@ -208,8 +227,9 @@ impl Server {
         context: &RequestContext,
         needed: &[Permission<'_>],
     ) -> Result<Arc<Permissions>, MethodError> {
-        let known = self.known_permissions(context);
-        if let Some(permissions) = known.filter(|it| it.require(needed).is_ok()) {
+        if let Some(permissions) = self.known_permissions(context)
+            && permissions.require(needed).is_ok()
+        {
             return Ok(permissions);
         }
         // Box the rare path, to keep the future of every call small.
@@ -224,13 +244,13 @@ impl Server {
             return Some(Arc::clone(&access.unrestricted));
         }
         // An empty table may only mean that the state is not loaded yet.
-        let is_loaded = self.reader.peek(|it| it.acl.last_change() != Index::ZERO);
+        let is_loaded = self.reader.peek(|state| state.acl.last_change() != Index::ZERO);
         if !is_loaded {
             return None;
         }
         let permissions = self.resolve(context).ok()?;
-        let is_copy = access.remote_primary().is_some() && !permissions.is_local;
-        if is_copy && self.replicas().are_outdated() {
+        let is_replicated = access.remote_primary().is_some() && !permissions.is_local;
+        if is_replicated && self.replicas().are_outdated() {
             return None;
         }
         Some(permissions)
@@ -241,7 +261,8 @@ impl Server {
         &self,
         context: &RequestContext,
     ) -> Result<Arc<Permissions>, AccessDenied> {
-        let (access, token) = (&self.config.access, context.token.as_ref());
+        let access = &self.config.access;
+        let token = context.token.as_ref();
         let permissions = self.reader.peek(|state| access.resolve(&state.acl, token))?;
         // A local token of this datacenter is unknown in the one that the call comes from.
         if permissions.is_local && context.crossed_wan {
@@ -251,7 +272,7 @@ impl Server {
     }
 
     /// Catches up with the leader, so that a write is not authorized by a token that has been
-    /// deleted, nor for an entry that has changed hands.
+    /// deleted, nor for an entry whose owner has changed.
     ///
     /// # Errors
     /// No leader responds in time. The write must then be refused, since it could still be
@@ -275,44 +296,53 @@ impl Server {
     ) {
         let access = &self.config.access;
         let Some(log) = &access.audit else { return };
+
+        let mut accessor = context.author.clone();
         // A refused write has no author yet.
-        let resolved = self.resolve(context).ok().filter(|_| access.config.enabled);
-        let accessor = context.author.clone().or_else(|| resolved?.accessor.clone());
-        let (accessor, client) = (accessor.as_deref(), context.source);
-        log.record(AuditEvent {
-            accessor,
-            client,
+        if let Ok(resolved) = self.resolve(context)
+            && access.config.enabled
+            && accessor.is_none()
+        {
+            accessor.clone_from(&resolved.accessor);
+        }
+
+        let event = AuditEvent {
+            accessor: accessor.as_deref(),
+            client: context.source,
             operation,
             subject,
             permissions,
             status: None,
             error,
-        })
-        .await;
+        };
+        log.record(event).await;
     }
 
-    /// Resolves a token that may be newer than this server's state.
+    /// Resolves a token that may be newer than this server's state. The inner error refuses the
+    /// token; the outer one means that this server cannot decide.
     async fn resolve_after_catching_up(
         &self,
         context: &RequestContext,
     ) -> Result<Result<Arc<Permissions>, AccessDenied>, MethodError> {
-        let (access, token) = (&self.config.access, context.token.as_ref());
+        let access = &self.config.access;
+        let token = context.token.as_ref();
         if let Some(recovery) = access.resolve_recovery(token) {
             return Ok(Ok(Arc::new(recovery)));
         }
-        let is_global = |permissions: &Permissions| !permissions.is_local;
+
         // While replication fails, catching up would not bring a newer copy of a global token.
         let is_stuck = access.remote_primary().is_some()
             && self.replicas().outage_reason().is_some()
-            && self.resolve(context).is_ok_and(|copy| is_global(&copy));
+            && self.resolve(context).is_ok_and(|copy| !copy.is_local);
         if !is_stuck {
             self.try_to_catch_up().await?;
         }
+
         let resolved = self.resolve(context);
         if let Some(primary) = access.remote_primary()
             && self.replicas().are_outdated()
             && let Ok(copy) = &resolved
-            && is_global(copy)
+            && !copy.is_local
         {
             return match replicas::resolve_outdated(self, primary, token, Arc::clone(copy)).await {
                 Ok(permissions) => Ok(Ok(permissions)),
@@ -320,6 +350,7 @@ impl Server {
                 Err(error) => Err(error),
             };
         }
+
         // The token may be in the primary datacenter, and not replicated yet. Only the leader there
         // can tell that from a token whose deletion has been replicated.
         if matches!(resolved, Err(AccessDenied::UnknownToken))
@@ -357,7 +388,10 @@ impl Server {
         let mut watchers = scopes.map(|scope| self.reader.watch(&scope.into()));
         let changed = async {
             // Most changes of rules concern other tokens.
-            while self.resolve(context).is_ok_and(|it| it.fingerprint == permissions.fingerprint) {
+            while self
+                .resolve(context)
+                .is_ok_and(|current| current.fingerprint == permissions.fingerprint)
+            {
                 any_changed(&mut watchers).await;
             }
         };
@@ -383,11 +417,17 @@ fn count_denial<T>(
     access: &AccessControl,
     result: Result<T, AccessDenied>,
 ) -> Result<T, MethodError> {
-    Ok(result.inspect_err(|_| _ = access.denials.inc())?)
+    if result.is_err() {
+        access.denials.inc();
+    }
+    result.map_err(MethodError::Denied)
 }
 
 /// Waits for `changed`, or until the token expires.
 async fn until_expiry(permissions: &Permissions, changed: impl Future<Output = ()>) {
-    let left = permissions.expires.known().map(|it| it.0.saturating_sub(clock::timestamp().0));
-    drop(timeout(left.map_or(Duration::MAX, Duration::from_millis), changed).await);
+    let time_left = match permissions.expires.known() {
+        Some(expires) => Duration::from_millis(expires.0.saturating_sub(clock::timestamp().0)),
+        None => Duration::MAX,
+    };
+    drop(timeout(time_left, changed).await);
 }

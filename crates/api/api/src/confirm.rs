@@ -38,6 +38,13 @@ record! {
     }
 }
 
+/// What one server knows about a check.
+struct CheckPresence {
+    exists: bool,
+    /// The Raft index at which the node's checks last changed.
+    index: Index,
+}
+
 /// One server's copy of the state.
 #[derive(Clone, Copy)]
 enum Replica<'a> {
@@ -72,6 +79,7 @@ impl Api {
         }
         // Wait concurrently, so that one slow server does not use up the others' deadline.
         let outcomes = join_all(waits).await;
+
         // A client agent answers DNS queries from a cached copy of the service, and pauses for
         // `MIN_READ_INTERVAL` between two refreshes of that copy. Wait for that pause too, so that
         // the DNS answers of client agents also reflect the change.
@@ -80,7 +88,10 @@ impl Api {
     }
 
     fn replicas(&self) -> Vec<Replica<'_>> {
-        let mut replicas = Vec::from_iter(self.server().map(Replica::Local));
+        let mut replicas = Vec::new();
+        if let Ok(server) = self.server() {
+            replicas.push(Replica::Local(server));
+        }
         if let Some(forwarder) = self.other_servers() {
             let others = forwarder.addresses().into_iter();
             replicas.extend(others.map(|address| Replica::Peer(forwarder, address)));
@@ -114,10 +125,10 @@ impl Replica<'_> {
         // This loop needs no deadline, because the caller cancels the future.
         loop {
             match self.read_check(&context, node, id).await {
-                Ok((has_check, _)) if has_check == is_present => return,
+                Ok(presence) if presence.exists == is_present => return,
                 // The server has not applied the change yet, so block until the node's checks
                 // change again.
-                Ok((_, index)) => context.index = Some(index),
+                Ok(presence) => context.index = Some(presence.index),
                 Err(error) => {
                     tracing::debug!("{} failed to confirm check {id}: {error}", self.address());
                     sleep(RETRY_DELAY).await;
@@ -126,20 +137,19 @@ impl Replica<'_> {
         }
     }
 
-    /// Returns whether the check exists, and the Raft index at which the node's checks last
-    /// changed.
+    /// Reads from this server whether the check exists.
     async fn read_check(
         self,
         context: &RequestContext,
         node: &NodeName,
         id: &CheckId,
-    ) -> Result<(bool, Index), MethodError> {
+    ) -> Result<CheckPresence, MethodError> {
         match self {
             Self::Local(server) => {
                 let scopes = [WatchKey::NodeChecks(node.clone()).into()];
                 let (state, meta) = server.blocking_query(context, &scopes).await?;
                 let check = state.catalog.node(node).and_then(|node| node.check(id));
-                Ok((check.is_some(), meta.index))
+                Ok(CheckPresence { exists: check.is_some(), index: meta.index })
             }
             Self::Peer(forwarder, address) => {
                 let request = encode(&NodeRequest {
@@ -155,8 +165,8 @@ impl Replica<'_> {
                 let reply: NodeChecksReply<'_> = decode(&bytes)?;
                 let mut checks = reply.checks.iter().flatten();
                 // Compare the IDs anyway, because the filter may be empty.
-                let has_check = checks.any(|check| check.id.eq_ignore_ascii_case(id.as_str()));
-                Ok((has_check, ReadMeta::from(reply.meta).index))
+                let exists = checks.any(|check| check.id.eq_ignore_ascii_case(id.as_str()));
+                Ok(CheckPresence { exists, index: ReadMeta::from(reply.meta).index })
             }
         }
     }

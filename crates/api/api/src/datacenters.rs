@@ -63,7 +63,8 @@ impl WanRouter {
     /// Starts a router that watches the members of `pool`.
     pub(super) fn start(
         pool: Pool,
-        (config, pool_config): (Arc<Config>, PoolConfig),
+        config: Arc<Config>,
+        pool_config: PoolConfig,
         reader: Reader,
         metrics: &Metrics,
         tasks: &Tasks,
@@ -94,7 +95,7 @@ impl WanRouter {
         let forwarder = self.routes().datacenters.get(datacenter).map(forwarder_of);
         let is_in_datacenter = |member: &Member| {
             let tag = member.tags.get("dc");
-            is_listed(member) && tag.is_some_and(|it| it == datacenter.as_str())
+            is_listed(member) && tag.is_some_and(|name| name == datacenter.as_str())
         };
         match forwarder {
             Some(forwarder) if forwarder.server_count() > 0 => Ok(forwarder),
@@ -132,6 +133,7 @@ impl WanRouter {
         if Arc::ptr_eq(&routes.members, &members) {
             return routes;
         }
+
         let mut by_datacenter = addresses_by_datacenter(&members);
         // Calls within the local datacenter never go through the WAN pool.
         by_datacenter.remove(&self.config.datacenter);
@@ -139,6 +141,7 @@ impl WanRouter {
             let route = routes.datacenters.entry(datacenter.clone());
             route.or_insert_with(|| self.new_datacenter(datacenter));
         }
+
         routes.datacenters.retain(|datacenter, route| {
             // A datacenter that is no longer listed gets an empty server list.
             let new_addresses = by_datacenter.remove(datacenter).unwrap_or_default();
@@ -172,13 +175,18 @@ fn is_listed(member: &Member) -> bool {
 
 /// Groups the servers' RPC addresses by datacenter.
 fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAddresses> {
-    let listed = members.iter().filter(|it| is_listed(it));
-    let servers = listed.filter_map(tags::Server::from_member);
-    // Sort, so that unchanged addresses compare equal to the previous list.
-    let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
+    let servers: Vec<_> = members
+        .iter()
+        .filter(|member| is_listed(member))
+        .filter_map(tags::Server::from_member)
+        // Sort, so that unchanged addresses compare equal to the previous list.
+        .sorted_by_key(|server| server.address)
+        .collect();
     let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
     // Whether a live server now has this address.
-    let is_reused = |address| servers.iter().any(|it| is_alive(it) && it.address == address);
+    let is_reused =
+        |address| servers.iter().any(|server| is_alive(server) && server.address == address);
+
     let mut by_datacenter: BTreeMap<_, ServerAddresses> = BTreeMap::new();
     for server in &servers {
         let entry = by_datacenter.entry(server.datacenter.clone()).or_default();
@@ -200,7 +208,7 @@ pub(super) fn sorted_by_distance(
     distance: impl Fn(&str) -> Option<Duration>,
 ) -> Vec<Datacenter> {
     let mut by_datacenter: BTreeMap<Datacenter, Vec<Duration>> = BTreeMap::new();
-    for member in members.iter().filter(|it| is_listed(it)) {
+    for member in members.iter().filter(|member| is_listed(member)) {
         // A remote agent's `dc` tag may not be a valid name.
         let Some(Ok(datacenter)) = member.tags.get("dc").map(|name| name.parse()) else {
             continue;
@@ -210,24 +218,35 @@ pub(super) fn sorted_by_distance(
         by_datacenter.entry(datacenter).or_default().push(distance);
     }
     by_datacenter.remove(&local);
+
     let mut others: Vec<(Duration, Datacenter)> = by_datacenter
         .into_iter()
         .map(|(datacenter, distances)| (median(distances), datacenter))
         .collect();
     others.sort();
+
     // Measured distances fluctuate. Treat similar ones as equal, so that the order is stable
     // between calls.
     let mut group_distance: Option<Duration> = None;
     for (distance, _) in &mut others {
         // Replace each distance by that of the nearest datacenter in its group. A distance that is
         // not close to the current group's starts a new group.
-        let is_close = |it: &Duration| *distance <= it.saturating_add(*it / 5 + DISTANCE_TOLERANCE);
-        *distance = *group_distance.insert(group_distance.filter(is_close).unwrap_or(*distance));
+        match group_distance {
+            Some(nearest) if is_close(nearest, *distance) => *distance = nearest,
+            _ => group_distance = Some(*distance),
+        }
     }
     // Within a group of equal distances, this sorts by name.
     others.sort();
-    let others = others.into_iter().map(|(_, datacenter)| datacenter);
-    std::iter::once(local).chain(others).collect()
+
+    let mut datacenters = vec![local];
+    datacenters.extend(others.into_iter().map(|(_, datacenter)| datacenter));
+    datacenters
+}
+
+/// Returns whether `farther` exceeds `nearer` by at most 20% plus [`DISTANCE_TOLERANCE`].
+fn is_close(nearer: Duration, farther: Duration) -> bool {
+    farther <= nearer.saturating_add(nearer / 5 + DISTANCE_TOLERANCE)
 }
 
 /// Returns the median, or the upper of the two middle values.
@@ -296,7 +315,7 @@ mod tests {
             ([80, 41, 40], ["dc1", "b", "c", "a"]),
         ] {
             let distance = |name: &str| {
-                let position = members.iter().position(|it| it.name == name)?;
+                let position = members.iter().position(|member| member.name == name)?;
                 Some(Duration::from_millis(millis[position]))
             };
             assert_eq!(names(&members, distance), expected);

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use herald_acl::{Permission, Resource};
 use herald_store::State;
 use herald_store::catalog::{Deregistration, Operation};
-use herald_types::{Index, NodeId, NodeName, RequestContext};
+use herald_types::{CheckId, Index, NodeId, NodeName, RequestContext, ServiceId};
 
 use super::call::write::{describe, with_author};
 use super::call::{Api, Route};
@@ -18,13 +18,40 @@ use super::forward::CatalogSubset;
 use super::methods::register::{
     Deregister, Register, deregister_permissions, register_permissions,
 };
+use super::server::Server;
 
 /// Maximum number of calls in flight.
 const MAX_IN_FLIGHT: usize = 16;
 
-/// The target of an operation: a node, and one of its services or checks, written as `service <id>`
-/// or `check <id>`. `None` means the node itself and everything on it.
-type EntryKey = (NodeName, Option<String>);
+/// An entry that an operation changes.
+#[derive(PartialEq, Eq, Hash)]
+struct EntryKey {
+    node: NodeName,
+    part: NodePart,
+}
+
+/// A part of a node. IDs are in lower case, because the catalog ignores their case.
+#[derive(PartialEq, Eq, Hash)]
+enum NodePart {
+    /// The node itself and everything on it.
+    Whole,
+    Service(String),
+    Check(String),
+}
+
+impl EntryKey {
+    fn whole_node(node: &NodeName) -> Self {
+        Self { node: node.clone(), part: NodePart::Whole }
+    }
+
+    fn service(node: &NodeName, id: &ServiceId) -> Self {
+        Self { node: node.clone(), part: NodePart::Service(id.as_str().to_ascii_lowercase()) }
+    }
+
+    fn check(node: &NodeName, id: &CheckId) -> Self {
+        Self { node: node.clone(), part: NodePart::Check(id.as_str().to_ascii_lowercase()) }
+    }
+}
 
 impl Api {
     /// Returns a state that contains at least the requested part of the catalog, without blocking.
@@ -66,10 +93,13 @@ impl Api {
         let route = self.route(context)?;
         // Clear the Raft index that a blocking query would wait for, so that the read never blocks.
         let context = RequestContext { index: None, ..context.clone() };
-        Ok(match route {
-            Route::Local(server) => server.blocking_query(&context, &[]).await?.0,
-            Route::Forward(remote) => Arc::new(remote.fetch_subset(&context, subset).await?),
-        })
+        match route {
+            Route::Local(server) => {
+                let (state, _) = server.blocking_query(&context, &[]).await?;
+                Ok(state)
+            }
+            Route::Forward(remote) => Ok(Arc::new(remote.fetch_subset(&context, subset).await?)),
+        }
     }
 
     /// Returns this server's current state to an operator, even if there is no leader.
@@ -93,24 +123,9 @@ impl Api {
         operations: Vec<Operation>,
     ) -> Result<Index, MethodError> {
         if let Route::Local(server) = self.route(context)? {
-            server.catch_up_for_write().await?;
-            let state = server.reader.state();
-            let needed = required_permissions(&operations, &state);
-            let authorized = server.authorize(context, &needed).await;
-            let described = self.access().audit.as_ref().map(|_| describe(&needed));
-            drop(state);
-            let result = match authorized {
-                Ok(permissions) => {
-                    server.commit(&with_author(context, &permissions), operations).await
-                }
-                Err(error) => Err(error),
-            };
-            if let Some(needed) = described {
-                let error = result.as_ref().err().map(ToString::to_string);
-                server.audit(context, ("Catalog.Apply", ""), &needed, error.as_deref()).await;
-            }
-            return Ok(result?.0);
+            return self.apply_on_server(server, context, operations).await;
         }
+
         // `CheckOwnership` verifies that the node still has this agent's node ID. The agent RPC has
         // no such operation, so the node ID is sent with each deregistration instead.
         let node_id = operations.iter().find_map(|operation| match operation {
@@ -121,8 +136,8 @@ impl Api {
         // of changes to one entry.
         let mut remaining = &operations[..];
         while !remaining.is_empty() {
-            let batch;
-            (batch, remaining) = remaining.split_at(independent_prefix_len(remaining));
+            let (batch, rest) = remaining.split_at(independent_prefix_len(remaining));
+            remaining = rest;
             let mut calls = Vec::new();
             for operation in batch {
                 calls.push(self.forward(context, node_id, operation.clone()));
@@ -130,6 +145,32 @@ impl Api {
             try_join_all(calls).await?;
         }
         Ok(Index::ZERO)
+    }
+
+    /// Authorizes and commits `operations`, and records the outcome in the audit log.
+    async fn apply_on_server(
+        &self,
+        server: &Server,
+        context: &RequestContext,
+        operations: Vec<Operation>,
+    ) -> Result<Index, MethodError> {
+        server.catch_up_for_write().await?;
+        let state = server.reader.state();
+        let needed = required_permissions(&operations, &state);
+        let authorized = server.authorize(context, &needed).await;
+        let audited_permissions = self.access().audit.is_some().then(|| describe(&needed));
+        drop(state);
+
+        let result = match authorized {
+            Ok(permissions) => server.commit(&with_author(context, &permissions), operations).await,
+            Err(error) => Err(error),
+        };
+        if let Some(permissions) = audited_permissions {
+            let error = result.as_ref().err().map(ToString::to_string);
+            server.audit(context, ("Catalog.Apply", ""), &permissions, error.as_deref()).await;
+        }
+        let (index, _) = result?;
+        Ok(index)
     }
 
     async fn forward(
@@ -170,52 +211,52 @@ fn independent_prefix_len(operations: &[Operation]) -> usize {
     for (count, operation) in operations.iter().enumerate() {
         let touched = touched_entries(operation);
         // A change to a whole node conflicts with any other change on that node.
-        let conflicts = |(node, entry): &EntryKey| match entry {
-            None => batch_nodes.contains(node),
-            Some(_) => {
-                batch_entries.contains(&(node.clone(), entry.clone()))
-                    || batch_entries.contains(&(node.clone(), None))
+        let conflicts = |entry: &EntryKey| {
+            if entry.part == NodePart::Whole {
+                return batch_nodes.contains(&entry.node);
             }
+            batch_entries.contains(entry)
+                || batch_entries.contains(&EntryKey::whole_node(&entry.node))
         };
         if count == MAX_IN_FLIGHT || touched.iter().any(conflicts) {
             // Take at least one operation, or the caller would loop forever.
             return count.max(1);
         }
-        batch_nodes.extend(touched.iter().map(|(node, _)| node.clone()));
+        batch_nodes.extend(touched.iter().map(|entry| entry.node.clone()));
         batch_entries.extend(touched);
     }
     operations.len()
 }
 
-/// Returns the entries that an operation changes. IDs are case-insensitive, as in the catalog.
+/// Returns the entries that an operation changes.
 fn touched_entries(operation: &Operation) -> Vec<EntryKey> {
-    let service_key = |id: &str| Some(format!("service {}", id.to_ascii_lowercase()));
-    let check_key = |id: &str| Some(format!("check {}", id.to_ascii_lowercase()));
     match operation {
         Operation::Register(registration) => {
-            let node = || registration.node.name.clone();
-            let registered_service = registration.service.as_ref();
-            let mut touched: Vec<EntryKey> = Vec::new();
-            touched.extend(registered_service.map(|it| (node(), service_key(it.id.as_str()))));
+            let node = &registration.node.name;
+            let mut touched = Vec::new();
+            if let Some(service) = &registration.service {
+                touched.push(EntryKey::service(node, &service.id));
+            }
             for check in &registration.checks {
-                touched.push((node(), check_key(check.id.as_str())));
+                touched.push(EntryKey::check(node, &check.id));
                 // A service's check must stay in order with changes to the service itself.
-                let owner = check.service_id.as_ref();
-                touched.extend(owner.map(|id| (node(), service_key(id.as_str()))));
+                if let Some(id) = &check.service_id {
+                    touched.push(EntryKey::service(node, id));
+                }
             }
             // Without a service or checks, the registration changes the node itself.
             if touched.is_empty() {
-                touched.push((node(), None));
+                touched.push(EntryKey::whole_node(node));
             }
             touched
         }
         // A check's deregistration does not name the check's service, so it counts as a change to
         // the whole node.
         Operation::Deregister(Deregistration::Node(node) | Deregistration::Check(node, _)) => {
-            vec![(node.clone(), None)]
+            vec![EntryKey::whole_node(node)]
         }
         Operation::Deregister(Deregistration::Service(node, id)) => {
-            vec![(node.clone(), service_key(id.as_str()))]
+            vec![EntryKey::service(node, id)]
         }
         Operation::CheckOwnership(..) | Operation::SetUnreachable(..) => Vec::new(),
     }
@@ -239,7 +280,7 @@ mod tests {
     fn operations_on_different_entries_are_batched() {
         assert_eq!(independent_prefix_len(&[service("a", "x"), service("a", "y")]), 2);
         assert_eq!(independent_prefix_len(&[node("a"), node("b"), service("c", "x")]), 3);
-        let many: Vec<_> = (0..40).map(|n| service("a", &format!("s{n}"))).collect();
+        let many: Vec<_> = (0..40).map(|number| service("a", &format!("s{number}"))).collect();
         assert_eq!(independent_prefix_len(&many), MAX_IN_FLIGHT);
     }
 

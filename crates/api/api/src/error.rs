@@ -121,6 +121,37 @@ pub enum RemoteError {
     Failed(String),
 }
 
+impl RemoteError {
+    /// Wraps a server's error message in the variant that its wording indicates.
+    fn from_server(message: &str) -> Self {
+        let bare_message = strip_hop_prefixes(message);
+        let contains = |fragment: &str| bare_message.contains(fragment);
+        // Add this hop's prefix, as a Consul agent does.
+        let text = format!("{HOP_PREFIX}{message}");
+
+        // Check for rejections first: they quote user-supplied names, which could contain the
+        // phrases that identify the other errors.
+        if is_rejection_message(bare_message) {
+            // A full table's message names the setting that limits it, `*_max_bytes`.
+            if contains("_max_bytes)") || contains("_reserve_bytes)") {
+                Self::Full(text)
+            } else if contains("is reserved by node") {
+                Self::NameTaken(text)
+            } else {
+                Self::Rejected(text)
+            }
+        } else if contains("Permission denied") || contains("ACL not found") {
+            Self::Denied(text)
+        } else if bare_message.starts_with(RATE_LIMIT_EXCEEDED) {
+            Self::RateLimited(text)
+        } else if contains("No cluster leader") || bare_message.starts_with("Not ready: ") {
+            Self::Unavailable(text)
+        } else {
+            Self::Failed(text)
+        }
+    }
+}
+
 impl From<InvalidRecord> for MethodError {
     fn from(error: InvalidRecord) -> Self {
         Self::invalid(error)
@@ -140,34 +171,15 @@ impl MethodError {
         if bare_message == Self::NoPathToDatacenter.to_string() {
             return Self::NoPathToDatacenter;
         }
-        let lookup_errors = [QueryLookupError::NotFound, QueryLookupError::TemplateById];
-        if let Some(error) = lookup_errors.into_iter().find(|it| bare_message == it.to_string()) {
-            return error.into();
+        for error in [QueryLookupError::NotFound, QueryLookupError::TemplateById] {
+            if bare_message == error.to_string() {
+                return error.into();
+            }
         }
         if bare_message.starts_with("Cannot find ") && bare_message.ends_with(" to delete") {
             return Self::NotFound(bare_message.to_owned());
         }
-        let contains = |fragment| bare_message.contains(fragment);
-        // Check for rejections first: they quote user-supplied names, which could contain the
-        // phrases that identify the other errors.
-        let variant = match is_rejection_message(bare_message) {
-            // A full table's message names the setting that limits it, `*_max_bytes`.
-            true if ["_max_bytes)", "_reserve_bytes)"].into_iter().any(contains) => {
-                RemoteError::Full
-            }
-            true if contains("is reserved by node") => RemoteError::NameTaken,
-            true => RemoteError::Rejected,
-            false if contains("Permission denied") || contains("ACL not found") => {
-                RemoteError::Denied
-            }
-            false if bare_message.starts_with(RATE_LIMIT_EXCEEDED) => RemoteError::RateLimited,
-            false if contains("No cluster leader") || bare_message.starts_with("Not ready: ") => {
-                RemoteError::Unavailable
-            }
-            false => RemoteError::Failed,
-        };
-        // Add this hop's prefix, as a Consul agent does.
-        variant(format!("{HOP_PREFIX}{message}")).into()
+        RemoteError::from_server(message).into()
     }
 
     /// Returns whether this particular write was rejected, so that an immediate retry would fail
@@ -191,7 +203,7 @@ impl MethodError {
 
     /// Returns whether a server has answered that it runs without ACLs.
     pub(crate) fn is_acl_disabled(&self) -> bool {
-        matches!(self, Self::Remote(RemoteError::Failed(it)) if strip_hop_prefixes(it) == ACL_DISABLED)
+        self.failure_message() == Some(ACL_DISABLED)
     }
 
     /// Returns whether the caller's token does not exist.
@@ -214,7 +226,15 @@ impl MethodError {
 
     /// Returns whether the called server does not implement the method.
     pub(super) fn is_unknown_method(&self) -> bool {
-        matches!(self, Self::Remote(RemoteError::Failed(message)) if strip_hop_prefixes(message).starts_with("rpc: can't find "))
+        self.failure_message().is_some_and(|message| message.starts_with("rpc: can't find "))
+    }
+
+    /// Returns the message of a [`RemoteError::Failed`], without the prefixes of forwarding hops.
+    fn failure_message(&self) -> Option<&str> {
+        match self {
+            Self::Remote(RemoteError::Failed(message)) => Some(strip_hop_prefixes(message)),
+            _ => None,
+        }
     }
 
     /// Returns whether a table has no capacity for a new entry.
@@ -237,7 +257,6 @@ impl MethodError {
     }
 }
 
-/// Reports a server response that cannot be decoded.
 impl From<EncodeError> for MethodError {
     fn from(error: EncodeError) -> Self {
         match error {
@@ -247,6 +266,7 @@ impl From<EncodeError> for MethodError {
     }
 }
 
+/// Reports a server response that cannot be decoded.
 impl From<DecodeError> for MethodError {
     fn from(error: DecodeError) -> Self {
         RemoteError::Failed(format!("{HOP_PREFIX}{error}")).into()

@@ -73,6 +73,12 @@ pub struct PoolKeys {
     pub error: Option<String>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PoolKind {
+    Lan,
+    Wan,
+}
+
 impl Api {
     /// Requires the permission for `operation`.
     ///
@@ -101,29 +107,39 @@ impl Api {
         operation: &KeyOperation,
         options: KeyQueryOptions,
     ) -> Vec<PoolKeys> {
-        let wan = membership.wan.as_ref().filter(|_| !options.lan_only);
+        let wan_pool = if options.lan_only { None } else { membership.wan.as_ref() };
         let query_pool = async |pool: &Pool| {
             pool.keyring_operation(operation.clone(), options.relay_factor).await
         };
-        let query_wan = async { Some(query_pool(wan?).await) };
+        let query_wan = async {
+            let pool = wan_pool?;
+            Some(query_pool(pool).await)
+        };
+
+        let mut remote_queries = Vec::new();
         // Only a server can reach remote datacenters; a client agent skips them.
-        let server = self.server().ok().filter(|_| !options.lan_only);
-        let remote_queries = server.iter().flat_map(|server| {
+        if !options.lan_only
+            && let Ok(server) = self.server()
+        {
             // The first datacenter is the local one, whose pool is queried directly.
-            let remote_datacenters = server.datacenters().into_iter().skip(1);
-            remote_datacenters.map(|it| {
-                server.query_remote_keyring(it, context, encode_request(operation, options))
-            })
-        });
-        let remote_results = join_all(remote_queries.collect::<Vec<_>>());
+            for datacenter in server.datacenters().into_iter().skip(1) {
+                let request = encode_request(operation, options);
+                remote_queries.push(server.query_remote_keyring(datacenter, context, request));
+            }
+        }
+
         // Each query may wait for unresponsive members until it times out, so run them
         // concurrently.
         let (wan, lan, remote_results) =
-            tokio::join!(query_wan, query_pool(&membership.lan), remote_results);
-        // The `wan` parameter says whether the report comes from the WAN pool.
-        let to_pool_keys = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
-        let wan = wan.map(|report| to_pool_keys(true, report));
-        wan.into_iter().chain([to_pool_keys(false, lan)]).chain(remote_results).collect()
+            tokio::join!(query_wan, query_pool(&membership.lan), join_all(remote_queries));
+
+        let mut results = Vec::new();
+        if let Some(report) = wan {
+            results.push(PoolKeys::new(PoolKind::Wan, self.datacenter(), report));
+        }
+        results.push(PoolKeys::new(PoolKind::Lan, self.datacenter(), lan));
+        results.extend(remote_results);
+        results
     }
 }
 
@@ -135,8 +151,7 @@ impl Server {
         context: &RequestContext,
         request: Vec<u8>,
     ) -> PoolKeys {
-        // `false`: this is the result of a LAN pool.
-        let mut result = PoolKeys::empty(false, &datacenter);
+        let mut result = PoolKeys::empty(PoolKind::Lan, &datacenter);
         let context = RequestContext { datacenter: Some(datacenter.clone()), ..context.clone() };
         let remote_query = async {
             // Requests and responses contain gossip keys, so never exchange them with an unverified
@@ -150,10 +165,10 @@ impl Server {
             let responses = decode::<KeyringReply<'_>>(&bytes)?.responses;
             // The WAN pool is shared and was already queried from here, so only the LAN result is
             // new.
-            let lan = responses.into_iter().find(|response| !response.wan);
-            result.fill_from_response(
-                lan.ok_or(MethodError::invalid("its server returned no result for the LAN pool"))?,
-            );
+            let Some(lan) = responses.into_iter().find(|response| !response.wan) else {
+                return Err(MethodError::invalid("its server returned no result for the LAN pool"));
+            };
+            result.fill_from_response(lan);
             Ok(())
         };
         // Report the failure in this datacenter's result, so that the results of the other
@@ -198,8 +213,7 @@ impl PoolKeys {
             let pairs = counts.iter().map(|(key, count)| (key.into(), *count as u64));
             Map(pairs.collect())
         }
-        let messages = self.messages.iter();
-        let messages = messages.map(|(name, text)| (name.into(), text.into()));
+        let messages = self.messages.iter().map(|(name, text)| (name.into(), text.into()));
         KeyringResponse {
             datacenter: self.datacenter.as_str().into(),
             error: self.error.as_deref().unwrap_or_default().into(),
@@ -221,16 +235,16 @@ impl PoolKeys {
         };
         let messages = response.messages.unwrap_or_default().0.into_iter();
         self.messages = messages.map(|(name, text)| (name.into(), text.into())).collect();
-        (self.keys, self.primary_keys) = (counts(response.keys), counts(response.primary_keys));
+        self.keys = counts(response.keys);
+        self.primary_keys = counts(response.primary_keys);
         self.members = to_usize(response.members);
         self.error = (!response.error.is_empty()).then(|| response.error.into());
     }
 
-    /// Creates a result without responses, for the WAN pool if `wan` is set and else for a LAN
-    /// pool.
-    fn empty(wan: bool, datacenter: &Datacenter) -> Self {
+    /// Creates a result without responses.
+    fn empty(pool: PoolKind, datacenter: &Datacenter) -> Self {
         Self {
-            wan,
+            wan: pool == PoolKind::Wan,
             datacenter: datacenter.clone(),
             messages: BTreeMap::new(),
             keys: BTreeMap::new(),
@@ -240,8 +254,8 @@ impl PoolKeys {
         }
     }
 
-    fn new(wan: bool, datacenter: &Datacenter, report: Result<KeyReport, PoolError>) -> Self {
-        let mut result = Self::empty(wan, datacenter);
+    fn new(pool: PoolKind, datacenter: &Datacenter, report: Result<KeyReport, PoolError>) -> Self {
+        let mut result = Self::empty(pool, datacenter);
         match report {
             Ok(report) => result.tally(report),
             Err(error) => result.error = Some(error.to_string()),
@@ -252,17 +266,18 @@ impl PoolKeys {
     /// Counts the keys and the failures in the members' responses.
     fn tally(&mut self, report: KeyReport) {
         let queried = report.members;
+        let responded = report.responses.len();
+        let failures = report.responses.iter().filter(|(_, reply)| !reply.success).count();
         self.members = queried;
-        let responses = report.responses.iter();
-        let failures = responses.filter(|(_, reply)| !reply.success).count();
         // As in serf, explicit failures take precedence over missing responses.
-        self.error = match report.responses.len() {
-            _ if failures > 0 => Some(format!("{failures}/{queried} nodes reported failure")),
-            responded if responded != queried => {
-                Some(format!("{responded}/{queried} nodes reported success"))
-            }
-            _ => None,
+        self.error = if failures > 0 {
+            Some(format!("{failures}/{queried} nodes reported failure"))
+        } else if responded == queried {
+            None
+        } else {
+            Some(format!("{responded}/{queried} nodes reported success"))
         };
+
         for (name, reply) in report.responses {
             // A successful response can carry a message too, for example about a truncated key
             // list.
@@ -286,8 +301,9 @@ pub fn keyring_errors(results: &[PoolKeys]) -> Vec<String> {
             continue;
         };
         lines.push(format!("{} error: {error}", result.pool_name()));
-        let messages = result.messages.iter();
-        lines.extend(messages.map(|(name, message)| format!("{name}: {message}")));
+        for (name, message) in &result.messages {
+            lines.push(format!("{name}: {message}"));
+        }
     }
     lines
 }
@@ -298,15 +314,12 @@ mod tests {
     use crate::multi_error;
     use herald_gossip::serf::KeyResponse;
 
-    /// Returns the result of querying `members` members of the WAN pool (if `wan` is set) or the
-    /// LAN pool. `results` holds the names and responses of those that responded.
-    fn pool_keys(wan: bool, members: usize, results: &[(&str, KeyResponse)]) -> PoolKeys {
-        let results = results.iter();
-        let report = KeyReport {
-            members,
-            responses: results.map(|(name, result)| ((*name).to_owned(), result.clone())).collect(),
-        };
-        PoolKeys::new(wan, &"dc1".parse().unwrap(), Ok(report))
+    /// Returns the result of querying `members` members of a pool. `results` holds the names and
+    /// responses of those that responded.
+    fn pool_keys(pool: PoolKind, members: usize, results: &[(&str, KeyResponse)]) -> PoolKeys {
+        let responses = results.iter().map(|(name, result)| ((*name).to_owned(), result.clone()));
+        let report = KeyReport { members, responses: responses.collect() };
+        PoolKeys::new(pool, &"dc1".parse().unwrap(), Ok(report))
     }
 
     /// Returns a successful response that lists `keys`. The first one is the primary key.
@@ -324,15 +337,14 @@ mod tests {
     }
 
     fn counts(pairs: &[(&str, usize)]) -> BTreeMap<String, usize> {
-        let pairs = pairs.iter();
-        pairs.map(|(key, count)| ((*key).to_owned(), *count)).collect()
+        pairs.iter().map(|(key, count)| ((*key).to_owned(), *count)).collect()
     }
 
     #[test]
     fn keys_are_counted_across_members() {
         // The keys are "a" and "b", in base64.
         let results = [("n1", keys(&["YQ==", "Yg=="])), ("n2", keys(&["YQ=="]))];
-        let lan = pool_keys(false, 2, &results);
+        let lan = pool_keys(PoolKind::Lan, 2, &results);
         assert_eq!(keyring_errors(std::slice::from_ref(&lan)), [""; 0]);
         assert_eq!(lan.keys, counts(&[("YQ==", 2), ("Yg==", 1)]));
         assert_eq!(lan.primary_keys, counts(&[("YQ==", 2)]));
@@ -343,7 +355,7 @@ mod tests {
     fn truncated_list_is_a_message_not_an_error() {
         let text = "truncated key list response, showing first 2 of 9 keys";
         let truncated = KeyResponse { message: text.to_owned(), ..keys(&["YQ==", "Yg=="]) };
-        let lan = pool_keys(false, 1, &[("n1", truncated)]);
+        let lan = pool_keys(PoolKind::Lan, 1, &[("n1", truncated)]);
         assert_eq!(keyring_errors(std::slice::from_ref(&lan)), [""; 0]);
         assert_eq!(lan.messages["n1"], text);
     }
@@ -353,8 +365,8 @@ mod tests {
         let message = "Keyring is empty (encryption not enabled)";
         let failed = failure(message);
         let results = [
-            pool_keys(true, 1, &[("p1.dc1", failed.clone())]),
-            pool_keys(false, 3, &[("p1", failed.clone()), ("a-serf", failed)]),
+            pool_keys(PoolKind::Wan, 1, &[("p1.dc1", failed.clone())]),
+            pool_keys(PoolKind::Lan, 3, &[("p1", failed.clone()), ("a-serf", failed)]),
         ];
         // Neither of the two responses names a primary key, so both count under the empty string.
         assert_eq!(results[1].primary_keys, counts(&[("", 2)]));
@@ -371,8 +383,9 @@ mod tests {
 
     #[test]
     fn unresponsive_members_are_counted() {
-        let stopped = PoolKeys::new(true, &"dc1".parse().unwrap(), Err(PoolError::Stopped));
-        let failed = [pool_keys(false, 2, &[("n1", keys(&["YQ=="]))]), stopped];
+        let stopped =
+            PoolKeys::new(PoolKind::Wan, &"dc1".parse().unwrap(), Err(PoolError::Stopped));
+        let failed = [pool_keys(PoolKind::Lan, 2, &[("n1", keys(&["YQ=="]))]), stopped];
         assert_eq!(
             keyring_errors(&failed),
             ["dc1 (LAN) error: 1/2 nodes reported success", "WAN error: the agent is stopping"]

@@ -2,10 +2,14 @@
 
 /// Formats `errors` as a header with their count, followed by one line each.
 pub fn multi_error(errors: &[String]) -> String {
-    let header = match errors.len() {
+    let mut message = match errors.len() {
         1 => "1 error occurred:".to_owned(),
         count => format!("{count} errors occurred:"),
     };
-    let lines = errors.iter().map(|error| format!("\n\t* {error}"));
-    std::iter::once(header).chain(lines).collect::<String>() + "\n\n"
+    for error in errors {
+        message.push_str("\n\t* ");
+        message.push_str(error);
+    }
+    message.push_str("\n\n");
+    message
 }

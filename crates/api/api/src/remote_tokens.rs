@@ -40,10 +40,10 @@ const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Why the servers gave a token no permissions.
 #[derive(Debug, derive_more::From)]
 pub(super) enum ResolveError {
-    /// They refuse it.
+    /// The servers refuse the token.
     #[from]
     Denied(AccessDenied),
-    /// They do not respond, for this reason.
+    /// The servers do not respond, for this reason.
     Down(String),
 }
 
@@ -65,8 +65,21 @@ struct Status {
     permissions: Arc<Permissions>,
     /// Since when calls have been failing.
     failing_since: Option<Instant>,
-    /// Whether they have been failing for `acl.token_ttl`.
+    /// Whether calls have been failing for `acl.token_ttl`.
     is_down: bool,
+}
+
+impl Status {
+    /// Returns the status after a successful call.
+    fn fresh(permissions: Arc<Permissions>) -> Self {
+        Self { permissions, failing_since: None, is_down: false }
+    }
+
+    /// Records a failed call. The servers count as down once calls have been failing for `ttl`.
+    fn record_failure(&mut self, ttl: Duration) {
+        let failing_since = *self.failing_since.get_or_insert_with(clock::now);
+        self.is_down = failing_since.elapsed() >= ttl;
+    }
 }
 
 impl TokenWatches {
@@ -116,8 +129,9 @@ impl TokenWatches {
             }
             return Ok(status.permissions);
         }
+
         match fetch(servers, &context).await {
-            Ok(fetched) => Ok(self.watch(servers, context, fetched)),
+            Ok((permissions, index)) => Ok(self.watch(servers, context, permissions, index)),
             Err(MethodError::Denied(denied)) => Err(denied.into()),
             // No token exists yet, so every caller is anonymous, and the default policy decides.
             Err(error) if error.is_acl_disabled() => {
@@ -146,22 +160,25 @@ impl TokenWatches {
 
     /// Waits until a token's permissions are no longer `permissions`, or the servers are down.
     pub(super) async fn changed(&self, token: Option<&TokenSecret>, permissions: &Permissions) {
-        let status = self.by_digest.lock().get(&digest(token)).map(|it| it.status.subscribe());
-        let Some(mut status) = status else { return };
+        let subscription =
+            self.by_digest.lock().get(&digest(token)).map(|watched| watched.status.subscribe());
+        let Some(mut status) = subscription else { return };
         let was_down = status.borrow().is_down;
-        let has_changed = |it: &Status| {
-            it.permissions.fingerprint != permissions.fingerprint || it.is_down != was_down
+        let has_changed = |current: &Status| {
+            current.permissions.fingerprint != permissions.fingerprint
+                || current.is_down != was_down
         };
         // An error means that the token is gone, which is a change too.
         drop(status.wait_for(has_changed).await);
     }
 
-    /// Starts to watch a token that was just fetched, if there is room for it.
+    /// Starts to watch a token that was just fetched at `index`, unless too many are watched.
     fn watch(
         &self,
         servers: &Forwarder,
         context: RequestContext,
-        (mut permissions, index): (Permissions, Index),
+        mut permissions: Permissions,
+        index: Index,
     ) -> Arc<Permissions> {
         let own_tokens = &servers.config.access.tokens;
         let is_own =
@@ -169,39 +186,37 @@ impl TokenWatches {
                 .into_iter()
                 .any(|kind| own_tokens.get(kind) == context.token);
         let digest = digest(context.token.as_ref());
+
         let mut by_digest = self.by_digest.lock();
         // Without a watch, DNS would learn of changes late, and fail while the servers are down.
         let has_capacity = is_own || by_digest.len() < MAX_WATCHED;
         permissions.is_watched = has_capacity;
         let permissions = Arc::new(permissions);
         // A concurrent call may have started the watch.
-        if has_capacity && !by_digest.contains_key(&digest) {
-            let status = watch::Sender::new(Status {
-                permissions: Arc::clone(&permissions),
-                failing_since: None,
-                is_down: false,
-            });
-            let last_used = clock::now();
-            by_digest.insert(digest, Watched { status: status.clone(), last_used });
-            let tasks = &servers.servers.tasks;
-            let by_digest = Arc::clone(&self.by_digest);
-            let servers = servers.clone();
-            tasks.spawn(async move {
-                let is_used = || {
-                    by_digest
-                        .lock()
-                        .get(&digest)
-                        .is_some_and(|it| it.last_used.elapsed() < MAX_IDLE)
-                };
-                follow(&servers, context, index, &status, is_used).await;
-                by_digest.lock().remove(&digest);
-            });
+        if !has_capacity || by_digest.contains_key(&digest) {
+            return permissions;
         }
+
+        let status = watch::Sender::new(Status::fresh(Arc::clone(&permissions)));
+        by_digest.insert(digest, Watched { status: status.clone(), last_used: clock::now() });
+
+        let all_watches = Arc::clone(&self.by_digest);
+        let forwarder = servers.clone();
+        servers.servers.tasks.spawn(async move {
+            let is_used = || {
+                all_watches
+                    .lock()
+                    .get(&digest)
+                    .is_some_and(|watched| watched.last_used.elapsed() < MAX_IDLE)
+            };
+            follow(&forwarder, context, index, &status, is_used).await;
+            all_watches.lock().remove(&digest);
+        });
         permissions
     }
 }
 
-/// Keeps `status` up to date, starting after `index`, until the token is gone or unused.
+/// Keeps `status` up to date, starting after `newest_index`, until the token is gone or unused.
 async fn follow(
     servers: &Forwarder,
     mut context: RequestContext,
@@ -214,7 +229,9 @@ async fn follow(
     context.is_own = true;
     context.index = Some(newest_index);
     context.wait = Some(ttl.max(RETRY_DELAY));
-    // While the servers are down, a token that is dropped could not be resolved again.
+
+    // `context.index` is `None` while the servers are down. The watch then continues, because a token
+    // that is dropped could not be resolved again.
     while is_used() || status.receiver_count() > 0 || context.index.is_none() {
         match fetch_newer(servers, &context, newest_index).await {
             Ok((mut permissions, index)) => {
@@ -223,17 +240,15 @@ async fn follow(
                 permissions.is_watched = true;
                 let is_unchanged =
                     status.borrow().permissions.fingerprint == permissions.fingerprint;
-                status.send_replace(Status {
-                    permissions: Arc::new(permissions),
-                    failing_since: None,
-                    is_down: false,
-                });
+                status.send_replace(Status::fresh(Arc::new(permissions)));
                 if is_unchanged {
                     sleep(MIN_INTERVAL).await;
                 }
             }
             Err(MethodError::Denied(denied)) => {
-                if let (AccessDenied::UnknownToken, Some(token)) = (denied, &context.token) {
+                if denied == AccessDenied::UnknownToken
+                    && let Some(token) = &context.token
+                {
                     servers.config.access.unknown_tokens.insert_deleted(token);
                 }
                 return;
@@ -243,9 +258,7 @@ async fn follow(
                 tracing::debug!("failed to refresh a token: {error}");
                 // The next call does not block, so that it shows at once whether servers are back.
                 context.index = None;
-                status.send_modify(|it| {
-                    it.is_down = it.failing_since.get_or_insert_with(clock::now).elapsed() >= ttl;
-                });
+                status.send_modify(|current| current.record_failure(ttl));
                 sleep(RETRY_DELAY).await;
             }
         }
@@ -287,15 +300,20 @@ pub(super) async fn fetch(
         deadline: context.deadline.or(Some(CALL_TIMEOUT)),
         ..context.clone()
     };
+
     let fetched = async {
         let request = encode(&ObjectRequest::for_secret(secret));
         let reply: TokenReply = decode(&servers.read(&context, Token::READ, &request).await?)?;
         let server = servers.current_server();
-        let is_ours = reply.source_datacenter == servers.config.datacenter.as_str();
-        let token = reply.token.filter(|it| is_ours || !it.is_local);
-        let token = token.ok_or(AccessDenied::UnknownToken)?;
+        let token = reply.token.ok_or(AccessDenied::UnknownToken)?;
+        // A local token is valid only in its own datacenter.
+        if token.is_local && reply.source_datacenter != servers.config.datacenter.as_str() {
+            return Err(MethodError::Denied(AccessDenied::UnknownToken));
+        }
+
+        // Only the read of the token blocks.
         context.index = None;
-        let role_ids = token.roles.iter().map(|it| it.id.clone()).collect();
+        let role_ids = token.roles.iter().map(|role| role.id.clone()).collect();
         let roles = fetch_linked::<Role>(servers, server, &context, role_ids).await?;
         let policy_ids = token.policy_ids(&roles);
         let policies = fetch_linked::<Policy>(servers, server, &context, policy_ids).await?;
@@ -303,10 +321,10 @@ pub(super) async fn fetch(
         Ok::<_, MethodError>((permissions, Index(reply.index.max(1))))
     };
     // Any other refusal means that the token's links changed between the calls; a retry succeeds.
-    fetched.await.map_err(|error| match error {
-        _ if error.is_unknown_token() => AccessDenied::UnknownToken.into(),
-        error => error,
-    })
+    match fetched.await {
+        Err(error) if error.is_unknown_token() => Err(AccessDenied::UnknownToken.into()),
+        result => result,
+    }
 }
 
 /// Fetches the roles or policies of a token that has come from `token_server`.
@@ -330,7 +348,7 @@ async fn fetch_linked<T: Methods>(
 }
 
 fn digest(token: Option<&TokenSecret>) -> Digest {
-    Digest::of(token.map_or(ANONYMOUS_SECRET, |it| it))
+    Digest::of(token.map_or(ANONYMOUS_SECRET, |secret| secret))
 }
 
 #[cfg(test)]
@@ -348,8 +366,8 @@ mod tests {
         let tasks = Tasks::new();
         let config = Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 1).into());
         let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), &tasks);
-        let servers = Forwarder::new(servers, Arc::new(config));
-        let access = &servers.config.access;
+        let forwarder = Forwarder::new(servers, Arc::new(config));
+        let access = &forwarder.config.access;
         access.tokens.set(TokenKind::Dns, Some("dns".into())).unwrap();
         access.tokens.set(TokenKind::Agent, Some("agent".into())).unwrap();
         let watches = TokenWatches::default();
@@ -357,7 +375,7 @@ mod tests {
             let token = TokenSecret::from(secret);
             let permissions = access.compile(&Token::anonymous(), &[], &[]).unwrap();
             let context = RequestContext::with_token(Some(token.clone()));
-            watches.watch(&servers, context, (permissions, Index(1)));
+            watches.watch(&forwarder, context, permissions, Index(1));
             watches.watched(Some(&token)).is_some()
         };
         for number in 0..MAX_WATCHED {

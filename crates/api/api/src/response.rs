@@ -100,14 +100,17 @@ impl AnyResponse {
         limiter: &'a EncodeLimiter,
         encoder: Encoder<T>,
     ) -> impl Future<Output = Result<(Arc<T>, ReadMeta), MethodError>> + use<'a, T> {
-        let origin = self.rows.origin.take();
-        let identity =
-            origin.zip(self.method.shared_resources()).and_then(|(origin, resources)| {
-                let (field, needed) = (self.method.field(), self.method.permissions());
-                Identity::new(form, origin, &self.rows, (field, resources, &needed))
-            });
+        let identity = self.take_identity(form);
         let meta = self.meta;
         cache.get_or_encode(identity, meta, self.encoding(encoder), limiter).err_into()
+    }
+
+    /// Returns the identity under which the response is cached, or `None` if it cannot be shared.
+    fn take_identity(&mut self, form: &[u8]) -> Option<Identity> {
+        let origin = self.rows.origin.take()?;
+        let resources = self.method.shared_resources()?;
+        let needed = self.method.permissions();
+        Identity::new(form, origin, &self.rows, self.method.field(), resources, &needed)
     }
 
     fn encoding<T: 'static>(self, encoder: Encoder<T>) -> Encoding<T> {
@@ -122,8 +125,8 @@ impl AnyResponse {
         &self,
         encoder: impl FnOnce(RowIter<'_, M>) -> T,
     ) -> Result<T, DecodeError> {
-        let method: &dyn Any = &*self.method;
-        let method: &M = method.downcast_ref().expect("the response is one of `M`");
+        let erased: &dyn Any = &*self.method;
+        let method: &M = erased.downcast_ref().expect("the response is one of `M`");
         let bytes = match &self.rows.source {
             RowSource::State(state) => {
                 let rows = method.rows(state, &self.rows.datacenter, &self.rows.viewer);
@@ -131,20 +134,32 @@ impl AnyResponse {
             }
             RowSource::Forwarded(bytes) => bytes,
         };
+
         let mut reader = response_field(bytes, M::FIELD)?;
         let count = if M::LIST {
             // The length comes from the network, so check it against the maximum length of a list
             // before iterating.
             check_length::<M::Row<'_>>(reader.array()?, &mut reader)?
         } else {
+            // A single row, or nil.
             usize::from(!reader.nil())
         };
+
         // A malformed row ends the iteration, and the truncated output is discarded.
         let failure = Cell::new(None);
-        let rows = (0..count).map(move |_| M::Row::read(&mut reader));
-        let rows = rows.map_while(|row| row.map_err(|error| failure.set(Some(error))).ok());
+        let decoded = (0..count).map(move |_| M::Row::read(&mut reader));
+        let rows = decoded.map_while(|result| match result {
+            Ok(row) => Some(row),
+            Err(error) => {
+                failure.set(Some(error));
+                None
+            }
+        });
         let output = encoder(self.redact(rows.filter(|row| method.retain_forwarded(row))));
-        failure.take().map_or(Ok(output), Err)
+        if let Some(error) = failure.take() {
+            return Err(error);
+        }
+        Ok(output)
     }
 
     fn redact<'a, M: Read>(
@@ -155,7 +170,8 @@ impl AnyResponse {
             if self.translate_addresses {
                 row.translate();
             }
-            row.redact(&self.rows.viewer).then_some(row)
+            let is_visible = row.redact(&self.rows.viewer);
+            is_visible.then_some(row)
         });
         RowIter(Box::new(visible))
     }

@@ -22,6 +22,9 @@ use super::server::ReadMeta;
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, QueryOptions, encode};
 use crate::encoding::ResponseCache;
 
+/// Typical size of the reply to a read without its rows, in bytes.
+const TYPICAL_META_BYTES: usize = 128;
+
 /// An entry of the method table: the method's name and its handler.
 pub type MethodEntry =
     (&'static str, for<'a> fn(&'a RpcService, Call<'a>) -> BoxFuture<'a, CallResult>);
@@ -104,9 +107,11 @@ async fn serve_read(
     encoder: Encoder<SharedBytes>,
 ) -> CallResult {
     let (read, context) = prepared?;
+    // `form` is freed at the end of this block, before the read waits for its encoding.
     let (field, shared) = {
         let response = service.api.execute(&context, Ok(read)).await?;
-        let (field, form) = (response.method.field(), response_form(call, &context)?);
+        let field = response.method.field();
+        let form = response_form(call, &context)?;
         (field, response.encode_shared(&service.responses, &form, &service.limiter, encoder))
     };
     let (rows, meta) = shared.await?;
@@ -117,7 +122,9 @@ async fn serve_read(
 /// differ among callers.
 fn response_form(call: Call<'_>, context: &RequestContext) -> Result<Vec<u8>, MethodError> {
     let mut header = Header::default();
-    header.shared.datacenter = context.datacenter.as_ref().map_or("", |it| it.as_str()).into();
+    if let Some(datacenter) = &context.datacenter {
+        header.shared.datacenter = datacenter.as_str().into();
+    }
     Ok([&wire::with_header(call.body, &header)?, call.method.as_bytes()].concat())
 }
 
@@ -171,12 +178,14 @@ pub(super) fn decode<'a, T: Decode<'a>>(call: Call<'a>) -> Result<T, ServiceErro
 /// Encodes the rows of a response as one msgpack value.
 fn encode_rows<M: Read>(rows: RowIter<'_, M>) -> SharedBytes {
     // Preallocating a few rows saves a small response nine reallocations.
-    let (mut out, mut row_count) = (Vec::with_capacity(4 * TYPICAL_ROW_BYTES), 0);
+    let mut out = Vec::with_capacity(4 * TYPICAL_ROW_BYTES);
+    let mut row_count = 0;
     for row in rows {
         // `old_dialect` is the older msgpack format that Consul's agent RPC uses.
         row.write(&mut Writer::old_dialect(&mut out));
         row_count += 1;
     }
+
     // A list's length precedes it but is only known now. Go encodes an empty result as nil.
     let mut length_prefix = Vec::new();
     if row_count == 0 {
@@ -192,13 +201,17 @@ fn encode_rows<M: Read>(rows: RowIter<'_, M>) -> SharedBytes {
 /// the key `field`.
 fn reply(call: Call<'_>, meta: ReadMeta, field: &str, rows: &SharedBytes) -> Reply {
     // With a filter, the flag of a Consul server could reveal whether a hidden row matches it.
-    let is_filtered =
-        meta.is_filtered && decode::<QueryOptions<'_>>(call).is_ok_and(|it| it.filter.is_empty());
+    let is_filtered = meta.is_filtered
+        && decode::<QueryOptions<'_>>(call).is_ok_and(|options| options.filter.is_empty());
     let meta = QueryMeta { is_filtered, ..meta.into() };
+
     let mut fields = Vec::new();
     meta.collect_fields(&mut fields);
-    let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < field));
-    let mut own = Vec::with_capacity(128);
+    let rows_position = fields.partition_point(|(key, _)| *key < field);
+    let (before, after) = fields.split_at(rows_position);
+
+    // `own` gets everything but the rows, which are not copied: the reply inserts them at `rows_at`.
+    let mut own = Vec::with_capacity(TYPICAL_META_BYTES);
     let mut writer = Writer::old_dialect(&mut own);
     writer.map(fields.len() + 1);
     wire::record::write_pairs(before, &mut writer);

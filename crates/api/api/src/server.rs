@@ -40,7 +40,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a call waits for the state of a new cluster to be complete.
 const NOT_READY_WAIT: Duration = Duration::from_secs(5);
 
-/// How often it looks in that time.
+/// How often such a call checks the state.
 const NOT_READY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The server components that methods use.
@@ -115,28 +115,34 @@ impl Server {
         scopes: &[Scope],
     ) -> Result<(Arc<State>, ReadMeta), FreshnessError> {
         let mut meta = self.ensure_consistency(context.consistency).await?;
-        let (start, mut wait) = (clock::now(), self.config.jittered_wait(context));
+        let start = clock::now();
+        let mut wait = self.config.jittered_wait(context);
         if !meta.known_leader {
             wait = wait.min(LEADERLESS_WAIT.mul_f64(rand::rng().random_range(1.0..2.0)));
         }
+
         // Index 0 means that the caller does not want to block.
         let mut min_index = context.index.filter(|index| *index > Index::ZERO);
         loop {
             // Subscribe before loading the state, or a change between the two would be missed.
-            let watched = scopes.iter().filter(|_| min_index.is_some());
-            let mut watchers: Vec<_> = watched.map(|scope| self.reader.watch(scope)).collect();
+            let mut watchers: Vec<Watcher> = match min_index {
+                Some(_) => scopes.iter().map(|scope| self.reader.watch(scope)).collect(),
+                None => Vec::new(),
+            };
             let state = self.reader.state();
             let index = state.read_index(scopes);
-            let Some(seen_index) = min_index.filter(|seen_index| index <= *seen_index) else {
-                return Ok((state, ReadMeta { index, ..meta }));
+            let seen_index = match min_index {
+                Some(seen_index) if index <= seen_index => seen_index,
+                _ => return Ok((state, ReadMeta { index, ..meta })),
             };
             // Release the state while waiting, or the query would pin an old version in memory.
             drop(state);
+
             let is_ahead = || seen_index > self.reader.peek(State::latest_index).max(Index(1));
             let was_ahead = is_ahead();
-            let max_wait = if was_ahead { FUTURE_INDEX_WAIT } else { wait };
+            let max_wait = if was_ahead { wait.min(FUTURE_INDEX_WAIT) } else { wait };
             // Measure from the original start, so that wake-ups do not extend the wait.
-            let deadline = start + wait.min(max_wait);
+            let deadline = start + max_wait;
             let is_done = tokio::select! {
                 biased;
                 changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)) => {
@@ -165,17 +171,18 @@ impl Server {
         operations: Vec<impl Into<Operation>>,
     ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest_kind = self.newest_kind.load(Ordering::Relaxed);
-        let command = Command::new(rand::rng().random(), operations);
+        let requested = Command::new(rand::rng().random(), operations);
         // Add the operations that store the DNS failover policies declared in the registered
         // services' metadata. Then downgrade the command to what the oldest server version
         // supports, because every server must be able to apply every log entry. The cluster's format
         // is a further limit, which lets servers go back to the previous release.
         let format = self.reader.peek(|state| state.cluster.format_kind());
-        let command = failover::with_policies(command).with_author(context.author.clone());
-        let mut command = match command.downgrade_to(newest_kind.min(format)) {
+        let extended = failover::with_policies(requested).with_author(context.author.clone());
+        let mut command = match extended.downgrade_to(newest_kind.min(format)) {
             Err(_) if format < newest_kind => return Err(MethodError::FormatPending(format)),
-            command => command?,
+            downgraded => downgraded?,
         };
+
         let permits = self.capacity.admit(&self.reader, &mut command.operations)?;
         // The proposal owns the permits, so the bytes stay reserved even if the caller gives up.
         let proposal = self.raft.propose_with_guard(context, command, permits);
@@ -215,21 +222,22 @@ impl Server {
         if status.is_leader() {
             return Ok(None);
         }
-        let (Some(peers), Some(leader)) = (&self.peers, status.leader_address) else {
-            return Err(FreshnessError::NoLeader.into());
-        };
+
+        let peers = self.peers.as_ref().ok_or(FreshnessError::NoLeader)?;
+        let leader = status.leader_address.ok_or(FreshnessError::NoLeader)?;
         let context = RequestContext {
             deadline: context.deadline.or(Some(LEADER_TIMEOUT)),
             ..context.clone()
         };
         let response = peers.read_at(leader, &context, method, &request()).await;
-        response.map(Some).map_err(|error| match error {
+        match response {
+            Ok(reply) => Ok(Some(reply)),
             // A limit error, such as for too many sessions on a node, is `TooMany` on the leader
             // but arrives here as `Full`. Convert it back, so that the HTTP status does not depend
             // on which server received the request.
-            MethodError::Remote(RemoteError::Full(text)) => MethodError::TooMany(text),
-            error => error,
-        })
+            Err(MethodError::Remote(RemoteError::Full(text))) => Err(MethodError::TooMany(text)),
+            Err(error) => Err(error),
+        }
     }
 
     /// Waits until this server's state is as fresh as `consistency` requires.
@@ -254,29 +262,38 @@ impl Server {
     /// Waits until Consul's state has been imported, if that is pending. Until then, the cluster
     /// behaves as one without a leader, which clients retry.
     pub(super) async fn wait_for_import(&self) -> Result<(), FreshnessError> {
-        let is_imported = self.reader.phase() != Phase::Importing
-            || Box::pin(wait_until(|| self.reader.phase() != Phase::Importing)).await;
-        is_imported.then_some(()).ok_or(FreshnessError::NoLeader)
+        let is_imported = || self.reader.phase() != Phase::Importing;
+        if is_imported() || Box::pin(wait_until(is_imported)).await {
+            return Ok(());
+        }
+        Err(FreshnessError::NoLeader)
     }
 
     /// Returns a state in which a read of `scopes` no longer misses services that are yet to be
     /// registered.
     pub(super) async fn complete_state(&self, scopes: &[Scope]) -> Result<Arc<State>, MethodError> {
-        let is_complete =
-            wait_until(|| !self.reader.may_be_incomplete(&self.reader.state(), scopes)).await;
-        is_complete.then(|| self.reader.state()).ok_or(MethodError::NotReady)
+        let is_complete = || !self.reader.may_be_incomplete(&self.reader.state(), scopes);
+        if !wait_until(is_complete).await {
+            return Err(MethodError::NotReady);
+        }
+        Ok(self.reader.state())
     }
 
     /// Returns the freshness of this server's state, if it meets `consistency` without waiting.
     pub(super) fn freshness_now(&self, consistency: Consistency) -> Option<ReadMeta> {
+        if self.reader.phase() == Phase::Importing {
+            return None;
+        }
         match consistency {
-            _ if self.reader.phase() == Phase::Importing => None,
             Consistency::Consistent => None,
             Consistency::Default => self.raft.leased_read_index().map(|_| ReadMeta::FRESH),
             // A stale read does not wait. It reports how old the state may be instead.
             Consistency::Stale => {
                 let status = self.raft.status();
-                status.has_state(self.raft.id()).then(|| ReadMeta {
+                if !status.has_state(self.raft.id()) {
+                    return None;
+                }
+                Some(ReadMeta {
                     known_leader: status.leader.is_some() && !status.leader_lost,
                     last_contact: status
                         .last_contact(clock::now())
@@ -299,8 +316,8 @@ async fn wait_until(condition: impl Fn() -> bool) -> bool {
 
 /// Waits until one of the watchers sees a change.
 pub(super) async fn any_changed(watchers: &mut [Watcher]) {
-    let changes = watchers.iter_mut();
-    let mut changes: Vec<_> = changes.map(|watcher| Box::pin(watcher.changed())).collect();
+    let mut changes: Vec<_> =
+        watchers.iter_mut().map(|watcher| Box::pin(watcher.changed())).collect();
     std::future::poll_fn(|context| {
         for change in &mut changes {
             if change.as_mut().poll(context).is_ready() {

@@ -149,13 +149,16 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
         assert!(parsed.is_full());
         error.to_string()
     };
+
     let message = rejection_message(register("db", 1)).await;
     assert!(message.starts_with("failed inserting service \"db\": "), "{message}");
     assert!(message.ends_with("at most 1 are allowed (limits.catalog_max_bytes)"), "{message}");
+
     let mut with_new_check = register("web", 1);
     add_check(&mut with_new_check, "c", "web");
     let message = rejection_message(with_new_check).await;
     assert!(message.starts_with("failed inserting check \"c\": "), "{message}");
+
     // Updates, maintenance checks and removals are still accepted.
     write(&api, register("web", 2)).await;
     let mut in_maintenance = register("web", 2);
@@ -166,6 +169,7 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
     assert_eq!(api.reader().catalog().bytes(), 0);
     let message = rejection_message(register("web", 1)).await;
     assert!(message.starts_with("failed inserting node \"n1\": "), "{message}");
+
     // A limit of 0 means unlimited.
     api.capacity().catalog.set_max_bytes(0);
     write(&api, register("db", 1)).await;
@@ -216,10 +220,12 @@ async fn blocking_query_wakes_only_when_its_service_changes() {
     let context = blocking(index);
     let mut read = pin!(read_web(&api, &context));
     assert!(still_waits!(&mut read));
+
     // Neither a write to another service nor an identical registration wakes the query.
     write(&api, register("db", 1)).await;
     write(&api, register("web", 1)).await;
     assert!(still_waits!(&mut read));
+
     let change_index = write(&api, register("web", 2)).await;
     let response = read.await.unwrap();
     assert_eq!(response.meta.index, change_index);
@@ -250,10 +256,12 @@ async fn blocking_query_wakes_when_service_is_added_or_removed() {
     assert!(still_waits!(&mut read));
     let appeared = write(&api, register("web", 1)).await;
     assert_eq!(read.await.unwrap().meta.index, appeared);
+
     let context = blocking(appeared);
     let mut read = pin!(read_web(&api, &context));
     assert!(still_waits!(&mut read));
-    let (node, id) = ("n1".parse().unwrap(), "web".parse().unwrap());
+    let node = "n1".parse().unwrap();
+    let id = "web".parse().unwrap();
     let deregister = Operation::Deregister(Deregistration::Service(node, id));
     let gone = write(&api, vec![deregister]).await;
     assert_eq!(read.await.unwrap().meta.index, gone);
@@ -288,11 +296,13 @@ mod waits {
         let (elapsed, index) = timed_read(blocking(Index(1_000))).await;
         assert!((FUTURE_INDEX_WAIT..FUTURE_INDEX_WAIT * 2).contains(&elapsed), "{elapsed:?}");
         assert_eq!(index, Index(1));
+
         // If the requested wait is shorter than that second, the query returns after the requested
         // wait.
         let short =
             RequestContext { wait: Some(Duration::from_millis(100)), ..blocking(Index(1_000)) };
-        assert!(timed_read(short).await.0 < Duration::from_millis(200));
+        let (elapsed, _) = timed_read(short).await;
+        assert!(elapsed < Duration::from_millis(200));
     }
 
     #[tokio::test]

@@ -59,8 +59,6 @@ pub(super) enum Route<'a> {
 impl Api {
     /// Creates the API of a server.
     pub fn new(config: Config, reader: Reader, raft: Raft) -> Self {
-        // `unreplicated_state` holds the server's unreplicated state, such as the session timers, with one
-        // value per type. `newest_kind` is explained at `set_max_operation_kind`.
         let server = Server {
             config: Arc::new(config),
             reader,
@@ -120,10 +118,11 @@ impl Api {
     #[must_use]
     pub fn with_wan(mut self, pool_config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         if let Role::Server(server) = &mut self.role {
-            let configs = (Arc::clone(&self.config), pool_config.clone());
-            let (pool, reader) = (server.wan().cloned(), server.reader.clone());
-            server.wan_router =
-                pool.map(|pool| WanRouter::start(pool, configs, reader, metrics, tasks));
+            let config = Arc::clone(&self.config);
+            let reader = server.reader.clone();
+            server.wan_router = server.wan().map(|pool| {
+                WanRouter::start(pool.clone(), config, pool_config.clone(), reader, metrics, tasks)
+            });
         }
         self
     }

@@ -31,6 +31,21 @@ pub struct PreparedRead<'a> {
     request: Vec<u8>,
 }
 
+/// What another server has provided for a read.
+struct RemoteRead {
+    source: RowSource,
+    meta: ReadMeta,
+}
+
+/// The source of a read's rows, and who may see them.
+struct AuthorizedRead {
+    source: RowSource,
+    meta: ReadMeta,
+    permissions: Arc<Permissions>,
+    /// `None` if the response must not be cached.
+    origin: Option<Origin>,
+}
+
 impl Api {
     /// Executes a read. If `context.index` is set, blocks until the result's Raft index exceeds it
     /// or the wait times out.
@@ -66,12 +81,14 @@ impl Api {
         encode_request: &dyn Fn() -> Vec<u8>,
     ) -> PreparedRead<'_> {
         let route = self.route(context);
-        let primary = match &route {
-            Ok(Route::Local(server)) if !context.crossed_wan => {
-                let primary = self.access().remote_primary();
-                primary.filter(|_| server.reader.peek(|state| method.is_for_primary(state)))
-            }
-            _ => None,
+        let primary = if let Ok(Route::Local(server)) = &route
+            && !context.crossed_wan
+            && let Some(primary) = self.access().remote_primary()
+            && server.reader.peek(|state| method.is_for_primary(state))
+        {
+            Some(primary)
+        } else {
+            None
         };
         let request = match (&route, primary) {
             (Ok(Route::Local(_)), None) => Vec::new(),
@@ -88,7 +105,10 @@ impl Api {
         cache: &ResponseCache<T>,
         form: &[u8],
     ) -> Option<(Arc<T>, ReadMeta)> {
-        let server = self.server().ok().filter(|it| it.reader.phase() == Phase::Ready)?;
+        let server = self.server().ok()?;
+        if server.reader.phase() != Phase::Ready {
+            return None;
+        }
         // Freshness comes first, so that the token too is resolved from a state that is as fresh.
         let meta = server.freshness_now(context.consistency)?;
         let permissions = server.known_permissions(context)?;
@@ -108,6 +128,7 @@ impl Api {
         Box::pin(async move {
             let PreparedRead { method: mut boxed, route, primary, request } = read?;
             let method = &*boxed;
+
             // Box the futures of remote reads. They are large, and would otherwise increase the memory
             // of every blocking query on a server.
             let from_primary = match primary {
@@ -118,29 +139,26 @@ impl Api {
             };
             let read_remote =
                 |forwarder| Box::pin(self.read_remote(forwarder, context, method, &request));
-            let ((mut source, mut meta), local) = match (from_primary, route) {
-                (Some(found), _) => (found, None),
-                (None, Ok(Route::Local(server))) => {
-                    let (found, local) = self.read_local(server, context, method).await?;
-                    (found, Some(local))
-                }
-                (None, Ok(Route::Forward(forwarder))) => (read_remote(Ok(forwarder)).await?, None),
-                (None, Err(error)) => (read_remote(Err(error)).await?, None),
-            };
-            let (permissions, mut origin) = match local {
-                Some((permissions, scopes)) => (permissions, scopes.map(Origin::Local)),
-                // The server that produces a forwarded response also authorizes and redacts it.
-                None => (
-                    Arc::clone(&self.access().unrestricted),
-                    Some(Origin::Remote {
-                        token: context.token.clone(),
-                        is_shared: context.index > Some(Index::ZERO),
-                    }),
-                ),
-            };
+            let AuthorizedRead { mut source, mut meta, permissions, mut origin } =
+                match (from_primary, route) {
+                    (Some(remote), _) => self.accept_remote(context, remote),
+                    (None, Ok(Route::Local(server))) => {
+                        self.read_local(server, context, method).await?
+                    }
+                    (None, Ok(Route::Forward(forwarder))) => {
+                        let remote = read_remote(Ok(forwarder)).await?;
+                        self.accept_remote(context, remote)
+                    }
+                    (None, Err(error)) => {
+                        let remote = read_remote(Err(error)).await?;
+                        self.accept_remote(context, remote)
+                    }
+                };
+
             if context.peer.is_some() {
                 // herald has no cluster peering, and must not return its own rows as those of a peer.
-                (source, origin) = (RowSource::State(Arc::default()), None);
+                source = RowSource::State(Arc::default());
+                origin = None;
             }
             meta.is_filtered |= method.is_filtered_for(&permissions);
             let rows = Rows {
@@ -156,21 +174,34 @@ impl Api {
         })
     }
 
-    /// Authorizes a read on a server, and waits for the state to answer it from. Also returns the
-    /// caller's permissions and, if the response may be cached, the read's scopes.
+    /// Passes on another server's rows without restriction, since that server has authorized and
+    /// redacted them.
+    fn accept_remote(&self, context: &RequestContext, remote: RemoteRead) -> AuthorizedRead {
+        let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+        AuthorizedRead {
+            source: remote.source,
+            meta: remote.meta,
+            permissions: Arc::clone(&self.access().unrestricted),
+            // Equal blocking queries share one call, and so one buffer.
+            origin: Some(Origin::Remote { token: context.token.clone(), is_shared: is_blocking }),
+        }
+    }
+
+    /// Authorizes a read on a server, and waits for the state to answer it from.
     async fn read_local(
         &self,
         server: &Server,
         context: &RequestContext,
         method: &dyn AnyRead,
-    ) -> Result<((RowSource, ReadMeta), (Arc<Permissions>, Option<Vec<Scope>>)), MethodError> {
+    ) -> Result<AuthorizedRead, MethodError> {
         // Authorize before blocking, so that a denied caller fails immediately.
         let needed = method.permissions();
         let authorized_at = server.reader.peek(|state| state.acl.last_change());
         let mut permissions = server.authorize(context, &needed).await?;
         let scopes = method.scopes_for(&server.reader.state(), &permissions);
-        let blocks = context.index.is_some_and(|index| index > Index::ZERO);
-        let (mut state, mut meta) = if blocks && permissions.accessor.is_some() {
+
+        let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+        let (mut state, mut meta) = if is_blocking && permissions.accessor.is_some() {
             Box::pin(async {
                 tokio::select! {
                     biased;
@@ -186,34 +217,38 @@ impl Api {
         } else {
             server.blocking_query(context, &scopes).await?
         };
-        // The console and `herald status` are needed to find out why an agent does not register.
+
+        // `Internal` reads do not wait for a complete state, because the console and `herald status`
+        // are needed to find out why an agent does not register.
         if server.reader.may_be_incomplete(&state, &scopes)
             && !method.name().starts_with("Internal.")
         {
             state = Box::pin(server.complete_state(&scopes)).await?;
             meta.index = state.read_index(&scopes);
         }
+
         // The token may have expired during the wait, or this server may have learned of a change.
         let mut is_cacheable = true;
-        if blocks || state.acl.last_change() != authorized_at {
+        if is_blocking || state.acl.last_change() != authorized_at {
             let current = server.authorize(context, &needed).await?;
             // Callers with the new permissions must not get an index of the scopes for the old ones.
             is_cacheable = current.fingerprint == permissions.fingerprint
                 || method.scopes_for(&state, &current) == scopes;
             permissions = current;
         }
-        let scopes = is_cacheable.then_some(scopes);
-        Ok(((RowSource::State(state), meta), (permissions, scopes)))
+
+        let origin = is_cacheable.then_some(Origin::Local(scopes));
+        Ok(AuthorizedRead { source: RowSource::State(state), meta, permissions, origin })
     }
 
-    /// Tries a read in the primary datacenter. After a failure, the local state has the last word.
+    /// Tries a read in the primary datacenter. After a failure, the caller reads the local state.
     async fn read_primary(
         &self,
         primary: &Datacenter,
         context: &RequestContext,
         method: &dyn AnyRead,
         request: &[u8],
-    ) -> Option<(RowSource, ReadMeta)> {
+    ) -> Option<RemoteRead> {
         let context = RequestContext {
             datacenter: Some(primary.clone()),
             // An index of this datacenter means nothing there.
@@ -235,17 +270,21 @@ impl Api {
         context: &RequestContext,
         method: &dyn AnyRead,
         request: &[u8],
-    ) -> Result<(RowSource, ReadMeta), MethodError> {
+    ) -> Result<RemoteRead, MethodError> {
         self.authorize_cached(context).await?;
-        // `false`: the cached response is kept up to date with blocking queries, not by polling.
-        let cache_read = self.read_through_cache(context, method.name(), request, false);
+
         // Consul's servers cannot answer the console's health reads or a filtered list of services.
         // `forward_read` computes those from the full catalog. The cache holds only unchanged
         // server responses, so such reads bypass it.
-        if !(method.needs_full_catalog() && self.may_reach_consul(context))
-            && let Some((response, meta)) = cache_read.await?
-        {
-            return Ok((RowSource::Forwarded(response), meta));
+        let bypasses_cache = method.needs_full_catalog() && self.may_reach_consul(context);
+        if !bypasses_cache {
+            // The cached response is kept up to date with blocking queries.
+            let is_polled = false;
+            let cached =
+                self.read_through_cache(context, method.name(), request, is_polled).await?;
+            if let Some((response, meta)) = cached {
+                return Ok(RemoteRead { source: RowSource::Forwarded(response), meta });
+            }
         }
         forward_read(&*forwarder?, context, method, request).await
     }
@@ -259,10 +298,10 @@ impl Api {
         &self,
         context: &RequestContext,
     ) -> Result<M::Reply, MethodError> {
-        let datacenter = context.datacenter.clone();
+        let datacenter = if M::ROUTED_BY_DATACENTER { context.datacenter.clone() } else { None };
         let context = RequestContext {
             token: context.token.clone(),
-            datacenter: datacenter.filter(|_| M::ROUTED_BY_DATACENTER),
+            datacenter,
             // A lookup must work without a leader.
             consistency: Consistency::Stale,
             ..RequestContext::default()
@@ -274,9 +313,11 @@ impl Api {
                 }
                 Ok(M::respond(server))
             }
-            Route::Forward(forwarder) => Ok(decode(
-                &Box::pin(forwarder.send_read(&context, M::METHOD, &encode(&()))).await?,
-            )?),
+            Route::Forward(forwarder) => {
+                let request = encode(&());
+                let reply = Box::pin(forwarder.send_read(&context, M::METHOD, &request)).await?;
+                Ok(decode(&reply)?)
+            }
         }
     }
 
@@ -297,7 +338,7 @@ async fn forward_read(
     context: &RequestContext,
     method: &dyn AnyRead,
     request: &[u8],
-) -> Result<(RowSource, ReadMeta), MethodError> {
+) -> Result<RemoteRead, MethodError> {
     // Consul's servers cannot answer this read, so fetch their full catalog and compute the
     // response here.
     if method.needs_full_catalog() && forwarder.has_consul_servers() {
@@ -306,8 +347,8 @@ async fn forward_read(
         let scopes = method.scopes_for(&State::default(), &Permissions::unrestricted());
         let watches_checks = scopes.contains(&checks_scope);
         let (state, meta) = forwarder.fetch_all_instances(context, watches_checks).await?;
-        return Ok((RowSource::State(Arc::new(state)), meta));
+        return Ok(RemoteRead { source: RowSource::State(Arc::new(state)), meta });
     }
     let (bytes, meta) = forwarder.read_coalesced(context, method.name(), request).await?;
-    Ok((RowSource::Forwarded(bytes), meta))
+    Ok(RemoteRead { source: RowSource::Forwarded(bytes), meta })
 }

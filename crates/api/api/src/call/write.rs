@@ -16,7 +16,7 @@ use crate::method::{AnyWrite, Enforcement, Write};
 use crate::server::Server;
 use crate::wire::decode;
 
-/// What became of a write before it runs.
+/// Where a write runs.
 #[expect(clippy::large_enum_variant, reason = "it is never stored")]
 enum Dispatched<'a> {
     /// This server runs it, with this context, and then completes the audit entry.
@@ -36,7 +36,8 @@ impl AuditEntry {
     /// Writes the entry. `outcome` is the ID of what was created, or the error.
     async fn write(self, server: &Server, context: &RequestContext, outcome: Result<&str, String>) {
         let subject = format!("{} {}", self.subject, outcome.as_deref().unwrap_or_default());
-        let (operation, error) = ((self.method, subject.trim()), outcome.err());
+        let operation = (self.method, subject.trim());
+        let error = outcome.err();
         server.audit(context, operation, &self.permissions, error.as_deref()).await;
     }
 }
@@ -62,7 +63,10 @@ impl Api {
             };
             let result = method.run(server, &context).await;
             if let Some(audit) = audit {
-                let outcome = result.as_ref().map_err(ToString::to_string).and_then(M::outcome);
+                let outcome = match &result {
+                    Ok(reply) => M::outcome(reply),
+                    Err(error) => Err(error.to_string()),
+                };
                 Box::pin(audit.write(server, &context, outcome)).await;
             }
             result
@@ -101,8 +105,8 @@ impl Api {
             server.catch_up_for_write().await?;
         }
         let state = server.reader.state();
-        if let Some(primary) =
-            self.access().remote_primary().filter(|_| method.is_for_primary(&state))
+        if let Some(primary) = self.access().remote_primary()
+            && method.is_for_primary(&state)
         {
             if context.crossed_wan {
                 let text = format!(
@@ -113,6 +117,7 @@ impl Api {
             let context = RequestContext { datacenter: Some(primary.clone()), ..context.clone() };
             return forward_write(&*server.remote(primary)?, &context, method).await;
         }
+
         let needed = method.permissions(&state);
         let is_audited = self.access().audit.is_some() && method.changes_state();
         let audit = is_audited.then(|| AuditEntry {
@@ -126,6 +131,7 @@ impl Api {
             Enforcement::None => Ok(Arc::clone(&self.access().unrestricted)),
         };
         drop(state);
+
         match authorized {
             Ok(permissions) => {
                 let context = with_author(context, &permissions);
@@ -148,17 +154,14 @@ pub(crate) fn with_author(context: &RequestContext, permissions: &Permissions) -
 
 /// Formats permissions for the audit log, such as `key:write app/1`.
 pub(crate) fn describe(needed: &[Permission<'_>]) -> Vec<String> {
-    let describe = |it: &Permission<'_>| {
-        let text = format!(
-            "{}:{} {}{}",
-            it.resource,
-            it.access,
-            it.name,
-            if it.is_tree { "*" } else { "" }
-        );
-        text.trim_end().to_owned()
-    };
-    needed.iter().map(describe).unique().collect()
+    needed.iter().map(describe_permission).unique().collect()
+}
+
+fn describe_permission(permission: &Permission<'_>) -> String {
+    let Permission { resource, access, name, is_tree, .. } = *permission;
+    let wildcard = if is_tree { "*" } else { "" };
+    // The name is empty for a type of resource without names.
+    format!("{resource}:{access} {name}{wildcard}").trim_end().to_owned()
 }
 
 async fn forward_write(
