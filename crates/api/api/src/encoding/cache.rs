@@ -35,10 +35,11 @@ use super::meta::ReadMeta;
 use super::rows::{EncodeError, Encoding, Origin, RowSource, Rows};
 
 /// Maximum size of one transport's cache. A larger response is not shared.
-const MAX_BYTES: u64 = 64 << 20;
+const MAX_BYTES: u64 = 64 * 1024 * 1024;
 /// The memory of an entry besides its key and its body. Most of it is HTTP headers.
 const ENTRY_OVERHEAD_BYTES: usize = 2_560;
-/// How many encodings of other versions a caller waits for before it encodes its own alongside.
+/// How many encodings of other versions a caller waits for before it encodes its own response,
+/// which is then not cached.
 const MAX_WAITS: usize = 3;
 
 /// An encoded response.
@@ -58,7 +59,7 @@ impl Cacheable for SharedBytes {
 #[debug("ResponseCache {{ .. }}")]
 pub struct ResponseCache<T> {
     /// Each slot is stored with its size, which must not change while it is in the cache.
-    slots: Cache<Vec<u8>, (Arc<Slot<T>>, usize), BySize>,
+    slots: Cache<Vec<u8>, Weighted<Arc<Slot<T>>>, BySize>,
     hits: Counter,
     misses: Counter,
     bytes: Gauge,
@@ -75,7 +76,7 @@ metrics! {
     }
 }
 
-/// The place of one form and audience.
+/// The latest response for one form and audience, and the lock on encoding the next one.
 struct Slot<T> {
     latest: Mutex<Option<Arc<Entry<T>>>>,
     is_encoding: AtomicBool,
@@ -102,9 +103,9 @@ pub struct Identity {
 enum Version {
     /// Rows of this server's state, which change only with the index of their scopes.
     Local(LocalRead),
-    /// A server's response, whose rows start at this offset. Its index does not identify it, because
-    /// indexes start over when a cluster is replaced.
-    Forwarded(Bytes, usize),
+    /// A server's response, whose rows start at the offset `rows_at`. Its index does not identify it,
+    /// because indexes start over when a cluster is replaced.
+    Forwarded { response: Bytes, rows_at: usize },
 }
 
 /// What is needed to decide whether a response answers a request, without parsing the request.
@@ -138,6 +139,7 @@ impl Audience<'_> {
             Self::Restricted(permissions) => (1, permissions.read_digest().as_bytes()),
             Self::Token(token) => (2, token.as_bytes()),
         };
+        // The length of the name marks where the form begins.
         [&[kind][..], &name.len().to_le_bytes(), name, form].concat()
     }
 
@@ -150,13 +152,17 @@ impl Audience<'_> {
 }
 
 impl Identity {
-    /// Identifies a response whose rows are in `field` if it was forwarded. Returns `None` if it
-    /// cannot be cached.
+    /// Identifies a response. Returns `None` if it cannot be cached.
+    ///
+    /// `field` holds the rows of a forwarded response. For a local one, the rules for `resources`
+    /// decide which rows are visible, and `needed` are the permissions that the read requires.
     pub fn new(
         form: &[u8],
         origin: Origin,
         rows: &Rows,
-        (field, resources, needed): (&'static str, &'static [Resource], &[Permission<'_>]),
+        field: &'static str,
+        resources: &'static [Resource],
+        needed: &[Permission<'_>],
     ) -> Option<Self> {
         match (origin, &rows.source) {
             (Origin::Local(scopes), RowSource::State(state)) => {
@@ -165,13 +171,13 @@ impl Identity {
                 } else {
                     Audience::Restricted(&rows.viewer)
                 };
-                let owned = |it: &Permission<'_>| {
-                    let unnamed = it.resource.access(it.access, "");
-                    (Permission { is_tree: it.is_tree, ..unnamed }, it.name.into())
+                let split_name = |permission: &Permission<'_>| {
+                    let unnamed = permission.resource.access(permission.access, "");
+                    (Permission { is_tree: permission.is_tree, ..unnamed }, permission.name.into())
                 };
                 let read = LocalRead {
                     scopes,
-                    needed: needed.iter().map(owned).collect(),
+                    needed: needed.iter().map(split_name).collect(),
                     resources,
                     dry_run_period: audience.dry_run_period(),
                     acl_index: state.acl.last_change(),
@@ -180,10 +186,10 @@ impl Identity {
             }
             (Origin::Remote { token, is_shared }, RowSource::Forwarded(bytes)) => {
                 // Skip the fields before the rows, among which is the ever-changing last contact.
-                let start = bytes.len() - response_field(bytes, field).ok()?.remaining().len();
+                let rows_at = bytes.len() - response_field(bytes, field).ok()?.remaining().len();
                 Some(Self {
                     key: Audience::Token(token.as_deref().unwrap_or_default()).key(form),
-                    version: Version::Forwarded(bytes.clone(), start),
+                    version: Version::Forwarded { response: bytes.clone(), rows_at },
                     own_bytes: if is_shared { 0 } else { bytes.len() },
                 })
             }
@@ -203,11 +209,15 @@ impl<T> Entry<T> {
             (Version::Local(cached), Version::Local(read)) => {
                 // The caller's permissions may have ended before a newer response.
                 let is_authorized = cached.acl_index == read.acl_index;
-                (self.index == meta.index || (is_newer && is_authorized))
-                    && cached.dry_run_period == read.dry_run_period
+                let is_current = self.index == meta.index || (is_newer && is_authorized);
+                is_current && cached.dry_run_period == read.dry_run_period
             }
-            (Version::Forwarded(cached, at), Version::Forwarded(read, start)) => {
-                if cached.as_ptr() == read.as_ptr() || cached[*at..] == read[*start..] {
+            (
+                Version::Forwarded { response: cached, rows_at: cached_start },
+                Version::Forwarded { response: read, rows_at: read_start },
+            ) => {
+                let is_same_buffer = cached.as_ptr() == read.as_ptr();
+                if is_same_buffer || cached[*cached_start..] == read[*read_start..] {
                     return Some(meta);
                 }
                 is_newer && self.stored_at > read_at
@@ -227,11 +237,14 @@ impl<T: Cacheable> ResponseCache<T> {
     /// Like [`ResponseCache::new`], with a bound of `max_bytes`.
     #[expect(clippy::missing_panics_doc, reason = "the options are complete")]
     pub fn with_capacity(max_bytes: u64, transport: &'static str, metrics: &Metrics) -> Self {
-        let mut options = OptionsBuilder::new();
-        // An entry must fit in its shard, so there is only one.
-        options.shards(1).weight_capacity(max_bytes).estimated_items_capacity(1_024);
-        let options = options.build().expect("the options are complete");
-        let all = metrics.get_or_register(CacheMetrics::new);
+        let options = OptionsBuilder::new()
+            // An entry must fit in its shard, so there is only one.
+            .shards(1)
+            .weight_capacity(max_bytes)
+            .estimated_items_capacity(1_024)
+            .build()
+            .expect("the options are complete");
+        let families = metrics.get_or_register(CacheMetrics::new);
         Self {
             slots: Cache::with_options(
                 options,
@@ -239,9 +252,9 @@ impl<T: Cacheable> ResponseCache<T> {
                 DefaultHashBuilder::default(),
                 DefaultLifecycle::default(),
             ),
-            hits: all.hits.with([transport]).clone(),
-            misses: all.misses.with([transport]).clone(),
-            bytes: all.bytes.with([transport]).clone(),
+            hits: families.hits.with([transport]).clone(),
+            misses: families.misses.with([transport]).clone(),
+            bytes: families.bytes.with([transport]).clone(),
         }
     }
 
@@ -255,31 +268,45 @@ impl<T: Cacheable> ResponseCache<T> {
         seen: Option<Index>,
         meta: ReadMeta,
     ) -> Option<(Arc<T>, ReadMeta)> {
-        let is_allowed = |(it, name): &(Permission<'_>, Box<str>)| {
-            permissions.allows(Permission { name, ..*it })
+        let find = |audience| self.find_current(audience, form, permissions, reader, seen);
+        let entry = match find(Audience::Unrestricted) {
+            Some(entry) => entry,
+            None if permissions.accessor.is_some() => find(Audience::Restricted(permissions))?,
+            None => return None,
         };
-        let answer = |audience: Audience<'_>| {
-            let (slot, _) = self.slots.get(&audience.key(form))?;
-            let entry = slot.latest.lock().clone()?;
-            let Version::Local(read) = &entry.version else {
-                return None;
-            };
-            let is_member = matches!(audience, Audience::Restricted(_))
-                || permissions.reads_all(read.resources);
-            let is_valid = is_member
-                && seen < Some(entry.index)
-                && read.dry_run_period == audience.dry_run_period()
-                && read.needed.iter().all(is_allowed)
-                && reader.peek(|state| state.read_index(&read.scopes)) == entry.index;
-            is_valid.then_some(entry)
-        };
-        let entry = match answer(Audience::Unrestricted) {
-            None if permissions.accessor.is_some() => answer(Audience::Restricted(permissions))?,
-            found => found?,
-        };
+
         self.hits.inc();
         let meta = ReadMeta { index: entry.index, is_filtered: entry.is_filtered, ..meta };
         Some((Arc::clone(&entry.response), meta))
+    }
+
+    /// Returns the entry of `audience`, if it meets the conditions of [`ResponseCache::get`].
+    fn find_current(
+        &self,
+        audience: Audience<'_>,
+        form: &[u8],
+        permissions: &Permissions,
+        reader: &Reader,
+        seen: Option<Index>,
+    ) -> Option<Arc<Entry<T>>> {
+        let slot = self.slots.get(&audience.key(form))?.value;
+        let entry = slot.latest.lock().clone()?;
+        let Version::Local(read) = &entry.version else {
+            return None;
+        };
+
+        // The key of a restricted audience is made from the caller's own rules.
+        let is_in_audience =
+            matches!(audience, Audience::Restricted(_)) || permissions.reads_all(read.resources);
+        let is_allowed = |(unnamed, name): &(Permission<'_>, Box<str>)| {
+            permissions.allows(Permission { name, ..*unnamed })
+        };
+        let is_valid = is_in_audience
+            && seen.is_none_or(|seen| seen < entry.index)
+            && read.dry_run_period == audience.dry_run_period()
+            && read.needed.iter().all(is_allowed)
+            && reader.peek(|state| state.read_index(&read.scopes)) == entry.index;
+        is_valid.then_some(entry)
     }
 
     /// Returns the cached response for `identity`, or else runs `encoding` and caches the result.
@@ -297,36 +324,40 @@ impl<T: Cacheable> ResponseCache<T> {
         let Some(Identity { key, version, own_bytes }) = identity else {
             return encode().await;
         };
-        let (slot, read_at) = (self.slot(&key), clock::monotonic());
+        let slot = self.slot(&key);
+        let read_at = clock::monotonic();
         let cached = || {
             let entry = slot.latest.lock().clone()?;
             let meta = entry.answer(&version, meta, read_at)?;
             self.hits.inc();
             Some((Arc::clone(&entry.response), meta))
         };
-        let (mut waits, mut turn) = (0, None);
-        loop {
+
+        let mut waits = 0;
+        let _turn = loop {
             // Register before looking, or the end of an encoding in between would be missed.
             let ended = slot.encoding_ended.notified();
             if let Some(found) = cached() {
                 return Ok(found);
             }
-            if turn.is_some() {
-                break;
-            } else if !slot.is_encoding.swap(true, Ordering::AcqRel) {
-                // Look once more, since another encoding may have ended just now.
-                turn = Some(Turn(&slot));
-            } else if waits < MAX_WAITS {
-                waits += 1;
-                let _reservation = limiter.reserve(own_bytes)?;
-                ended.await;
-            } else {
+            if let Some(turn) = slot.try_take_turn() {
+                break turn;
+            }
+            if waits == MAX_WAITS {
                 return encode().await;
             }
+            waits += 1;
+            let _reservation = limiter.reserve(own_bytes)?;
+            ended.await;
+        };
+        // Look once more, since another encoding may have ended just now.
+        if let Some(found) = cached() {
+            return Ok(found);
         }
+
         let (response, meta) = encode().await?;
         let retained_bytes = match &version {
-            Version::Forwarded(bytes, _) => bytes.len(),
+            Version::Forwarded { response: bytes, .. } => bytes.len(),
             // The key holds the names of the scopes and permissions too.
             Version::Local(_) => 2 * key.len(),
         };
@@ -338,7 +369,7 @@ impl<T: Cacheable> ResponseCache<T> {
             version,
             stored_at: clock::monotonic(),
         }));
-        self.slots.insert(key, (Arc::clone(&slot), size));
+        self.slots.insert(key, Weighted { value: Arc::clone(&slot), size });
         self.misses.inc();
         set_count(&self.bytes, self.slots.weight());
         Ok((response, meta))
@@ -351,14 +382,26 @@ impl<T: Cacheable> ResponseCache<T> {
                 is_encoding: AtomicBool::new(false),
                 encoding_ended: Notify::new(),
             };
-            Ok::<_, std::convert::Infallible>((Arc::new(slot), ENTRY_OVERHEAD_BYTES + key.len()))
+            let size = ENTRY_OVERHEAD_BYTES + key.len();
+            Ok::<_, std::convert::Infallible>(Weighted { value: Arc::new(slot), size })
         };
-        let Ok((slot, _)) = self.slots.get_or_insert_with(key, create);
-        slot
+        let Ok(weighted) = self.slots.get_or_insert_with(key, create);
+        weighted.value
     }
 }
 
-/// The right to encode for a slot. Dropping it wakes the waiting callers, one of which takes over if
+impl<T> Slot<T> {
+    /// Takes the turn to encode, unless another caller has it.
+    fn try_take_turn(&self) -> Option<Turn<'_, T>> {
+        let was_taken = self.is_encoding.swap(true, Ordering::AcqRel);
+        if was_taken {
+            return None;
+        }
+        Some(Turn(self))
+    }
+}
+
+/// The lock on encoding for a slot. Dropping it wakes the waiting callers, one of which takes over if
 /// the encoding has failed or was cancelled.
 struct Turn<'a, T>(&'a Slot<T>);
 
@@ -369,12 +412,19 @@ impl<T> Drop for Turn<'_, T> {
     }
 }
 
+/// A value with its size in bytes.
+#[derive(Clone)]
+struct Weighted<V> {
+    value: V,
+    size: usize,
+}
+
 #[derive(Clone)]
 struct BySize;
 
-impl<K, V> Weighter<K, (V, usize)> for BySize {
-    fn weight(&self, _: &K, (_, size): &(V, usize)) -> u64 {
-        *size as u64
+impl<K, V> Weighter<K, Weighted<V>> for BySize {
+    fn weight(&self, _: &K, weighted: &Weighted<V>) -> u64 {
+        weighted.size as u64
     }
 }
 
@@ -420,7 +470,7 @@ mod tests {
         fn local(&self, permissions: Permissions, needed: &[Permission<'_>]) -> Identity {
             let rows = rows(RowSource::State(self.reader.state()), permissions);
             let origin = Origin::Local(vec![Scope::from(WatchKey::Nodes)]);
-            Identity::new(FORM, origin, &rows, ("Nodes", &[Resource::Node], needed)).unwrap()
+            Identity::new(FORM, origin, &rows, "Nodes", &[Resource::Node], needed).unwrap()
         }
 
         fn unrestricted(&self) -> Identity {
@@ -432,10 +482,12 @@ mod tests {
             self.cache.get_or_encode(Some(identity), meta, encoding(body), &self.limiter).await
         }
 
+        /// Serves a read at `index` whose own encoding would be `body`, and returns what it gets.
         async fn body(&self, identity: Identity, index: u64, body: Body) -> Body {
             *self.serve(identity, meta_at(index), body).await.unwrap().0
         }
 
+        /// Looks up the response in the cache, without encoding one.
         fn get(&self, permissions: &Permissions, seen: Option<Index>) -> Option<Body> {
             let found = self.cache.get(FORM, permissions, &self.reader, seen, ReadMeta::FRESH);
             found.map(|(body, _)| *body)
@@ -470,7 +522,7 @@ mod tests {
     fn forwarded(response: Bytes, secret: &str, is_shared: bool) -> Option<Identity> {
         let rows = rows(RowSource::Forwarded(response), Permissions::unrestricted());
         let origin = Origin::Remote { token: Some(secret.into()), is_shared };
-        Identity::new(FORM, origin, &rows, ("Nodes", &[], &[]))
+        Identity::new(FORM, origin, &rows, "Nodes", &[], &[])
     }
 
     fn local_version(acl_index: u64, dry_run_period: u64) -> Version {
@@ -494,8 +546,7 @@ mod tests {
 
     /// Acts as a caller who has begun to encode for `slot`.
     fn take_turn(slot: &Slot<Body>) -> Turn<'_, Body> {
-        assert!(!slot.is_encoding.swap(true, Ordering::AcqRel));
-        Turn(slot)
+        slot.try_take_turn().unwrap()
     }
 
     #[tokio::test]
@@ -606,8 +657,8 @@ mod tests {
     fn other_forwarded_rows_serve_a_read_only_if_they_are_newer_and_were_stored_after_it() {
         let before = clock::monotonic();
         let stored_at = before + Duration::from_secs(1);
-        let cached = entry(Version::Forwarded(response(0, 1), 0), stored_at);
-        let read = Version::Forwarded(response(0, 2), 0);
+        let cached = entry(Version::Forwarded { response: response(0, 1), rows_at: 0 }, stored_at);
+        let read = Version::Forwarded { response: response(0, 2), rows_at: 0 };
         let answer = |index, read_at| cached.answer(&read, meta_at(index), read_at);
         assert_eq!(answer(4, before), Some(ReadMeta { is_filtered: true, ..meta_at(5) }));
         assert_eq!(answer(4, stored_at), None);
@@ -647,9 +698,7 @@ mod tests {
     fn malformed_response_and_rows_of_another_origin_have_no_identity() {
         assert!(forwarded(Bytes::from_static(b"\x81"), "a", false).is_none());
         let rows = rows(RowSource::Forwarded(response(0, 7)), Permissions::unrestricted());
-        assert!(
-            Identity::new(FORM, Origin::Local(Vec::new()), &rows, ("Nodes", &[], &[])).is_none()
-        );
+        assert!(Identity::new(FORM, Origin::Local(Vec::new()), &rows, "Nodes", &[], &[]).is_none());
     }
 
     #[test]

@@ -13,7 +13,7 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of rows encoded inline, without a permit: about a millisecond of work.
 const MAX_INLINE_ROWS: usize = 200;
 /// Maximum total size of the forwarded responses that are waiting for a permit.
-const MAX_BACKLOG_BYTES: usize = 256 << 20;
+const MAX_BACKLOG_BYTES: usize = 256 * 1024 * 1024;
 /// Typical size of a row in the agent RPC, in bytes.
 pub const TYPICAL_ROW_BYTES: usize = 1_000;
 
@@ -86,16 +86,19 @@ impl EncodeLimiter {
         &self,
         encode: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, EncodeLimitError> {
-        let permit =
-            tokio::time::timeout(ACQUIRE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
-        let permit = permit.map_err(|_| EncodeLimitError::Busy)?;
-        let permit = permit.map_err(|_| EncodeLimitError::Stopping)?;
-        let encoded = spawn_blocking(move || {
+        let acquire = Arc::clone(&self.permits).acquire_owned();
+        let permit = match tokio::time::timeout(ACQUIRE_TIMEOUT, acquire).await {
+            Ok(Ok(permit)) => permit,
+            Ok(Err(_closed)) => return Err(EncodeLimitError::Stopping),
+            Err(_elapsed) => return Err(EncodeLimitError::Busy),
+        };
+
+        let task = spawn_blocking(move || {
             let encoded = encode();
             drop(permit);
             encoded
         });
-        encoded.await.map_err(|_| EncodeLimitError::Stopping)
+        task.await.map_err(|_| EncodeLimitError::Stopping)
     }
 }
 

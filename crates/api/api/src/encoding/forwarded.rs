@@ -16,7 +16,7 @@ use herald_types::{Index, TokenSecret};
 /// Maximum number of responses per datacenter. Each needs a blocking query.
 const MAX_RESPONSES: usize = 500;
 /// Maximum total size of the responses, in bytes.
-const MAX_BYTES: usize = 64 << 20;
+const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// A response that a blocking query keeps up to date counts as current if a server has responded
 /// within this time. The time is a little longer than the two seconds between the agent's
 /// heartbeats to the servers.
@@ -72,12 +72,18 @@ impl ForwardedResponses {
     pub fn age(&self, read: &CachedRead, response: &CachedResponse) -> Duration {
         let time_since = |time| clock::now().saturating_duration_since(time);
         let inner = self.0.lock();
-        // While the servers were responding, the blocking query would have reported any change.
-        // `silence` is the time since any of them last heard from the leader.
-        match inner.contact_at.filter(|_| !read.is_polled).map(time_since) {
-            Some(silence) if silence <= HEARTBEAT_GRACE => Duration::ZERO,
-            silence => time_since(response.current_at).min(silence.unwrap_or(Duration::MAX)),
+        // While the servers were responding, the blocking query would have reported any change. A
+        // polled read has no such query.
+        if !read.is_polled
+            && let Some(contact_at) = inner.contact_at
+        {
+            let silence = time_since(contact_at);
+            if silence <= HEARTBEAT_GRACE {
+                return Duration::ZERO;
+            }
+            return silence.min(time_since(response.current_at));
         }
+        time_since(response.current_at)
     }
 
     /// Stores the latest response to `read`, and notifies its subscribers.
@@ -104,21 +110,24 @@ impl ForwardedResponses {
 
     /// Returns whether the cache exceeds its count or size limit.
     pub fn is_full(&self) -> bool {
-        let (count, bytes) = self.size();
-        count > MAX_RESPONSES || bytes > MAX_BYTES
+        let inner = self.0.lock();
+        inner.by_read.len() > MAX_RESPONSES || inner.total_bytes() > MAX_BYTES
     }
 
     /// Returns whether another response is likely to fit without an eviction.
     pub fn has_capacity(&self) -> bool {
-        let (count, bytes) = self.size();
-        count < MAX_RESPONSES && bytes < MAX_BYTES / 2
+        let inner = self.0.lock();
+        inner.by_read.len() < MAX_RESPONSES && inner.total_bytes() < MAX_BYTES / 2
     }
+}
 
-    /// Returns the number of responses and their total size.
-    fn size(&self) -> (usize, usize) {
-        let by_read = &self.0.lock().by_read;
-        let sizes = by_read.iter().map(|(read, it)| read.request.len() + it.borrow().body.len());
-        (by_read.len(), sizes.sum())
+impl Inner {
+    /// Returns the size of all requests and responses.
+    fn total_bytes(&self) -> usize {
+        self.by_read
+            .iter()
+            .map(|(read, sender)| read.request.len() + sender.borrow().body.len())
+            .sum()
     }
 }
 

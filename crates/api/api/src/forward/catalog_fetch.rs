@@ -40,8 +40,11 @@ impl Forwarder {
     ) -> Result<(State, ReadMeta), MethodError> {
         let non_blocking = RequestContext { index: None, ..context.clone() };
         let mut methods = vec![catalog::ListServices::METHOD, catalog::ListNodes::METHOD];
-        methods.extend(watches_checks.then_some(health::ChecksInState::METHOD));
-        let queries = methods.iter().map(|it| Box::pin(self.fetch_index(context, it)));
+        if watches_checks {
+            methods.push(health::ChecksInState::METHOD);
+        }
+
+        let queries = methods.iter().map(|method| Box::pin(self.fetch_index(context, method)));
         // Block until the list that one of the `methods` returns has changed. Then read the Raft
         // indexes of the other lists without blocking.
         let (first_index, first_position, _) = select_all(queries).await;
@@ -51,6 +54,7 @@ impl Forwarder {
         for method in methods {
             index = index.max(self.fetch_index(&non_blocking, method).await?);
         }
+
         // Fetch the rows last, so that they are at least as new as the index.
         let request = encode(&NodeRequest::default());
         let bytes = self.read(&non_blocking, internal::NodeDump::METHOD, &request).await?;

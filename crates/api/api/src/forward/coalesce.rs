@@ -40,10 +40,12 @@ impl Forwarder {
             let meta = ReadMeta::from(decode::<QueryMeta<'_>>(&bytes)?);
             Ok((Bytes::from(bytes), meta))
         };
-        let is_ordinary = context.peer.is_none() && context.deadline.is_none();
-        let Some(index) = context.index.filter(|it| *it > Index::ZERO && is_ordinary) else {
-            return read(context.index, context.wait).await;
+        let is_shareable = context.peer.is_none() && context.deadline.is_none();
+        let index = match context.index {
+            Some(index) if index > Index::ZERO && is_shareable => index,
+            _ => return read(context.index, context.wait).await,
         };
+
         let key = Arc::new(Key {
             method,
             request: request.to_vec(),
@@ -69,7 +71,7 @@ impl Forwarder {
             };
             let timed_out = async {
                 sleep_until(jittered_deadline).await;
-                // The server ends the sender's wait.
+                // The sender must not time out here: the server ends its wait with a response.
                 if is_sender.load(Ordering::Relaxed) {
                     pending::<()>().await;
                 }
@@ -79,11 +81,13 @@ impl Forwarder {
                 outcome = share.outcome.get_or_init(send) => outcome,
                 () = timed_out => break,
             };
+
             let keeps_waiting = outcome.has_timed_out && clock::now() < deadline;
             if !keeps_waiting && outcome.is_fresh_for(context.consistency, arrived_at) {
                 return outcome.result.clone();
             }
         }
+        // This caller's wait has ended before the shared query, so read without blocking.
         read(None, None).await
     }
 }

@@ -44,8 +44,8 @@ use herald_runtime::clock;
 use herald_store::Reader;
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
-/// The method that executes a prepared query. It is the only read whose success says nothing about the caller's
-/// token, because the query may have one of its own.
+/// The method that executes a prepared query. It is the only read whose success says nothing about
+/// the caller's token, because the query may have one of its own.
 pub(crate) const EXECUTE_QUERY: &str = "PreparedQuery.Execute";
 
 /// Timeout of a non-blocking call, including the wait for a leader.
@@ -65,6 +65,15 @@ pub(super) struct Forwarder {
     /// The state of this server, if the servers are those of another datacenter.
     pub(super) home: Option<Reader>,
     shared_queries: Arc<SharedQueries>,
+}
+
+/// How long a read may take.
+#[derive(Clone, Copy)]
+struct ReadTimes {
+    /// How long the query may block.
+    wait: Duration,
+    /// The timeout on top of `wait`.
+    time_limit: Duration,
 }
 
 impl Forwarder {
@@ -102,24 +111,24 @@ impl Forwarder {
         // An `async fn` would be compiled again in each crate that calls it.
         Box::pin(async move {
             let unknown_tokens = &self.config.access.unknown_tokens;
-            let doubtful_token =
-                self.tracked_token(context).filter(|token| unknown_tokens.contains(token));
+            let token = self.tracked_token(context);
+            let was_unknown = token.is_some_and(|token| unknown_tokens.contains(token));
             let mut context = Cow::Borrowed(context);
             // This server may be older than the one that did not know the token.
-            if doubtful_token.is_some() && context.consistency == Consistency::Stale {
+            if was_unknown && context.consistency == Consistency::Stale {
                 context.to_mut().consistency = Consistency::Default;
             }
+
             let response = self.send_read(&context, method, request).await;
-            match (&response, doubtful_token) {
-                (Ok(_), _) if method == EXECUTE_QUERY => {}
-                (Ok(_), Some(token)) => unknown_tokens.remove(token),
-                (Ok(_), None) => {
-                    if let Some(token) = self.tracked_token(&context) {
-                        unknown_tokens.note_accepted(token);
-                    }
+
+            if let Some(token) = token {
+                match &response {
+                    Ok(_) if method == EXECUTE_QUERY => {}
+                    Ok(_) if was_unknown => unknown_tokens.remove(token),
+                    Ok(_) => unknown_tokens.note_accepted(token),
+                    Err(error) if !was_unknown => self.note_refusal(&context, error),
+                    Err(_) => {}
                 }
-                (Err(error), None) => self.note_refusal(&context, error),
-                (Err(_), Some(_)) => {}
             }
             response
         })
@@ -153,16 +162,21 @@ impl Forwarder {
         let servers = &self.servers;
         let is_stale = context.consistency == Consistency::Stale;
         let callers = servers.callers(context);
-        let wait = self.config.wait_time(context);
-        let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
-            Some(_) if is_stale => (&callers.stale_queries, wait),
-            Some(_) => (&callers.consistent_queries, wait),
-            None => (&callers.calls, Duration::ZERO),
+        let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+        let wait = if is_blocking { self.config.wait_time(context) } else { Duration::ZERO };
+        let caller = if !is_blocking {
+            &callers.calls
+        } else if is_stale {
+            &callers.stale_queries
+        } else {
+            &callers.consistent_queries
         };
+
         // Look up the target server before the call, because the order of the servers may change
         // during the wait.
         let target = servers.rotation.first();
         let response = self.send_hedged(caller, context, wait, method, request).await?;
+
         // A server without a leader sees no changes, so make the next query go to another server.
         // This does not apply if the local server only relayed the call to another datacenter,
         // because the response then describes a server in that datacenter.
@@ -207,8 +221,13 @@ impl Forwarder {
         let mut header =
             Header::new(context, self.config.target_datacenter(context), Duration::ZERO);
         self.prepare_for_wan(&mut header.shared, context);
+
+        let candidates = match target {
+            Some(server) => vec![server],
+            None => self.addresses(),
+        };
         let mut error = CallerError::NoServers;
-        for server in target.map_or_else(|| self.addresses(), |it| vec![it]) {
+        for server in candidates {
             match self.servers.own.calls.pool().dial_snapshot(server).await {
                 Ok(client) => return Ok((client, with_header(request, &header)?)),
                 Err(failure) => error = CallerError::Call(failure),
@@ -229,8 +248,11 @@ impl Forwarder {
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
         let caller = &self.servers.callers(context).calls;
-        let reply = caller.call(method, &request, deadline).await;
-        reply.map_err(MethodError::from).inspect_err(|error| self.note_refusal(context, error))
+        let reply = caller.call(method, &request, deadline).await.map_err(MethodError::from);
+        if let Err(error) = &reply {
+            self.note_refusal(context, error);
+        }
+        reply
     }
 
     /// Adapts a header if its call leaves the datacenter.
@@ -238,9 +260,9 @@ impl Forwarder {
         // This flag stops the receiver from forwarding the call across the WAN a second time.
         header.crossed_wan = self.servers.path == ServerPath::Wan;
         // A local token stays in its datacenter. As in Consul, the caller is anonymous elsewhere.
-        let (access, token) = (&self.config.access, context.token.as_ref());
-        if (self.home.as_ref())
-            .is_some_and(|it| it.peek(|state| access.is_local_token(&state.acl, token)))
+        let access = &self.config.access;
+        if let Some(home) = &self.home
+            && home.peek(|state| access.is_local_token(&state.acl, context.token.as_ref()))
         {
             header.token = Cow::default();
         }
@@ -259,23 +281,25 @@ impl Forwarder {
         // `rotation` is the order in which the servers are tried.
         let rotation = &self.servers.rotation;
         let send = |time_limit| {
-            self.send_with_retries(caller, context, (wait, time_limit), method, request)
+            self.send_with_retries(caller, context, ReadTimes { wait, time_limit }, method, request)
         };
         if self.servers.path != ServerPath::Wan {
             return send(timeout(context, CALL_TIMEOUT)).await;
         }
+
         let time_limit = timeout(context, WAN_READ_TIMEOUT);
-        let target = rotation.first();
-        // Hedge only a non-blocking read: a blocking query is slow by design.
-        let Some(server) = target.filter(|_| wait.is_zero() && rotation.len() > 1) else {
-            return Box::pin(send(time_limit)).await;
+        let server = match rotation.first() {
+            // Hedge only a non-blocking read: a blocking query is slow by design.
+            Some(server) if wait.is_zero() && rotation.len() > 1 => server,
+            _ => return Box::pin(send(time_limit)).await,
         };
+        let mut first = Box::pin(send(time_limit));
         // Leave at least half of the timeout for the second attempt.
-        let (mut first, hedge_delay) =
-            (Box::pin(send(time_limit)), HEDGE_DELAY.min(time_limit / 2));
+        let hedge_delay = HEDGE_DELAY.min(time_limit / 2);
         if let Ok(response) = tokio::time::timeout(hedge_delay, &mut first).await {
             return response;
         }
+
         // Rotate the slow server away, so that the second attempt goes to another one.
         rotation.mark_failed(server);
         let second = Box::pin(send(time_limit.saturating_sub(hedge_delay)));
@@ -288,20 +312,19 @@ impl Forwarder {
         }
     }
 
-    /// Sends a read, and retries on the next server whenever the connection breaks. `wait` is how
-    /// long the query may block, and `time_limit` is the timeout on top of that.
+    /// Sends a read, and retries on the next server whenever the connection breaks.
     async fn send_with_retries(
         &self,
         caller: &Caller,
         context: &RequestContext,
-        (wait, time_limit): (Duration, Duration),
+        times: ReadTimes,
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
-        let wait_deadline = clock::now() + wait;
+        let wait_deadline = clock::now() + times.wait;
         // Servers add a jitter of up to 1/16 of the wait.
-        let deadline = wait_deadline + wait / 16 + time_limit;
-        let request = || {
+        let deadline = wait_deadline + times.wait / 16 + times.time_limit;
+        let build_request = || {
             // Each attempt gets the remainder of the wait.
             let remaining = wait_deadline.saturating_duration_since(clock::now());
             let mut header =
@@ -309,7 +332,9 @@ impl Forwarder {
             self.prepare_for_wan(&mut header.shared, context);
             Cow::Owned(with_header(request, &header).expect("requests of reads are shallow maps"))
         };
-        let (mut retries, mut leader_wait_left) = (RetryBudget::default(), time_limit);
+
+        let mut retries = RetryBudget::default();
+        let mut leader_wait_left = times.time_limit;
         let server_count = self.server_count();
         loop {
             // If no server is reachable, a read that is not stale must fail quickly. Lock holders
@@ -317,8 +342,10 @@ impl Forwarder {
             if context.consistency != Consistency::Stale {
                 self.servers.callers(context).calls.ensure_reachable().await?;
             }
-            let (target, sent_at) = (self.servers.rotation.first(), clock::now());
-            match caller.call_with(method, &request, deadline).await {
+
+            let target = self.servers.rotation.first();
+            let sent_at = clock::now();
+            match caller.call_with(method, &build_request, deadline).await {
                 // A read changes nothing, so it is safe to send again.
                 Err(CallerError::Call(CallError::Broken(error)))
                     if retries.should_retry(server_count, sent_at, clock::now())
@@ -334,7 +361,9 @@ impl Forwarder {
                         && !leader_wait_left.is_zero()
                         && clock::now() + LOST_LEADER_DELAY < deadline =>
                 {
-                    target.inspect(|server| self.servers.rotation.mark_failed(*server));
+                    if let Some(server) = target {
+                        self.servers.rotation.mark_failed(server);
+                    }
                     leader_wait_left = leader_wait_left.saturating_sub(LOST_LEADER_DELAY);
                     tokio::time::sleep(LOST_LEADER_DELAY).await;
                 }

@@ -43,10 +43,16 @@ pub struct Servers {
     /// For the agent's own work, which must not wait for those.
     pub(super) own: Callers,
     has_consul: Arc<AtomicBool>,
-    /// The time and consistency mode of the last read that failed on all servers.
-    last_failure: Arc<ArcSwapOption<(Instant, Consistency)>>,
+    /// The last read that failed on all servers.
+    last_failure: Arc<ArcSwapOption<FailedRead>>,
     /// Runs the connections, and the blocking queries that watch tokens through them.
     pub(crate) tasks: Tasks,
+}
+
+#[derive(Debug)]
+struct FailedRead {
+    failed_at: Instant,
+    consistency: Consistency,
 }
 
 /// The callers for one source of calls. Blocking queries last for minutes, so they have a limit of
@@ -158,19 +164,21 @@ impl Servers {
 
     /// Records that a read with this consistency failed on all servers.
     pub(crate) fn record_failure(&self, consistency: Consistency) {
-        self.last_failure.store(Some((clock::now(), consistency).into()));
+        let failure = FailedRead { failed_at: clock::now(), consistency };
+        self.last_failure.store(Some(Arc::new(failure)));
     }
 
     /// Returns whether a recent failure on all servers suggests that a read with this consistency
     /// would fail too. Servers without a leader still answer stale reads, but fail all others.
     pub(crate) fn failed_recently(&self, consistency: Consistency) -> bool {
         let last_failure = self.last_failure.load();
-        last_failure.as_deref().is_some_and(|&(time, failed_consistency)| {
-            // A failed stale read implies that all reads fail, but not the reverse.
-            let is_comparable =
-                failed_consistency == Consistency::Stale || consistency != Consistency::Stale;
-            is_comparable && clock::now() < time + UNREACHABLE_PERIOD
-        })
+        let Some(failure) = last_failure.as_deref() else {
+            return false;
+        };
+        // A failed stale read implies that all reads fail, but not the reverse.
+        let is_comparable =
+            failure.consistency == Consistency::Stale || consistency != Consistency::Stale;
+        is_comparable && clock::now() < failure.failed_at + UNREACHABLE_PERIOD
     }
 
     /// Starts a task that switches back to this agent's preferred server every few minutes, so that

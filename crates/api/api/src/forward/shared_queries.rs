@@ -18,6 +18,7 @@ pub(super) type ReadResult = Result<(Bytes, ReadMeta), MethodError>;
 #[derive(Debug, Default)]
 pub(super) struct SharedQueries(Mutex<HashMap<Arc<Key>, Arc<OnceCell<Outcome>>>>);
 
+/// What must be equal for callers to share a query.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) method: &'static str,
@@ -44,6 +45,7 @@ pub(super) struct Share<'a> {
 }
 
 impl SharedQueries {
+    /// Joins the query in flight for `key`. If there is none, or it has finished, registers a new one.
     pub(super) fn join<'a>(&'a self, key: &'a Arc<Key>) -> Share<'a> {
         let mut queries = self.0.lock();
         let outcome = queries.entry(Arc::clone(key)).or_default();
@@ -59,7 +61,7 @@ impl Drop for Share<'_> {
         // Release the reference under the lock, so that exactly one caller finds itself the last.
         let mut queries = self.queries.0.lock();
         drop(std::mem::take(&mut self.outcome));
-        if queries.get(self.key).is_some_and(|it| Arc::strong_count(it) == 1) {
+        if queries.get(self.key).is_some_and(|outcome| Arc::strong_count(outcome) == 1) {
             queries.remove(self.key);
         }
     }

@@ -60,10 +60,12 @@ pub(crate) struct Selection {
 impl Selection {
     /// Creates a selection from a request's filter, compiled for the given kind of row.
     pub(crate) fn new(options: &QueryOptions<'_>, row_kind: RowKind) -> Result<Self, MethodError> {
-        let text = Some(&options.filter).filter(|text| !text.is_empty());
-        let filter = text.map(|text| Filter::parse(text, row_kind)).transpose();
-        let filter = filter.map_err(|error| MethodError::Invalid(error.to_response_text()))?;
-        Ok(Self { filter, ..Self::default() })
+        if options.filter.is_empty() {
+            return Ok(Self::default());
+        }
+        let filter = Filter::parse(&options.filter, row_kind)
+            .map_err(|error| MethodError::Invalid(error.to_response_text()))?;
+        Ok(Self { filter: Some(filter), ..Self::default() })
     }
 
     /// Adds node metadata conditions, and ordering by distance from `source`.
@@ -72,8 +74,10 @@ impl Selection {
         node_meta: Option<&Map<'_, Text<'_>>>,
         source: &QuerySource<'_>,
     ) -> Self {
-        let pairs = node_meta.into_iter().flat_map(|map| &map.0);
-        let pairs = pairs.map(|(key, value)| (key.to_string(), value.to_string()));
+        let pairs = node_meta
+            .into_iter()
+            .flat_map(|map| &map.0)
+            .map(|(key, value)| (key.to_string(), value.to_string()));
         Self { node_meta: pairs.collect(), near: source.node.parse().ok(), ..self }
     }
 
@@ -104,6 +108,7 @@ impl Selection {
         let Some(round_trip) = round_trip else {
             return Box::new(rows);
         };
+
         let mut rows: Vec<_> = rows.collect();
         rows.sort_by_cached_key(|row| {
             let name = &node_of(row).node.name;
@@ -159,35 +164,33 @@ impl Selection {
         permissions: &Permissions,
     ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
         let mut tags_by_service: BTreeMap<&ServiceName, BTreeSet<&str>> = BTreeMap::new();
-        let nodes = state.catalog.nodes();
-        let nodes = nodes.filter(|entry| {
-            permissions.allows(Resource::Node.read(entry.node.name.as_str()))
-                && self.matches_node(&entry.node)
-        });
-        let instances = nodes.flat_map(|node| node.instances().map(move |it| (node, it)));
-        let matches = instances.filter(|(entry, instance)| {
-            let (node, service) = (&entry.node, ServiceRow(&instance.service));
-            let node = NodeRow { node, datacenter };
-            self.matches_row(&CatalogRow { node, service })
-        });
-        for (_, instance) in matches {
-            let service_tags = tags_by_service.entry(&instance.service.name).or_default();
-            service_tags.extend(instance.service.tags.iter().map(|tag| &**tag));
+        for entry in state.catalog.nodes() {
+            let is_readable = permissions.allows(Resource::Node.read(entry.node.name.as_str()));
+            if !is_readable || !self.matches_node(&entry.node) {
+                continue;
+            }
+            for instance in entry.instances() {
+                let row = CatalogRow {
+                    node: NodeRow { node: &entry.node, datacenter },
+                    service: ServiceRow(&instance.service),
+                };
+                if self.matches_row(&row) {
+                    let service_tags = tags_by_service.entry(&instance.service.name).or_default();
+                    service_tags.extend(instance.service.tags.iter().map(|tag| &**tag));
+                }
+            }
         }
-        let tags = tags_by_service.into_iter();
-        tags.map(|(name, tags)| (name.as_str(), tags)).collect()
+        tags_by_service.into_iter().map(|(name, tags)| (name.as_str(), tags)).collect()
     }
 
     /// Returns whether the row passes the filter, if there is one.
     pub(crate) fn matches_row<R: Row>(&self, row: &R) -> bool {
-        let filter = self.filter.as_ref();
-        filter.is_none_or(|filter| filter.matches(row))
+        self.filter.as_ref().is_none_or(|filter| filter.matches(row))
     }
 
     /// Returns whether the node has all of the required metadata.
     pub(crate) fn matches_node(&self, node: &Node) -> bool {
-        let mut required = self.node_meta.iter();
-        required.all(|(key, value)| node.meta.get(key) == Some(value))
+        self.node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
     /// Returns whether the instance has all required tags, ignoring case, and its node has the
@@ -223,10 +226,13 @@ pub(crate) fn should_hide_unreachable<'a>(
 
 /// Finds a node by name, or else by ID.
 pub(crate) fn find_node<'a>(state: &'a State, name_or_id: &str) -> Option<&'a NodeEntry> {
-    let by_name = name_or_id.parse::<NodeName>().ok();
-    let by_name = by_name.and_then(|name| state.catalog.node(&name));
-    let by_id = || state.catalog.node_by_id(name_or_id.parse::<NodeId>().ok()?);
-    by_name.or_else(by_id).map(|entry| &**entry)
+    if let Ok(name) = name_or_id.parse::<NodeName>()
+        && let Some(entry) = state.catalog.node(&name)
+    {
+        return Some(&**entry);
+    }
+    let id = name_or_id.parse::<NodeId>().ok()?;
+    state.catalog.node_by_id(id).map(|entry| &**entry)
 }
 
 /// Returns the instances of a service with their nodes, in the catalog's order.
@@ -234,9 +240,11 @@ pub fn instances_of<'a>(
     state: &'a State,
     name: &ServiceName,
 ) -> impl Iterator<Item = (&'a NodeEntry, &'a Instance)> + use<'a> {
-    let entries = state.catalog.service(name).into_iter();
-    let instances = entries.flat_map(|entry| entry.instances());
-    instances.filter_map(|instance| Some((&**state.catalog.node(&instance.node)?, &**instance)))
+    let instances = state.catalog.service(name).into_iter().flat_map(|entry| entry.instances());
+    instances.filter_map(|instance| {
+        let node = state.catalog.node(&instance.node)?;
+        Some((&**node, &**instance))
+    })
 }
 
 #[cfg(test)]

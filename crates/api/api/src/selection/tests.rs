@@ -75,14 +75,15 @@ fn state() -> Arc<State> {
 
 /// Returns the one-letter node names of the selected `web` instances, concatenated in order.
 fn selected(selection: &Selection) -> String {
-    let (state, web) = (state(), "web".parse().unwrap());
+    let state = state();
+    let web = "web".parse().unwrap();
 
     let rows = instances_of(&state, &web)
         .filter(|(node, instance)| selection.matches_with_health(node, instance))
         .filter(|(_, instance)| selection.matches_row(&ServiceRow(&instance.service)));
-    let rows =
+    let sorted =
         selection.sort_by_distance(&state, &Permissions::unrestricted(), rows, |(node, _)| node);
-    rows.map(|(node, _)| node.node.name.as_str()).collect()
+    sorted.map(|(node, _)| node.node.name.as_str()).collect()
 }
 
 fn near(node: &str) -> Selection {

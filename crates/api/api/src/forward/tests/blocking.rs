@@ -32,7 +32,7 @@ impl Service for WaitRecorder {
         self.waits.send_modify(|waits| waits.push(wait));
         Box::pin(async move {
             if wait > 0 {
-                self.responds.clone().wait_for(|it| *it).await.unwrap();
+                self.responds.clone().wait_for(|responds| *responds).await.unwrap();
             }
             Ok(encode(&CheckServiceNodesReply {
                 meta: QueryMeta { index: 9, ..QueryMeta::default() },
@@ -52,8 +52,8 @@ struct TestServer {
 }
 
 impl TestServer {
-    /// Starts a server. If `responds` is false, every blocking query hangs.
-    fn start(responds: bool) -> Self {
+    /// Starts a server at which every blocking query hangs until `responds` is set.
+    fn hanging() -> Self {
         let (sender, waits) = watch::channel(Vec::new());
         let listener = Listener::bind(rpc::Config {
             bind: (Ipv4Addr::LOCALHOST, 0).into(),
@@ -66,8 +66,9 @@ impl TestServer {
             tls_only: false,
         })
         .unwrap();
-        let (address, tasks) = (listener.address(), Tasks::new());
-        let responds = watch::Sender::new(responds);
+        let address = listener.address();
+        let tasks = Tasks::new();
+        let responds = watch::Sender::new(false);
         let service = Arc::new(WaitRecorder { responds: responds.subscribe(), waits: sender });
         let handlers = Handlers { subscriptions: None, enrolment: None, service, raft: None };
         listener.serve(handlers, &Metrics::new(), &tasks);
@@ -114,38 +115,39 @@ async fn read_shared(forwarder: &Forwarder, context: RequestContext) -> Index {
 
 #[tokio::test]
 async fn only_equal_blocking_queries_share_a_call() {
-    let (server, tasks) = (TestServer::start(false), Tasks::new());
+    let server = TestServer::hanging();
+    let tasks = Tasks::new();
     let (forwarder, _) = server.forwarder(&tasks);
     let contexts = [
         blocking(),
         RequestContext { token: Some("other".into()), ..blocking() },
         RequestContext { index: Some(Index(6)), ..blocking() },
     ];
-    let callers = contexts.iter().cycle().take(90).cloned();
     let leader_read = RequestContext { consistency: Consistency::Default, ..blocking() };
-    let callers = callers.chain([leader_read]);
-    let mut reads = pin!(
-        callers
-            .map(|it| read_shared(&forwarder, it))
-            .collect::<FuturesUnordered<_>>()
-            .collect::<Vec<_>>()
-    );
+    let callers = contexts.iter().cycle().take(90).cloned().chain([leader_read]);
+    let in_flight: FuturesUnordered<_> =
+        callers.map(|context| read_shared(&forwarder, context)).collect();
+    let mut reads = pin!(in_flight.collect::<Vec<_>>());
+
     server.expect_calls(4, &mut reads).await;
     server.responds.send_replace(true);
+
     assert_eq!(reads.await, [Index(9); 91]);
     assert_eq!(server.waits.borrow().len(), 4);
 }
 
 #[tokio::test]
 async fn caller_that_joins_keeps_its_own_wait() {
-    let (server, tasks) = (TestServer::start(false), Tasks::new());
+    let server = TestServer::hanging();
+    let tasks = Tasks::new();
     let (forwarder, _) = server.forwarder(&tasks);
     let mut patient = pin!(read_shared(&forwarder, blocking()));
     server.expect_calls(1, &mut patient).await;
-    let wait = Some(Duration::from_millis(10));
+
+    let impatient = RequestContext { wait: Some(Duration::from_millis(10)), ..blocking() };
     tokio::select! {
         _ = &mut patient => panic!("the first query has ended"),
-        index = read_shared(&forwarder, RequestContext { wait, ..blocking() }) => assert_eq!(index, Index(9)),
+        index = read_shared(&forwarder, impatient) => assert_eq!(index, Index(9)),
     }
     // The second caller has fetched the current rows without blocking.
     assert_eq!(server.waits.borrow()[1..], [0]);
@@ -153,13 +155,16 @@ async fn caller_that_joins_keeps_its_own_wait() {
 
 #[tokio::test]
 async fn next_caller_takes_over_when_the_sender_goes_away() {
-    let (server, tasks) = (TestServer::start(false), Tasks::new());
+    let server = TestServer::hanging();
+    let tasks = Tasks::new();
     let (forwarder, _) = server.forwarder(&tasks);
     let mut sender = Box::pin(read_shared(&forwarder, blocking()));
     server.expect_calls(1, &mut sender).await;
     let mut joiner = pin!(read_shared(&forwarder, blocking()));
     assert!((&mut joiner).now_or_never().is_none());
+
     drop(sender);
+
     server.expect_calls(2, &mut joiner).await;
     server.responds.send_replace(true);
     assert_eq!(joiner.await, Index(9));
@@ -167,23 +172,28 @@ async fn next_caller_takes_over_when_the_sender_goes_away() {
 
 #[tokio::test]
 async fn default_caller_gets_no_response_to_a_call_from_before_it_arrived() {
-    let (server, tasks) = (TestServer::start(false), Tasks::new());
+    let server = TestServer::hanging();
+    let tasks = Tasks::new();
     let (forwarder, _) = server.forwarder(&tasks);
     let fresh = || RequestContext { consistency: Consistency::Default, ..blocking() };
     let mut early = pin!(read_shared(&forwarder, fresh()));
     server.expect_calls(1, &mut early).await;
-    let late = (0..20).map(|_| read_shared(&forwarder, fresh()));
-    let mut late = pin!(futures_util::future::join_all(late));
+    let late_reads = (0..20).map(|_| read_shared(&forwarder, fresh()));
+    let mut late = pin!(futures_util::future::join_all(late_reads));
     assert!((&mut late).now_or_never().is_none());
+
     server.responds.send_replace(true);
     tokio::join!(early, late);
+
     assert_eq!(server.waits.borrow().len(), 2);
 }
 
 #[tokio::test]
 async fn retry_waits_only_for_the_remaining_time() {
     // The first server never responds; the second does.
-    let (first, second) = (TestServer::start(false), TestServer::start(true));
+    let first = TestServer::hanging();
+    let second = TestServer::hanging();
+    second.responds.send_replace(true);
     let tasks = Tasks::new();
     let (forwarder, servers) = first.forwarder(&tasks);
     let context =
@@ -191,6 +201,7 @@ async fn retry_waits_only_for_the_remaining_time() {
     let request = encode(&ServiceRequest::default());
     let mut reading = pin!(forwarder.read(&context, "Health.ServiceNodes", &request));
     first.expect_calls(1, &mut reading).await;
+
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(20)).await;
     tokio::time::resume();
@@ -199,15 +210,14 @@ async fn retry_waits_only_for_the_remaining_time() {
     servers.set(&[first.address, second.address], &[]);
     assert!(first.tasks.stop(WAIT).await);
     let response = reading.await.unwrap();
+
     // 9 is the index with which `WaitRecorder` responds.
     assert_eq!(decode::<QueryMeta<'_>>(&response).unwrap().index, 9);
-    let requested_wait = |server: &TestServer| server.waits.borrow()[0];
-    let elapsed =
-        Duration::from_nanos((requested_wait(&first) - requested_wait(&second)).unsigned_abs());
-    assert!(
-        requested_wait(&second) < requested_wait(&first) && elapsed.as_secs() >= 20,
-        "{elapsed:?}"
-    );
+    let first_wait = first.waits.borrow()[0];
+    let second_wait = second.waits.borrow()[0];
+    assert!(second_wait < first_wait);
+    let elapsed = Duration::from_nanos(first_wait.abs_diff(second_wait));
+    assert!(elapsed.as_secs() >= 20, "{elapsed:?}");
 }
 
 #[test]

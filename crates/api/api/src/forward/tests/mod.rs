@@ -32,14 +32,22 @@ const KINDS: [(&str, ResponseRows, &str); 8] = [
     ("Internal.NodeDump", ResponseRows::Dump, "Dump"),
 ];
 
-/// Returns the recorded calls that succeeded: method, response bytes and decoded response. Loaded
-/// once.
-fn recordings() -> &'static [(String, Vec<u8>, Value)] {
-    static RECORDINGS: OnceLock<Vec<(String, Vec<u8>, Value)>> = OnceLock::new();
+/// A recorded call that succeeded.
+struct Recording {
+    method: String,
+    /// The response in msgpack, without its header.
+    bytes: Vec<u8>,
+    /// The same response as JSON.
+    decoded: Value,
+}
+
+/// Returns all recordings, which are loaded once.
+fn recordings() -> &'static [Recording] {
+    static RECORDINGS: OnceLock<Vec<Recording>> = OnceLock::new();
     RECORDINGS.get_or_init(read_recordings)
 }
 
-fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
+fn read_recordings() -> Vec<Recording> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/vectors/rpc");
     let mut calls = Vec::new();
     for group in ["catalog", "health", "internal", "coordinate"] {
@@ -51,13 +59,16 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
                 if decoded["response_header"]["Error"] != "" {
                     continue;
                 }
-                let bytes = entry["response_hex"].as_str().unwrap().as_bytes();
-                let bytes = data_encoding::HEXLOWER.decode(bytes).unwrap();
+                let hex = entry["response_hex"].as_str().unwrap();
+                let bytes = data_encoding::HEXLOWER.decode(hex.as_bytes()).unwrap();
                 let mut reader = Reader::new(&bytes);
                 // Skip the response header.
                 reader.skip().unwrap();
-                let method = entry["method"].as_str().unwrap().to_owned();
-                calls.push((method, reader.remaining().to_owned(), decoded["response"].clone()));
+                calls.push(Recording {
+                    method: entry["method"].as_str().unwrap().to_owned(),
+                    bytes: reader.remaining().to_owned(),
+                    decoded: decoded["response"].clone(),
+                });
             }
         }
     }
@@ -85,7 +96,7 @@ fn is_text(row: &Value) -> bool {
 #[test]
 fn recorded_responses_decode_with_all_rows() {
     let mut methods_with_rows = std::collections::BTreeSet::new();
-    for (method, bytes, decoded) in recordings() {
+    for Recording { method, bytes, decoded } in recordings() {
         let Some((_, rows, field)) = KINDS.iter().find(|(name, ..)| name == method) else {
             continue;
         };
@@ -107,6 +118,7 @@ fn recorded_responses_decode_with_all_rows() {
             methods_with_rows.insert(method.clone());
         }
     }
+
     // The test would be vacuous for a method that was never recorded with rows.
     let missing: Vec<_> =
         KINDS.iter().filter(|(name, ..)| !methods_with_rows.contains(*name)).collect();
@@ -188,8 +200,9 @@ fn nodes(count: usize) -> Vec<u8> {
 fn response_with_too_many_rows_is_an_error() {
     let mut fragment = Fragment::default();
     let error = read_response(&nodes(400_001), ResponseRows::Nodes, &mut fragment).unwrap_err();
-    let error = MethodError::from(error).to_string();
-    assert!(error.ends_with("response has more than 400000 entries"), "{error}");
+    let message = MethodError::from(error).to_string();
+    assert!(message.ends_with("response has more than 400000 entries"), "{message}");
+
     let (catalog, _) = decode_catalog(&nodes(10_000), ResponseRows::Nodes);
     assert_eq!(catalog.nodes().count(), 10_000);
 }
@@ -230,7 +243,7 @@ proptest! {
         byte in any::<u8>(),
         recording in any::<prop::sample::Index>(),
     ) {
-        let (method, bytes, _) = recording.get(recordings());
+        let Recording { method, bytes, .. } = recording.get(recordings());
         let mut bytes = bytes.clone();
         let position = position.index(bytes.len().max(1));
         if let Some(damaged) = bytes.get_mut(position) {
@@ -246,7 +259,8 @@ proptest! {
 
 #[test]
 fn server_errors_are_classified() {
-    let (remote, classify) = (MethodError::Remote, MethodError::from_server);
+    let remote = MethodError::Remote;
+    let classify = MethodError::from_server;
     // Adds the prefix that an agent puts before an error from its server.
     let hop = |text: &str| format!("{HOP_PREFIX}{text}");
     for text in ["No path to datacenter", "rpc error making call: No path to datacenter"] {

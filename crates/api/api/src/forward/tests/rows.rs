@@ -34,36 +34,43 @@ fn render<M: Read>(health: HealthFilter, response: &[u8]) -> Result<Vec<Value>, 
 
 /// Returns the recorded responses of a method, each with its decoded rows.
 fn recorded_responses<M: Read>() -> impl Iterator<Item = (&'static [u8], &'static Value)> {
-    let calls = recordings().iter().filter(|(method, ..)| method == M::METHOD);
-    let responses = calls.map(|(_, bytes, decoded)| (&bytes[..], &decoded[M::FIELD]));
-    let mut responses = responses.filter(|(_, rows)| !rows.is_null() && is_text(rows)).peekable();
+    let mut responses = recordings()
+        .iter()
+        .filter(|recording| recording.method == M::METHOD)
+        .map(|recording| (&recording.bytes[..], &recording.decoded[M::FIELD]))
+        .filter(|(_, rows)| !rows.is_null() && is_text(rows))
+        .peekable();
     assert!(responses.peek().is_some(), "{} was not recorded", M::METHOD);
     responses
 }
 
-#[test]
-fn recorded_responses_render_all_rows() {
-    // Compares the rendered rows with the recorded rows at each of these JSON pointers.
-    fn compare<M: Read>(pointers: &[&str]) {
-        for (bytes, recorded) in recorded_responses::<M>() {
-            let (rows, recorded) =
-                (render::<M>(HealthFilter::All, bytes).unwrap(), recorded.as_array().unwrap());
-            assert_eq!(rows.len(), recorded.len());
-            for (row, recorded) in rows.iter().zip(recorded) {
-                for pointer in pointers {
-                    let [actual, expected] =
-                        [row, recorded].map(|row| row.pointer(pointer).unwrap());
-                    // JSON may lose the last digit of a number.
-                    let is_near = actual
-                        .as_f64()
-                        .zip(expected.as_f64())
-                        .is_some_and(|(a, b)| (a - b).abs() < 1e-12);
-                    assert!(actual == expected || is_near, "{pointer}: {row}");
-                }
+/// Asserts that the rendered rows of `M` equal the recorded ones at each of these JSON pointers.
+fn assert_rendered_as_recorded<M: Read>(pointers: &[&str]) {
+    for (bytes, recorded) in recorded_responses::<M>() {
+        let rows = render::<M>(HealthFilter::All, bytes).unwrap();
+        let recorded_rows = recorded.as_array().unwrap();
+        assert_eq!(rows.len(), recorded_rows.len());
+        for (row, recorded_row) in rows.iter().zip(recorded_rows) {
+            for pointer in pointers {
+                let actual = row.pointer(pointer).unwrap();
+                let expected = recorded_row.pointer(pointer).unwrap();
+                assert!(actual == expected || is_near(actual, expected), "{pointer}: {row}");
             }
         }
     }
-    compare::<catalog::ServiceNodes>(&[
+}
+
+/// Returns whether both values are numbers that differ only in the last digit, which JSON may lose.
+fn is_near(actual: &Value, expected: &Value) -> bool {
+    match (actual.as_f64(), expected.as_f64()) {
+        (Some(actual), Some(expected)) => (actual - expected).abs() < 1e-12,
+        _ => false,
+    }
+}
+
+#[test]
+fn recorded_responses_render_all_rows() {
+    assert_rendered_as_recorded::<catalog::ServiceNodes>(&[
         "/Node",
         "/Address",
         "/ServiceID",
@@ -71,7 +78,11 @@ fn recorded_responses_render_all_rows() {
         "/ServicePort",
         "/ModifyIndex",
     ]);
-    compare::<coordinate::ListNodes>(&["/Node", "/Coord/Vec/0", "/Coord/Vec/7"]);
+    assert_rendered_as_recorded::<coordinate::ListNodes>(&[
+        "/Node",
+        "/Coord/Vec/0",
+        "/Coord/Vec/7",
+    ]);
     for (bytes, recorded) in recorded_responses::<catalog::ListServices>() {
         assert_eq!(
             render::<catalog::ListServices>(HealthFilter::All, bytes).unwrap()[0],
