@@ -7,19 +7,23 @@ use prometheus_client::metrics::MetricType;
 
 /// A gauge or counter, and the function that computes it.
 #[derive(derive_more::Debug)]
-pub(super) struct ComputedMetric<F>(pub(super) MetricType, #[debug(skip)] pub(super) F);
+pub(super) struct ComputedMetric<F> {
+    pub(super) kind: MetricType,
+    #[debug(skip)]
+    pub(super) read: F,
+}
 
 impl<F: Fn() -> f64> EncodeMetric for ComputedMetric<F> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let value = (self.1)();
-        match self.0 {
+        let value = (self.read)();
+        match self.kind {
             MetricType::Counter => encoder.encode_counter::<NoLabelSet, f64, f64>(&value, None),
             _ => encoder.encode_gauge(&value),
         }
     }
 
     fn metric_type(&self) -> MetricType {
-        self.0
+        self.kind
     }
 }
 

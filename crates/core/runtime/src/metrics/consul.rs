@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use super::text::{Family, Kind, Sample};
 use crate::clock;
 
-/// How a metric follows from the samples of one of herald's, which are added up over their labels.
+/// How one of Consul's metrics is computed from the samples of one of herald's, which are summed
+/// over their labels.
 #[derive(Clone, Copy)]
 enum Rule {
     Counter,
@@ -26,14 +27,15 @@ enum Rule {
     Timer,
 }
 
-/// A label and the value that it must have.
-type Only = Option<(&'static str, &'static str)>;
+/// The label and value that a sample must have to be counted. With `None`, all samples count.
+type LabelFilter = Option<(&'static str, &'static str)>;
 
 const COMMITS: &str = "raft_commit_seconds";
-const LAN: Only = Some(("pool", "lan"));
+const LAN: LabelFilter = Some(("pool", "lan"));
 
-/// Consul's name without `consul.`, herald's without its prefix, which samples count, and how.
-const METRICS: [(&str, &str, Only, Rule); 35] = [
+/// The derived metrics. The columns are Consul's name without `consul.`, herald's name without its
+/// prefix, the filter for the samples, and the rule.
+const METRICS: [(&str, &str, LabelFilter, Rule); 35] = [
     (
         "agent.tls.cert.expiry",
         "tls_certificate_expiry_timestamp_seconds",
@@ -79,74 +81,145 @@ const METRICS: [(&str, &str, Only, Rule); 35] = [
 /// The quantiles that Consul reports.
 const QUANTILES: [f64; 3] = [0.5, 0.9, 0.99];
 
-/// The shortest time that they cover.
+/// The shortest time that the quantiles cover.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Returns Consul's metrics, of those that this agent has a source for. `prefix` is that of herald's names.
+const MILLISECONDS_PER_SECOND: f64 = 1_000.0;
+
+/// Returns those of Consul's metrics whose source is among `families`. `prefix` is the prefix of
+/// herald's names.
 pub(super) fn derive(families: &[Family], prefix: &str) -> Vec<Family> {
-    let find = |name: &str| {
-        let prefixed = format!("{prefix}_{name}");
-        families.iter().find(|it| it.name == prefixed || it.name == name)
-    };
-    let is_leader =
-        find("raft_is_leader").is_some_and(|it| it.samples.iter().any(|it| it.value > 0.0));
-    let derive = |(name, source, only, rule): (&str, &str, Only, Rule)| {
-        let is_selected = |sample: &&Sample| {
-            only.is_none_or(|(label, value)| {
-                sample.labels.iter().any(|it| it.0 == label && it.1 == value)
-            })
+    let is_leader = find_family(families, prefix, "raft_is_leader")
+        .is_some_and(|family| family.samples.iter().any(|sample| sample.value > 0.0));
+
+    let mut derived = Vec::new();
+    for (consul_name, herald_name, filter, rule) in METRICS {
+        if rule.is_leader_only() && !is_leader {
+            continue;
+        }
+        let Some(source) = find_family(families, prefix, herald_name) else {
+            continue;
         };
-        let samples: Vec<_> = find(source)?.samples.iter().filter(is_selected).collect();
-        let total = samples.iter().fold(0.0, |total, it| total + it.value);
-        let single =
-            |kind, value| (kind, vec![Sample { suffix: String::new(), labels: Vec::new(), value }]);
-        let (kind, samples) = match rule {
-            Rule::OnLeader | Rule::IsZeroOnLeader if !is_leader => return None,
-            Rule::Counter => single(Kind::Counter, total),
-            Rule::Gauge | Rule::OnLeader => single(Kind::Gauge, total),
-            Rule::IsZeroOnLeader => single(Kind::Gauge, f64::from(u8::from(total == 0.0))),
-            Rule::SecondsUntil => single(
-                Kind::Gauge,
-                samples.first()?.value - clock::since_epoch().as_secs_f64().floor(),
-            ),
-            Rule::Timer => (Kind::Histogram, in_milliseconds(&samples)),
-        };
-        Some(Family { name: format!("consul.{name}"), kind, samples })
+        let selected: Vec<&Sample> =
+            source.samples.iter().filter(|sample| passes_filter(sample, filter)).collect();
+        if let Some(samples) = rule.apply(&selected) {
+            let name = format!("consul.{consul_name}");
+            derived.push(Family { name, kind: rule.kind(), samples });
+        }
+    }
+    derived
+}
+
+/// Finds the family `name`, with or without the prefix. Standard metrics, such as those of the
+/// process, have no prefix.
+fn find_family<'a>(families: &'a [Family], prefix: &str, name: &str) -> Option<&'a Family> {
+    let prefixed = format!("{prefix}_{name}");
+    families.iter().find(|family| family.name == prefixed || family.name == name)
+}
+
+fn passes_filter(sample: &Sample, filter: LabelFilter) -> bool {
+    let Some((wanted_name, wanted_value)) = filter else {
+        return true;
     };
-    METRICS.into_iter().filter_map(derive).collect()
+    sample.labels.iter().any(|(name, value)| name == wanted_name && value == wanted_value)
+}
+
+impl Rule {
+    fn is_leader_only(self) -> bool {
+        matches!(self, Self::OnLeader | Self::IsZeroOnLeader)
+    }
+
+    /// Returns the type of the derived metric.
+    fn kind(self) -> Kind {
+        match self {
+            Self::Counter => Kind::Counter,
+            Self::Gauge | Self::OnLeader | Self::IsZeroOnLeader | Self::SecondsUntil => Kind::Gauge,
+            Self::Timer => Kind::Histogram,
+        }
+    }
+
+    /// Computes the samples of the derived metric. Returns `None` if it has no value.
+    fn apply(self, samples: &[&Sample]) -> Option<Vec<Sample>> {
+        // `Iterator::sum` would return -0 if there are no samples.
+        let mut total = 0.0_f64;
+        for sample in samples {
+            total += sample.value;
+        }
+
+        let value = match self {
+            Self::Counter | Self::Gauge | Self::OnLeader => total,
+            Self::IsZeroOnLeader if total == 0.0 => 1.0,
+            Self::IsZeroOnLeader => 0.0,
+            Self::SecondsUntil => {
+                let unix_time = samples.first()?.value;
+                unix_time - clock::since_epoch().as_secs_f64().floor()
+            }
+            Self::Timer => return Some(in_milliseconds(samples)),
+        };
+        Some(vec![unlabelled_sample("", value)])
+    }
+}
+
+fn unlabelled_sample(suffix: &str, value: f64) -> Sample {
+    Sample { suffix: suffix.to_owned(), labels: Vec::new(), value }
 }
 
 /// Merges histograms in seconds, which have the same buckets, into one in milliseconds.
 fn in_milliseconds(samples: &[&Sample]) -> Vec<Sample> {
-    let total = |suffix: &str, scale: f64| {
-        let value = samples
-            .iter()
-            .filter(|it| it.suffix == suffix)
-            .fold(0.0, |total, it| total + it.value * scale);
-        Sample { suffix: suffix.to_owned(), labels: Vec::new(), value }
-    };
-    // The bits of positive floats sort as the floats do.
-    let mut buckets = BTreeMap::<u64, f64>::new();
-    for (bound, count) in samples.iter().filter_map(|it| bucket(it)) {
-        *buckets.entry((bound * 1_000.0).to_bits()).or_default() += count;
+    let mut sum = 0.0;
+    let mut count = 0.0;
+    // The key is the bit pattern of the upper bound. For positive floats, it sorts as they do.
+    let mut bucket_counts = BTreeMap::<u64, f64>::new();
+    for sample in samples {
+        match sample.suffix.as_str() {
+            "_sum" => sum += sample.value * MILLISECONDS_PER_SECOND,
+            "_count" => count += sample.value,
+            _ => {}
+        }
+        if let Some(bucket) = Bucket::from_sample(sample) {
+            let upper_bound = bucket.upper_bound * MILLISECONDS_PER_SECOND;
+            *bucket_counts.entry(upper_bound.to_bits()).or_default() += bucket.count;
+        }
     }
-    let buckets = buckets.into_iter().map(|(bound, value)| Sample {
-        suffix: "_bucket".to_owned(),
-        labels: vec![("le".to_owned(), f64::from_bits(bound).to_string())],
-        value,
-    });
-    [total("_sum", 1_000.0), total("_count", 1.0)].into_iter().chain(buckets).collect()
+
+    let mut merged = vec![unlabelled_sample("_sum", sum), unlabelled_sample("_count", count)];
+    for (bits, value) in bucket_counts {
+        let labels = vec![("le".to_owned(), f64::from_bits(bits).to_string())];
+        merged.push(Sample { suffix: "_bucket".to_owned(), labels, value });
+    }
+    merged
 }
 
-/// Returns the upper bound of a bucket, and the number of values up to it.
-fn bucket(sample: &Sample) -> Option<(f64, f64)> {
-    let (_, bound) = sample.labels.iter().find(|(name, _)| name == "le")?;
-    Some((bound.parse().ok()?, sample.value))
+/// One bucket of a cumulative histogram.
+#[derive(Clone, Copy)]
+struct Bucket {
+    upper_bound: f64,
+    /// Number of values up to `upper_bound`, including those of the lower buckets.
+    count: f64,
 }
 
-/// The buckets of each timer at the start of the last window and of the current one.
+impl Bucket {
+    /// Returns `None` if the sample is not a bucket.
+    fn from_sample(sample: &Sample) -> Option<Self> {
+        let (_, upper_bound) = sample.labels.iter().find(|(name, _)| name == "le")?;
+        Some(Self { upper_bound: upper_bound.parse().ok()?, count: sample.value })
+    }
+}
+
+/// The time windows over which quantiles are computed, by the name of the timer.
 #[derive(Debug, Default)]
-pub(super) struct Windows(HashMap<String, (Instant, [Vec<f64>; 2])>);
+pub(super) struct Windows(HashMap<String, TimerWindows>);
+
+/// The current and the previous time window of one timer.
+#[derive(Debug)]
+struct TimerWindows {
+    /// When the current window started.
+    started: Instant,
+    /// The bucket counts at the start of the previous window. Empty means all zero.
+    previous_counts: Vec<f64>,
+    /// The bucket counts at the start of the current window. Empty means all zero.
+    current_counts: Vec<f64>,
+}
 
 impl Windows {
     /// Appends `family` as Prometheus text. For `OpenMetrics`, a counter is untyped, because its name
@@ -158,6 +231,7 @@ impl Windows {
             Kind::Gauge => "gauge",
             _ => "unknown",
         };
+
         // Writing to a string cannot fail.
         let _ = writeln!(out, "# TYPE {name} {kind}");
         if family.kind == Kind::Histogram {
@@ -166,34 +240,58 @@ impl Windows {
                 let _ = writeln!(out, "{name}{{quantile=\"{rank}\"}} {}", quantile(&recent, rank));
             }
         }
-        for sample in family.samples.iter().filter(|it| it.suffix != "_bucket") {
+        for sample in family.samples.iter().filter(|sample| sample.suffix != "_bucket") {
             let _ = writeln!(out, "{name}{} {}", sample.suffix, sample.value);
         }
     }
 
-    fn recent_buckets(&mut self, family: &Family) -> Vec<(f64, f64)> {
-        let (now, buckets) = (clock::monotonic(), family.samples.iter().filter_map(bucket));
-        let (started, [last, current]) =
-            self.0.entry(family.name.clone()).or_insert((now, Default::default()));
-        if now >= *started + WINDOW {
-            (*started, *last) =
-                (now, std::mem::replace(current, buckets.clone().map(|it| it.1).collect()));
+    /// Returns the buckets of the values that were recorded since the start of the previous window.
+    /// Starts a new window first if the current one is over.
+    fn recent_buckets(&mut self, family: &Family) -> Vec<Bucket> {
+        let now = clock::monotonic();
+        let mut buckets: Vec<Bucket> =
+            family.samples.iter().filter_map(Bucket::from_sample).collect();
+        let timer = self.0.entry(family.name.clone()).or_insert(TimerWindows {
+            started: now,
+            previous_counts: Vec::new(),
+            current_counts: Vec::new(),
+        });
+
+        if now >= timer.started + WINDOW {
+            timer.started = now;
+            timer.previous_counts = std::mem::take(&mut timer.current_counts);
+            timer.current_counts = buckets.iter().map(|bucket| bucket.count).collect();
         }
-        let before = last.iter().chain(std::iter::repeat(&0.0));
-        buckets.zip(before).map(|((bound, count), before)| (bound, count - before)).collect()
+
+        for (bucket, earlier_count) in buckets.iter_mut().zip(&timer.previous_counts) {
+            bucket.count -= earlier_count;
+        }
+        buckets
     }
 }
 
 /// Interpolates a quantile within its bucket. Without values it is NaN, as in Consul.
-fn quantile(buckets: &[(f64, f64)], rank: f64) -> f64 {
-    let wanted = buckets.last().map_or(0.0, |(_, count)| count * rank);
-    let mut below = (0.0, 0.0);
-    for &(bound, count) in buckets.iter().filter(|_| wanted > 0.0) {
-        if count >= wanted {
-            let width = if bound.is_finite() { bound - below.0 } else { 0.0 };
-            return below.0 + width * (wanted - below.1) / (count - below.1);
+fn quantile(buckets: &[Bucket], rank: f64) -> f64 {
+    let total = buckets.last().map_or(0.0, |bucket| bucket.count);
+    // The number of values that are at most the quantile.
+    let target_count = total * rank;
+    if target_count <= 0.0 {
+        return f64::NAN;
+    }
+
+    let mut lower = Bucket { upper_bound: 0.0, count: 0.0 };
+    for &bucket in buckets {
+        if bucket.count >= target_count {
+            // The last bucket has no upper bound, so its lower bound stands for all its values.
+            let width = if bucket.upper_bound.is_finite() {
+                bucket.upper_bound - lower.upper_bound
+            } else {
+                0.0
+            };
+            let offset = width * (target_count - lower.count) / (bucket.count - lower.count);
+            return lower.upper_bound + offset;
         }
-        below = (bound, count);
+        lower = bucket;
     }
     f64::NAN
 }
@@ -204,9 +302,11 @@ mod tests {
 
     #[test]
     fn quantiles_are_interpolated_within_their_bucket() {
-        let buckets = [(1.0, 0.0), (3.0, 8.0), (9.0, 9.0), (f64::INFINITY, 10.0)];
+        let bucket = |upper_bound, count| Bucket { upper_bound, count };
+        let buckets =
+            [bucket(1.0, 0.0), bucket(3.0, 8.0), bucket(9.0, 9.0), bucket(f64::INFINITY, 10.0)];
         let found = QUANTILES.map(|rank| quantile(&buckets, rank).to_string());
         assert_eq!(found, ["2.25", "9", "9"]);
-        assert!(quantile(&[(1.0, 0.0)], 0.5).is_nan());
+        assert!(quantile(&[bucket(1.0, 0.0)], 0.5).is_nan());
     }
 }

@@ -99,8 +99,7 @@ impl Metrics {
         let mut sets = self.shared.sets.lock();
         let entry = sets.entry(TypeId::of::<T>());
         let set = entry.or_insert_with(|| Box::new(register(self)));
-        let set = set.downcast_ref::<T>().cloned();
-        set.expect("a set is stored under its own TypeId")
+        set.downcast_ref::<T>().cloned().expect("a set is stored under its own TypeId")
     }
 
     /// Registers a gauge that `read` computes at scrape time. `read` must not call into this
@@ -110,7 +109,7 @@ impl Metrics {
         F: Fn() -> f64 + Send + Sync + 'static,
     {
         let name = self.shared.naming.full_name(name);
-        self.add(name, help, ComputedMetric(MetricType::Gauge, read));
+        self.add(name, help, ComputedMetric { kind: MetricType::Gauge, read });
     }
 
     /// Registers a family of computed gauges that differ by the value of one label.
@@ -132,7 +131,7 @@ impl Metrics {
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        let gauge = ComputedMetric(MetricType::Gauge, read);
+        let gauge = ComputedMetric { kind: MetricType::Gauge, read };
         self.add(name.to_owned(), help, gauge);
     }
 
@@ -141,7 +140,7 @@ impl Metrics {
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        let counter = ComputedMetric(MetricType::Counter, read);
+        let counter = ComputedMetric { kind: MetricType::Counter, read };
         self.add(name.to_owned(), help, counter);
     }
 
@@ -166,6 +165,7 @@ impl Metrics {
         let mut text = encode(&self.shared.registry);
         if self.shared.naming.has_consul_names {
             let derived = self.consul_families(text::parse(&text));
+            // The derived metrics go before the last line.
             text.truncate(text.trim_end_matches(END).len());
             for family in derived {
                 self.shared.windows.lock().write(&family, &mut text);
@@ -175,15 +175,20 @@ impl Metrics {
         text
     }
 
-    /// Derives the metrics with Consul's names that the filter exports.
-    fn consul_families(&self, mut own: Vec<Family>) -> Vec<Family> {
-        let (naming, exported) = (&self.shared.naming, own.len());
-        own.extend(text::parse(&encode(&self.shared.hidden)));
-        let mut derived = consul::derive(&own, &naming.prefix);
+    /// Derives the metrics with Consul's names that the filter exports. `exported` are herald's own
+    /// metrics that it exports.
+    fn consul_families(&self, exported: Vec<Family>) -> Vec<Family> {
+        let naming = &self.shared.naming;
+        let exported_count = exported.len();
+        let mut sources = exported;
+        sources.extend(text::parse(&encode(&self.shared.hidden)));
+
+        let mut derived = consul::derive(&sources, &naming.prefix);
         derived.retain(|family| {
             // With the prefix `consul`, some of herald's own names are Consul's already.
             let name = family.name.replace('.', "_");
-            naming.allows(&name) && !own[..exported].iter().any(|it| it.name == name)
+            let is_duplicate = sources[..exported_count].iter().any(|own| own.name == name);
+            naming.allows(&name) && !is_duplicate
         });
         derived
     }
@@ -255,6 +260,7 @@ mod tests {
             [("passing", 3.0), ("critical", 0.0)]
         });
         metrics.register_standard_counter("process_cpu_seconds", "Time", || 1.5);
+
         let text = metrics.to_openmetrics();
         for line in [
             "herald_rows 2.0",
@@ -262,7 +268,7 @@ mod tests {
             "herald_checks{status=\"critical\"} 0.0",
             "process_cpu_seconds_total 1.5",
         ] {
-            assert!(text.lines().any(|have| have == line), "{line} in\n{text}");
+            assert!(text.lines().any(|exported| exported == line), "{line} in\n{text}");
         }
     }
 
@@ -273,8 +279,10 @@ mod tests {
         let register =
             |metrics: &Metrics| Set(metrics.register("packets", "Packets", Counter::default()));
         let metrics = Metrics::new();
+
         metrics.get_or_register(register).0.inc();
         metrics.get_or_register(register).0.inc();
+
         let text = metrics.to_openmetrics();
         assert_eq!(text.matches("herald_packets_total 2").count(), 1, "{text}");
     }
@@ -289,8 +297,10 @@ mod tests {
         let metrics = Metrics::with_naming(naming);
         let hidden: Counter = metrics.register("http_requests", "Requests", Counter::default());
         let shown: Counter = metrics.register("dns_queries", "Queries", Counter::default());
+
         hidden.inc();
         shown.inc();
+
         assert_eq!(hidden.get(), 1);
         let text = metrics.to_openmetrics();
         assert!(text.contains("consul_dns_queries_total 1"), "{text}");

@@ -1,9 +1,9 @@
 //! Metric name prefix and export filter (`telemetry.metrics_prefix`, `.prefix_filter`,
 //! `.filter_default`).
 
-use herald_document::keys;
-
 use std::str::FromStr;
+
+use herald_document::{Field, keys};
 
 /// Maximum length of a prefix or rule, in bytes.
 const MAX_PREFIX_BYTES: usize = 128;
@@ -15,27 +15,33 @@ keys! {
         /// Prefix of herald's own metric names. An underscore separates it from the rest of the
         /// name.
         prefix: String = "herald".to_owned()
-            => key_with("telemetry.metrics_prefix", |prefix| {
-                let validate = |text: &str| Naming::validate_prefix(&text.replace('-', "_"));
-                prefix.non_empty()?.parse("a prefix as a string", validate)
-            })
-                .shown("Telemetry.MetricsPrefix"),
+            => key_with("telemetry.metrics_prefix", read_prefix).shown("Telemetry.MetricsPrefix"),
         /// Rules that export (`+prefix`) or hide (`-prefix`) the metrics whose names start with
         /// that prefix. The longest matching prefix wins; on a tie, the metric is hidden.
         rules: Vec<FilterRule>
-            => key_with("telemetry.prefix_filter", |rules| {
-                rules.list(|rule| match rule.get::<String>()?.parse::<FilterRule>() {
-                    Ok(parsed) => Some(parsed),
-                    Err(error) => {
-                        rule.warn(format!("is ignored: {error}"));
-                        None
-                    }
-                })
-            }),
+            => key_with("telemetry.prefix_filter", |rules| rules.list(read_rule)),
         /// Also exports the metrics that Consul's dashboards and alerts use, under Consul's names.
         has_consul_names: bool => key("telemetry.consul_metric_names"),
         /// Whether to export metrics that match no rule of `telemetry.prefix_filter`.
         filter_default: bool = true => key("telemetry.filter_default").shown("Telemetry.FilterDefault"),
+    }
+}
+
+/// Reads the metric name prefix, in which a hyphen stands for `_`.
+fn read_prefix(field: &mut Field<'_>) -> Option<String> {
+    let validate = |text: &str| Naming::validate_prefix(&text.replace('-', "_"));
+    field.non_empty()?.parse("a prefix as a string", validate)
+}
+
+/// Reads one filter rule. An invalid rule is skipped with a warning.
+fn read_rule(field: &mut Field<'_>) -> Option<FilterRule> {
+    let text: String = field.get()?;
+    match text.parse::<FilterRule>() {
+        Ok(rule) => Some(rule),
+        Err(error) => {
+            field.warn(format!("is ignored: {error}"));
+            None
+        }
     }
 }
 
@@ -90,8 +96,7 @@ impl Naming {
 
     /// Returns whether the filter exports the metric with this full name.
     pub(super) fn allows(&self, name: &str) -> bool {
-        let rules = self.rules.iter();
-        let matching = rules.filter(|rule| name.starts_with(&rule.prefix));
+        let matching = self.rules.iter().filter(|rule| name.starts_with(&rule.prefix));
         // The longest prefix wins. On a tie, `!allow` ranks the hiding rule higher.
         let winner = matching.max_by_key(|rule| (rule.prefix.len(), !rule.allow));
         winner.map_or(self.filter_default, |rule| rule.allow)
@@ -100,6 +105,7 @@ impl Naming {
 
 impl FromStr for FilterRule {
     type Err = NamingError;
+
     fn from_str(text: &str) -> Result<Self, NamingError> {
         let Some(prefix) = text.strip_prefix(['+', '-']) else {
             return Err(NamingError::Sign(text.to_owned()));

@@ -64,18 +64,19 @@ pub(super) fn to_prometheus(text: &str) -> String {
     let mut output = String::with_capacity(text.len());
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
-        let help = line.strip_prefix("# HELP ");
         // The suffix on a `# HELP` line depends on the type, which is on the next line.
-        let next_type_line = lines.peek().and_then(|next| parse_type_line(next));
-        if let (Some(help), Some((name, kind))) = (help, next_type_line) {
+        if let Some(name_and_help) = line.strip_prefix("# HELP ")
+            && let Some(next_line) = lines.peek()
+            && let Some((name, kind)) = parse_type_line(next_line)
+        {
             let suffix = prometheus_suffix(kind);
-            let help = help.strip_prefix(name).unwrap_or_default();
+            let help = name_and_help.strip_prefix(name).unwrap_or_default();
             output.extend(["# HELP ", name, suffix, help, "\n"]);
         } else if line.starts_with("# TYPE ") && line.ends_with(" summary") {
             output.extend([line, "\n"]);
         } else if let Some((name, kind)) = parse_type_line(line) {
-            let (suffix, kind) = (prometheus_suffix(kind), prometheus_type(kind));
-            output.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
+            let suffix = prometheus_suffix(kind);
+            output.extend(["# TYPE ", name, suffix, " ", prometheus_type(kind), "\n"]);
         } else if !line.starts_with('#') {
             // Copy the samples. The remaining comments, `# UNIT` and `# EOF`, exist only in
             // OpenMetrics and are dropped.
@@ -110,14 +111,15 @@ fn parse_type_line(line: &str) -> Option<(&str, Kind)> {
 
 /// Parses `name_suffix{label="value"} 1`.
 fn parse_sample(family: &str, line: &str) -> Option<Sample> {
-    let rest = line.strip_prefix(family)?;
-    let end = rest.find(['{', ' '])?;
-    let (suffix, rest) = rest.split_at(end);
-    let (labels, rest) = match rest.strip_prefix('{') {
-        Some(rest) => parse_labels(rest)?,
-        None => (Vec::new(), rest),
+    let after_name = line.strip_prefix(family)?;
+    let suffix_end = after_name.find(['{', ' '])?;
+    let (suffix, after_suffix) = after_name.split_at(suffix_end);
+    let (labels, after_labels) = match after_suffix.strip_prefix('{') {
+        Some(label_list) => parse_labels(label_list)?,
+        None => (Vec::new(), after_suffix),
     };
-    Some(Sample { suffix: suffix.to_owned(), labels, value: rest.trim().parse().ok()? })
+    let value = after_labels.trim().parse().ok()?;
+    Some(Sample { suffix: suffix.to_owned(), labels, value })
 }
 
 /// Labels and their values.
@@ -142,13 +144,13 @@ fn parse_labels(mut rest: &str) -> Option<(Labels, &str)> {
 fn parse_label_value(quoted: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut chars = quoted.char_indices();
-    while let Some((at, ch)) = chars.next() {
+    while let Some((offset, ch)) = chars.next() {
         match ch {
-            '"' => return Some((value, quoted.get(at + 1..)?)),
-            '\\' => match chars.next()?.1 {
-                'n' => value.push('\n'),
-                other => value.push(other),
-            },
+            '"' => return Some((value, quoted.get(offset + 1..)?)),
+            '\\' => {
+                let (_, escaped) = chars.next()?;
+                value.push(if escaped == 'n' { '\n' } else { escaped });
+            }
             other => value.push(other),
         }
     }
@@ -180,7 +182,8 @@ h_time_bucket{le=\"+Inf\"} 2
     #[test]
     fn parses_families_with_labels() {
         let families = parse(TEXT);
-        let kinds: Vec<_> = families.iter().map(|f| (f.name.as_str(), f.kind)).collect();
+        let kinds: Vec<_> =
+            families.iter().map(|family| (family.name.as_str(), family.kind)).collect();
         assert_eq!(
             kinds,
             [
