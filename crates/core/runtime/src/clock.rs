@@ -40,8 +40,10 @@ pub fn since_boot() -> Duration {
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set before it.
 pub fn since_epoch() -> Duration {
     // A DNS worker reads this twice for each batch, and `SystemTime` would add a checked subtraction.
-    let now = ClockId::CLOCK_REALTIME.now().ok().filter(|it| it.tv_sec() >= 0);
-    now.map_or(Duration::ZERO, Duration::from)
+    match ClockId::CLOCK_REALTIME.now() {
+        Ok(now) if now.tv_sec() >= 0 => Duration::from(now),
+        _ => Duration::ZERO,
+    }
 }
 
 /// Reads the wall clock.
@@ -87,6 +89,7 @@ impl Utc {
         let zone = FixedOffset::east_opt(i32::from(offset_minutes) * 60);
         let time = self.0.with_timezone(&zone.unwrap_or(chrono::Utc.fix()));
         let text = time.to_rfc3339_opts(SecondsFormat::Nanos, false);
+
         let (local, offset) = text.split_at(text.len() - "+00:00".len());
         // Like Go, leave out the fraction's trailing zeros.
         let local = local.trim_end_matches('0').trim_end_matches('.');

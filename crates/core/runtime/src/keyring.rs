@@ -18,7 +18,7 @@ use crate::private_file;
 pub const MAX_KEYS: usize = 64;
 
 /// Maximum size of a keyring file: [`MAX_KEYS`] of the longest keys plus ample whitespace.
-const MAX_FILE_BYTES: u64 = 16 << 10;
+const MAX_FILE_BYTES: u64 = 16 * 1024;
 
 /// An AES-128, AES-192 or AES-256 key. The `Debug` output hides it.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
@@ -158,26 +158,20 @@ impl Keyring {
     /// # Errors
     /// See [`LoadError`].
     pub fn load(path: &Path) -> Result<Self, LoadError> {
-        let mut text = String::new();
-        let file = File::open(path).map_err(LoadError::Read)?;
-        // Allow one extra byte to distinguish a file at the limit from one beyond it.
-        let mut file = file.take(MAX_FILE_BYTES + 1);
-        file.read_to_string(&mut text).map_err(LoadError::Read)?;
-        if file.limit() == 0 {
-            return Err(LoadError::TooLarge);
-        }
+        let text = read_limited(path)?;
         let encoded_keys: Vec<String> = serde_json::from_str(&text).map_err(LoadError::Json)?;
-        let mut keyring: Option<Self> = None;
-        for (number, text) in (1..).zip(encoded_keys) {
-            let to_error = |source| LoadError::Key { number, source };
-            let key = text.parse().map_err(to_error)?;
-            // The first key in the file is the primary.
-            keyring = Some(match keyring {
-                Some(keyring) => keyring.install(key).map_err(|_| LoadError::TooManyKeys)?,
-                None => Self::new(key),
-            });
+        let parse = |number: usize, encoded: &str| {
+            encoded.parse::<Key>().map_err(|source| LoadError::Key { number, source })
+        };
+
+        // The first key in the file is the primary.
+        let (primary, others) = encoded_keys.split_first().ok_or(LoadError::Empty)?;
+        let mut keyring = Self::new(parse(1, primary)?);
+        for (number, encoded) in (2..).zip(others) {
+            let key = parse(number, encoded)?;
+            keyring = keyring.install(key).map_err(|_| LoadError::TooManyKeys)?;
         }
-        keyring.ok_or(LoadError::Empty)
+        Ok(keyring)
     }
 
     /// Atomically replaces the keyring file, which only its owner may read. This blocks, and must
@@ -193,6 +187,19 @@ impl Keyring {
             serde_json::to_vec_pretty(&encoded_keys).map_err(|error| to_error(error.into()))?;
         private_file::replace(path, &text).map_err(to_error)
     }
+}
+
+/// Reads a file of at most [`MAX_FILE_BYTES`].
+fn read_limited(path: &Path) -> Result<String, LoadError> {
+    let file = File::open(path).map_err(LoadError::Read)?;
+    // Allow one extra byte to distinguish a file at the limit from one beyond it.
+    let mut reader = file.take(MAX_FILE_BYTES + 1);
+    let mut text = String::new();
+    reader.read_to_string(&mut text).map_err(LoadError::Read)?;
+    if reader.limit() == 0 {
+        return Err(LoadError::TooLarge);
+    }
+    Ok(text)
 }
 
 /// A keyring file could not be loaded.
@@ -329,7 +336,9 @@ mod tests {
         fs::write(&path, "[]").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         fs::write(directory.0.join("local.keyring.tmp"), "left by a crash").unwrap();
+
         three_keys().save(&path).unwrap();
+
         assert_eq!(Keyring::load(&path).unwrap(), three_keys());
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
@@ -342,7 +351,9 @@ mod tests {
         let path = directory.0.join("taken");
         // A directory at the target path makes the final rename fail.
         fs::create_dir(&path).unwrap();
+
         let error = three_keys().save(&path).unwrap_err();
+
         assert_eq!(error.path, path);
         assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 1);
         assert!(three_keys().save(&path.join("missing").join("file")).is_err());
@@ -357,17 +368,22 @@ mod tests {
             Keyring::load(&path)
         };
         let good = key(1).to_base64();
+
         assert!(matches!(load(""), Err(LoadError::Json(_))));
         assert!(matches!(load("{}"), Err(LoadError::Json(_))));
         assert!(matches!(load("[]"), Err(LoadError::Empty)));
+
         let second = load(&format!(r#"["{good}", "AAAA"]"#));
         assert!(matches!(second, Err(LoadError::Key { number: 2, .. })));
+
         let twice = load(&format!(r#"["{good}", "{good}"]"#)).unwrap();
         assert_eq!(twice, Keyring::new(key(1)));
+
         assert!(matches!(load(&" ".repeat(20_000)), Err(LoadError::TooLarge)));
-        let many: Vec<_> = (0..65).map(|byte| key(byte).to_base64()).collect();
-        let many = serde_json::to_string(&many).unwrap();
-        assert!(matches!(load(&many), Err(LoadError::TooManyKeys)));
+        let too_many_keys: Vec<_> = (0..65).map(|byte| key(byte).to_base64()).collect();
+        let text = serde_json::to_string(&too_many_keys).unwrap();
+        assert!(matches!(load(&text), Err(LoadError::TooManyKeys)));
+
         let missing = Keyring::load(&directory.0.join("missing"));
         assert!(matches!(missing, Err(LoadError::Read(_))));
     }

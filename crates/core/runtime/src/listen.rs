@@ -24,15 +24,17 @@ impl Endpoint {
         Self::among(address, [])
     }
 
-    /// Creates the endpoint for one of the `listed` addresses of a port. A wildcard leaves the other
-    /// family alone if an address of that is listed, since two sockets cannot cover the same address.
+    /// Creates the endpoint for one of the `listed` addresses of a port. If an address of the other
+    /// family is listed, a wildcard covers only its own family, since two sockets cannot cover the
+    /// same address.
     pub fn among(mut address: SocketAddr, listed: impl IntoIterator<Item = IpAddr>) -> Self {
         let is_same_family = |ip: IpAddr| ip.is_ipv4() == address.is_ipv4();
-        let covers_all = address.ip().is_unspecified() && listed.into_iter().all(is_same_family);
-        let is_dual_stack = covers_all && has_ipv6();
+        let covers_both_families =
+            address.ip().is_unspecified() && listed.into_iter().all(is_same_family);
+        let is_dual_stack = covers_both_families && has_ipv6();
         if is_dual_stack {
             address.set_ip(Ipv6Addr::UNSPECIFIED.into());
-        } else if covers_all {
+        } else if covers_both_families {
             address.set_ip(Ipv4Addr::UNSPECIFIED.into());
         }
         Self { address, is_dual_stack }
@@ -91,7 +93,8 @@ mod tests {
     fn peer(listener: &TcpListener, ip: IpAddr) -> IpAddr {
         let _client = TcpStream::connect((ip, listener.local_addr().unwrap().port())).unwrap();
         listener.set_nonblocking(false).unwrap();
-        canonical(listener.accept().unwrap().1).ip()
+        let (_stream, client_address) = listener.accept().unwrap();
+        canonical(client_address).ip()
     }
 
     fn assert_both_wildcards_accept(ip: IpAddr) {

@@ -5,6 +5,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+/// Permissions that let only the owner read and write a file.
+const OWNER_ONLY: u32 = 0o600;
+
 /// Replaces the file at `path` atomically and durably with one that only its owner can access. This
 /// does blocking I/O.
 ///
@@ -14,7 +17,7 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_with(path, |file, _| file.write_all(content))
 }
 
-/// Like [`replace`], with the content that `fill` writes to a temporary file. `fill` also gets that
+/// Like [`replace`], with the content that `write` writes to a temporary file. `write` also gets that
 /// file's path, so that it can read the content back.
 ///
 /// # Errors
@@ -23,23 +26,40 @@ pub fn replace_with<T, E: From<io::Error>>(
     path: &Path,
     write: impl FnOnce(&mut File, &Path) -> Result<T, E>,
 ) -> Result<T, E> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    let temporary = PathBuf::from(temporary);
+    let temporary = temporary_path(path);
     // A leftover could have other permissions or be a symlink, so it is never reused.
     drop(fs::remove_file(&temporary));
     let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(0o600);
+    options.write(true).create_new(true).mode(OWNER_ONLY);
     let mut file = options.open(&temporary)?;
+
     let written = write(&mut file, &temporary).and_then(|result| {
         file.sync_all()?;
         fs::rename(&temporary, path)?;
         Ok(result)
     });
-    // Do not leave the secret behind in the temporary file.
-    let result = written.inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    if written.is_err() {
+        // Do not leave the secret behind in the temporary file.
+        drop(fs::remove_file(&temporary));
+    }
+    let result = written?;
+
     // Syncing the directory makes the rename durable.
-    let parent = path.parent().filter(|parent| *parent != Path::new(""));
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
+    File::open(directory_of(path))?.sync_all()?;
     Ok(result)
+}
+
+/// Returns `path` with `.tmp` appended.
+fn temporary_path(path: &Path) -> PathBuf {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".tmp");
+    PathBuf::from(temporary)
+}
+
+/// Returns the directory that contains `path`. For a bare file name, that is the current one.
+fn directory_of(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
 }

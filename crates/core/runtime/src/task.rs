@@ -20,6 +20,15 @@ pub struct Tasks {
     threads: Arc<Mutex<Vec<JoinHandle<()>>>>,
 }
 
+/// What [`Tasks::stop`] does with a task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnStop {
+    /// Drops the task at its next await point.
+    Cancel,
+    /// Waits until the task returns.
+    Drain,
+}
+
 impl Tasks {
     /// Creates an empty set.
     pub fn new() -> Self {
@@ -28,23 +37,23 @@ impl Tasks {
 
     /// Spawns `future`. [`Tasks::stop`] cancels it by dropping it at its next await point.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_boxed(Box::pin(future), true);
+        self.spawn_boxed(Box::pin(future), OnStop::Cancel);
     }
 
     /// Spawns `future` and lets it run to completion. The future must watch [`Tasks::stopping`]
     /// itself, and may finish its pending work before it returns.
     pub fn spawn_draining(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_boxed(Box::pin(future), false);
+        self.spawn_boxed(Box::pin(future), OnStop::Drain);
     }
 
     /// Takes a boxed future, so that all tasks have one type. Otherwise Tokio's task code would be
     /// monomorphised for each future type, and the copies would make up 2.5% of the binary.
-    fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>, cancel_on_stop: bool) {
+    fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>, on_stop: OnStop) {
         let stop = self.stop.clone();
         #[expect(clippy::disallowed_methods, reason = "the one place that spawns")]
         drop(tokio::spawn(self.tracker.track_future(async move {
             tokio::select! {
-                () = stop.cancelled(), if cancel_on_stop => {}
+                () = stop.cancelled(), if on_stop == OnStop::Cancel => {}
                 () = future => {}
             }
         })));
@@ -84,19 +93,23 @@ impl Tasks {
         self.stop.cancel();
         // `TaskTracker::wait` completes only once the tracker is closed.
         self.tracker.close();
-        let threads = std::mem::take(&mut *self.threads.lock());
-        let (result_sender, join_result) = mpsc::sync_channel(1);
-        let join =
-            move || result_sender.send(threads.into_iter().all(|thread| thread.join().is_ok()));
+
         // A thread join cannot be cancelled, and the runtime waits for its blocking threads at
         // shutdown. So a separate thread does the joins, and the blocking task waits for it no
         // longer than `limit`.
+        let threads = std::mem::take(&mut *self.threads.lock());
+        let (result_sender, join_result) = mpsc::sync_channel(1);
         let builder = std::thread::Builder::new().name("herald-join".to_owned());
-        let spawned = builder.spawn(join);
+        let joiner = builder.spawn(move || {
+            let all_joined = threads.into_iter().all(|thread| thread.join().is_ok());
+            result_sender.send(all_joined)
+        });
+        let wait_for_threads =
+            move || joiner.is_ok() && join_result.recv_timeout(limit).unwrap_or(false);
+
         let finished = async {
             self.tracker.wait().await;
-            let wait = move || spawned.is_ok() && join_result.recv_timeout(limit).unwrap_or(false);
-            spawn_blocking(wait).await.unwrap_or(false)
+            spawn_blocking(wait_for_threads).await.unwrap_or(false)
         };
         tokio::time::timeout(limit, finished).await.unwrap_or(false)
     }
@@ -118,6 +131,7 @@ mod tests {
                 }
             })
             .unwrap();
+
         assert!(tasks.stop(Duration::from_secs(10)).await);
     }
 
@@ -130,6 +144,7 @@ mod tests {
         };
         tasks.spawn_thread("stuck", stuck).unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
+
         assert!(!runtime.block_on(tasks.stop(Duration::from_millis(1))));
         // This would hang if the runtime were joining the thread.
         drop(runtime);

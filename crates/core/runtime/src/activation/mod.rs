@@ -54,15 +54,17 @@ impl InheritedSockets {
     /// child processes do not claim them. Must be called before the first thread starts.
     pub fn from_environment() -> Self {
         let mut listen_fds = ListenFd::from_env();
-        let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
-        let names = names.split(':').map(str::to_owned);
-        // `LISTEN_FDNAMES` is optional, so pad it with empty names to keep every socket.
-        let sockets = (0..listen_fds.len()).zip(names.chain(std::iter::repeat_with(String::new)));
-        let sockets = sockets.map(|(index, name)| InheritedSocket {
-            name,
-            socket: take_socket(&mut listen_fds, index),
-        });
-        Self { inherited: Arc::new(Mutex::new(sockets.collect())), store_name: None }
+        let name_list = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
+        let mut names = name_list.split(':');
+
+        let mut sockets = Vec::new();
+        for index in 0..listen_fds.len() {
+            // `LISTEN_FDNAMES` is optional, so a socket may have no name.
+            let name = names.next().unwrap_or_default().to_owned();
+            let socket = take_socket(&mut listen_fds, index);
+            sockets.push(InheritedSocket { name, socket });
+        }
+        Self { inherited: Arc::new(Mutex::new(sockets)), store_name: None }
     }
 
     /// Closes every inherited socket that is not bound to one of these addresses, and chooses the
@@ -108,12 +110,13 @@ impl InheritedSockets {
 
     /// Takes the inherited UDP sockets bound to `address`.
     pub fn take_udp(&self, address: SocketAddr) -> Vec<UdpSocket> {
-        let is_match = |inherited: &InheritedSocket| matches!(inherited.socket, Socket::Udp(bound, _) if bound == address);
-        let take_next_socket = || match self.remove(is_match)? {
-            Socket::Udp(_, socket) => Some(socket),
-            _ => None,
-        };
-        std::iter::from_fn(take_next_socket).collect()
+        let is_match =
+            |socket: &Socket| matches!(socket, Socket::Udp(bound, _) if *bound == address);
+        let mut sockets = Vec::new();
+        while let Some(Socket::Udp(_, socket)) = self.remove(is_match) {
+            sockets.push(socket);
+        }
+        sockets
     }
 
     /// Takes the inherited TCP listener for `address`, or else binds a new one and hands it to the
@@ -129,15 +132,21 @@ impl InheritedSockets {
         let endpoint = Endpoint::among(address, listed);
         // An inherited listener has kept its accept queue while the agent restarted, so no
         // connection is refused.
-        match self.take_tcp(address).or_else(|| self.take_tcp(endpoint.address())) {
-            Some(listener) => listener.set_nonblocking(true).map(|()| listener),
-            None => endpoint.listen().inspect(|listener| self.store(listener)),
+        let inherited = self.take_tcp(address).or_else(|| self.take_tcp(endpoint.address()));
+        if let Some(listener) = inherited {
+            listener.set_nonblocking(true)?;
+            return Ok(listener);
         }
+
+        let listener = endpoint.listen()?;
+        self.store(&listener);
+        Ok(listener)
     }
 
     /// Takes the inherited TCP listener bound to `address`, if any.
     pub fn take_tcp(&self, address: SocketAddr) -> Option<TcpListener> {
-        let is_match = |inherited: &InheritedSocket| matches!(inherited.socket, Socket::Tcp(bound, _) if bound == address);
+        let is_match =
+            |socket: &Socket| matches!(socket, Socket::Tcp(bound, _) if *bound == address);
         match self.remove(is_match)? {
             Socket::Tcp(_, listener) => Some(listener),
             _ => None,
@@ -175,9 +184,10 @@ impl InheritedSockets {
         }
     }
 
-    fn remove(&self, is_match: impl Fn(&InheritedSocket) -> bool) -> Option<Socket> {
+    /// Takes the first inherited socket that `is_match` accepts.
+    fn remove(&self, is_match: impl Fn(&Socket) -> bool) -> Option<Socket> {
         let mut sockets = self.inherited.lock();
-        let index = sockets.iter().position(is_match)?;
+        let index = sockets.iter().position(|inherited| is_match(&inherited.socket))?;
         let inherited = sockets.remove(index);
         tracing::info!(target: "herald_agent", "listening on an inherited socket: {inherited}");
         Some(inherited.socket)
@@ -290,8 +300,10 @@ mod tests {
                 socket: Socket::Tcp(bound, listener),
             });
         }
+
         sockets.listen(wildcard, [wildcard.ip()]).unwrap();
         assert_eq!(format!("{sockets:?}"), r#"["[::]:8500 (tcp)"]"#);
+
         sockets.close_unused();
         assert_eq!(format!("{sockets:?}"), "[]");
     }

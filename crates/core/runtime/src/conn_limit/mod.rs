@@ -33,8 +33,7 @@ pub struct ClientLimit {
 impl ClientLimit {
     /// Returns the same limit for all addresses.
     pub fn uniform(count: usize) -> Self {
-        let (remote, loopback) = (count, count);
-        Self { remote, loopback }
+        Self { remote: count, loopback: count }
     }
 }
 
@@ -84,22 +83,31 @@ impl ConnectionLimiter {
     /// [`LimitReached`].
     pub fn try_acquire(self: &Arc<Self>, ip: IpAddr) -> Result<ConnectionPermit, LimitReached> {
         let ip = ip.to_canonical();
+
         // Check and increment under one lock, so that concurrent accepts cannot exceed a limit.
         let mut counts = self.counts.lock();
         if counts.total >= self.max_total {
             return Err(LimitReached::All);
         }
         let client_count = counts.by_ip.get(&ip).copied().unwrap_or_default();
-        if client_count >= self.max_per_client.load(Ordering::Relaxed)
-            && !(ip.is_loopback() && client_count < self.max_per_loopback.load(Ordering::Relaxed))
-        {
+        if client_count >= self.limit_for(ip) {
             return Err(LimitReached::Client);
         }
         counts.total += 1;
         counts.by_ip.insert(ip, client_count + 1);
         drop(counts);
-        let limiter = Arc::clone(self);
-        Ok(ConnectionPermit { limiter, ip })
+
+        Ok(ConnectionPermit { limiter: Arc::clone(self), ip })
+    }
+
+    /// Returns the maximum number of connections from `ip`.
+    fn limit_for(&self, ip: IpAddr) -> usize {
+        let max_per_client = self.max_per_client.load(Ordering::Relaxed);
+        if ip.is_loopback() {
+            max_per_client.max(self.max_per_loopback.load(Ordering::Relaxed))
+        } else {
+            max_per_client
+        }
     }
 }
 
@@ -128,11 +136,14 @@ mod tests {
         let [first, second] = [[127, 0, 0, 1], [127, 0, 0, 2]].map(IpAddr::from);
         // `::ffff:127.0.0.1`, which counts as the same client as `first`.
         let mapped = IpAddr::from([0, 0, 0, 0, 0, 0xffff, 0x7f00, 1]);
+
         let permit = limiter.try_acquire(first).unwrap();
         let _other = limiter.try_acquire(mapped).unwrap();
         assert_eq!(limiter.try_acquire(first).unwrap_err(), LimitReached::Client);
+
         let _third = limiter.try_acquire(second).unwrap();
         assert_eq!(limiter.try_acquire(second).unwrap_err(), LimitReached::All);
+
         drop(permit);
         assert!(limiter.try_acquire(second).is_ok());
     }

@@ -54,9 +54,11 @@ pub struct Reservation {
 pub struct SharedBytes {
     /// The content.
     pub bytes: Bytes,
-    /// The permits that senders hold, by the memory address of their semaphore.
-    permits: Arc<Mutex<HashMap<usize, Weak<OwnedSemaphorePermit>>>>,
+    permits: Arc<Mutex<SharedPermits>>,
 }
+
+/// The permits that the senders of [`SharedBytes`] hold, by the memory address of their semaphore.
+type SharedPermits = HashMap<usize, Weak<OwnedSemaphorePermit>>;
 
 /// One sender's share of the capacity for [`SharedBytes`], which the last sender releases on drop.
 #[derive(Debug)]
@@ -71,7 +73,8 @@ impl SharedBytes {
         Self { bytes: bytes.into(), permits: Arc::default() }
     }
 
-    /// Reserves `units` of `quota` if they are available now, as far as no other sender has done so.
+    /// Reserves `units` of `quota` if they are available now. A reservation that another sender
+    /// holds, on the total or for the same address, is shared instead of made again.
     pub fn try_reserve(&self, quota: &Quota, units: usize) -> Option<SharedReservation> {
         let units = u32::try_from(units).ok()?;
         let mut permits = self.permits.lock();
@@ -79,19 +82,29 @@ impl SharedBytes {
         if permits.len() == permits.capacity() {
             permits.retain(|_, permit| permit.strong_count() > 0);
         }
-        let mut share = |semaphore: &Arc<Semaphore>| {
-            let held = permits.entry(Arc::as_ptr(semaphore).addr()).or_default();
-            let take = || Arc::clone(semaphore).try_acquire_many_owned(units).ok();
-            let permit = held.upgrade().or_else(|| take().map(Arc::new))?;
-            *held = Arc::downgrade(&permit);
-            Some(permit)
-        };
+
         let per_source = match &quota.per_source {
-            Some(semaphore) => Some(share(semaphore)?),
+            Some(semaphore) => Some(share_or_acquire(&mut permits, semaphore, units)?),
             None => None,
         };
-        Some(SharedReservation { _total: share(&quota.total)?, _per_source: per_source })
+        let total = share_or_acquire(&mut permits, &quota.total, units)?;
+        Some(SharedReservation { _total: total, _per_source: per_source })
     }
+}
+
+/// Returns the permit that another sender holds on `semaphore`, or else acquires `units` of it.
+fn share_or_acquire(
+    permits: &mut SharedPermits,
+    semaphore: &Arc<Semaphore>,
+    units: u32,
+) -> Option<Arc<OwnedSemaphorePermit>> {
+    let held = permits.entry(Arc::as_ptr(semaphore).addr()).or_default();
+    if let Some(permit) = held.upgrade() {
+        return Some(permit);
+    }
+    let permit = Arc::new(try_acquire(semaphore, units)?);
+    *held = Arc::downgrade(&permit);
+    Some(permit)
 }
 
 impl QuotaPool {
@@ -143,14 +156,12 @@ impl Quota {
     /// Reserves `units` if they are available now.
     pub fn try_reserve(&self, units: usize) -> Option<Reservation> {
         let units = u32::try_from(units).ok()?;
-        let take =
-            |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).try_acquire_many_owned(units).ok();
         let per_source = match &self.per_source {
-            Some(semaphore) => Some(take(semaphore)?),
+            Some(semaphore) => Some(try_acquire(semaphore, units)?),
             None => None,
         };
         // If this fails, dropping `per_source` returns the address's units.
-        let total = take(&self.total)?;
+        let total = try_acquire(&self.total, units)?;
         Some(Reservation { total, per_source })
     }
 
@@ -165,6 +176,10 @@ impl Quota {
         let total = acquire_one(&self.total).await;
         Reservation { total, per_source }
     }
+}
+
+fn try_acquire(semaphore: &Arc<Semaphore>, units: u32) -> Option<OwnedSemaphorePermit> {
+    Arc::clone(semaphore).try_acquire_many_owned(units).ok()
 }
 
 async fn acquire_one(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
@@ -195,21 +210,29 @@ mod tests {
 
     #[test]
     fn shared_bytes_are_charged_until_their_last_sender_is_done() {
-        let (quota, shared) = (Quota::new(10), SharedBytes::new("body"));
-        let [first, second] = [(); 2].map(|()| shared.clone().try_reserve(&quota, 10).unwrap());
+        let quota = Quota::new(10);
+        let shared = SharedBytes::new("body");
+        let first = shared.clone().try_reserve(&quota, 10).unwrap();
+        let second = shared.try_reserve(&quota, 10).unwrap();
+
         drop(first);
         assert!(SharedBytes::new("other").try_reserve(&quota, 1).is_none());
+
         drop(second);
         assert!(quota.try_reserve(10).is_some());
     }
 
     #[test]
     fn each_address_is_charged_for_shared_bytes_only_while_it_receives_them() {
-        let (pool, shared) = (QuotaPool::new(20, 10), SharedBytes::new("body"));
-        let [quick, slow] = [1, 2].map(|last| pool.for_address(address(last)));
+        let pool = QuotaPool::new(20, 10);
+        let shared = SharedBytes::new("body");
+        let quick = pool.for_address(address(1));
+        let slow = pool.for_address(address(2));
         let sent = shared.try_reserve(&quick, 10).unwrap();
         let _stalled = shared.try_reserve(&slow, 10).unwrap();
+
         drop(sent);
+
         assert!(slow.try_reserve(1).is_none());
         assert!(quick.try_reserve(10).is_some());
     }
@@ -225,10 +248,12 @@ mod tests {
         let first = pool.for_address(address(1));
         let held = first.try_reserve(6).unwrap();
         assert!(pool.for_address(address(1)).try_reserve(1).is_none());
+
         let second = pool.for_address(address(2));
         let other = second.try_reserve(4).unwrap();
         assert!(second.try_reserve(1).is_none());
         assert_eq!((held.units(), other.units()), (6, 4));
+
         drop(held);
         assert!(second.try_reserve(2).is_some());
         assert!(first.try_reserve(6).is_some());
@@ -252,6 +277,7 @@ mod tests {
         for host in 0..1_000_u32 {
             drop(pool.for_address(std::net::Ipv4Addr::from_bits(0x0a00_0000 + host).into()));
         }
+
         let sources = pool.0.sources.lock();
         assert!(sources.by_address.len() <= 2 * MIN_SWEEP_SIZE);
         assert!(sources.by_address[&address(1)].upgrade().is_some());
@@ -265,6 +291,7 @@ mod tests {
         let mut held = quota.reserve_one().await;
         held.merge(quota.reserve_one().await);
         assert_eq!(held.units(), 2);
+
         let waiting = quota.reserve_one();
         tokio::pin!(waiting);
         // Poll the waiter once, so that it is queued.
@@ -273,6 +300,7 @@ mod tests {
             _ = &mut waiting => panic!("the quota is exhausted"),
             () = std::future::ready(()) => {}
         }
+
         // Other addresses are not blocked by the waiter.
         drop(pool.for_address(address(2)).reserve_one().await);
         drop(held);

@@ -4,18 +4,22 @@
 //!
 //! **Invariant**: a write failure never stops the agent. It is reported at most once a minute.
 
+use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use herald_document::keys;
+use herald_document::{Field, keys};
 
 use crate::clock;
 
 /// Minimum interval between two error reports.
 const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Permissions of a log file: its owner may read and write it, and its group may read it.
+const FILE_MODE: u32 = 0o640;
 
 keys! {
     /// Log file location and rotation settings.
@@ -27,18 +31,35 @@ keys! {
         path: PathBuf => key("log_file"),
         /// Size in bytes at which the log file is rotated; 0 means no limit. Default: `0`.
         max_bytes: Option<u64>
-            => key_with("log_rotate_bytes", |it| Some(it.integer(0..=i64::MAX).filter(|n| *n > 0))),
+            => key_with("log_rotate_bytes", |field| Some(read_max_bytes(field))),
         /// Age at which the log file is rotated.
         max_age: Duration = Duration::from_secs(24 * 3_600)
-            => key_with("log_rotate_duration", |it| it.get().filter(|age| *age > Duration::ZERO)),
+            => key_with("log_rotate_duration", read_max_age),
         /// Number of rotated log files to retain. 0 retains all of them, and -1 retains none.
         /// Default: `0`.
         max_rotated_files: Option<usize>
-            // In the field, `None` means no limit, and the setting -1 becomes `Some(0)`.
-            => key_with("log_rotate_max_files", |it| match it.integer::<i64>(-1..=1_000_000)? {
-                0 => None,
-                count => Some(count.max(0).try_into().ok()),
-            }),
+            => key_with("log_rotate_max_files", |field| read_max_rotated_files(field).map(Some)),
+    }
+}
+
+/// Reads `log_rotate_bytes`. `None` means no limit.
+fn read_max_bytes(field: &mut Field<'_>) -> Option<u64> {
+    let bytes: u64 = field.integer(0..=i64::MAX)?;
+    if bytes == 0 { None } else { Some(bytes) }
+}
+
+/// Reads `log_rotate_duration`. Zero selects the default.
+fn read_max_age(field: &mut Field<'_>) -> Option<Duration> {
+    let age: Duration = field.get()?;
+    if age.is_zero() { None } else { Some(age) }
+}
+
+/// Reads `log_rotate_max_files` as the number of files to retain. `None` means no limit.
+fn read_max_rotated_files(field: &mut Field<'_>) -> Option<usize> {
+    match field.integer::<i64>(-1..=1_000_000)? {
+        0 => None,
+        -1 => Some(0),
+        count => usize::try_from(count).ok(),
     }
 }
 
@@ -108,7 +129,8 @@ impl LogFile {
     /// Switches to a new file. On failure the current file stays in use.
     fn rotate(&mut self) -> Result<(), FileError> {
         (self.path, self.file) = create_file(&self.config)?;
-        (self.bytes_written, self.created_at) = (0, clock::monotonic());
+        self.bytes_written = 0;
+        self.created_at = clock::monotonic();
         self.has_partial_line = false;
         prune_old_files(&self.config, &self.path);
         Ok(())
@@ -116,52 +138,78 @@ impl LogFile {
 
     fn append(&mut self, line: &[u8]) -> Result<(), FileError> {
         // Terminate a partial line left by a failed write.
-        let end: &[u8] = if self.has_partial_line { b"\n" } else { b"" };
+        let terminator: &[u8] = if self.has_partial_line { b"\n" } else { b"" };
         let file = &mut self.file;
-        let written = file.write_all(end).and_then(|()| file.write_all(line));
+        let written = file.write_all(terminator).and_then(|()| file.write_all(line));
         self.has_partial_line = written.is_err();
         written.map_err(|source| FileError { path: self.path.clone(), source })?;
+
         let bytes = u64::try_from(line.len()).unwrap_or(u64::MAX);
         self.bytes_written = self.bytes_written.saturating_add(bytes);
         Ok(())
     }
 
     fn should_report_error(&mut self) -> bool {
-        let is_recent = |last: Instant| last.elapsed() < ERROR_REPORT_INTERVAL;
-        let is_due = !self.last_error_report.is_some_and(is_recent);
-        if is_due {
-            self.last_error_report = Some(clock::monotonic());
+        if let Some(last_report) = self.last_error_report
+            && last_report.elapsed() < ERROR_REPORT_INTERVAL
+        {
+            return false;
         }
-        is_due
+        self.last_error_report = Some(clock::monotonic());
+        true
     }
 }
 
-/// Returns the directory, and the prefix and suffix shared by all log file names.
-fn split_path(path: &Path) -> (PathBuf, String, String) {
-    let text = path.to_string_lossy();
-    if text.ends_with('/') || path.is_dir() {
-        return (path.to_owned(), "herald-".to_owned(), ".log".to_owned());
-    }
-    let part =
-        |part: Option<&std::ffi::OsStr>| part.map(|part| part.to_string_lossy().into_owned());
-    let directory = path
-        .parent()
+/// The paths of the log files, which have the form `<directory>/<prefix><timestamp><suffix>`.
+struct PathPattern {
+    directory: PathBuf,
+    prefix: String,
+    suffix: String,
+}
+
+impl PathPattern {
+    /// Derives the pattern from the setting `log_file`.
+    fn new(configured: &Path) -> Self {
+        if configured.to_string_lossy().ends_with('/') || configured.is_dir() {
+            return Self {
+                directory: configured.to_owned(),
+                prefix: "herald-".to_owned(),
+                suffix: ".log".to_owned(),
+            };
+        }
+
         // The parent of a bare file name is the empty path, which cannot be listed.
-        .filter(|parent| !parent.as_os_str().is_empty());
-    (
-        directory.unwrap_or(Path::new(".")).to_owned(),
-        format!("{}-", part(path.file_stem()).unwrap_or_default()),
-        format!(".{}", part(path.extension()).unwrap_or("log".to_owned())),
-    )
+        let directory = match configured.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
+        let stem = configured.file_stem().unwrap_or_default();
+        let extension = configured.extension().unwrap_or(OsStr::new("log"));
+        Self {
+            directory: directory.to_owned(),
+            prefix: format!("{}-", stem.to_string_lossy()),
+            suffix: format!(".{}", extension.to_string_lossy()),
+        }
+    }
+
+    /// Returns the path of the file with this timestamp, in nanoseconds since the Unix epoch.
+    fn path(&self, timestamp: u128) -> PathBuf {
+        self.directory.join(format!("{}{timestamp}{}", self.prefix, self.suffix))
+    }
+
+    /// Returns the timestamp in the name of a file, or `None` if the name does not match.
+    fn timestamp(&self, path: &Path) -> Option<u128> {
+        let name = path.file_name()?.to_str()?;
+        let digits = name.strip_prefix(&self.prefix)?.strip_suffix(&self.suffix)?;
+        digits.parse().ok()
+    }
 }
 
 /// Creates a new log file. Fails if the path exists, so a symlink is never followed.
 fn create_file(config: &FileConfig) -> Result<(PathBuf, File), FileError> {
-    let (directory, prefix, suffix) = split_path(&config.path);
-    let time = clock::since_epoch().as_nanos();
-    let path = directory.join(format!("{prefix}{time}{suffix}"));
+    let path = PathPattern::new(&config.path).path(clock::since_epoch().as_nanos());
     let mut options = OpenOptions::new();
-    options.append(true).create_new(true).mode(0o640);
+    options.append(true).create_new(true).mode(FILE_MODE);
     match options.open(&path) {
         Ok(file) => Ok((path, file)),
         Err(source) => Err(FileError { path, source }),
@@ -174,18 +222,22 @@ fn prune_old_files(config: &FileConfig, current: &Path) {
     let Some(max_rotated) = config.max_rotated_files else {
         return;
     };
-    let (directory, prefix, suffix) = split_path(&config.path);
-    // Only names of the form that `create_file` produces match, so other files are never deleted.
-    let created_at = |path: &Path| -> Option<u128> {
-        let name = path.file_name()?.to_str()?;
-        name.strip_prefix(&prefix)?.strip_suffix(&suffix)?.parse().ok()
+    let pattern = PathPattern::new(&config.path);
+    let Ok(entries) = fs::read_dir(&pattern.directory) else {
+        return;
     };
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut rotated_files: Vec<(u128, PathBuf)> = entries
-        .map(|entry| entry.path())
-        .filter(|path| path.file_name() != current.file_name())
-        .filter_map(|path| Some((created_at(&path)?, path)))
-        .collect();
+
+    let mut rotated_files = Vec::new();
+    for entry in entries.filter_map(Result::ok) {
+        let path = entry.path();
+        // Only names that match the pattern count, so other files are never deleted.
+        if path.file_name() != current.file_name()
+            && let Some(timestamp) = pattern.timestamp(&path)
+        {
+            rotated_files.push((timestamp, path));
+        }
+    }
+
     rotated_files.sort();
     let excess = rotated_files.len().saturating_sub(max_rotated);
     for (_, path) in rotated_files.into_iter().take(excess) {
@@ -248,9 +300,11 @@ mod tests {
         let config =
             FileConfig { max_bytes: Some(4), max_rotated_files: Some(1), ..directory.config("") };
         let mut log = LogFile::create(config).unwrap();
+
         for line in ["one\n", "two\n", "three\n", "4\n", "5\n"] {
             log.write(line.as_bytes()).unwrap();
         }
+
         // A file is full after four bytes, so the first three lines each get their own. Only the
         // current file and one rotated file remain, along with the unrelated file.
         assert_eq!(directory.contents(), ["three\n", "4\n5\n", "not ours"]);
@@ -265,8 +319,10 @@ mod tests {
             ..directory.config("agent.txt")
         };
         let mut log = LogFile::create(config).unwrap();
+
         log.write(b"one\n").unwrap();
         log.write(b"two\n").unwrap();
+
         let [(name, text)] = &directory.files()[..] else {
             panic!("{:?}", directory.files());
         };
@@ -282,6 +338,7 @@ mod tests {
         let message = missing.to_string();
         assert!(message.starts_with("log_file: cannot write "), "{message}");
         assert!(message.contains("No such file"), "{message}");
+
         let mut log = LogFile::create(directory.config("a.log")).unwrap();
         // Every write to `/dev/full` fails.
         log.file = OpenOptions::new().write(true).open("/dev/full").unwrap();

@@ -48,8 +48,8 @@ impl Event<'_> {
     pub fn to_line(&self, format: Format) -> String {
         match format {
             Format::Plain => {
-                let (time, level) = (self.time, format!("[{}]", self.level));
-                format!("{time} {level:7} {}: {}\n", self.module, self.to_plain())
+                let level = format!("[{}]", self.level);
+                format!("{} {level:7} {}: {}\n", self.time, self.module, self.to_plain())
             }
             Format::Json => format!("{}\n", self.to_json()),
         }
@@ -64,17 +64,20 @@ impl Event<'_> {
             let separator = if position == 0 { ":" } else { "" };
             write!(text, "{separator} {name}={value}").expect("writing to a string does not fail");
         }
+
         // Most lines need no escaping, so avoid the second copy.
         if !text.contains(is_terminal_control) {
             return text;
         }
-        text.chars()
-            .flat_map(|ch| {
-                let escaped = is_terminal_control(ch).then(|| ch.escape_default());
-                let plain = (!is_terminal_control(ch)).then_some(ch);
-                escaped.into_iter().flatten().chain(plain)
-            })
-            .collect()
+        let mut escaped = String::with_capacity(text.len());
+        for ch in text.chars() {
+            if is_terminal_control(ch) {
+                escaped.extend(ch.escape_default());
+            } else {
+                escaped.push(ch);
+            }
+        }
+        escaped
     }
 
     fn to_json(&self) -> Value {

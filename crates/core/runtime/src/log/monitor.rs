@@ -82,8 +82,7 @@ impl Monitor {
             listeners.push(Arc::clone(&queue));
             Ok(())
         })?;
-        let monitor = self.clone();
-        Ok(Listener { monitor, queue })
+        Ok(Listener { monitor: self.clone(), queue })
     }
 
     /// Returns whether any listener wants events of this level.
@@ -100,7 +99,8 @@ impl Monitor {
     /// Queues an event for the listeners that want it.
     pub fn publish(&self, event: &Event<'_>) {
         // Format the event at most once per format.
-        let (mut plain, mut json) = (None, None);
+        let mut plain = None;
+        let mut json = None;
         for queue in self.shared.listeners.lock().iter() {
             // In `tracing`, a more severe level compares as less.
             if event.level <= queue.level {
@@ -117,9 +117,11 @@ impl Monitor {
     fn update_listeners<R>(&self, change: impl FnOnce(&mut Vec<Arc<Queue>>) -> R) -> R {
         let mut listeners = self.shared.listeners.lock();
         let result = change(&mut listeners);
+
         let ranks = listeners.iter().map(|queue| rank(queue.level));
         let max_rank = ranks.max().unwrap_or_default();
         let old_max_rank = self.shared.max_rank.swap(max_rank, Ordering::Relaxed);
+
         // Unlock first: rebuilding the call site cache below calls back into the `tracing`
         // subscriber.
         drop(listeners);
@@ -155,6 +157,7 @@ impl Listener {
             queued.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
+
         let mut lines = std::mem::take(&mut queued.lines);
         let dropped = std::mem::take(&mut queued.dropped);
         // Unlock before formatting, so that logging threads do not wait for it.
@@ -191,9 +194,13 @@ const LEVELS: [Level; 5] = [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG
 
 /// Returns 1 for the most severe level, up to 5 for the most verbose.
 fn rank(level: Level) -> u8 {
-    let mut ranks = LEVELS.into_iter().zip(1..);
-    let found = ranks.find(|(known, _)| *known == level);
-    found.map_or(0, |(_, rank)| rank)
+    match level {
+        Level::ERROR => 1,
+        Level::WARN => 2,
+        Level::INFO => 3,
+        Level::DEBUG => 4,
+        Level::TRACE => 5,
+    }
 }
 
 #[cfg(test)]
@@ -227,12 +234,15 @@ mod tests {
         let mut debug = monitor.listen(Level::DEBUG, Format::Json).unwrap();
         assert_eq!(monitor.max_level(), Some(Level::DEBUG));
         assert!(monitor.is_enabled(Level::DEBUG) && !monitor.is_enabled(Level::TRACE));
+
         emit(&monitor, Level::DEBUG, "a");
         assert_eq!(read(&mut warn), None);
         assert!(read(&mut debug).unwrap().contains("\"@message\":\"a\""));
+
         emit(&monitor, Level::ERROR, "b");
         let line = "1970-01-01T00:00:00.000Z [ERROR] test: b\n";
         assert_eq!(read(&mut warn).unwrap(), line);
+
         drop(debug);
         assert_eq!(monitor.max_level(), Some(Level::WARN));
         drop(warn);
@@ -251,12 +261,14 @@ mod tests {
         // This line would fit, but is dropped too, so that it does not precede the notice of the
         // gap.
         emit(&monitor, Level::INFO, "short");
+
         let lines = read(&mut slow).unwrap();
         assert!(lines.len() < MAX_QUEUED_BYTES + 200);
         let lines: Vec<_> = lines.lines().collect();
         assert_eq!(lines.len(), 3);
         let gap = "[WARN]  monitor: this client reads too slowly, lines were dropped: lines=4";
         assert!(lines[2].ends_with(gap), "{}", lines[2]);
+
         emit(&monitor, Level::INFO, "again");
         assert!(read(&mut slow).unwrap().ends_with("test: again\n"));
     }
@@ -279,8 +291,10 @@ mod tests {
         let waker = Waker::from(Arc::clone(&woken));
         let mut context = Context::from_waker(&waker);
         assert!(listener.poll_lines(&mut context).is_pending());
+
         emit(&monitor, Level::DEBUG, "not wanted");
         assert_eq!(woken.0.load(Ordering::Relaxed), 0);
+
         emit(&monitor, Level::INFO, "wanted");
         assert_eq!(woken.0.load(Ordering::Relaxed), 1);
         assert!(listener.poll_lines(&mut context).is_ready());

@@ -41,6 +41,7 @@ impl<const SECONDS: u64> OncePer<SECONDS> {
             }
             return is_due;
         }
+
         // Remove expired entries only when the map is full. Other entries are never evicted, or a
         // peer could bypass the limit by cycling through names.
         if self.last_logged.len() >= MAX_NAMES {
@@ -93,7 +94,7 @@ mod tests {
         let mut once = OncePerMinute::default();
         let count_logged = |once: &mut OncePerMinute, now| {
             let names = 0..2_000;
-            names.filter(|n| once.should_log(now, &format!("n{n}"))).count()
+            names.filter(|number| once.should_log(now, &format!("n{number}"))).count()
         };
         assert_eq!(count_logged(&mut once, at(0)), MAX_NAMES);
         assert_eq!(once.last_logged.len(), MAX_NAMES);

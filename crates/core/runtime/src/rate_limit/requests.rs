@@ -28,20 +28,21 @@ keys! {
     pub struct RequestLimits {
         /// What happens to a request that exceeds `read_rate` or `write_rate`: `enforcing` rejects
         /// it with status 429, `permissive` only counts and logs it, and `disabled` does nothing.
-        mode: Mode => key_with("limits.request_limits.mode", |it| {
-            it.parse("a mode as a string", |text| {
-                let error = |_| format!("{text:?} is not disabled, permissive or enforcing");
-                text.parse().map_err(error)
-            })
-        })
-        .reloads(),
+        mode: Mode => key_with("limits.request_limits.mode", read_mode).reloads(),
         /// Reads per second that one client address may send to the HTTP API, and also to the
         /// server port. 0 and -1 mean no limit.
-        read_rate: u32 => key_with("limits.request_limits.read_rate", rate).reloads(),
+        read_rate: u32 => key_with("limits.request_limits.read_rate", read_per_second).reloads(),
         /// Writes per second that one client address may send to the HTTP API, and also to the
         /// server port. 0 and -1 mean no limit.
-        write_rate: u32 => key_with("limits.request_limits.write_rate", rate).reloads(),
+        write_rate: u32 => key_with("limits.request_limits.write_rate", read_per_second).reloads(),
     }
+}
+
+fn read_mode(field: &mut Field<'_>) -> Option<Mode> {
+    field.parse("a mode as a string", |text| {
+        text.parse::<Mode>()
+            .map_err(|_| format!("{text:?} is not disabled, permissive or enforcing"))
+    })
 }
 
 /// Reads a rate. Consul's rates are floating-point numbers, so `100.0` is accepted too.
@@ -50,13 +51,14 @@ keys! {
     clippy::cast_sign_loss,
     reason = "the number is whole and in range, and -1 saturates to 0"
 )]
-fn rate(field: &mut Field<'_>) -> Option<u32> {
-    match field.get::<f64>()? {
-        rate if (-1.0..=MAX_RATE).contains(&rate) && rate.fract() == 0.0 => Some(rate as u32),
-        rate => {
-            field.reject(format!("rate of {rate}, it must be a whole number from -1 to {MAX_RATE}"))
-        }
+fn read_per_second(field: &mut Field<'_>) -> Option<u32> {
+    let rate: f64 = field.get()?;
+    let is_valid = (-1.0..=MAX_RATE).contains(&rate) && rate.fract() == 0.0;
+    if !is_valid {
+        let message = format!("rate of {rate}, it must be a whole number from -1 to {MAX_RATE}");
+        return field.reject(message);
     }
+    Some(rate as u32)
 }
 
 /// What happens to a request that exceeds its rate.
@@ -145,7 +147,7 @@ impl RequestLimiter {
     }
 
     /// Counts a request from `client`. `is_exempt` is called only for a request over the limit, and
-    /// lets it pass without a trace.
+    /// an exempt request is neither rejected nor logged.
     ///
     /// # Errors
     /// [`RateExceeded`], in the mode `Enforcing` only.
@@ -159,7 +161,9 @@ impl RequestLimiter {
         if !self.is_enabled() {
             return Ok(());
         }
-        let (limits, client) = (*self.limits.read(), client.to_canonical());
+
+        let limits = *self.limits.read();
+        let client = client.to_canonical();
         let per_second = match kind {
             RequestKind::Read => limits.read_rate,
             RequestKind::Write => limits.write_rate,
@@ -171,8 +175,10 @@ impl RequestLimiter {
         if table.try_acquire((client, port, kind), rate) || is_exempt() {
             return Ok(());
         }
+
         let exceeded = RateExceeded { client, kind, per_second };
-        let (port, mode) = (port.into(), limits.mode.into());
+        let port: &'static str = port.into();
+        let mode: &'static str = limits.mode.into();
         self.metrics.exceeded.with([port, kind.into(), mode]).inc();
         if self.log.should_log(client) {
             tracing::warn!(port, mode, "rate limit exceeded: {exceeded}");

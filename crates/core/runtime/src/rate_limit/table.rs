@@ -13,11 +13,14 @@ use std::time::{Duration, Instant};
 
 use crate::clock;
 
-/// Number of entries that one key can occupy.
+/// Number of entries in a set. A key hashes to one set, and can occupy any of its entries.
 const WAYS: usize = 4;
-/// The bits of an entry that hold its time, in nanoseconds. They wrap around every 78 hours. The
-/// other 16 bits hold a part of the key's hash.
+/// The bits of an entry that hold its time, in nanoseconds. They wrap around every 78 hours.
 const TIME_MASK: u64 = (1 << 48) - 1;
+/// The other 16 bits of an entry. They hold its tag, which is a part of the key's hash.
+const TAG_MASK: u64 = !TIME_MASK;
+/// The lowest tag that a key can have. The tag 0 marks an unused entry.
+const MIN_TAG: u64 = TIME_MASK + 1;
 /// How far a thread's clock reading may lag behind that of the thread that wrote an entry.
 const MAX_LAG_NANOS: u64 = 10_000_000_000;
 
@@ -67,9 +70,9 @@ pub struct RateTable {
 impl RateTable {
     /// Creates a table for about `capacity` busy keys. Each takes 8 bytes.
     pub fn new(capacity: usize) -> Self {
-        let sets = 0..capacity.div_ceil(WAYS).max(1);
+        let set_count = capacity.div_ceil(WAYS).max(1);
         Self {
-            sets: sets.map(|_| Default::default()).collect(),
+            sets: (0..set_count).map(|_| Default::default()).collect(),
             hasher: RandomState::new(),
             started: clock::monotonic(),
         }
@@ -85,24 +88,28 @@ impl RateTable {
         reason = "only the low bits of the hash and of the time are used"
     )]
     fn try_acquire_at(&self, key: impl Hash, rate: Rate, since_start: Duration) -> bool {
-        let (hash, now) = (self.hasher.hash_one(key), since_start.as_nanos() as u64);
+        let hash = self.hasher.hash_one(key);
+        let now = since_start.as_nanos() as u64;
         let set = &self.sets[hash as usize % self.sets.len()];
-        // No key has the tag 0, which is that of an unused entry.
-        let tag = hash.max(TIME_MASK + 1) & !TIME_MASK;
-        let is_own = |entry: u64| entry & !TIME_MASK == tag;
+        let tag = hash.max(MIN_TAG) & TAG_MASK;
+        let is_own = |entry: u64| entry & TAG_MASK == tag;
+
         loop {
+            // Use the key's own entry if it has one, and otherwise the entry with the least debt.
             let entries = set.iter().map(|slot| (slot, slot.load(Ordering::Relaxed)));
             let own = entries.clone().find(|(_, entry)| is_own(*entry));
             let chosen = own.or_else(|| entries.min_by_key(|(_, entry)| rate.debt(*entry, now)));
             let Some((slot, old)) = chosen else {
                 return true;
             };
+
             let own_debt = if is_own(old) { rate.debt(old, now) } else { 0 };
             let debt = own_debt + rate.interval_nanos;
             // A rejection writes nothing, so the threads that serve a flood do not contend.
             if debt > rate.max_debt_nanos {
                 return false;
             }
+
             let new = tag | (now.wrapping_add(debt) & TIME_MASK);
             // The exchange fails only if another thread has made progress.
             let exchanged = slot.compare_exchange(old, new, Ordering::Relaxed, Ordering::Relaxed);
@@ -121,7 +128,13 @@ mod tests {
     fn passed(table: &RateTable, key: u32, milliseconds: u64) -> usize {
         let rate = Rate::per_second(50, 1).unwrap();
         let now = Duration::from_millis(milliseconds);
-        (0..1_000).filter(|_| table.try_acquire_at(key, rate, now)).count()
+        let mut count = 0;
+        for _ in 0..1_000 {
+            if table.try_acquire_at(key, rate, now) {
+                count += 1;
+            }
+        }
+        count
     }
 
     #[test]
@@ -144,15 +157,18 @@ mod tests {
 
     #[test]
     fn limit_holds_while_the_time_wraps_around() {
-        let (table, wrap) = (RateTable::new(1_024), TIME_MASK / 1_000_000);
-        assert_eq!(passed(&table, 1, wrap - 50), 50);
-        assert_eq!(passed(&table, 1, wrap + 50), 5);
+        let table = RateTable::new(1_024);
+        let wrap_milliseconds = TIME_MASK / 1_000_000;
+        assert_eq!(passed(&table, 1, wrap_milliseconds - 50), 50);
+        assert_eq!(passed(&table, 1, wrap_milliseconds + 50), 5);
     }
 
     #[test]
     fn flood_of_new_keys_neither_frees_a_limited_key_nor_limits_others() {
-        let (table, rate) = (RateTable::new(1_024), Rate::per_second(50, 1).unwrap());
+        let table = RateTable::new(1_024);
+        let rate = Rate::per_second(50, 1).unwrap();
         assert_eq!(passed(&table, 0, 0), 50);
+
         let new_keys = 1..=20_000_u32;
         let rejected = new_keys.filter(|key| !table.try_acquire_at(key, rate, Duration::ZERO));
         // One key in 16 million shares both the set and the tag of the limited key.
@@ -165,7 +181,7 @@ mod tests {
         let table = RateTable::new(1_024);
         let total: usize = std::thread::scope(|scope| {
             let threads = [(); 4].map(|()| scope.spawn(|| passed(&table, 1, 0)));
-            threads.into_iter().map(|it| it.join().unwrap()).sum()
+            threads.into_iter().map(|thread| thread.join().unwrap()).sum()
         });
         assert_eq!(total, 50);
     }
