@@ -68,10 +68,12 @@ fn read_names<T>(field: &mut Field<'_>, find: fn(&str) -> Option<T>) -> Option<V
             missing.push(name);
         }
     }
+
+    if found.is_empty() && missing.is_empty() {
+        return None;
+    }
     if !missing.is_empty() {
         field.warn(format!("herald does not have {}", missing.join(", ")));
-    } else if found.is_empty() {
-        return None;
     }
     Some(found)
 }

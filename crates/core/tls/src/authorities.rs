@@ -55,8 +55,7 @@ impl Authorities {
 
     /// Returns the names of the CAs, by which a client chooses among its certificates.
     pub(super) fn subjects(&self) -> Vec<DistinguishedName> {
-        let anchors = self.anchors.iter();
-        anchors.map(|anchor| DistinguishedName::in_sequence(&anchor.subject)).collect()
+        self.anchors.iter().map(|anchor| DistinguishedName::in_sequence(&anchor.subject)).collect()
     }
 
     /// Verifies that `certificate` leads to one of the CAs through some of `intermediates`, and that
@@ -75,6 +74,7 @@ impl Authorities {
         for algorithm in &owned_algorithms {
             algorithms.push(algorithm);
         }
+
         let verify_issuers = |path: &VerifiedPath<'_>| self.verify_issuers(certificate, path, now);
         let verified = end_entity.verify_for_usage(
             &algorithms,
@@ -85,8 +85,10 @@ impl Authorities {
             None,
             Some(&verify_issuers),
         );
+
         match verified {
             Ok(_) => Ok(()),
+            // webpki does not say which certificate has expired. If not the leaf, it is an issuer.
             Err(webpki::Error::CertExpired { not_after, .. }) if now <= leaf.not_after() => {
                 Err(Rejection::IssuerExpired(not_after))
             }
@@ -94,8 +96,8 @@ impl Authorities {
         }
     }
 
-    /// Makes the checks of the issuers of `leaf` that webpki omits, but Consul's agents and most other
-    /// peers make: the dates and the basic constraints of the CA, and the key usage of all.
+    /// Checks the dates and the basic constraints of the root CA of `leaf`, and the key usage of all
+    /// its issuers. webpki omits these checks, but Consul's agents and most other peers make them.
     fn verify_issuers(
         &self,
         leaf: &[u8],
@@ -105,18 +107,18 @@ impl Authorities {
         for intermediate in path.intermediate_certificates() {
             verify_may_issue(&parse_issuer(&intermediate.der())?)?;
         }
+
         // Compare addresses, because a CA that was renewed with its old key has an equal anchor.
-        let mut known = self.anchors.iter().zip(&self.certificates);
-        let (_, der) = known
-            .find(|(known, _)| std::ptr::eq(*known, path.anchor()))
-            .ok_or(webpki::Error::UnknownIssuer)?;
-        let certificate = parse_issuer(der)?;
+        let index = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
+        let root_der = &self.certificates[index.ok_or(webpki::Error::UnknownIssuer)?];
+        let root = parse_issuer(root_der)?;
         // A self-signed certificate in `ca_file` stands for itself, even if it may issue no others.
-        if !self.is_delegating_server && der.as_ref() != leaf {
-            verify_may_issue(&certificate)?;
+        if !self.is_delegating_server && root_der.as_ref() != leaf {
+            verify_may_issue(&root)?;
         }
-        let not_before = unix_time(certificate.validity().not_before);
-        let not_after = unix_time(certificate.validity().not_after);
+
+        let not_before = unix_time(root.validity().not_before);
+        let not_after = unix_time(root.validity().not_after);
         if time < not_before {
             return Err(webpki::Error::CertNotValidYet { time, not_before });
         }
@@ -133,7 +135,7 @@ fn parse_issuer(der: &[u8]) -> Result<X509Certificate<'_>, webpki::Error> {
 
 /// Verifies that the holder of `issuer` may sign certificates (RFC 5280 §6.1.4 (k) and (n)).
 fn verify_may_issue(issuer: &X509Certificate<'_>) -> Result<(), webpki::Error> {
-    // Version 1 has no extensions with which to say so.
+    // A certificate of version 1 has no extensions, so it cannot declare that it is a CA.
     let is_ca = issuer.is_ca() || issuer.version() == X509Version::V1;
     let usage = issuer.key_usage().map_err(|_| webpki::Error::BadDer)?;
     if !is_ca || usage.is_some_and(|usage| !usage.value.key_cert_sign()) {

@@ -57,11 +57,11 @@ impl TlsClient {
             Trust::MatchingName(Arc::new(load_roots(settings)?))
         };
         let config = trust.client_config(load_identity(settings)?)?;
-        let server_name = settings.server_name.as_deref();
-        Ok(Self {
-            connector: TlsConnector::from(Arc::new(config)),
-            server_name: server_name.map(parse_server_name).transpose()?,
-        })
+        let server_name = match &settings.server_name {
+            Some(name) => Some(parse_server_name(name)?),
+            None => None,
+        };
+        Ok(Self { connector: TlsConnector::from(Arc::new(config)), server_name })
     }
 
     /// Creates a client that trusts only the CAs in `pem`, and presents no certificate.
@@ -70,7 +70,7 @@ impl TlsClient {
     /// [`TlsError`] if `pem` has no usable certificate.
     pub fn trusting(pem: &str) -> Result<Self, TlsError> {
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
-        let roots = Authorities::from_parsable(certificates.flatten());
+        let roots = Authorities::from_parsable(certificates.filter_map(Result::ok));
         if roots.is_empty() {
             return Err(TlsError::Combination("the CA is not a certificate in PEM format"));
         }
@@ -89,7 +89,7 @@ impl TlsClient {
         let name = match &self.server_name {
             Some(name) => name.clone(),
             None => parse_server_name(host)
-                .map_err(|it| io::Error::new(io::ErrorKind::InvalidInput, it))?,
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?,
         };
         let connected = self.connector.connect(name, stream).await;
         connected.map_err(|error| explain_handshake_error(&error))

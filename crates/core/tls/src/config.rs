@@ -68,7 +68,39 @@ pub enum Audience {
 /// Identifies the content of a set of files without reading them. Two values differ if a file has
 /// been written, replaced, added or removed in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileVersions(Vec<Option<(u64, u64, i64, i64)>>);
+pub struct FileVersions(Vec<Option<FileVersion>>);
+
+/// The metadata of one file that changes with its content.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    bytes: u64,
+    ctime_seconds: i64,
+    ctime_nanos: i64,
+}
+
+impl FileVersion {
+    /// Returns `None` if the file is missing or inaccessible.
+    fn read(path: &Path) -> Option<Self> {
+        // `metadata` follows symlinks, which is how Kubernetes replaces the files of a secret. The
+        // change time is used because tools that copy files can preserve the modification time.
+        let metadata = path.metadata().ok()?;
+        Some(Self {
+            inode: metadata.ino(),
+            bytes: metadata.len(),
+            ctime_seconds: metadata.ctime(),
+            ctime_nanos: metadata.ctime_nsec(),
+        })
+    }
+}
+
+/// A setting requires another one, which is missing.
+pub(super) struct MissingRequirement {
+    /// The setting that has the requirement.
+    pub(super) setting: &'static str,
+    /// What is missing, and why it is needed.
+    pub(super) lacking: &'static str,
+}
 
 impl TlsConfig {
     /// Returns whether a server with these settings accepts TLS connections.
@@ -118,33 +150,42 @@ impl TlsConfig {
 
     /// Returns the current versions of the files, with blocking I/O.
     pub(super) fn file_versions(&self) -> FileVersions {
-        let in_directory = self.ca_path.as_deref().map(credentials::list_ca_files);
-        let in_directory = in_directory.and_then(Result::ok).unwrap_or_default();
-        let files = [&self.cert_file, &self.key_file, &self.ca_file];
-        // `metadata` follows symlinks, which is how Kubernetes replaces the files of a secret. The
-        // change time is used because tools that copy files can preserve the modification time.
-        let version = |path: &Path| {
-            let it = path.metadata().ok()?;
-            Some((it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
+        let in_directory = match &self.ca_path {
+            Some(directory) => credentials::list_ca_files(directory).unwrap_or_default(),
+            None => Vec::new(),
         };
-        let paths = files.into_iter().flatten().chain(&in_directory);
-        FileVersions(paths.map(|path| version(path)).collect())
+        let named = [&self.cert_file, &self.key_file, &self.ca_file].into_iter().flatten();
+        let paths = named.chain(&in_directory);
+        FileVersions(paths.map(|path| FileVersion::read(path)).collect())
     }
 
-    /// Finds the first setting that requires another setting which is missing. Returns its name,
-    /// and a description of what it requires.
-    pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
-        let needs_ca = "ca_file or ca_path: peers are verified against these CAs";
-        let identity = "cert_file and key_file: a server needs them to accept TLS";
+    /// Finds the first setting that requires another setting which is missing.
+    pub(super) fn missing_requirement(&self) -> Option<MissingRequirement> {
+        const IDENTITY: &str = "cert_file and key_file: a server needs them to accept TLS";
+        const CA: &str = "ca_file or ca_path: peers are verified against these CAs";
+        let missing = |setting, lacking| Some(MissingRequirement { setting, lacking });
+
         match (&self.cert_file, &self.key_file) {
-            (Some(_), None) => Some(("cert_file", "key_file: a certificate requires its key")),
-            (None, Some(_)) => Some(("key_file", "cert_file: a key requires its certificate")),
-            (None, None) if self.verify_incoming => Some(("verify_incoming", identity)),
-            _ if self.has_ca() => None,
-            _ if self.verify_incoming => Some(("verify_incoming", needs_ca)),
-            _ if self.verify_outgoing => Some(("verify_outgoing", needs_ca)),
-            _ if self.verify_server_hostname => Some(("verify_server_hostname", needs_ca)),
-            _ => None,
+            (Some(_), None) => {
+                return missing("cert_file", "key_file: a certificate requires its key");
+            }
+            (None, Some(_)) => {
+                return missing("key_file", "cert_file: a key requires its certificate");
+            }
+            (None, None) if self.verify_incoming => return missing("verify_incoming", IDENTITY),
+            _ => {}
+        }
+
+        if self.has_ca() {
+            None
+        } else if self.verify_incoming {
+            missing("verify_incoming", CA)
+        } else if self.verify_outgoing {
+            missing("verify_outgoing", CA)
+        } else if self.verify_server_hostname {
+            missing("verify_server_hostname", CA)
+        } else {
+            None
         }
     }
 }

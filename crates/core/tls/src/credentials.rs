@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SigningKey};
 
 use super::authorities::Authorities;
 use super::leaf;
@@ -65,13 +65,8 @@ pub(super) fn read_identity(
     key_file: &Path,
 ) -> Result<Arc<CertifiedKey>, CredentialsError> {
     let chain = read_certificates("certificate", certificate_file)?;
-    let key = PrivateKeyDer::from_pem_file(key_file).map_err(|error| match error {
-        pem::Error::Io(error) => read_error("key", key_file, error),
-        // The parser's error is left out, because it can quote a line of the key.
-        _ => read_error("key", key_file, "it has no unencrypted key in PEM format"),
-    })?;
-    let key =
-        load_key(&key).ok_or_else(|| CredentialsError::KeyType { path: key_file.to_owned() })?;
+    let key = read_key(key_file)?;
+
     let Some(Ok(certificate)) = chain.first().map(|der| leaf::parse(der)) else {
         let path = certificate_file.to_owned();
         return Err(CredentialsError::Certificate { path });
@@ -86,6 +81,15 @@ pub(super) fn read_identity(
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
+fn read_key(path: &Path) -> Result<Arc<dyn SigningKey>, CredentialsError> {
+    let der = PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
+        pem::Error::Io(error) => read_error("key", path, error),
+        // The parser's error is left out, because it can quote a line of the key.
+        _ => read_error("key", path, "it has no unencrypted key in PEM format"),
+    })?;
+    load_key(&der).ok_or_else(|| CredentialsError::KeyType { path: path.to_owned() })
+}
+
 /// Loads the CAs from `file`, or else from all files in `directory`.
 ///
 /// # Errors
@@ -95,9 +99,11 @@ pub(crate) fn load_roots(
     directory: Option<&Path>,
 ) -> Result<Authorities, CredentialsError> {
     let files = match (file, directory) {
+        (Some(file), _) => vec![file.to_owned()],
         (None, Some(directory)) => list_ca_files(directory)?,
-        _ => Vec::from_iter(file.map(Path::to_owned)),
+        (None, None) => Vec::new(),
     };
+
     let mut authorities = Authorities::default();
     for file in &files {
         for certificate in read_certificates("CA certificates", file)? {
@@ -110,8 +116,7 @@ pub(crate) fn load_roots(
 
 /// Lists the files of a CA directory in name order. An empty directory is an error.
 pub(super) fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
-    let kind = "CA directory";
-    let to_error = |error: io::Error| read_error(kind, directory, error);
+    let to_error = |error: io::Error| read_error("CA directory", directory, error);
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).map_err(to_error)? {
         let path = entry.map_err(to_error)?.path();
@@ -122,8 +127,7 @@ pub(super) fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, Credential
     }
     files.sort();
     if files.is_empty() {
-        let (kind, path) = ("files", directory.to_owned());
-        return Err(CredentialsError::Empty { kind, path });
+        return Err(CredentialsError::Empty { kind: "files", path: directory.to_owned() });
     }
     Ok(files)
 }

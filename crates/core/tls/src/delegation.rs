@@ -25,7 +25,7 @@ use super::rejection::Purpose;
 pub(super) struct ClientVerifier {
     authorities: Arc<Authorities>,
     subjects: Vec<DistinguishedName>,
-    /// If set, certificates are accepted too that a server of this name has signed.
+    /// If set, certificates that a server of this name has signed are accepted too.
     delegating_server: Option<ServerName<'static>>,
     /// With `delegating_server`, the certificates of agents from these roots are accepted too.
     agent_roots: Arc<AgentRoots>,
@@ -47,8 +47,9 @@ pub(super) fn is_delegated(intermediates: &[CertificateDer<'_>], server: &Server
     signer.is_some_and(|signer| verify_name(signer, server).is_ok())
 }
 
-/// Returns whether what the holder of `certificate` signs passes as signed by a CA. Such a server
-/// must not delegate, because its clients could hide that their certificates are delegated.
+/// Returns whether `certificate` is a CA's, or has the key of one of `authorities`. A server with
+/// such a certificate must not delegate: whatever it signs would count as signed by a CA, so its
+/// clients could hide that their certificates are delegated.
 pub(super) fn acts_as_ca(certificate: &[u8], authorities: &Authorities) -> bool {
     let Ok(own) = leaf::parse(certificate) else {
         return false;
@@ -71,11 +72,13 @@ impl ClientCertVerifier for ClientVerifier {
         {
             return Ok(ClientCertVerified::assertion());
         }
+
         if let Some(name) = &self.delegating_server
             && is_delegated(intermediates, name)
-            && let Some((server, above_server)) = intermediates.split_first()
+            && let Some((server, server_intermediates)) = intermediates.split_first()
         {
-            self.authorities.verify(server, above_server, Purpose::Client, now)?;
+            // The chain is verified in two steps, because the server's certificate is not a CA's.
+            self.authorities.verify(server, server_intermediates, Purpose::Client, now)?;
             let anchor = Authorities::of_delegating_server(server.clone().into_owned())?;
             anchor.verify(certificate, &[], Purpose::Client, now)?;
         } else {

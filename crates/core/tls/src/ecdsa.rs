@@ -1,5 +1,5 @@
-//! What certificates in the field use and ring lacks: the curve P-521, and ECDSA with SHA-512. The
-//! arithmetic is that of the crates `p256`, `p384` and `p521`.
+//! Algorithms that deployed certificates use but ring lacks: the curve P-521, and ECDSA with
+//! SHA-512. The arithmetic comes from the crates `p256`, `p384` and `p521`.
 
 use p521::ecdh::EphemeralSecret;
 use p521::ecdsa::signature::hazmat::{PrehashSigner as _, PrehashVerifier as _};
@@ -15,15 +15,15 @@ use rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use rustls::{Error, NamedGroup, PeerMisbehaved, SignatureAlgorithm, SignatureScheme};
 
 pub(super) const P256_SHA512: &dyn SignatureVerificationAlgorithm =
-    &Ecdsa(Curve::P256, Hash::Sha512);
+    &Ecdsa { curve: Curve::P256, hash: Hash::Sha512 };
 pub(super) const P384_SHA512: &dyn SignatureVerificationAlgorithm =
-    &Ecdsa(Curve::P384, Hash::Sha512);
+    &Ecdsa { curve: Curve::P384, hash: Hash::Sha512 };
 pub(super) const P521_SHA256: &dyn SignatureVerificationAlgorithm =
-    &Ecdsa(Curve::P521, Hash::Sha256);
+    &Ecdsa { curve: Curve::P521, hash: Hash::Sha256 };
 pub(super) const P521_SHA384: &dyn SignatureVerificationAlgorithm =
-    &Ecdsa(Curve::P521, Hash::Sha384);
+    &Ecdsa { curve: Curve::P521, hash: Hash::Sha384 };
 pub(super) const P521_SHA512: &dyn SignatureVerificationAlgorithm =
-    &Ecdsa(Curve::P521, Hash::Sha512);
+    &Ecdsa { curve: Curve::P521, hash: Hash::Sha512 };
 
 #[derive(Clone, Copy, Debug)]
 enum Curve {
@@ -51,7 +51,10 @@ impl Hash {
 
 /// Verifies the signatures of one curve and hash function.
 #[derive(Debug)]
-struct Ecdsa(Curve, Hash);
+struct Ecdsa {
+    curve: Curve,
+    hash: Hash,
+}
 
 impl Curve {
     fn verify(self, key: &[u8], hash: &[u8], der: &[u8]) -> Result<(), p521::ecdsa::Error> {
@@ -73,13 +76,13 @@ impl SignatureVerificationAlgorithm for Ecdsa {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
-        let Self(curve, hash) = self;
-        let verified = curve.verify(public_key, hash.of(message).as_ref(), signature);
+        let hash = self.hash.of(message);
+        let verified = self.curve.verify(public_key, hash.as_ref(), signature);
         verified.map_err(|_| InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        match self.0 {
+        match self.curve {
             Curve::P256 => alg_id::ECDSA_P256,
             Curve::P384 => alg_id::ECDSA_P384,
             Curve::P521 => alg_id::ECDSA_P521,
@@ -87,7 +90,7 @@ impl SignatureVerificationAlgorithm for Ecdsa {
     }
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        match self.1 {
+        match self.hash {
             Hash::Sha256 => alg_id::ECDSA_SHA256,
             Hash::Sha384 => alg_id::ECDSA_SHA384,
             Hash::Sha512 => alg_id::ECDSA_SHA512,

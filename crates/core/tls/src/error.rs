@@ -52,7 +52,8 @@ fn describe(error: &io::Error) -> String {
     use io::ErrorKind::{ConnectionReset, UnexpectedEof};
     const NO_CIPHER: &str = "the peer has no cipher suite in common with herald, which needs ECDHE \
                              with AES-GCM or ChaCha20";
-    let Some(cause) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
+
+    let Some(cause) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         if matches!(error.kind(), UnexpectedEof | ConnectionReset) {
             return "the peer closed the connection during the TLS handshake; it may have no \
                     certificate, not use TLS, or have no cipher suite in common with herald"
@@ -60,6 +61,7 @@ fn describe(error: &io::Error) -> String {
         }
         return error.to_string();
     };
+
     match cause {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
             Rejection::UnknownIssuer.to_string()

@@ -1,5 +1,5 @@
-//! When an agent's certificate stops working. Only the certificates count that a peer would use to
-//! verify it, so an expired one that merely remains in a file does not.
+//! Computes when an agent's certificate stops working. Only the certificates that a peer would use
+//! to verify it count, so an expired one that merely remains in a file is ignored.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
@@ -44,6 +44,7 @@ pub(super) fn last_expiry(authorities: &Authorities) -> Option<i64> {
     parse_all(authorities.certificates()).iter().map(not_after).max()
 }
 
+/// Returns the expiry of the best path from `certificate` to a CA, by [`ChainExpiry::rank`].
 fn longest_path(
     certificate: &X509Certificate<'_>,
     intermediates: &[&X509Certificate<'_>],
@@ -53,6 +54,7 @@ fn longest_path(
     let mut paths = Vec::new();
     for (index, issuer) in intermediates.iter().enumerate() {
         if has_issued(issuer, certificate) {
+            // Each intermediate is used at most once, so that the recursion ends.
             let mut unused = intermediates.to_vec();
             unused.remove(index);
             let mut path = longest_path(issuer, &unused, authorities);
@@ -66,6 +68,7 @@ fn longest_path(
             paths.push(ChainExpiry { authority, ..alone });
         }
     }
+
     let longest = paths.into_iter().max_by_key(ChainExpiry::rank);
     longest.unwrap_or(alone)
 }
@@ -85,7 +88,7 @@ fn not_after(certificate: &X509Certificate<'_>) -> i64 {
     certificate.validity().not_after.timestamp()
 }
 
+/// Parses the certificates, and skips those that are malformed.
 fn parse_all<'a>(certificates: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
-    let parsed = certificates.iter().map(|der| leaf::parse(der));
-    parsed.flatten().collect()
+    certificates.iter().filter_map(|der| leaf::parse(der).ok()).collect()
 }

@@ -1,7 +1,7 @@
-//! Tries an agent's own certificate as its peers will, when the files are loaded.
+//! Verifies an agent's own certificate as its peers will, when the files are loaded.
 //!
-//! The peers' settings are unknown, so they are taken to be those of this agent. [`Severity`] says
-//! how safe that assumption is.
+//! The peers' settings are unknown, so they are assumed to be the same as this agent's.
+//! [`Severity`] says how safe that assumption is.
 
 use std::path::PathBuf;
 
@@ -22,7 +22,7 @@ pub enum Severity {
     ForeignIssuer,
     /// Peers reject it if they verify it, but the settings do not say that they do.
     Doubtful,
-    /// It has expired or is not valid yet. A renewal or a corrected clock cures that without a
+    /// It has expired or is not valid yet. A renewal or a corrected clock fixes that without a
     /// restart.
     OutOfDate,
     /// Every handshake with another agent would fail.
@@ -47,27 +47,27 @@ impl Flaw {
         config: &TlsConfig,
         server_name: &ServerName<'_>,
     ) -> Option<Self> {
-        let is_client = matches!(config.audience, Audience::Servers { .. });
+        let is_client_agent = matches!(config.audience, Audience::Servers { .. });
         // The cluster replaces a certificate that it has issued, and a client agent that calls
         // without TLS presents none.
-        if config.is_issued || (is_client && !config.verifies_servers()) {
+        if config.is_issued || (is_client_agent && !config.verifies_servers()) {
             return None;
         }
-        let is_verified = match config.audience {
-            Audience::Agents => config.verifies_servers(),
-            Audience::Servers { are_verifying } => are_verifying,
-            Audience::Programs => false,
-        };
+
         let (own, mut intermediates) = chain.split_first()?;
-        if !is_verified && ChainExpiry::of(chain, authorities)?.authority.is_none() {
-            // Without their CAs, there is no telling which of the intermediates the peers use.
-            intermediates = &[];
+        if !is_verified_by_peers(config) {
+            let has_trusted_ca = ChainExpiry::of(chain, authorities)?.authority.is_some();
+            // Without the peers' CAs, it is unknown which of the intermediates they use.
+            if !has_trusted_ca {
+                intermediates = &[];
+            }
         }
+
         let flaw_at = |time| {
             let verified = verify(own, intermediates, authorities, config, server_name, time);
             let rejection = verified.err()?;
             Some(Self {
-                severity: Severity::of(&rejection, is_client, is_verified),
+                severity: Severity::of(&rejection, config),
                 path: config.cert_file.clone()?,
                 rejection,
             })
@@ -76,27 +76,33 @@ impl Flaw {
         if flaw.severity != Severity::OutOfDate {
             return Some(flaw);
         }
-        // The dates are checked first, so they may hide a flaw that no clock can cure.
+
+        // The dates are checked first, so they may hide a flaw that does not depend on the time.
         let Ok(parsed) = leaf::parse(own) else {
             return Some(flaw);
         };
-        let dates = [parsed.validity().not_before, parsed.validity().not_after];
-        let mut hidden = dates.map(unix_time).into_iter().filter_map(flaw_at);
-        let fatal = hidden.find(|hidden| hidden.severity == Severity::Fatal);
-        Some(fatal.unwrap_or(flaw))
+        for date in [parsed.validity().not_before, parsed.validity().not_after] {
+            if let Some(hidden) = flaw_at(unix_time(date))
+                && hidden.severity == Severity::Fatal
+            {
+                return Some(hidden);
+            }
+        }
+        Some(flaw)
     }
 }
 
 impl Severity {
-    /// `is_client` says whether this is a client agent, and `is_verified` whether its peers verify it.
-    fn of(rejection: &Rejection, is_client: bool, is_verified: bool) -> Self {
+    /// Rates the rejection of the certificate of the port with these settings.
+    fn of(rejection: &Rejection, config: &TlsConfig) -> Self {
+        let is_client_agent = matches!(config.audience, Audience::Servers { .. });
         let is_foreign = matches!(rejection, Rejection::UnknownIssuer);
         if rejection.is_about_time() {
             Self::OutOfDate
-        } else if is_client && is_foreign {
-            // The servers may trust a CA for client agents that these themselves do not need.
+        } else if is_client_agent && is_foreign {
+            // The servers may trust a CA for client agents that is not among this agent's own CAs.
             Self::Doubtful
-        } else if is_verified {
+        } else if is_verified_by_peers(config) {
             Self::Fatal
         } else if is_foreign {
             Self::ForeignIssuer
@@ -106,7 +112,16 @@ impl Severity {
     }
 }
 
-/// Makes the checks of every kind of handshake in which `certificate` is presented.
+/// Returns whether peers with the same settings verify the certificate of this port.
+fn is_verified_by_peers(config: &TlsConfig) -> bool {
+    match config.audience {
+        Audience::Agents => config.verifies_servers(),
+        Audience::Servers { are_verifying } => are_verifying,
+        Audience::Programs => false,
+    }
+}
+
+/// Runs the checks of every kind of handshake in which `certificate` is presented.
 fn verify(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -132,6 +147,7 @@ fn verify(
     }
 }
 
+/// Returns the advice to append to the error message, which may be empty.
 fn cure(rejection: &Rejection) -> &'static str {
     match rejection {
         Rejection::UnknownIssuer => {

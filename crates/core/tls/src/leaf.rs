@@ -43,9 +43,12 @@ impl<'a> Leaf<'a> {
     pub(super) fn new(der: &'a [u8]) -> Result<Self, Rejection> {
         let original = parse(der)?;
         let copied_content = copy_content(&original).ok_or(Rejection::Malformed)?;
+
+        // A certificate is a sequence of its signed part, the algorithm and the signature (RFC 5280
+        // §4.1). The copy has the original's last two fields.
         let fields = sequence_content(der).ok_or(Rejection::Malformed)?;
-        let signature = fields.get(original.tbs_certificate.as_ref().len()..);
-        let signature = signature.ok_or(Rejection::Malformed)?;
+        let signed_bytes = original.tbs_certificate.as_ref().len();
+        let signature = fields.get(signed_bytes..).ok_or(Rejection::Malformed)?;
         let copy = sequence(&copied_content, signature).ok_or(Rejection::Malformed)?;
         Ok(Self { original, copied_content, copy: copy.into() })
     }
@@ -115,9 +118,12 @@ pub(super) fn unix_time(time: ASN1Time) -> UnixTime {
 pub(super) fn verify_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(), Rejection> {
     let leaf = Leaf::new(certificate)?;
     match leaf.end_entity()?.verify_is_valid_for_subject_name(name) {
+        Ok(()) => return Ok(()),
         Err(webpki::Error::CertNotValidForName(_)) => {}
-        verified => return Ok(verified?),
+        Err(error) => return Err(error.into()),
     }
+
+    // The name does not match, so report the names that the certificate has.
     let expected = name.to_str().into_owned();
     let Ok(Some(names)) = leaf.original.subject_alternative_name() else {
         return Err(Rejection::NoNames(expected));
@@ -131,9 +137,11 @@ fn host_name(name: &GeneralName<'_>) -> Option<String> {
     match *name {
         GeneralName::DNSName(name) => Some(name.to_owned()),
         GeneralName::IPAddress(bytes) => {
-            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-            let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-            Some(address.ok()?.to_string())
+            let address = match <[u8; 4]>::try_from(bytes) {
+                Ok(v4) => IpAddr::from(v4),
+                Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
+            };
+            Some(address.to_string())
         }
         _ => None,
     }
@@ -181,6 +189,7 @@ pub(super) fn is_signed_by(
     algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
 }
 
+/// Returns the public key of `certificate`, unless it is too weak to verify a handshake.
 fn handshake_key(certificate: &[u8]) -> Result<SubjectPublicKeyInfoDer<'_>, Rejection> {
     let key = parse(certificate)?.tbs_certificate.subject_pki;
     // ring would report this as a wrong signature.
@@ -196,27 +205,35 @@ fn copy_content(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     // In DER (RFC 5280 §4.1). Version 1 is the default, so that field is absent.
     const VERSION_3: &[u8] = b"\xa0\x03\x02\x01\x02";
     const TRUE: &[u8] = b"\x01\x01\xff";
+    // The tag and the length of a short sequence.
+    const HEADER_BYTES: usize = 2;
+
     let content: &[u8] = certificate.tbs_certificate.as_ref();
     if certificate.version() == X509Version::V1 {
         return sequence(VERSION_3, &sequence_content(content)?);
     }
+
     let mut copy = content.to_vec();
     let constraints = certificate.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS);
     // The extension is a short sequence, which begins with the flag (RFC 5280 §4.2.1.9).
     if let Some(constraints) = constraints.ok()?
-        && let Some(flag) = constraints.value.get(2..2 + TRUE.len())
+        && let Some(flag) = constraints.value.get(HEADER_BYTES..HEADER_BYTES + TRUE.len())
         && flag == TRUE
     {
-        *copy.get_mut(content.offset(flag) + TRUE.len() - 1)? = 0;
+        // The last byte of a boolean is its value, and 0 is false.
+        let value_offset = content.offset(flag) + TRUE.len() - 1;
+        *copy.get_mut(value_offset)? = 0;
     }
     Some(copy)
 }
 
+/// Returns the content of a DER sequence, without its tag and length.
 fn sequence_content(der: &[u8]) -> Option<Vec<u8>> {
     let (_, sequence) = Sequence::from_der(der).ok()?;
     Some(sequence.into_content().into_owned())
 }
 
+/// Encodes a DER sequence whose content is `first` followed by `rest`.
 fn sequence(first: &[u8], rest: &[u8]) -> Option<Vec<u8>> {
     Sequence::new([first, rest].concat().into()).to_der_vec().ok()
 }

@@ -1,9 +1,12 @@
 //! Certificates, and TLS for clients and servers.
 //!
-//! The submodule `credentials` reads PEM files. `trust` decides which servers a client accepts, and
-//! `delegation` and `agent_roots` which clients a server accepts. They verify through `authorities` and `leaf`, with
-//! the algorithms of `provider`. `endpoint` is TLS on one of an agent's ports, `settings` reads its
-//! `config`, and `flaw` tries its certificate. `client` is TLS for the command line.
+//! - `endpoint` is TLS on one of an agent's ports. `settings` reads the `config` of each port, and
+//!   `flaw` checks the port's own certificate as its peers will.
+//! - `client` is TLS for the command line.
+//! - `credentials` reads PEM files.
+//! - `trust` decides which servers a client accepts. `delegation` and `agent_roots` decide which
+//!   clients a server accepts.
+//! - `authorities` and `leaf` verify certificates, with the algorithms of `provider`.
 
 mod agent_roots;
 mod algorithms;

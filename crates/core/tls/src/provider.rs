@@ -29,15 +29,15 @@ const ECDSA_SCHEMES: [Scheme; 3] = [
 ];
 
 static ALGORITHMS: LazyLock<Vec<Algorithm>> = LazyLock::new(|| {
-    let of_ring = ring_provider().signature_verification_algorithms.all;
+    let from_ring = ring_provider().signature_verification_algorithms.all;
     let added = [P256_SHA512, P384_SHA512, P521_SHA256, P521_SHA384, P521_SHA512];
-    [of_ring, &added].concat()
+    [from_ring, &added].concat()
 });
 
 static SCHEMES: LazyLock<Vec<Scheme>> = LazyLock::new(|| {
-    let of_ring = ring_provider().signature_verification_algorithms.mapping;
+    let from_ring = ring_provider().signature_verification_algorithms.mapping;
     let is_ecdsa = |scheme| ECDSA_SCHEMES.iter().any(|(ecdsa, _)| *ecdsa == scheme);
-    let others = of_ring.iter().filter(|(scheme, _)| !is_ecdsa(*scheme));
+    let others = from_ring.iter().filter(|(scheme, _)| !is_ecdsa(*scheme));
     ECDSA_SCHEMES.iter().chain(others).copied().collect()
 });
 

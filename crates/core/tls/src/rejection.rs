@@ -1,4 +1,4 @@
-//! Why a certificate is not accepted, in the words of an operator.
+//! The reasons why a certificate is rejected, with messages that are written for operators.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,10 +126,13 @@ impl ExtendedKeyUsageValidator for Purpose {
             Self::Server => (SERVER, KeyUsage::server_auth()),
             Self::Client => (CLIENT, KeyUsage::client_auth()),
         };
+
         let listed = listed.collect::<Result<Vec<_>, _>>()?;
+        // A certificate without the extension may be used for any purpose.
         if listed.is_empty() || listed.contains(&id) || listed.contains(&ANY) {
             return Ok(());
         }
+
         let present = listed.iter().map(KeyPurposeId::to_decoded_oid).collect();
         let context = webpki::RequiredEkuNotFoundContext { required, present };
         Err(webpki::Error::RequiredEkuNotFoundContext(context))

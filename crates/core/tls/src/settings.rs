@@ -44,15 +44,18 @@ impl Protocol {
     /// Returns the spelling of the setting `name` that the configuration `tree` uses for this
     /// protocol, such as `tls.defaults.ca_file` for `ca_file`.
     pub fn setting_as_written(self, tree: &Node, name: &str) -> String {
-        let keys = [self.section(), DEFAULTS].map(|section| format!("{section}.{name}"));
         let suffix: &str = self.into();
-        let mut keys = keys.into_iter().chain([format!("{name}_{suffix}")]);
-        let written = keys.find(|key| tree.find(key).is_some());
+        let spellings = [
+            format!("{}.{name}", self.section()),
+            format!("{DEFAULTS}.{name}"),
+            format!("{name}_{suffix}"),
+        ];
+        let written = spellings.into_iter().find(|key| tree.find(key).is_some());
         written.unwrap_or_else(|| name.to_owned())
     }
 }
 
-/// The values of one setting for each [`Protocol`].
+/// The values of one setting for each [`Protocol`], in the order of its variants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PerProtocol<T>([T; 3]);
 
@@ -89,7 +92,7 @@ keys! {
         /// HTTPS. The names with a suffix apply to only one of the two. DNS over TLS requires a
         /// client certificate only if this is set in `tls.dns`. Default: `false`.
         verify_incoming: PerProtocol<bool>
-            => verify_incoming().shown_as("VerifyIncoming", |it| it.get(Protocol::Rpc).into()),
+            => verify_incoming().shown_as("VerifyIncoming", |flags| flags.get(Protocol::Rpc).into()),
         /// Uses TLS for connections to servers, and verifies their certificates.
         verify_outgoing: bool => outgoing_setting("verify_outgoing"),
         /// Requires a server's certificate to be valid for `server.<datacenter>.<domain>`. Implies
@@ -163,7 +166,8 @@ impl AgentTlsConfig {
         }
         self.min_version.0[RPC] = Some(TlsVersion::Tls13);
         self.verify_incoming.0[RPC] = true;
-        (self.verify_server_hostname, self.is_issued) = (true, true);
+        self.verify_server_hostname = true;
+        self.is_issued = true;
     }
 
     /// Makes HTTPS use the certificate and key that the cluster will issue into `identity`, unless
@@ -210,21 +214,21 @@ where
 {
     Key::new(name, move |source| {
         let fields = &mut *source.fields;
-        let top: Option<T> = fields.get(name);
-        let (rpc, defaults) = read_rpc(fields, name, top.clone());
-        let [https, dns] = [Protocol::Https, Protocol::Dns].map(|protocol| {
-            let own: Option<T> = fields.section(protocol.section()).get(name);
-            own.or_else(|| defaults.clone()).or_else(|| top.clone())
-        });
-        Some(PerProtocol([rpc, https, dns]))
+        let top_level: Option<T> = fields.get(name);
+        let RpcSetting { value: rpc, defaults } = read_rpc(fields, name, top_level.clone());
+        let https: Option<T> = fields.section(Protocol::Https.section()).get(name);
+        let dns: Option<T> = fields.section(Protocol::Dns.section()).get(name);
+
+        let inherited = defaults.or(top_level);
+        Some(PerProtocol([rpc, https.or_else(|| inherited.clone()), dns.or(inherited)]))
     })
 }
 
 /// Declares a setting for connections to servers, which only RPC opens.
 fn outgoing_setting(name: &'static str) -> Key<bool> {
     Key::new(name, move |source| {
-        let top = source.fields.get(name);
-        read_rpc(source.fields, name, top).0
+        let top_level: Option<bool> = source.fields.get(name);
+        read_rpc(source.fields, name, top_level).value
     })
 }
 
@@ -234,36 +238,60 @@ fn verify_incoming() -> Key<PerProtocol<bool>> {
     let names = "verify_incoming|verify_incoming_rpc|verify_incoming_https";
     Key::new(names, |source| {
         let fields = &mut *source.fields;
-        let [top, rpc_only, https_only]: [Option<bool>; 3] =
-            [NAME, "verify_incoming_rpc", "verify_incoming_https"].map(|name| fields.get(name));
+        let top_level: Option<bool> = fields.get(NAME);
+        let rpc_only: Option<bool> = fields.get("verify_incoming_rpc");
+        let https_only: bool = fields.get("verify_incoming_https");
+
         // `None < Some(false) < Some(true)`, so `max` is true if either value is.
-        let (rpc, defaults) = read_rpc(fields, NAME, rpc_only.max(top));
-        let [https, dns]: [Option<bool>; 2] =
-            [Protocol::Https, Protocol::Dns].map(|it| fields.section(it.section()).get(NAME));
-        let https = https_only.max(https.or(defaults.max(top)));
+        let RpcSetting { value: rpc, defaults } = read_rpc(fields, NAME, rpc_only.max(top_level));
+
+        let in_https_section: Option<bool> = fields.section(Protocol::Https.section()).get(NAME);
+        let inherited = defaults == Some(true) || top_level == Some(true);
+        let https = https_only || in_https_section.unwrap_or(inherited);
+
         // DNS inherits nothing here, because few resolvers can present a certificate.
-        Some(PerProtocol([rpc, https, dns].map(|it| it == Some(true))))
+        let dns: bool = fields.section(Protocol::Dns.section()).get(NAME);
+        Some(PerProtocol([rpc.unwrap_or(false), https, dns]))
     })
 }
 
-/// Returns the value of `name` for RPC, and its value in `tls.defaults`. `top` is its value at the
-/// top level. Records an error if that differs from the value in the `tls` block.
+/// The result of [`read_rpc`].
+struct RpcSetting<T> {
+    /// The value that applies to RPC.
+    value: Option<T>,
+    /// The value in `tls.defaults`, which the other protocols can inherit.
+    defaults: Option<T>,
+}
+
+/// Reads the setting `name` for RPC. Records an error if its value in the `tls` block differs from
+/// `top_level`, its value at the top level.
 fn read_rpc<T: FromField + Clone + PartialEq>(
     fields: &mut Fields<'_>,
     name: &'static str,
-    top: Option<T>,
-) -> (Option<T>, Option<T>) {
-    let mut read = |section, is_overridden: bool| {
-        let mut field = fields.section(section).take(name)?;
-        let value: T = field.get()?;
-        if !is_overridden && top.as_ref().is_some_and(|top| *top != value) {
-            field.reject::<()>(format!("conflicts with {name}, which is another spelling of it"));
-        }
-        Some(value)
-    };
-    let own = read(Protocol::Rpc.section(), false);
-    let defaults = read(DEFAULTS, own.is_some());
-    (own.or_else(|| defaults.clone()).or(top), defaults)
+    top_level: Option<T>,
+) -> RpcSetting<T> {
+    let own = read_in_section(fields, Protocol::Rpc.section(), name, top_level.as_ref());
+    // If RPC has its own value, `tls.defaults` does not apply to it and so cannot conflict.
+    let must_equal = if own.is_some() { None } else { top_level.as_ref() };
+    let defaults = read_in_section(fields, DEFAULTS, name, must_equal);
+
+    let value = own.or_else(|| defaults.clone()).or(top_level);
+    RpcSetting { value, defaults }
+}
+
+/// Reads the setting `name` in `section`. Records an error if it differs from `must_equal`.
+fn read_in_section<T: FromField + PartialEq>(
+    fields: &mut Fields<'_>,
+    section: &'static str,
+    name: &'static str,
+    must_equal: Option<&T>,
+) -> Option<T> {
+    let mut field = fields.section(section).take(name)?;
+    let value: T = field.get()?;
+    if must_equal.is_some_and(|other| *other != value) {
+        field.reject::<()>(format!("conflicts with {name}, which is another spelling of it"));
+    }
+    Some(value)
 }
 
 /// Converts the path for RPC to JSON for `/v1/agent/self`. An unset path becomes an empty string.

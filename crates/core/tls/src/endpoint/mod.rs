@@ -26,7 +26,7 @@ use herald_types::Datacenter;
 pub use self::stream::ClientStream;
 use super::agent_roots::{AgentRoots, is_of_agent};
 use super::authorities::Authorities;
-use super::config::{Audience, FileVersions, TlsConfig};
+use super::config::{Audience, FileVersions, MissingRequirement, TlsConfig};
 use super::credentials::{self, CredentialsError};
 use super::delegation::{ClientVerifier, acts_as_ca, is_delegated};
 use super::error::{TlsError, explain_handshake_error};
@@ -49,7 +49,7 @@ pub struct Tls {
     agent_roots: Arc<AgentRoots>,
 }
 
-/// What has been built from the files of a [`TlsConfig`].
+/// The state that is built from the files of a [`TlsConfig`], and replaced as a whole by a renewal.
 struct Loaded {
     /// `None` without a certificate.
     acceptor: Option<TlsAcceptor>,
@@ -76,6 +76,7 @@ impl Loaded {
         let file = config.available_ca_file();
         let authorities = Arc::new(credentials::load_roots(file, config.ca_path.as_deref())?);
         let identity = load_identity(config)?;
+
         let mut acceptor = None;
         let mut enrolment_acceptor = None;
         let mut expiry = None;
@@ -89,6 +90,7 @@ impl Loaded {
         let authority_expiry = expiry
             .and_then(|expiry| expiry.authority)
             .or_else(|| expiry::last_expiry(&authorities));
+
         // With `verify_server_hostname`, the CA and the name are verified; with `verify_outgoing`,
         // only the CA. With neither, TLS only encrypts: any server certificate is accepted.
         let trust = if config.verify_server_hostname {
@@ -145,11 +147,13 @@ impl Tls {
     /// # Errors
     /// [`TlsError`].
     pub fn load(config: &TlsConfig, server_name: &str) -> Result<Self, TlsError> {
-        if let Some((setting, lacking)) = config.missing_requirement() {
+        if let Some(MissingRequirement { setting, lacking }) = config.missing_requirement() {
             return Err(TlsError::MissingSetting { setting, lacking });
         }
-        let name = server_name.trim_end_matches('.').to_owned();
-        let name = ServerName::try_from(name.clone()).map_err(|_| TlsError::ClusterName(name))?;
+        let host_name = server_name.trim_end_matches('.');
+        let name = ServerName::try_from(host_name.to_owned())
+            .map_err(|_| TlsError::ClusterName(host_name.to_owned()))?;
+
         let agent_roots = Arc::new(AgentRoots::default());
         Ok(Self {
             loaded: watch::Sender::new(Loaded::read(config, &name, &agent_roots)?),
@@ -263,7 +267,7 @@ impl Tls {
     /// Waits until the cluster has issued a certificate that has not expired. Returns immediately if
     /// the certificate is configured instead.
     pub async fn wait_until_issued(&self) {
-        let is_ready = |it: &Loaded| !self.config.is_issued || it.has_current_certificate();
+        let is_ready = |loaded: &Loaded| !self.config.is_issued || loaded.has_current_certificate();
         // The wait cannot fail, because `self` holds the sender.
         drop(self.loaded.subscribe().wait_for(is_ready).await);
     }
@@ -314,10 +318,10 @@ impl Tls {
         if !self.config.verify_incoming {
             return Ok(());
         }
-        let presented = stream.get_ref().1.peer_certificates();
-        let Some(certificate) = presented.and_then(<[_]>::first) else {
+        let Some(certificate) = peer_chain(stream).first() else {
             return Err(io::Error::other("the peer presented no certificate"));
         };
+
         if self.config.verify_server_hostname {
             verify_name(certificate, &self.server_name).map_err(|rejection| {
                 io::Error::other(format!("invalid peer certificate: {rejection}"))
@@ -333,8 +337,7 @@ impl Tls {
     /// requests a certificate only with `verify_incoming`, and then verifies it. A certificate from
     /// `auto_encrypt` does not count, because it may have been given to any caller.
     pub fn is_verified<C>(&self, stream: &server::TlsStream<C>) -> bool {
-        let chain = stream.get_ref().1.peer_certificates();
-        let Some((certificate, intermediates)) = chain.and_then(<[_]>::split_first) else {
+        let Some((certificate, intermediates)) = peer_chain(stream).split_first() else {
             return false;
         };
         if !self.config.accepts_delegated {
@@ -357,12 +360,19 @@ impl Tls {
         if needs_certificate && !self.loaded.borrow().has_current_certificate() {
             return Err(io::Error::other(NOT_ISSUED));
         }
+
         let refusal = Arc::clone(&self.loaded.borrow().refusal);
         let connector = self.loaded.borrow().connector.clone();
         let connected = connector.connect(self.server_name.clone(), connection).await;
         let stream = connected.map_err(|error| explain_handshake_error(&error))?;
         Ok(ClientStream::new(stream, refusal))
     }
+}
+
+/// Returns the certificate and the intermediates that the client has presented, if any.
+fn peer_chain<C>(stream: &server::TlsStream<C>) -> &[CertificateDer<'_>] {
+    let (_, connection) = stream.get_ref();
+    connection.peer_certificates().unwrap_or_default()
 }
 
 /// Loads the certificate and key, if configured.
@@ -411,22 +421,23 @@ fn build_acceptor(
     identity: &Arc<CertifiedKey>,
     verifier: Option<ClientVerifier>,
 ) -> Result<TlsAcceptor, TlsError> {
-    let builder = ServerConfig::builder_with_provider(config.provider())
+    let with_versions = ServerConfig::builder_with_provider(config.provider())
         .with_protocol_versions(&config.min_version.and_later())
         .map_err(TlsError::Versions)?;
-    let builder = match verifier {
-        Some(verifier) => builder.with_client_cert_verifier(Arc::new(verifier)),
-        None => builder.with_no_client_auth(),
+    let with_verifier = match verifier {
+        Some(verifier) => with_versions.with_client_cert_verifier(Arc::new(verifier)),
+        None => with_versions.with_no_client_auth(),
     };
     let certificate = SingleCertAndKey::from(Arc::clone(identity));
-    let mut server = builder.with_cert_resolver(Arc::new(certificate));
+    let mut server = with_verifier.with_cert_resolver(Arc::new(certificate));
+
     if config.verify_incoming {
         // A resumed session skips verification and yields new tickets, so a client could stay
         // admitted indefinitely after its certificate has expired.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
     }
-    server.alpn_protocols = config.alpn.iter().map(|it| it.as_bytes().into()).collect();
+    server.alpn_protocols = config.alpn.iter().map(|protocol| protocol.as_bytes().into()).collect();
     Ok(Arc::new(server).into())
 }
 

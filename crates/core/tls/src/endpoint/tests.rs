@@ -99,7 +99,8 @@ fn load_error(config: &TlsConfig) -> String {
 
 /// Performs a handshake and sends a byte each way. Returns the server's and the client's result.
 async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [Result<(), String>; 2] {
-    let (server, client) = (load(server), load(client));
+    let server = load(server);
+    let client = load(client);
     let (server_io, client_io) = tokio::io::duplex(65_536);
     let serve = async {
         let mut stream = server.accept(server_io).await?;
@@ -114,8 +115,8 @@ async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [Result<(), String
         assert_eq!(stream.read_u8().await?, 4);
         Ok(())
     };
-    let (server, client): (io::Result<()>, io::Result<()>) = tokio::join!(serve, request);
-    [server, client].map(|result| result.map_err(|error| error.to_string()))
+    let (at_server, at_client): (io::Result<()>, io::Result<()>) = tokio::join!(serve, request);
+    [at_server, at_client].map(|result| result.map_err(|error| error.to_string()))
 }
 
 const BOTH_OK: [Result<(), String>; 2] = [Ok(()), Ok(())];
@@ -130,9 +131,11 @@ async fn without_verification_any_peer_is_accepted() {
 
 #[tokio::test]
 async fn verify_outgoing_checks_ca_but_not_name() {
-    let (own_ca, other_ca) = (Authority::new("own"), Authority::new("foreign"));
+    let own_ca = Authority::new("own");
+    let other_ca = Authority::new("foreign");
     let server = own_ca.sign("10.0.0.1");
     assert_eq!(handshake(&server, &own_ca.trusting_client()).await, BOTH_OK);
+
     let [_, client] = handshake(&server, &other_ca.trusting_client()).await;
     let expected = "certificate is signed by an authority that is not trusted here";
     assert_eq!(client.unwrap_err(), expected);
@@ -148,22 +151,27 @@ async fn verify_server_hostname_checks_name() {
     };
     assert!(strict.verifies_servers());
     assert_eq!(handshake(&authority.sign(NAME), &strict).await, BOTH_OK);
+
     let [_, client] = handshake(&authority.sign("server.dc2.consul"), &strict).await;
     let reason = client.unwrap_err();
     assert!(reason.contains("not valid for name"), "{reason}");
+
     let [_, client] = handshake(&authority.sign("client.dc1.consul"), &strict).await;
     assert!(client.is_err());
 }
 
 #[tokio::test]
 async fn verify_incoming_requires_client_certificate_from_ca() {
-    let (own_ca, other_ca) = (Authority::new("own"), Authority::new("foreign"));
+    let own_ca = Authority::new("own");
+    let other_ca = Authority::new("foreign");
     let server =
         TlsConfig { ca_file: Some(own_ca.file()), verify_incoming: true, ..own_ca.sign(NAME) };
     assert_eq!(handshake(&server, &own_ca.sign("client")).await, BOTH_OK);
+
     let [server_result, client] = handshake(&server, &TlsConfig::default()).await;
     assert!(server_result.unwrap_err().contains("no certificates"));
     assert!(client.is_err());
+
     let [server_result, client] = handshake(&server, &other_ca.sign("client")).await;
     let expected = "certificate is signed by an authority that is not trusted here";
     assert_eq!(server_result.unwrap_err(), expected);
@@ -176,9 +184,11 @@ async fn client_is_verified_only_with_verify_incoming() {
     let permissive = authority.sign(NAME);
     let strict =
         TlsConfig { ca_file: Some(authority.file()), verify_incoming: true, ..permissive.clone() };
-    let client = authority.sign("client");
-    for (server, expected) in [(permissive, false), (strict, true)] {
-        let (server, client) = (load(&server), load(&client));
+    let client_config = authority.sign("client");
+
+    for (server_config, expected) in [(permissive, false), (strict, true)] {
+        let server = load(&server_config);
+        let client = load(&client_config);
         let (server_io, client_io) = tokio::io::duplex(65_536);
         let (accepted, connected) =
             tokio::join!(server.accept(server_io), client.connect(client_io));
@@ -232,6 +242,7 @@ async fn certificate_of_a_ca_is_verified_like_any_other() {
         let chain = parameters.signed_by(&key, &issuer.issuer).unwrap().pem();
         strict_server(&directory, &chain, &key, &authority.issuer.pem())
     };
+
     let valid = server(&authority, ca_parameters("own", 4_000));
     assert_eq!(handshake(&valid, &valid).await, BOTH_OK);
 
@@ -333,6 +344,9 @@ fn listener_may_have_a_foreign_certificate_but_does_not_change_to_one() {
         fs::copy(files.cert_file.unwrap(), directory.0.join("own.pem")).unwrap();
         fs::copy(files.key_file.unwrap(), directory.0.join("own.key")).unwrap();
     };
+
+    // The issuer and the year of expiry of the certificate in use, the same of its replacement, and
+    // whether the renewal is accepted.
     for (old, old_expiry, new, new_expiry, is_accepted) in [
         (&own, 4_000, &foreign, 4_000, false),
         (&own, 4_000, &own, 2_001, false),
@@ -357,7 +371,8 @@ fn listener_may_have_a_foreign_certificate_but_does_not_change_to_one() {
 /// Returns the settings of a client whose certificate is signed with the key of `signer`.
 fn delegate(signer: &TlsConfig, name: &str, directory: &Directory) -> TlsConfig {
     let read = |path: &Option<PathBuf>| fs::read_to_string(path.as_ref().unwrap()).unwrap();
-    let (chain, signer_key) = (read(&signer.cert_file), read(&signer.key_file));
+    let chain = read(&signer.cert_file);
+    let signer_key = read(&signer.key_file);
     let issuer = rcgen::Issuer::from_ca_cert_pem(&chain, KeyPair::from_pem(&signer_key).unwrap());
     let key = KeyPair::generate().unwrap();
     let parameters = CertificateParams::new([name.to_owned()]).unwrap();
@@ -381,11 +396,16 @@ async fn only_a_valid_server_can_sign_for_a_client() {
         ..own.sign(NAME)
     };
     let directory = Directory::new();
+
     let client = delegate(&server, "client", &directory);
     assert_eq!(handshake(&server, &client).await, BOTH_OK);
     assert_eq!(handshake(&server, &own.sign("client")).await, BOTH_OK);
+
     let without_setting = TlsConfig { accepts_delegated: false, ..server.clone() };
     assert!(handshake(&without_setting, &client).await[0].is_err());
+
+    // The signers are a client agent, a server of another CA, an expired server, and a certificate
+    // that is itself delegated.
     let second_level = Directory::new();
     for signer in [
         own.sign("client"),
@@ -398,11 +418,13 @@ async fn only_a_valid_server_can_sign_for_a_client() {
     }
 
     // Whatever its name, such a certificate is not a server's.
-    let (client, server) = (load(&delegate(&server, NAME, &directory)), load(&server));
+    let client = load(&delegate(&server, NAME, &directory));
+    let server = load(&server);
     let (server_io, client_io) = tokio::io::duplex(65_536);
     let (accepted, _connected) = tokio::join!(server.accept(server_io), client.connect(client_io));
     let accepted = accepted.unwrap();
-    assert!(!server.is_verified(&accepted) && server.verify_peer_is_server(&accepted).is_err());
+    assert!(!server.is_verified(&accepted));
+    assert!(server.verify_peer_is_server(&accepted).is_err());
 }
 
 #[tokio::test]
@@ -423,10 +445,13 @@ async fn agent_roots_admit_only_client_agents_and_never_as_servers() {
     };
     let accept = async |server: &Tls, client: &Tls| {
         let (server_io, client_io) = tokio::io::duplex(65_536);
-        tokio::join!(server.accept(server_io), client.connect(client_io)).0
+        let (accepted, _connected) =
+            tokio::join!(server.accept(server_io), client.connect(client_io));
+        accepted
     };
     let agent = client("spiffe://a.consul/agent/client/dc/dc1/id/c");
     let service = client("spiffe://a.consul/ns/default/dc/dc1/svc/web");
+
     for verify_server_hostname in [true, false] {
         let server = load(&TlsConfig {
             ca_file: Some(own.file()),
@@ -436,6 +461,7 @@ async fn agent_roots_admit_only_client_agents_and_never_as_servers() {
             ..own.sign(NAME)
         });
         assert!(accept(&server, &agent).await.is_err());
+
         server.trust_agent_roots(&connect.issuer.pem());
         // The roots outlast a renewal of the files.
         server.read_again().unwrap().apply();
@@ -448,7 +474,8 @@ async fn agent_roots_admit_only_client_agents_and_never_as_servers() {
 
 #[tokio::test]
 async fn all_files_in_ca_path_are_trusted() {
-    let (first, second) = (Authority::new("first"), Authority::new("second"));
+    let first = Authority::new("first");
+    let second = Authority::new("second");
     let directory = Directory::new();
     directory.write("1.pem", &first.issuer.pem());
     directory.write("2.pem", &second.issuer.pem());
@@ -481,8 +508,9 @@ async fn non_tls_client_is_rejected() {
 #[test]
 fn key_mismatch_error_names_both_files() {
     let authority = Authority::new("a");
-    let (mut config, other) = (authority.sign("one"), authority.sign("other"));
-    config.key_file = other.key_file;
+    let mut config = authority.sign("one");
+    config.key_file = authority.sign("other").key_file;
+
     let path = authority.directory.0.display();
     let expected = format!("key {path}/other.key does not belong to certificate {path}/one.pem");
     assert_eq!(load_error(&config), expected);
@@ -494,9 +522,10 @@ fn errors_name_missing_or_invalid_files() {
     let good = authority.sign("x");
     let path = authority.directory.0.display();
     let empty = authority.directory.write("empty.pem", "nothing\n");
-    let broken = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-    let broken = authority.directory.write("broken.pem", broken);
+    let broken_pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    let broken = authority.directory.write("broken.pem", broken_pem);
     let nowhere = authority.directory.0.join("nowhere");
+
     // The certificate file is missing, then has no PEM section, then has an invalid certificate.
     let mut config = good.clone();
     config.cert_file = Some(nowhere.clone());
@@ -510,12 +539,14 @@ fn errors_name_missing_or_invalid_files() {
     let text = load_error(&config);
     let expected = format!("certificate {path}/broken.pem: ");
     assert!(text.starts_with(&expected), "{text}");
+
     // The key file has no key.
     config = good;
     config.key_file = Some(empty);
     let text = load_error(&config);
     let expected = format!("cannot read key {path}/empty.pem: ");
     assert!(text.starts_with(&expected), "{text}");
+
     // The CA file has an invalid certificate, and then the CA directory is missing.
     config = authority.trusting_client();
     config.ca_file = Some(broken);
@@ -538,15 +569,19 @@ fn incomplete_settings_are_rejected() {
         change(&mut config);
         load_error(&config)
     };
+
     let keyless = TlsConfig { key_file: None, ..good.clone() };
     let expected = "cert_file needs key_file: a certificate requires its key";
     assert_eq!(load_error(&keyless), expected);
+
     let no_certificate = TlsConfig { cert_file: None, ..good.clone() };
     let expected = "key_file needs cert_file: a key requires its certificate";
     assert_eq!(load_error(&no_certificate), expected);
+
     let expected = "verify_incoming needs cert_file and key_file: a server needs them to accept \
                     TLS";
     assert_eq!(error_with_only(|config| config.verify_incoming = true), expected);
+
     let no_ca = TlsConfig { verify_incoming: true, ..good };
     let needs_ca = "needs ca_file or ca_path: peers are verified against these CAs";
     assert_eq!(load_error(&no_ca), format!("verify_incoming {needs_ca}"));
@@ -577,6 +612,7 @@ async fn peers_need_a_curve_in_common() {
     server.curves = Some(Curves(vec![secp384r1]));
     let mut client = TlsConfig::default();
     assert_eq!(handshake(&server, &client).await, BOTH_OK);
+
     client.curves = Some(Curves(vec![X25519]));
     let [at_server, at_client] = handshake(&server, &client).await;
     assert!(at_server.is_err() && at_client.is_err());
@@ -589,6 +625,7 @@ fn cipher_suites_restrict_only_the_older_version() {
     let allowed = rustls::CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384;
     let config =
         TlsConfig { cipher_suites: Some(CipherSuites(vec![allowed])), ..TlsConfig::default() };
+
     let provider = config.provider();
     let suites = &provider.cipher_suites;
     assert!(suites.iter().any(|suite| suite.tls13().is_some()));
