@@ -32,7 +32,7 @@ impl AgentRoots {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> bool {
-        if !is_of_agent(certificate) {
+        if !is_agent_certificate(certificate) {
             return false;
         }
         let roots = self.0.read();
@@ -53,7 +53,7 @@ pub fn node_of_spiffe_id(uri: &str) -> Option<&str> {
 
 /// Returns whether the only URI in `certificate` is an agent's SPIFFE ID. Does not check who signed
 /// it.
-pub(super) fn is_of_agent(certificate: &[u8]) -> bool {
+pub(super) fn is_agent_certificate(certificate: &[u8]) -> bool {
     let Ok(parsed) = leaf::parse(certificate) else {
         return false;
     };

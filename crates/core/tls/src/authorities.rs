@@ -30,7 +30,9 @@ impl Authorities {
     }
 
     /// Trusts what the server with this certificate has signed for `auto_encrypt`.
-    pub(super) fn of_delegating_server(server: CertificateDer<'static>) -> Result<Self, Rejection> {
+    pub(super) fn from_delegating_server(
+        server: CertificateDer<'static>,
+    ) -> Result<Self, Rejection> {
         let mut authorities = Self { is_delegating_server: true, ..Self::default() };
         authorities.add(server)?;
         Ok(authorities)

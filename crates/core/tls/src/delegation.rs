@@ -79,7 +79,7 @@ impl ClientCertVerifier for ClientVerifier {
         {
             // The chain is verified in two steps, because the server's certificate is not a CA's.
             self.authorities.verify(server, server_intermediates, Purpose::Client, now)?;
-            let anchor = Authorities::of_delegating_server(server.clone().into_owned())?;
+            let anchor = Authorities::from_delegating_server(server.clone().into_owned())?;
             anchor.verify(certificate, &[], Purpose::Client, now)?;
         } else {
             self.authorities.verify(certificate, intermediates, Purpose::Client, now)?;

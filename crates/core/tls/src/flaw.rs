@@ -21,7 +21,7 @@ pub enum Severity {
     /// The certificate is from another CA than the configured ones, which its peers may well trust.
     ForeignIssuer,
     /// Peers reject it if they verify it, but the settings do not say that they do.
-    Doubtful,
+    RejectedIfVerified,
     /// It has expired or is not valid yet. A renewal or a corrected clock fixes that without a
     /// restart.
     OutOfDate,
@@ -31,7 +31,7 @@ pub enum Severity {
 
 /// Why peers would reject an agent's certificate.
 #[derive(Debug, thiserror::Error)]
-#[error("peers would reject {}: {rejection}{}", path.display(), cure(rejection))]
+#[error("peers would reject {}: {rejection}{}", path.display(), advice(rejection))]
 pub struct Flaw {
     /// How serious it is.
     pub severity: Severity,
@@ -97,17 +97,17 @@ impl Severity {
     fn of(rejection: &Rejection, config: &TlsConfig) -> Self {
         let is_client_agent = matches!(config.audience, Audience::Servers { .. });
         let is_foreign = matches!(rejection, Rejection::UnknownIssuer);
-        if rejection.is_about_time() {
+        if rejection.is_time_related() {
             Self::OutOfDate
         } else if is_client_agent && is_foreign {
             // The servers may trust a CA for client agents that is not among this agent's own CAs.
-            Self::Doubtful
+            Self::RejectedIfVerified
         } else if is_verified_by_peers(config) {
             Self::Fatal
         } else if is_foreign {
             Self::ForeignIssuer
         } else {
-            Self::Doubtful
+            Self::RejectedIfVerified
         }
     }
 }
@@ -148,7 +148,7 @@ fn verify(
 }
 
 /// Returns the advice to append to the error message, which may be empty.
-fn cure(rejection: &Rejection) -> &'static str {
+fn advice(rejection: &Rejection) -> &'static str {
     match rejection {
         Rejection::UnknownIssuer => {
             "; its CA must be in ca_file or ca_path, and intermediate CAs must follow it in its file"

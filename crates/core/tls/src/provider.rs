@@ -46,7 +46,7 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
     let mut provider = ring_provider();
     provider.kx_groups.push(&P521Group);
     provider.signature_verification_algorithms = signature_algorithms();
-    provider.key_provider = &Keys;
+    provider.key_provider = &KeyLoader;
     Arc::new(provider)
 }
 
@@ -72,9 +72,9 @@ fn ring_provider() -> CryptoProvider {
 }
 
 #[derive(Debug)]
-struct Keys;
+struct KeyLoader;
 
-impl KeyProvider for Keys {
+impl KeyProvider for KeyLoader {
     fn load_private_key(
         &self,
         der: PrivateKeyDer<'static>,

@@ -59,7 +59,7 @@ pub(super) enum Rejection {
     #[error(
         "certificate is signed by a certificate that is not a CA (with CA:TRUE, and with keyCertSign if it has a key usage)"
     )]
-    IssuerIsNoCa,
+    IssuerNotCa,
     #[error("certificate has more intermediate CAs than a CA's path length allows")]
     PathLength,
     #[error("certificate is not in the format X.509")]
@@ -70,7 +70,7 @@ pub(super) enum Rejection {
 
 impl Rejection {
     /// Returns whether the reason is the current time.
-    pub(super) fn is_about_time(&self) -> bool {
+    pub(super) fn is_time_related(&self) -> bool {
         matches!(self, Self::Expired { .. } | Self::IssuerExpired(_) | Self::NotYetValid(_))
     }
 }
@@ -95,7 +95,7 @@ impl From<webpki::Error> for Rejection {
             Error::UnsupportedCriticalExtension => Self::CriticalExtension,
             Error::NameConstraintViolation => Self::NameConstraint,
             // Only an intermediate gets here with version 1, which cannot say that it is a CA.
-            Error::EndEntityUsedAsCa | Error::UnsupportedCertVersion => Self::IssuerIsNoCa,
+            Error::EndEntityUsedAsCa | Error::UnsupportedCertVersion => Self::IssuerNotCa,
             Error::PathLenConstraintViolated => Self::PathLength,
             other => Self::Other(other),
         }

@@ -24,7 +24,7 @@ use herald_runtime::clock;
 use herald_types::Datacenter;
 
 pub use self::stream::ClientStream;
-use super::agent_roots::{AgentRoots, is_of_agent};
+use super::agent_roots::{AgentRoots, is_agent_certificate};
 use super::authorities::Authorities;
 use super::config::{Audience, FileVersions, MissingRequirement, TlsConfig};
 use super::credentials::{self, CredentialsError};
@@ -343,7 +343,7 @@ impl Tls {
         if !self.config.accepts_delegated {
             return true;
         }
-        !is_delegated(intermediates, &self.server_name) && !is_of_agent(certificate)
+        !is_delegated(intermediates, &self.server_name) && !is_agent_certificate(certificate)
     }
 
     /// Performs the client side of the TLS handshake with a server.
