@@ -11,32 +11,16 @@ use std::fmt::Display;
 use std::mem;
 
 use super::case::snake_case;
+use super::dialect::{Dialect, key_matches};
 use super::problem::{
     Problem, ProblemKind, closest_match, escape_truncated, join_path, quote_truncated,
 };
+use super::report::Report;
 use super::tree::{Entry, Node, Value};
 
 /// Maximum items in a list of a request body, and maximum tags or checks per service. Longer lists
 /// would stall writes to the catalog.
 pub const MAX_LIST_LENGTH: usize = 1_024;
-
-/// Maximum number of errors reported for one document.
-const MAX_PROBLEMS: usize = 100;
-
-/// The kind of document, which determines what is accepted and how errors are worded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dialect {
-    /// A configuration file. A list with one item is accepted in place of that item, because tools
-    /// that convert HCL to JSON write values that way.
-    File,
-    /// A request body in which unknown fields are rejected, as at `/v1/agent`.
-    StrictBody,
-    /// A request body whose unknown fields are skipped, as at `/v1/catalog`.
-    LenientBody,
-    /// A line of the journal in which an agent persists its registrations. Unknown fields are
-    /// skipped, and maps are written as lists of pairs.
-    Journal,
-}
 
 /// A type that can be the value of a field.
 pub trait FromField: Sized {
@@ -75,28 +59,9 @@ pub fn read<T>(
     Err(problems)
 }
 
-/// The problems collected for one document.
-struct Report {
-    dialect: Dialect,
-    /// Number of errors, including those beyond [`MAX_PROBLEMS`].
-    count: Cell<usize>,
-    problems: RefCell<Vec<Problem>>,
-    /// Warnings about values that were accepted.
-    warnings: RefCell<Vec<Problem>>,
-    /// The note about a skipped unknown field, which `read` returns.
-    skipped: Cell<Option<String>>,
-}
-
 impl Report {
     fn field<'a>(&'a self, parent: &'a str, segment: PathSegment<'a>, node: Node) -> Field<'a> {
         Field { node, report: self, parent, segment }
-    }
-
-    /// Counts an error, and stores it unless `MAX_PROBLEMS` are already stored.
-    fn record(&self, problem: impl FnOnce() -> Problem) {
-        if self.count.replace(self.count.get() + 1) < MAX_PROBLEMS {
-            self.problems.borrow_mut().push(problem());
-        }
     }
 }
 
@@ -461,19 +426,4 @@ impl Fields<'_> {
         let known: Vec<_> = known.iter().map(String::as_str).collect();
         closest_match(key, &known).map(str::to_owned)
     }
-}
-
-/// Returns whether `key` is an accepted spelling of `name`.
-fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
-    // Only a longer key can contain extra underscores.
-    if key.len() <= name.len() {
-        return key.eq_ignore_ascii_case(name);
-    }
-    // Underscores are ignored only if `name` is an HTTP API name, which starts with a capital
-    // letter.
-    let ignores_underscores =
-        dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
-    let lower = |byte: u8| byte.to_ascii_lowercase();
-    let letters = key.bytes().filter(|byte| *byte != b'_');
-    ignores_underscores && letters.map(lower).eq(name.bytes().map(lower))
 }

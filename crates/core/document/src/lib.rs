@@ -3,7 +3,8 @@
 //!
 //! - `tree` holds a document with the source location of each value; `json` parses into it, and
 //!   so does the crate `herald-hcl`.
-//! - `fields` takes values out of a tree and records each error as a [`Problem`].
+//! - `fields` takes values out of a tree and records each error as a [`Problem`] in a `report`.
+//! - `dialect` lists the kinds of documents, which differ in what they accept.
 //! - `values` reads the common types.
 //! - `keys` lets each component declare configuration keys on its own settings struct.
 //! - `shape` and `page` are compiled only for tests, where they help generate the reference
@@ -12,16 +13,19 @@
 //! **Invariant**: [`read`] returns a value only if the document has no errors.
 
 mod case;
+mod dialect;
 mod fields;
 pub mod json;
 pub mod keys;
 pub mod merge;
 mod problem;
+mod report;
 mod tree;
 mod values;
 
 pub use case::snake_case;
-pub use fields::{Dialect, Field, Fields, FromField, MAX_LIST_LENGTH, read};
+pub use dialect::Dialect;
+pub use fields::{Field, Fields, FromField, MAX_LIST_LENGTH, read};
 pub use problem::{Problem, closest_match, escape_truncated, quote_truncated};
 pub use tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
 pub use values::{

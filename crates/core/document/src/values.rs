@@ -14,7 +14,8 @@ use serde::de::DeserializeOwned;
 use herald_types::duration::{self, SignedDuration};
 use herald_types::{Address, Datacenter, Meta, Network, NodeId, NodeName};
 
-use super::fields::{Dialect, Field, FromField};
+use super::dialect::Dialect;
+use super::fields::{Field, FromField};
 use super::problem::quote_truncated;
 use super::tree::Value;
 
