@@ -4,7 +4,8 @@
 pub fn snake_case(name: &str) -> String {
     let mut key = String::new();
     for (index, ch) in name.char_indices() {
-        let (before, after) = (&name[..index], &name[index + 1..]);
+        let before = &name[..index];
+        let after = &name[index + 1..];
         // In `TLSSkip`, the second `S` starts a new word because a lowercase letter follows it.
         let ends_acronym =
             before.ends_with(char::is_uppercase) && after.starts_with(char::is_lowercase);

@@ -21,11 +21,15 @@ pub(super) fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
     if key.len() <= name.len() {
         return key.eq_ignore_ascii_case(name);
     }
+
     // Underscores are ignored only if `name` is an HTTP API name, which starts with a capital
     // letter.
     let ignores_underscores =
         dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
+    if !ignores_underscores {
+        return false;
+    }
     let lower = |byte: u8| byte.to_ascii_lowercase();
     let letters = key.bytes().filter(|byte| *byte != b'_');
-    ignores_underscores && letters.map(lower).eq(name.bytes().map(lower))
+    letters.map(lower).eq(name.bytes().map(lower))
 }

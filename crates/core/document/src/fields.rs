@@ -6,7 +6,6 @@
 //! counts as missing.
 
 use std::borrow::Cow;
-use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::mem;
 
@@ -28,8 +27,9 @@ pub trait FromField: Sized {
     fn from_field(field: &mut Field<'_>) -> Option<Self>;
 }
 
-/// Reads a document with `reader`. Returns the value and, if an unknown field was skipped, a note
-/// with that field's path and the most similar known name.
+/// Reads a document with `reader`. Returns the value, and a note about one field that was ignored,
+/// if any was. The note has the field's path, and either the most similar known name or the reason
+/// given to [`Field::note_ignored`].
 ///
 /// # Errors
 /// One or more problems: sorted by line for a file, otherwise in the order found.
@@ -38,19 +38,14 @@ pub fn read<T>(
     dialect: Dialect,
     reader: impl FnOnce(&mut Fields<'_>) -> T,
 ) -> Result<(T, Option<String>), Vec<Problem>> {
-    let report = Report {
-        dialect,
-        count: Cell::new(0),
-        problems: RefCell::default(),
-        warnings: RefCell::default(),
-        skipped: Cell::new(None),
-    };
+    let report = Report::new(dialect);
     let mut fields = report.field("", PathSegment::Key("".into()), node).open(&report);
     let value = reader(&mut fields);
     fields.finish();
+
     let mut problems = report.problems.take();
     if problems.is_empty() {
-        return Ok((value, report.skipped.take()));
+        return Ok((value, report.ignored_note.take()));
     }
     // Readers visit keys in their own order, but an operator reads a file from the top.
     if dialect == Dialect::File {
@@ -107,23 +102,32 @@ impl Field<'_> {
         None
     }
 
-    /// Records a warning about this value, for [`Fields::take_warnings`].
+    /// Warns the operator about a value in a configuration file, without rejecting it.
+    ///
+    /// Every warning is retained, with its file and line, until [`Fields::take_warnings`] collects
+    /// it. [`read`] does not return warnings. For a request body, use [`Field::note_ignored`].
     pub fn warn(&self, message: impl Display) {
         let warning = Problem::at(self.node.location.clone(), message.to_string());
         let mut warnings = self.report.warnings.borrow_mut();
         warnings.push(warning.with_parent(&self.path()));
     }
 
-    /// Notes that this value has no effect, and why. [`read`] returns the note as it does that about
-    /// an unknown field. The note does not quote the value.
+    /// Notes that this field of a request body has no effect, and why, for the caller to log.
+    ///
+    /// A document has only one such note, which [`read`] returns. It replaces any earlier note,
+    /// including one about an unknown field, and does not quote the value. For a configuration
+    /// file, use [`Field::warn`].
     pub fn note_ignored(&self, reason: &str) {
         let note = format!("{} ({reason})", self.path());
-        self.report.skipped.set(Some(note));
+        self.report.ignored_note.set(Some(note));
     }
 
     /// Returns the value of `result`, or records its error for this value.
     pub fn ok_or_reject<T>(&self, result: Result<T, impl Display>) -> Option<T> {
-        result.map_or_else(|error| self.reject(error), Some)
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => self.reject(error),
+        }
     }
 
     /// Rejects a value of the wrong type. `in_file` and `in_body` describe the expected type, in
@@ -137,12 +141,16 @@ impl Field<'_> {
 
     /// Reads an object with `reader`, which must take every field it knows.
     pub fn object<T>(&mut self, reader: impl FnOnce(&mut Fields<'_>) -> T) -> Option<T> {
-        let (errors_before, is_null) = (self.report.count.get(), self.node.value == Value::Null);
+        let errors_before = self.report.error_count.get();
+        let is_null = self.node.value == Value::Null;
+
         let mut fields = self.open(self.report);
         let value = reader(&mut fields);
         fields.finish();
+
         // A partly valid object would only cause follow-up errors.
-        (!is_null && self.report.count.get() == errors_before).then_some(value)
+        let has_errors = self.report.error_count.get() > errors_before;
+        if is_null || has_errors { None } else { Some(value) }
     }
 
     /// Reads a list, with `reader` for each item.
@@ -150,15 +158,20 @@ impl Field<'_> {
         &mut self,
         mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
     ) -> Option<Vec<T>> {
-        let (items, path) = (self.items()?, self.path());
+        let items = self.items()?;
+        let path = self.path();
         let is_file = self.dialect() == Dialect::File;
-        let items = items.into_iter().enumerate();
-        // In a file, `null` items are skipped. All items are numbered before that, so errors give
-        // the right position.
-        let items = items.filter(|(_, node)| !(is_file && node.value == Value::Null));
-        let fields =
-            items.map(|(index, node)| self.report.field(&path, PathSegment::Item(index), node));
-        Some(fields.filter_map(|mut item| reader(&mut item)).collect())
+
+        let values = items.into_iter().enumerate().filter_map(|(index, node)| {
+            // In a file, `null` items are skipped. They still have an index, so errors give the
+            // right position.
+            if is_file && node.value == Value::Null {
+                return None;
+            }
+            let mut item = self.report.field(&path, PathSegment::Item(index), node);
+            reader(&mut item)
+        });
+        Some(values.collect())
     }
 
     /// Reads a list of objects. In a file, a single object is accepted in place of the list.
@@ -177,13 +190,15 @@ impl Field<'_> {
         &mut self,
         mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
     ) -> Option<Vec<(String, T)>> {
-        let (pairs, path) = (self.pairs()?, self.path());
-        let pairs = pairs.into_iter().filter_map(|(key, node)| {
+        let pairs = self.pairs()?;
+        let path = self.path();
+
+        let values = pairs.into_iter().filter_map(|(key, node)| {
             let segment = PathSegment::Key((&key).into());
             let value = reader(&mut self.report.field(&path, segment, node))?;
             Some((key, value))
         });
-        Some(pairs.collect())
+        Some(values.collect())
     }
 
     /// Takes the items out of a list. Records an error for any other value.
@@ -204,15 +219,21 @@ impl Field<'_> {
     /// Takes the keys and values out of a map, which the journal stores as a list of pairs.
     fn pairs(&mut self) -> Option<Vec<(String, Node)>> {
         if self.dialect() == Dialect::Journal {
-            return self.list(|pair| match &mut pair.items()?[..] {
-                [key, value] => Some((key.to_json().as_str()?.to_owned(), mem::take(value))),
-                _ => pair.reject("expected a key and a value"),
+            return self.list(|pair| {
+                let mut items = pair.items()?;
+                let [key, value] = &mut items[..] else {
+                    return pair.reject("expected a key and a value");
+                };
+                let key = key.to_json().as_str()?.to_owned();
+                Some((key, mem::take(value)))
             });
         }
         let entries = self.entries()?.into_iter();
         Some(entries.map(|entry| (entry.key, entry.node)).collect())
     }
 
+    /// Takes the members out of an object. Records an error for any other value, except for `null`
+    /// outside a file.
     fn entries(&mut self) -> Option<Vec<Entry>> {
         match &mut self.node.value {
             Value::Object(entries) => Some(mem::take(entries)),
@@ -244,6 +265,7 @@ impl Field<'_> {
         }
     }
 
+    /// Describes the value for a type error.
     fn describe(&self) -> String {
         match &self.node.value {
             Value::Null | Value::Boolean(_) | Value::Number(_) => self.node.to_json().to_string(),
@@ -289,8 +311,10 @@ impl Fields<'_> {
         name: &'static str,
         reader: impl FnOnce(&mut Field<'_>) -> Option<T>,
     ) -> T {
-        let value = self.take(name).as_mut().and_then(reader);
-        value.unwrap_or_default()
+        match self.take(name) {
+            Some(mut field) => reader(&mut field).unwrap_or_default(),
+            None => T::default(),
+        }
     }
 
     /// Reads a field that holds an object.
@@ -318,16 +342,19 @@ impl Fields<'_> {
         // The reference documentation is generated from the names that readers request.
         #[cfg(any(test, feature = "test-support"))]
         super::shape::record_request(&self.remaining, name);
-        let (report, mut chosen_entry) = (self.report, None::<Entry>);
+
+        let report = self.report;
         let is_file = report.dialect == Dialect::File;
         let alias = self.aliases.iter().find(|(known, _)| *known == name);
-        let is_named = |it: &mut Entry| {
-            key_matches(&it.key, name, report.dialect)
-                || alias.is_some_and(|(_, other)| key_matches(&it.key, other, report.dialect))
+        let is_named = |entry: &mut Entry| {
+            key_matches(&entry.key, name, report.dialect)
+                || alias.is_some_and(|(_, other)| key_matches(&entry.key, other, report.dialect))
         };
+
+        let mut chosen_entry: Option<Entry> = None;
         for entry in self.remaining.extract_if(.., is_named) {
             // In a file, two spellings of one key are an error rather than a silent override.
-            if let Some(first) = chosen_entry.as_ref().filter(|_| is_file) {
+            if is_file && let Some(first) = &chosen_entry {
                 let message = format!("is given twice, first as {:?}", first.key);
                 let path = join_path(&self.path, &entry.key);
                 report.record(|| Problem::at(entry.location, message).with_parent(&path));
@@ -335,7 +362,11 @@ impl Fields<'_> {
                 chosen_entry = Some(entry);
             }
         }
-        let Entry { key, node, .. } = chosen_entry.filter(|it| it.node.value != Value::Null)?;
+        let Entry { key, node, .. } = chosen_entry?;
+        if node.value == Value::Null {
+            return None;
+        }
+
         // Errors in a file quote the key as it is spelt there. Errors in a body use the canonical
         // name.
         let segment = PathSegment::Key(if is_file { key.into() } else { name.into() });
@@ -349,7 +380,7 @@ impl Fields<'_> {
         }
     }
 
-    /// Removes and returns the warnings about the whole document, in the order found.
+    /// Removes and returns what [`Field::warn`] has recorded for the whole document, oldest first.
     pub fn take_warnings(&self) -> Vec<Problem> {
         self.report.warnings.take()
     }
@@ -381,16 +412,21 @@ impl Fields<'_> {
         // Keep a section open once it is taken: which of its keys are unknown is clear only after
         // the last reader has finished.
         let open_index = self.sections.iter().position(|(key, _)| *key == name);
-        let index = open_index.unwrap_or(self.sections.len());
-        if open_index.is_none() {
-            // A missing section is read as an empty object.
-            let report = self.report;
-            let mut missing = report.field("", PathSegment::Key(name.into()), Node::default());
-            missing.node.value = Value::Object(Vec::new());
-            let section = self.take(name).unwrap_or(missing).open(report);
-            self.sections.push((name, section));
-        }
-        self.sections[index].1.section(rest)
+        let index = open_index.unwrap_or_else(|| self.open_section(name));
+        let (_, section) = &mut self.sections[index];
+        section.section(rest)
+    }
+
+    /// Takes the object `name` and adds it to `sections`. Returns its index there.
+    fn open_section(&mut self, name: &'static str) -> usize {
+        // A missing section is read as an empty object.
+        let report = self.report;
+        let empty = Node { value: Value::Object(Vec::new()), ..Node::default() };
+        let missing = report.field("", PathSegment::Key(name.into()), empty);
+
+        let section = self.take(name).unwrap_or(missing).open(report);
+        self.sections.push((name, section));
+        self.sections.len() - 1
     }
 
     /// Reports the fields that no reader has taken.
@@ -407,23 +443,26 @@ impl Fields<'_> {
         } else if let Some(entry) = self.remaining.first() {
             // A lenient body and the journal may have unknown fields. Only the first one in this
             // object is noted, for the caller to report.
-            let hint = self.suggest(&entry.key);
-            let hint = hint.map(|suggestion| format!(" (did you mean {suggestion}?)"));
-            let skipped = path(entry) + &hint.unwrap_or_default();
-            self.report.skipped.set(Some(skipped));
+            let note = match self.suggest(&entry.key) {
+                Some(suggestion) => format!("{} (did you mean {suggestion}?)", path(entry)),
+                None => path(entry),
+            };
+            self.report.ignored_note.set(Some(note));
         }
+
         for (_, section) in self.sections {
             section.finish();
         }
     }
 
+    /// Returns the known name that the unknown `key` is most likely a misspelling of.
     fn suggest(&self, key: &str) -> Option<String> {
         if self.dialect() != Dialect::File {
             return closest_match(key, &self.known).map(str::to_owned);
         }
         // Readers use HTTP API names, but a suggestion for a file must use the file's spelling.
-        let known: Vec<_> = self.known.iter().map(|name| snake_case(name)).collect();
-        let known: Vec<_> = known.iter().map(String::as_str).collect();
-        closest_match(key, &known).map(str::to_owned)
+        let spellings: Vec<_> = self.known.iter().map(|name| snake_case(name)).collect();
+        let candidates: Vec<_> = spellings.iter().map(String::as_str).collect();
+        closest_match(key, &candidates).map(str::to_owned)
     }
 }

@@ -29,13 +29,14 @@ pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
 pub fn parse(text: &[u8], max_values: usize) -> Result<Node, Problem> {
     let parser = Parser { max_values, ..Parser::default() };
     let node = parser.deserialize(&mut serde_json::Deserializer::from_slice(text));
-    node.map_err(|error| match error.is_eof() {
-        // These two messages match Go's JSON decoder.
-        true if text.trim_ascii().is_empty() => Problem::for_key("", "EOF"),
-        true => Problem::for_key("", "unexpected EOF"),
-        false => {
-            Problem::for_key(&escape_truncated(&parser.keys.take().join(".")), error.to_string())
+    node.map_err(|error| {
+        if error.is_eof() {
+            // These two messages match Go's JSON decoder.
+            let message = if text.trim_ascii().is_empty() { "EOF" } else { "unexpected EOF" };
+            return Problem::for_key("", message);
         }
+        let path = parser.keys.take().join(".");
+        Problem::for_key(&escape_truncated(&path), error.to_string())
     })
 }
 
@@ -50,23 +51,31 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
         max_values: usize::MAX,
         ..Parser::default()
     };
-    let lines = (1..).zip(text.split_inclusive('\n'));
+
     // serde exposes no positions to a visitor, so track the line while the input is consumed.
-    let lines = lines.inspect(|(number, _)| parser.line.set(*number));
-    let bytes = ByteReader(lines.flat_map(|(_, line)| line.bytes()));
-    let mut json = serde_json::Deserializer::from_reader(bytes);
-    let node = parser.deserialize(&mut json);
-    let node = node.and_then(|node| json.end().map(|()| node));
-    node.map_err(|error| {
-        // If a line feed cuts off a value, `serde_json` reports column 0 of the next line. Report
-        // the value's own line instead.
-        let line = error.line() - usize::from(error.column() == 0 && error.line() > 1);
-        let text = error.to_string();
-        // Drop serde_json's position suffix, since the location already has the line.
-        let (reason, _) = text.rsplit_once(" at line ").unwrap_or((&text, ""));
-        let location = SourceLocation::new(source, Some(line));
-        Problem::at(location, format!("not valid JSON: {reason}"))
-    })
+    let numbered_lines = (1..).zip(text.split_inclusive('\n'));
+    let bytes = numbered_lines.flat_map(|(number, line)| {
+        parser.line.set(number);
+        line.bytes()
+    });
+    let mut json = serde_json::Deserializer::from_reader(ByteReader(bytes));
+
+    let node = parser.deserialize(&mut json).map_err(|error| syntax_problem(source, &error))?;
+    json.end().map_err(|error| syntax_problem(source, &error))?;
+    Ok(node)
+}
+
+/// Converts a syntax error in the file `source`.
+fn syntax_problem(source: &str, error: &serde_json::Error) -> Problem {
+    // If a line feed cuts off a value, `serde_json` reports column 0 of the next line. Report the
+    // value's own line instead.
+    let is_after_line_feed = error.column() == 0 && error.line() > 1;
+    let line = if is_after_line_feed { error.line() - 1 } else { error.line() };
+
+    // Drop serde_json's position suffix, since the location already has the line.
+    let text = error.to_string();
+    let (reason, _) = text.rsplit_once(" at line ").unwrap_or((&text, ""));
+    Problem::at(SourceLocation::new(source, Some(line)), format!("not valid JSON: {reason}"))
 }
 
 /// Yields one byte per read, so that the line of the last byte is the parser's current line.
@@ -78,8 +87,10 @@ impl<I: Iterator<Item = u8>> io::Read for ByteReader<I> {
     }
 }
 
+/// Builds the tree as serde visits the values.
 #[derive(Default)]
 struct Parser {
+    /// The name of the file. Without it, no source locations are recorded.
     source: Option<Arc<str>>,
     line: Cell<usize>,
     /// The key path to the current value. It is left in place after an error, for the message.
@@ -91,8 +102,10 @@ struct Parser {
 
 impl Parser {
     fn location(&self) -> SourceLocation {
-        let location = |source| SourceLocation::new(source, Some(self.line.get()));
-        let mut location = self.source.clone().map(location).unwrap_or_default();
+        let Some(source) = &self.source else {
+            return SourceLocation::default();
+        };
+        let mut location = SourceLocation::new(Arc::clone(source), Some(self.line.get()));
         // Several values can share a line, so the value count records their order in the document.
         location.update(|origin| origin.position = self.value_count.get());
         location
@@ -105,7 +118,8 @@ impl Parser {
 
     /// Builds a list or object node, located at its opening bracket.
     fn nested<E: Error>(&self, members: impl FnOnce() -> Result<Value, E>) -> Result<Node, E> {
-        let (location, depth) = (self.location(), self.depth.get());
+        let location = self.location();
+        let depth = self.depth.get();
         // Parsing recurses, so unbounded nesting would overflow the stack.
         if depth == MAX_DEPTH {
             return Err(E::custom(format!("nested deeper than {MAX_DEPTH} levels")));
@@ -121,7 +135,9 @@ impl<'de> DeserializeSeed<'de> for &Parser {
     type Value = Node;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
-        if self.value_count.replace(self.value_count.get() + 1) == self.max_values {
+        let earlier_values = self.value_count.get();
+        self.value_count.set(earlier_values + 1);
+        if earlier_values == self.max_values {
             let limit = format!("more than {} values in one body", self.max_values);
             return Err(D::Error::custom(limit));
         }
@@ -161,8 +177,13 @@ impl<'de> Visitor<'de> for &Parser {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Node, A::Error> {
-        let items = std::iter::from_fn(|| items.next_element_seed(self).transpose());
-        self.nested(|| items.collect::<Result<_, _>>().map(Value::List))
+        self.nested(|| {
+            let mut nodes = Vec::new();
+            while let Some(node) = items.next_element_seed(self)? {
+                nodes.push(node);
+            }
+            Ok(Value::List(nodes))
+        })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Node, A::Error> {
@@ -171,7 +192,8 @@ impl<'de> Visitor<'de> for &Parser {
             while let Some(key) = members.next_key()? {
                 // On an error, `?` skips the pop below, which leaves the path for the message.
                 self.keys.borrow_mut().push(key);
-                let (location, node) = (self.location(), members.next_value_seed(self)?);
+                let location = self.location();
+                let node = members.next_value_seed(self)?;
                 let key = self.keys.borrow_mut().pop().unwrap_or_default();
                 entries.push(Entry { key, location, node, replaces: None });
             }

@@ -14,9 +14,10 @@ use serde::de::DeserializeOwned;
 pub use serde_json::Value as Json;
 use serde_json::json;
 
+use herald_types::duration;
+
 use super::fields::{Field, Fields, FromField};
 use super::tree::{Entry, Value};
-use herald_types::duration;
 
 /// Defines a settings struct with its defaults and its [`Keys`] implementation.
 ///
@@ -216,7 +217,8 @@ impl<T: 'static> Key<T> {
     where
         T: Clone,
     {
-        (self.reloads, self.reload) = (true, T::clone_from);
+        self.reloads = true;
+        self.reload = T::clone_from;
         self
     }
 
@@ -233,15 +235,21 @@ impl<T: 'static> Key<T> {
     #[must_use]
     pub fn shown_as(mut self, name: &'static str, present: fn(&T) -> Json) -> Self {
         self.show = Box::new(move |value, shown| {
-            *name.split('.').fold(shown, |object, key| &mut object[key]) = present(value);
+            // Indexing creates the objects on the path that do not exist yet.
+            let mut target = shown;
+            for segment in name.split('.') {
+                target = &mut target[segment];
+            }
+            *target = present(value);
         });
         self
     }
 
     /// Takes the key out of a configuration.
     pub fn read(self, source: &mut Source<'_, '_>) -> Setter<T> {
-        let names = self.names.split_terminator('|');
-        source.reloadable.extend(names.filter(|_| self.reloads));
+        if self.reloads {
+            source.reloadable.extend(self.names.split_terminator('|'));
+        }
         (self.reader)(source)
     }
 
@@ -267,7 +275,11 @@ impl<T: 'static> Key<T> {
 /// Returns a setter that overwrites the field if a value is configured, and otherwise leaves the
 /// default.
 fn setter<T: 'static>(configured: Option<T>) -> Setter<T> {
-    Box::new(|field| configured.into_iter().for_each(|value| *field = value))
+    Box::new(|field| {
+        if let Some(value) = configured {
+            *field = value;
+        }
+    })
 }
 
 /// Declares a field that is derived from other keys, so that it can be shown or reloaded.
@@ -317,12 +329,17 @@ pub fn integer<T: TryFrom<i64> + DeserializeOwned + 'static>(
 pub fn duration_within(name: &'static str, range: RangeInclusive<Duration>) -> Key<Duration> {
     Key::new(name, move |source| {
         let mut field = source.take(name)?;
-        let value = field.get()?;
-        let [actual, min, max] = [value, *range.start(), *range.end()].map(duration::format);
-        let allowed = match *range.end() {
-            _ if range.contains(&value) => return Some(value),
-            Duration::MAX => format!("at least {min}"),
-            _ => format!("from {min} to {max}"),
+        let value: Duration = field.get()?;
+        if range.contains(&value) {
+            return Some(value);
+        }
+
+        let actual = duration::format(value);
+        let min = duration::format(*range.start());
+        let allowed = if *range.end() == Duration::MAX {
+            format!("at least {min}")
+        } else {
+            format!("from {min} to {}", duration::format(*range.end()))
         };
         field.reject(format!("duration of {actual}, it must be {allowed}"))
     })
@@ -394,11 +411,17 @@ pub fn as_tcp_url(address: &SocketAddr) -> Json {
 impl<T: Keys> Keys for Option<T> {
     fn read(source: &mut Source<'_, '_>) -> Setter<Self> {
         let set = T::read(source);
-        Box::new(|settings| settings.as_mut().map_or((), set))
+        Box::new(|settings| {
+            if let Some(settings) = settings {
+                set(settings);
+            }
+        })
     }
 
     fn reload(&mut self, new: &Self) {
-        if let (Some(settings), Some(new)) = (self, new) {
+        if let Some(settings) = self
+            && let Some(new) = new
+        {
             settings.reload(new);
         }
     }

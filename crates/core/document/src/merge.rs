@@ -14,6 +14,15 @@ const FREE_FORM_OBJECTS: [&str; 3] = ["node_meta", "service_ttl", "response_head
 /// overriding.
 const REPEATABLE_KEYS: [&str; 5] = ["check", "checks", "service", "services", "watches"];
 
+/// Who defines the keys of an object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyKind {
+    /// The keys are names of settings, which are case-insensitive.
+    Settings,
+    /// The user defines the keys, which are case-sensitive.
+    FreeForm,
+}
+
 impl Entry {
     /// Returns whether the entry's key is one of `keys`, ignoring case.
     pub fn has_key_in(&self, keys: &[&str]) -> bool {
@@ -60,12 +69,14 @@ impl Node {
             Value::Number(number) => *number = normalize_number(number.clone()),
             Value::List(items) => items.iter_mut().for_each(Self::normalize),
             Value::Object(entries) => {
-                for mut entry in mem::take(entries) {
-                    entry.node.normalize();
-                    let mut entry = Entry::new(entry.key, entry.location, entry.node);
+                for Entry { key, location, mut node, .. } in mem::take(entries) {
+                    node.normalize();
+                    let mut entry = Entry::new(key, location, node);
                     let earlier = entries.iter().position(|earlier| earlier.key == entry.key);
-                    // Remember where the overridden value was, for the duplicate-key warning.
-                    entry.replaces = earlier.map(|at| entries.remove(at).location);
+                    if let Some(index) = earlier {
+                        // Remember where the overridden value was, for the duplicate-key warning.
+                        entry.replaces = Some(entries.remove(index).location);
+                    }
                     entries.push(entry);
                 }
             }
@@ -77,7 +88,7 @@ impl Node {
     /// anything else by replacement.
     #[must_use]
     pub fn merge(mut self, later: Self) -> Self {
-        self.merge_keyed(later, false);
+        self.merge_keyed(later, KeyKind::Settings);
         self
     }
 
@@ -121,6 +132,7 @@ impl Node {
         let Some(position) = members.iter().position(|member| has_key(member, key)) else {
             return;
         };
+
         let mut member = members.remove(position);
         alias.clone_into(&mut member.key);
         // If one file uses both spellings, the nested one wins.
@@ -132,27 +144,31 @@ impl Node {
     pub fn duplicate_key_warnings(&self) -> Vec<Problem> {
         let mut warnings = Vec::new();
         for entry in self.entries() {
-            let replaced = entry.replaces.iter();
-            let duplicates = replaced.map(|first| duplicate_key(entry.location.clone(), first));
-            let problems = duplicates.chain(entry.node.duplicate_key_warnings());
-            warnings.extend(problems.map(|problem| problem.with_parent(&entry.key)));
+            if let Some(first) = &entry.replaces {
+                let warning = duplicate_key(entry.location.clone(), first);
+                warnings.push(warning.with_parent(&entry.key));
+            }
+            for warning in entry.node.duplicate_key_warnings() {
+                warnings.push(warning.with_parent(&entry.key));
+            }
         }
+
         if let Value::List(items) = &self.value {
             for (number, item) in (1..).zip(items) {
-                let problems = item.duplicate_key_warnings().into_iter();
-                warnings.extend(problems.map(|it| it.with_parent(&format!("item {number}"))));
+                for warning in item.duplicate_key_warnings() {
+                    warnings.push(warning.with_parent(&format!("item {number}")));
+                }
             }
         }
         warnings
     }
 
-    /// Like `Node::merge`, but in place. `free_keys` says that this is an object with user-defined,
-    /// case-sensitive keys.
-    fn merge_keyed(&mut self, later: Self, free_keys: bool) {
+    /// Like `Node::merge`, but in place. `key_kind` applies if this is an object.
+    fn merge_keyed(&mut self, later: Self, key_kind: KeyKind) {
         match (&mut self.value, later.value) {
             (Value::Object(entries), Value::Object(others)) => {
                 for other in others {
-                    merge_entry(entries, other, free_keys);
+                    merge_entry(entries, other, key_kind);
                 }
             }
             (Value::List(items), Value::List(mut others)) => {
@@ -172,23 +188,26 @@ impl Node {
     }
 }
 
-/// Merges the member `other` of a later object into `entries`. With `free_keys`, the keys are
-/// user-defined and case-sensitive.
-fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
-    let has_same_key = |entry: &&mut Entry| {
-        entry.key == other.key || (!free_keys && entry.key.eq_ignore_ascii_case(&other.key))
+/// Merges the member `other` of a later object into `entries`, whose keys are of `key_kind`.
+fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, key_kind: KeyKind) {
+    let has_same_key = |entry: &&mut Entry| match key_kind {
+        KeyKind::Settings => entry.key.eq_ignore_ascii_case(&other.key),
+        KeyKind::FreeForm => entry.key == other.key,
     };
     let Some(entry) = entries.iter_mut().find(has_same_key) else {
         entries.push(other);
         return;
     };
-    let has_free_keys = FREE_FORM_OBJECTS.iter().any(|key| key.eq_ignore_ascii_case(&other.key));
+
     // Wrap both sides in lists, so that two `service` objects are concatenated instead of merged.
-    if !free_keys && is_repeatable(&other.key) {
+    if key_kind == KeyKind::Settings && is_repeatable(&other.key) {
         entry.node.wrap_in_list();
         other.node.wrap_in_list();
     }
-    entry.node.merge_keyed(other.node, has_free_keys);
+
+    let nested_kind =
+        if other.has_key_in(&FREE_FORM_OBJECTS) { KeyKind::FreeForm } else { KeyKind::Settings };
+    entry.node.merge_keyed(other.node, nested_kind);
     entry.location = other.location;
 }
 
@@ -200,13 +219,20 @@ pub fn is_repeatable(key: &str) -> bool {
 /// Converts a number such as `8080.0` or `8e3` to an integer, and returns others unchanged.
 pub fn normalize_number(number: Number) -> Number {
     let text = number.to_string();
-    let integer = text.strip_suffix(".0").and_then(|text| text.parse().ok());
-    integer.map_or(number, |integer: i64| integer.into())
+    if let Some(digits) = text.strip_suffix(".0")
+        && let Ok(integer) = digits.parse::<i64>()
+    {
+        return integer.into();
+    }
+    number
 }
 
+/// Returns the warning about the key at `location`, which repeats the one at `first`.
 fn duplicate_key(location: SourceLocation, first: &SourceLocation) -> Problem {
-    let line_hint = first.line().map(|line| format!(", first in line {line}"));
-    let line_hint = line_hint.unwrap_or_default();
+    let line_hint = match first.line() {
+        Some(line) => format!(", first in line {line}"),
+        None => String::new(),
+    };
     let message = format!("is given twice{line_hint}: the last value is used");
     Problem::at(location, message)
 }

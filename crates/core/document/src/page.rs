@@ -44,20 +44,30 @@ pub fn table<const N: usize>(
     headers: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
-    let line = |cells: [String; N]| {
-        let cells = cells.map(|cell| cell.split_whitespace().join(" ").replace('|', "\\|"));
-        format!("| {} |\n", cells.join(" | "))
-    };
-    let head = [headers, ["---"; N]].map(|cells| cells.map(str::to_owned));
-    head.into_iter().chain(rows).map(line).collect()
+    let mut text = table_row(&headers);
+    text.push_str(&table_row(&["---"; N]));
+    for row in rows {
+        text.push_str(&table_row(&row));
+    }
+    text
+}
+
+/// Formats one row of a table. Line breaks and `|` in a cell would end the row or the cell, so they
+/// are replaced or escaped.
+fn table_row(cells: &[impl AsRef<str>]) -> String {
+    let mut escaped = cells.iter().map(|cell| {
+        let one_line = cell.as_ref().split_whitespace().join(" ");
+        one_line.replace('|', "\\|")
+    });
+    format!("| {} |\n", escaped.join(" | "))
 }
 
 /// Reads the Rust files directly in `folder`, a path from the root of the workspace.
 pub fn sources(folder: &str) -> Vec<String> {
     let entries = fs::read_dir(root().join(folder)).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path()).sorted();
-    let files = paths.filter(|path| path.extension().is_some_and(|end| end == "rs"));
-    files.map(|it| fs::read_to_string(it).unwrap()).collect()
+    let files = paths.filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    files.map(|file| fs::read_to_string(file).unwrap()).collect()
 }
 
 fn path(name: &str) -> PathBuf {

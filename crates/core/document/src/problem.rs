@@ -4,6 +4,9 @@ use std::fmt;
 
 use super::tree::SourceLocation;
 
+/// Maximum number of characters of the input that an error message quotes.
+const MAX_QUOTED_CHARS: usize = 64;
+
 /// An error in one value. Displays in the form for files: `web.json:3: service.port: …`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
@@ -80,8 +83,8 @@ impl std::error::Error for Problem {}
 
 /// Joins two path segments, either of which may be empty.
 pub(super) fn join_path(outer: &str, inner: &str) -> String {
-    let has_both = !outer.is_empty() && !inner.is_empty();
-    [outer, if has_both { "." } else { "" }, inner].concat()
+    let separator = if outer.is_empty() || inner.is_empty() { "" } else { "." };
+    [outer, separator, inner].concat()
 }
 
 /// Returns the name with the smallest edit distance from `word`, ignoring ASCII case. Returns
@@ -111,7 +114,7 @@ pub fn quote_truncated(text: &str) -> String {
 /// Returns at most 64 characters of `text` with control characters escaped, for error messages.
 pub fn escape_truncated(text: &str) -> String {
     let mut characters = text.chars();
-    let head = characters.by_ref().take(64);
+    let head = characters.by_ref().take(MAX_QUOTED_CHARS);
     let mut escaped: String = head.flat_map(char::escape_debug).collect();
     if characters.next().is_some() {
         escaped.push('…');

@@ -12,18 +12,30 @@ const MAX_PROBLEMS: usize = 100;
 pub(super) struct Report {
     pub(super) dialect: Dialect,
     /// Number of errors, including those beyond [`MAX_PROBLEMS`].
-    pub(super) count: Cell<usize>,
+    pub(super) error_count: Cell<usize>,
     pub(super) problems: RefCell<Vec<Problem>>,
-    /// Warnings about values that were accepted.
+    /// All warnings about a configuration file, for the operator.
     pub(super) warnings: RefCell<Vec<Problem>>,
-    /// The note about a skipped unknown field, which `read` returns.
-    pub(super) skipped: Cell<Option<String>>,
+    /// The note about the last unknown or ignored field of a request body.
+    pub(super) ignored_note: Cell<Option<String>>,
 }
 
 impl Report {
+    pub(super) fn new(dialect: Dialect) -> Self {
+        Self {
+            dialect,
+            error_count: Cell::new(0),
+            problems: RefCell::default(),
+            warnings: RefCell::default(),
+            ignored_note: Cell::new(None),
+        }
+    }
+
     /// Counts an error, and stores it unless `MAX_PROBLEMS` are already stored.
     pub(super) fn record(&self, problem: impl FnOnce() -> Problem) {
-        if self.count.replace(self.count.get() + 1) < MAX_PROBLEMS {
+        let earlier_errors = self.error_count.get();
+        self.error_count.set(earlier_errors + 1);
+        if earlier_errors < MAX_PROBLEMS {
             self.problems.borrow_mut().push(problem());
         }
     }

@@ -47,9 +47,11 @@ impl Shape {
     /// Infers the shape of the documents that `read` accepts.
     pub fn infer<T>(read: impl Fn(Node) -> Result<T, Vec<Problem>>) -> Self {
         Self::infer_value(&|document| {
-            let node = super::json::parse_body(document.to_string().as_bytes());
-            let problems = node.map_or_else(|problem| Some(vec![problem]), |it| read(it).err());
-            problems.iter().flatten().join("\n")
+            let problems = match super::json::parse_body(document.to_string().as_bytes()) {
+                Ok(node) => read(node).err().unwrap_or_default(),
+                Err(problem) => vec![problem],
+            };
+            problems.iter().join("\n")
         })
     }
 
@@ -69,8 +71,10 @@ impl Shape {
             // zero.
             Some(kind) if kind.starts_with("a duration such as") => {
                 let error = probe(json!("0s"));
-                let range = after(&error, "it must be ").map(|range| format!(", {range}"));
-                Self::Scalar(format!("a duration{}", range.unwrap_or_default()))
+                match after(&error, "it must be ") {
+                    Some(range) => Self::Scalar(format!("a duration, {range}")),
+                    None => Self::Scalar("a duration".to_owned()),
+                }
             }
             Some(kind) => Self::Scalar(kind.to_owned()),
         }
@@ -100,6 +104,8 @@ pub(super) fn record_request(entries: &[Entry], name: &'static str) {
 
 /// Returns the part of an error message between `start` and the offending value.
 fn after<'a>(errors: &'a str, start: &str) -> Option<&'a str> {
-    let line = errors.split_once(start)?.1.lines().next()?;
+    let (_, rest) = errors.split_once(start)?;
+    let line = rest.lines().next()?;
+    // The value follows ", found" in an error for a file, and ", got" in one for a body.
     line.split(", found").next()?.split(", got").next()
 }

@@ -13,18 +13,21 @@ fn read<T>(
     dialect: Dialect,
     reader: impl FnOnce(&mut Fields<'_>) -> T,
 ) -> Result<T, String> {
-    let read = super::read(json::parse_body(text.as_bytes()).unwrap(), dialect, reader);
-    read.map(|(value, _)| value).map_err(|problems| problems[0].to_http_message())
+    let node = json::parse_body(text.as_bytes()).unwrap();
+    match super::read(node, dialect, reader) {
+        Ok((value, _note)) => Ok(value),
+        Err(problems) => Err(problems[0].to_http_message()),
+    }
 }
 
 #[test]
 fn lists_are_bounded() {
-    let read = |length: usize| {
+    let read_tags = |length: usize| {
         let body = serde_json::json!({"Tags": vec!["a"; length]}).to_string();
         read(&body, StrictBody, |fields| fields.get::<Vec<String>>("Tags"))
     };
-    assert!(read(MAX_LIST_LENGTH).is_ok());
-    let error = read(MAX_LIST_LENGTH + 1).unwrap_err();
+    assert!(read_tags(MAX_LIST_LENGTH).is_ok());
+    let error = read_tags(MAX_LIST_LENGTH + 1).unwrap_err();
     assert_eq!(error, "field Tags: 1025 elements, at most 1024 are allowed");
 }
 
@@ -32,7 +35,8 @@ fn lists_are_bounded() {
 fn keys_and_values_in_a_file_record_the_line_they_start_on() {
     let text = "{\"a\": 1\n,\"b\"\n:\n[\ntrue],\n\"c\": {\n}}";
     let file = json::parse_file("f", text).unwrap();
-    let lines = file.entries().iter().map(|it| format!("{} {}", it.location, it.node.location));
+    let lines =
+        file.entries().iter().map(|entry| format!("{} {}", entry.location, entry.node.location));
     // Each pair is the location of a key and that of its value.
     assert_eq!(lines.collect::<Vec<_>>(), ["f:1 f:1", "f:2 f:4", "f:6 f:6"]);
     assert!(json::parse_file("f", "{} junk").is_err());
@@ -65,8 +69,8 @@ fn null_counts_as_absent_but_an_unknown_null_field_is_rejected() {
 #[test]
 fn unknown_fields_are_found_at_every_level() {
     let deep = read(r#"{"Checks":[null,{"TTL":"1s","X":1}]}"#, StrictBody, |fields| {
-        fields.get_with("Checks", |all| {
-            all.list(|it| it.object(|check| check.get::<Option<Duration>>("TTL")))
+        fields.get_with("Checks", |checks| {
+            checks.list(|item| item.object(|check| check.get::<Option<Duration>>("TTL")))
         })
     });
     assert_eq!(deep, Err("json: unknown field \"Checks[1].X\"".to_owned()));
@@ -128,6 +132,7 @@ fn maps_preserve_order() {
             (meta, headers(&mut fields.take("Header").unwrap()))
         },
     );
+
     let (meta, header) = maps.unwrap();
     let text = |text: &str| text.to_owned();
     assert_eq!(meta, Some(vec![(text("b"), text("1")), (text("a"), String::new())]));

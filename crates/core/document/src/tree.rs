@@ -36,7 +36,9 @@ impl SourceLocation {
 
     /// Modifies the origin, if there is one.
     pub fn update(&mut self, change: impl FnOnce(&mut Origin)) {
-        self.0.as_mut().map(Arc::make_mut).map(change);
+        if let Some(origin) = &mut self.0 {
+            change(Arc::make_mut(origin));
+        }
     }
 
     /// Returns the file or flag.
@@ -48,12 +50,20 @@ impl SourceLocation {
     pub fn line(&self) -> Option<usize> {
         self.0.as_ref()?.line
     }
+
+    /// Returns [`Origin::was_singleton`], or `false` for an unknown location.
+    pub(crate) fn was_singleton(&self) -> bool {
+        self.0.as_ref().is_some_and(|origin| origin.was_singleton)
+    }
 }
 
 impl fmt::Display for SourceLocation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.source().unwrap_or_default())?;
-        self.line().map_or(Ok(()), |line| write!(formatter, ":{line}"))
+        if let Some(line) = self.line() {
+            write!(formatter, ":{line}")?;
+        }
+        Ok(())
     }
 }
 
@@ -108,11 +118,16 @@ impl Node {
 
     /// Finds the value at a path such as `ports.dns`, ignoring case. `null` counts as missing.
     pub fn find(&self, key: &str) -> Option<&Self> {
-        key.split('.').try_fold(self, |node, key| {
-            let mut entries = node.entries().iter();
-            let entry = entries.find(|entry| entry.key.eq_ignore_ascii_case(key))?;
-            (entry.node.value != Value::Null).then_some(&entry.node)
-        })
+        let mut node = self;
+        for segment in key.split('.') {
+            let entry =
+                node.entries().iter().find(|entry| entry.key.eq_ignore_ascii_case(segment))?;
+            if entry.node.value == Value::Null {
+                return None;
+            }
+            node = &entry.node;
+        }
+        Some(node)
     }
 
     /// Converts to JSON, dropping the source locations.

@@ -23,6 +23,12 @@ use super::tree::Value;
 /// leaves space for the labels that are prepended to the domain.
 const MAX_DOMAIN_BYTES: usize = 128;
 
+/// Maximum length of one label of a domain (RFC 1035 §2.3.4).
+const MAX_LABEL_BYTES: usize = 63;
+
+/// The port of a name server whose address has none.
+const DNS_PORT: u16 = 53;
+
 impl Field<'_> {
     /// Reads a string and converts it with `parse`. In a file, a type error names `expected` as the
     /// expected type.
@@ -37,7 +43,8 @@ impl Field<'_> {
 
     /// Returns `None` for an empty string, which then counts as unset.
     pub fn non_empty(&mut self) -> Option<&mut Self> {
-        (!matches!(self.scalar(), Value::Text(text) if text.is_empty())).then_some(self)
+        let is_empty = matches!(self.scalar(), Value::Text(text) if text.is_empty());
+        if is_empty { None } else { Some(self) }
     }
 
     /// Reads an integer within `range`, which must fit in `T`.
@@ -51,13 +58,15 @@ impl Field<'_> {
             return self.deserialize();
         }
         if let Value::Number(number) = self.scalar()
-            && let Some(number) = number.as_i64().filter(|number| range.contains(number))
+            && let Some(integer) = number.as_i64()
+            && range.contains(&integer)
         {
-            return number.try_into().ok();
+            return integer.try_into().ok();
         }
-        let range = format!("{} to {}", range.start(), range.end());
-        let in_file = format!("a whole number from {range}");
-        self.reject_type(&in_file, &format!("an integer of {range}"))
+
+        let bounds = format!("{} to {}", range.start(), range.end());
+        let in_file = format!("a whole number from {bounds}");
+        self.reject_type(&in_file, &format!("an integer of {bounds}"))
     }
 
     /// Deserializes the value with serde.
@@ -81,7 +90,7 @@ impl Field<'_> {
         while self.dialect() == Dialect::File
             && let Value::List(items) = &mut self.node.value
             && let [earlier @ .., last] = &mut items[..]
-            && (earlier.is_empty() || last.location.0.as_ref().is_some_and(|it| it.was_singleton))
+            && (earlier.is_empty() || last.location.was_singleton())
         {
             self.node = mem::take(last);
         }
@@ -100,23 +109,29 @@ pub fn domain(field: &mut Field<'_>) -> Option<String> {
 /// The domain is too long or has an invalid label.
 pub fn parse_domain(text: &str) -> Result<String, String> {
     let bare = text.strip_suffix('.').unwrap_or(text);
-    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    // A label has at most 63 bytes (RFC 1035 §2.3.4).
-    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_valid);
-    match bare.len() {
-        ..=MAX_DOMAIN_BYTES if bare.split('.').all(is_label) => Ok(bare.to_lowercase()),
-        ..=MAX_DOMAIN_BYTES => Err(format!(
-            "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
-        )),
-        bytes => Err(format!("domain has {bytes} bytes, at most {MAX_DOMAIN_BYTES} are allowed")),
+    let bytes = bare.len();
+    if bytes > MAX_DOMAIN_BYTES {
+        return Err(format!("domain has {bytes} bytes, at most {MAX_DOMAIN_BYTES} are allowed"));
     }
+    if !bare.split('.').all(is_valid_label) {
+        return Err(format!(
+            "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
+        ));
+    }
+    Ok(bare.to_lowercase())
+}
+
+fn is_valid_label(label: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    (1..=MAX_LABEL_BYTES).contains(&label.len()) && label.bytes().all(is_allowed)
 }
 
 /// Reads a list of name servers and removes duplicates. The default port is 53.
 pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
     let expected = "an IP address with an optional port as a string";
-    let all = field.list(|it| it.parse(expected, |text| parse_name_server(text, 53)))?;
-    Some(all.into_iter().unique().collect())
+    let servers =
+        field.list(|server| server.parse(expected, |text| parse_name_server(text, DNS_PORT)))?;
+    Some(servers.into_iter().unique().collect())
 }
 
 /// Parses the IP address of a name server, using `port` unless the string has one.
@@ -124,18 +139,24 @@ pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
 /// # Errors
 /// The text is not an IP address, is a wildcard address, has port 0 or names an interface.
 pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static str> {
-    let with_default_port = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port));
-    match with_default_port.or_else(|_| text.parse()) {
-        Err(_) => {
-            Err("a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53")
-        }
-        Ok(server) if server.ip().is_unspecified() || server.port() == 0 => {
-            Err("a name server cannot have a wildcard address or port 0")
-        }
-        // `%` introduces an IPv6 zone, which names an interface of one machine.
-        Ok(_) if text.contains('%') => Err("use an address that needs no interface"),
-        Ok(server) => Ok(server),
+    let parsed = match text.parse::<IpAddr>() {
+        Ok(ip) => Ok(SocketAddr::new(ip, port)),
+        Err(_) => text.parse::<SocketAddr>(),
+    };
+    let Ok(server) = parsed else {
+        return Err(
+            "a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53",
+        );
+    };
+
+    if server.ip().is_unspecified() || server.port() == 0 {
+        return Err("a name server cannot have a wildcard address or port 0");
     }
+    // `%` introduces an IPv6 zone, which names an interface of one machine.
+    if text.contains('%') {
+        return Err("use an address that needs no interface");
+    }
+    Ok(server)
 }
 
 /// Decodes the secret of a TSIG key. The error never includes the secret.
@@ -145,14 +166,16 @@ pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static s
 pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
     /// Half the size of a SHA-256 digest.
     const MIN_SECRET_BYTES: usize = 16;
-    let secret = data_encoding::BASE64.decode(text.as_bytes());
-    let secret = secret.map_err(|_| "the secret is not base64")?;
-    match secret.len() {
-        MIN_SECRET_BYTES.. => Ok(secret),
-        bytes => {
-            Err(format!("the secret has {bytes} bytes, at least {MIN_SECRET_BYTES} are needed"))
-        }
+
+    let decoded = data_encoding::BASE64.decode(text.as_bytes());
+    let secret = decoded.map_err(|_| "the secret is not base64")?;
+    let bytes = secret.len();
+    if bytes < MIN_SECRET_BYTES {
+        return Err(format!(
+            "the secret has {bytes} bytes, at least {MIN_SECRET_BYTES} are needed"
+        ));
     }
+    Ok(secret)
 }
 
 /// Reads the headers of an HTTP check. Errors never quote their values, which may be secrets.
@@ -219,15 +242,22 @@ from_field! {
 impl FromField for Duration {
     fn from_field(field: &mut Field<'_>) -> Option<Self> {
         const IN_BODY: &str = "a duration like \"10s\" or an integer of nanoseconds of at least 0";
+
+        if field.dialect() == Dialect::Journal {
+            return field.deserialize();
+        }
+
         let is_file = field.dialect() == Dialect::File;
-        let text = match (field.dialect(), field.scalar()) {
-            (Dialect::Journal, _) => return field.deserialize(),
-            (_, Value::Text(text)) => mem::take(text),
-            (_, Value::Number(number)) if !is_file && number.as_i64() >= Some(0) => {
+        let text = match field.scalar() {
+            Value::Text(text) => mem::take(text),
+            Value::Number(number)
+                if !is_file && number.as_i64().is_some_and(|nanos| nanos >= 0) =>
+            {
                 return number.as_u64().map(Self::from_nanos);
             }
             _ => return field.reject_type("a duration such as \"10s\"", IN_BODY),
         };
+
         match field.ok_or_reject(duration::parse(&text))? {
             SignedDuration::NonNegative(value) => Some(value),
             SignedDuration::Negative(_) if is_file => {
