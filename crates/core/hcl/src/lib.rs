@@ -15,17 +15,29 @@ mod scan;
 
 use std::sync::Arc;
 
-use scan::{Scanner, Token};
+use scan::{Scanned, Scanner, Token};
 
 use herald_document::merge::is_repeatable;
 use herald_document::{Entry, MAX_DEPTH, Node, Problem, SourceLocation, Value};
+
+/// An unquoted value of at least this length is not shown in an error, because it may be a secret.
+const MIN_SECRET_BYTES: usize = 16;
+
+/// How repeated keys and the labels of blocks are treated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// Repeated keys are merged, and the label of a service or check is its name.
+    Merged,
+    /// Repeated keys are all retained, and every label becomes the key of a nested object.
+    Unmerged,
+}
 
 /// Parses a whole document.
 ///
 /// # Errors
 /// Returns the first syntax error, with its line.
 pub fn parse(source: &str, text: &str) -> Result<Node, Problem> {
-    parse_document(source, text, true)
+    parse_document(source, text, Mode::Merged)
 }
 
 /// Parses a document in which every member counts, as in the rules of an ACL policy. Repeated keys
@@ -34,22 +46,22 @@ pub fn parse(source: &str, text: &str) -> Result<Node, Problem> {
 /// # Errors
 /// Returns the first syntax error, with its line.
 pub fn parse_unmerged(source: &str, text: &str) -> Result<Node, Problem> {
-    parse_document(source, text, false)
+    parse_document(source, text, Mode::Unmerged)
 }
 
-fn parse_document(source: &str, text: &str, merges: bool) -> Result<Node, Problem> {
+fn parse_document(source: &str, text: &str, mode: Mode) -> Result<Node, Problem> {
     // HCL version 1 accepts JSON too.
     if text.trim_start().starts_with('{') {
-        return if merges {
-            Node::parse(source, text)
-        } else {
-            herald_document::json::parse_file(source, text)
+        return match mode {
+            Mode::Merged => Node::parse(source, text),
+            Mode::Unmerged => herald_document::json::parse_file(source, text),
         };
     }
+
     // Normalise CRLF line endings, so that no value contains the carriage return.
     let text = &text.replace("\r\n", "\n");
     let mut parser =
-        Parser { source: source.into(), scanner: Scanner::new(text), peeked: None, merges };
+        Parser { source: source.into(), scanner: Scanner::new(text), peeked: None, mode };
     let entries = parser.items(&Token::End, 0)?;
     Ok(parser.node(1, Value::Object(entries)))
 }
@@ -57,10 +69,9 @@ fn parse_document(source: &str, text: &str, merges: bool) -> Result<Node, Proble
 struct Parser<'a> {
     source: Arc<str>,
     scanner: Scanner<'a>,
-    /// A token that was peeked but not consumed, with its line.
-    peeked: Option<(Token, usize)>,
-    /// Whether repeated keys are merged, and the label of a service or check is its name.
-    merges: bool,
+    /// A token that was peeked but not consumed.
+    peeked: Option<Scanned>,
+    mode: Mode,
 }
 
 impl Parser<'_> {
@@ -77,18 +88,18 @@ impl Parser<'_> {
         Problem::at(self.location(line), message.into())
     }
 
-    fn next_token(&mut self) -> Result<(Token, usize), Problem> {
+    fn next_token(&mut self) -> Result<Scanned, Problem> {
         if let Some(next) = self.peeked.take() {
             return Ok(next);
         }
         let scanned = self.scanner.token();
-        scanned.map_err(|(line, message)| self.problem(line, message))
+        scanned.map_err(|error| self.problem(error.line, error.message))
     }
 
     /// Consumes the next token if it equals `expected`.
     fn consume_if(&mut self, expected: &Token) -> Result<bool, Problem> {
         let next = self.next_token()?;
-        let is_expected = next.0 == *expected;
+        let is_expected = next.token == *expected;
         if !is_expected {
             self.peeked = Some(next);
         }
@@ -100,10 +111,9 @@ impl Parser<'_> {
         let mut entries = Vec::new();
         while !self.consume_if(end)? {
             let entry = self.item(depth)?;
-            if self.merges {
-                add_member(&mut entries, entry);
-            } else {
-                entries.push(entry);
+            match self.mode {
+                Mode::Merged => add_member(&mut entries, entry),
+                Mode::Unmerged => entries.push(entry),
             }
             // Commas between members are optional.
             self.consume_if(&Token::Comma)?;
@@ -113,24 +123,24 @@ impl Parser<'_> {
 
     /// Parses one member: an assignment, or a block with its labels.
     fn item(&mut self, depth: usize) -> Result<Entry, Problem> {
-        let (key, line) = match self.next_token()? {
-            (Token::Word(key) | Token::Text(key), line) => (key, line),
-            (other, line) => {
-                return Err(self.problem(line, format!("expected a key, found {other}")));
-            }
+        let Scanned { token: first, line } = self.next_token()?;
+        let key = match first {
+            Token::Word(key) | Token::Text(key) => key,
+            other => return Err(self.problem(line, format!("expected a key, found {other}"))),
         };
+
         // Words and strings after the key are labels, until `=` or `{` shows which form this is.
         let mut labels = Vec::new();
         loop {
-            match self.next_token()? {
-                (Token::Word(label) | Token::Text(label), _) => labels.push(label),
-                (Token::Assign, _) if labels.is_empty() => {
-                    let node = self.value(depth + 1);
-                    let node = node.map_err(|error| error.with_parent(&key))?;
+            let Scanned { token, line: token_line } = self.next_token()?;
+            match token {
+                Token::Word(label) | Token::Text(label) => labels.push(label),
+                Token::Assign if labels.is_empty() => {
+                    let node = self.value(depth + 1).map_err(|error| error.with_parent(&key))?;
                     return Ok(self.entry(key, line, node));
                 }
-                (Token::Open, _) => return self.block(key, &labels, line, depth + 1),
-                (other, token_line) => {
+                Token::Open => return self.block(key, &labels, line, depth + 1),
+                other => {
                     let expected = if labels.is_empty() { "= or {" } else { "{" };
                     let message = format!("expected {expected} after {key:?}, found {other}");
                     return Err(self.problem(token_line, message));
@@ -148,21 +158,24 @@ impl Parser<'_> {
         depth: usize,
     ) -> Result<Entry, Problem> {
         // Each label adds a nesting level.
-        self.validate_depth(line, depth.saturating_add(labels.len()))?;
-        let entries = self.items(&Token::Close, depth + labels.len());
-        let entries = entries.map_err(|error| error.with_parent(&key))?;
+        let body_depth = depth.saturating_add(labels.len());
+        self.validate_depth(line, body_depth)?;
+        let entries =
+            self.items(&Token::Close, body_depth).map_err(|error| error.with_parent(&key))?;
         let mut node = self.node(line, Value::Object(entries));
+
         // The repeatable keys are `service`, `services`, `check` and `checks`.
         if let [name] = labels
-            && self.merges
+            && self.mode == Mode::Merged
             && is_repeatable(&key)
         {
             // `service "web" { … }` names the service.
-            let named = self.apply_label(&mut node, name, line);
-            named.map_err(|error| error.with_parent(&key))?;
+            self.apply_label(&mut node, name, line).map_err(|error| error.with_parent(&key))?;
         } else {
             // `a "b" "c" { … }` is short for `a { b { c { … } } }`.
-            node = labels.iter().rfold(node, |node, it| node.nest_under(it));
+            for label in labels.iter().rev() {
+                node = node.nest_under(label);
+            }
         }
         Ok(self.entry(key, line, node))
     }
@@ -186,18 +199,18 @@ impl Parser<'_> {
     }
 
     fn value(&mut self, depth: usize) -> Result<Node, Problem> {
-        let (token, line) = self.next_token()?;
+        let Scanned { token, line } = self.next_token()?;
         // The parser is recursive, so unbounded nesting would overflow the stack.
         self.validate_depth(line, depth)?;
+
         let value = match token {
             Token::Text(text) => Value::Text(text),
             Token::Number(number) => Value::Number(number),
             Token::Word(word) if word == "true" => Value::Boolean(true),
             Token::Word(word) if word == "false" => Value::Boolean(false),
             Token::Word(word) => {
-                // Do not print a long word, because it may be a secret.
-                let word = if word.len() < 16 { &word } else { "the value" };
-                return Err(self.problem(line, format!("{word} must be quoted")));
+                let shown = if word.len() < MIN_SECRET_BYTES { &word } else { "the value" };
+                return Err(self.problem(line, format!("{shown} must be quoted")));
             }
             Token::Open => Value::Object(self.items(&Token::Close, depth)?),
             Token::ListOpen => Value::List(self.list(depth)?),
@@ -206,13 +219,14 @@ impl Parser<'_> {
         Ok(self.node(line, value))
     }
 
+    /// Parses the items of a list after its `[`, up to and including the `]`.
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, Problem> {
         let mut items = Vec::new();
         while !self.consume_if(&Token::ListClose)? {
             items.push(self.value(depth + 1)?);
             // List items need commas, though the one after the last item is optional.
             if !self.consume_if(&Token::Comma)? {
-                let (found, line) = self.next_token()?;
+                let Scanned { token: found, line } = self.next_token()?;
                 if found == Token::ListClose {
                     break;
                 }
@@ -242,6 +256,7 @@ fn add_member(entries: &mut Vec<Entry>, incoming: Entry) {
         entries.push(incoming);
         return;
     };
+
     // A second `service` or `check` block is another definition, not more fields of the first.
     if is_repeatable(&incoming.key) {
         entry.node.wrap_in_list();

@@ -29,8 +29,23 @@ pub(super) enum Token {
     End,
 }
 
-/// A line number and an error message.
-type ScanError = (usize, String);
+/// A token and the line that it starts on.
+pub(super) struct Scanned {
+    pub(super) token: Token,
+    pub(super) line: usize,
+}
+
+/// The input is not a valid token.
+pub(super) struct ScanError {
+    pub(super) line: usize,
+    pub(super) message: String,
+}
+
+impl ScanError {
+    fn new(line: usize, message: impl Into<String>) -> Self {
+        Self { line, message: message.into() }
+    }
+}
 
 /// Produces the tokens of a document in order.
 pub(super) struct Scanner<'a> {
@@ -44,14 +59,14 @@ impl<'a> Scanner<'a> {
         Self { rest: text, line: 1 }
     }
 
-    /// Returns the next token and the line it starts on. Keeps returning [`Token::End`] at the end
-    /// of input.
-    pub(super) fn token(&mut self) -> Result<(Token, usize), ScanError> {
+    /// Returns the next token. Keeps returning [`Token::End`] at the end of input.
+    pub(super) fn token(&mut self) -> Result<Scanned, ScanError> {
         self.skip_trivia()?;
         let line = self.line;
         let Some(ch) = self.peek() else {
-            return Ok((Token::End, line));
+            return Ok(Scanned { token: Token::End, line });
         };
+
         let token = match ch {
             '=' => self.punctuation(Token::Assign),
             ',' => self.punctuation(Token::Comma),
@@ -66,14 +81,14 @@ impl<'a> Scanner<'a> {
             '<' => Token::Text(self.heredoc(line)?),
             '-' | '0'..='9' => self.number(line)?,
             ch if ch.is_alphabetic() || ch == '_' => {
-                let predicate = |ch: char| ch.is_alphanumeric() || "_-.".contains(ch);
-                Token::Word(self.take_while(predicate).to_owned())
+                let is_word_char = |ch: char| ch.is_alphanumeric() || "_-.".contains(ch);
+                Token::Word(self.take_while(is_word_char).to_owned())
             }
             // This is probably JSON or YAML syntax, so give a specific hint.
-            ':' => return Err((line, "found :, write key = value".to_owned())),
-            other => return Err((line, format!("unexpected {other:?}"))),
+            ':' => return Err(ScanError::new(line, "found :, write key = value")),
+            other => return Err(ScanError::new(line, format!("unexpected {other:?}"))),
         };
-        Ok((token, line))
+        Ok(Scanned { token, line })
     }
 
     /// Consumes one character and returns `token`, which it stands for.
@@ -89,7 +104,9 @@ impl<'a> Scanner<'a> {
     fn next(&mut self) -> Option<char> {
         let ch = self.peek()?;
         self.rest = self.rest.get(ch.len_utf8()..).unwrap_or_default();
-        self.line += usize::from(ch == '\n');
+        if ch == '\n' {
+            self.line += 1;
+        }
         Some(ch)
     }
 
@@ -108,19 +125,23 @@ impl<'a> Scanner<'a> {
             if self.rest.starts_with('#') || self.rest.starts_with("//") {
                 self.take_while(|ch| ch != '\n');
             } else if self.rest.starts_with("/*") {
-                let line = self.line;
-                // The opening star cannot also close the comment: `/*/` only opens one.
-                let inner_length = self.rest.get(2..).and_then(|inner| inner.find("*/"));
-                let inner_length =
-                    inner_length.ok_or_else(|| (line, "unterminated /* comment".to_owned()))?;
-                // 4 is the length of `/*` and `*/`.
-                let (comment, rest) = self.rest.split_at(inner_length + 4);
-                self.line += comment.matches('\n').count();
-                self.rest = rest;
+                self.skip_block_comment()?;
             } else {
                 return Ok(());
             }
         }
+    }
+
+    /// Skips the `/* … */` comment at the start of the remaining input.
+    fn skip_block_comment(&mut self) -> Result<(), ScanError> {
+        // The opening star cannot also close the comment: `/*/` only opens one.
+        let after_opener = self.rest.strip_prefix("/*").unwrap_or(self.rest);
+        let Some((comment, rest)) = after_opener.split_once("*/") else {
+            return Err(ScanError::new(self.line, "unterminated /* comment"));
+        };
+        self.line += comment.matches('\n').count();
+        self.rest = rest;
+        Ok(())
     }
 
     /// Scans a string up to its closing quote.
@@ -137,10 +158,10 @@ impl<'a> Scanner<'a> {
                 }
                 Some('\n') => {
                     let message = "newline in string: write \\n or a heredoc";
-                    return Err((line, message.to_owned()));
+                    return Err(ScanError::new(line, message));
                 }
                 Some(ch) => text.push(ch),
-                None => return Err((line, "unterminated string".to_owned())),
+                None => return Err(ScanError::new(line, "unterminated string")),
             }
         }
     }
@@ -159,44 +180,56 @@ impl<'a> Scanner<'a> {
                 _ => {}
             }
         }
-        Err((line, "${ has no closing }".to_owned()))
+        Err(ScanError::new(line, "${ has no closing }"))
     }
 
     /// Scans an escape sequence after its backslash, and returns the character that it denotes.
     fn escape(&mut self) -> Result<char, ScanError> {
         let line = self.line;
-        let ch = self.next();
-        let (digit_count, radix) = match ch {
-            Some('n') => return Ok('\n'),
-            Some('t') => return Ok('\t'),
-            Some('r') => return Ok('\r'),
-            Some('a') => return Ok('\u{7}'),
-            Some('b') => return Ok('\u{8}'),
-            Some('f') => return Ok('\u{c}'),
-            Some('v') => return Ok('\u{b}'),
-            Some(ch @ ('\\' | '"')) => return Ok(ch),
-            Some('x') => (2, 16),
-            Some('u') => (4, 16),
-            Some('U') => (8, 16),
-            // An octal escape has no letter, so its first digit is already consumed.
-            Some(digit @ '0'..='7') => {
-                let digits = format!("{digit}{}", self.digits(2));
-                return decode_char(&digits, 3, 8).ok_or_else(|| bad_escape(line, &digits));
-            }
-            other => return Err(bad_escape(line, &String::from_iter(other))),
+        let Some(ch) = self.next() else {
+            return Err(bad_escape(line, ""));
         };
+        match ch {
+            'n' => Ok('\n'),
+            't' => Ok('\t'),
+            'r' => Ok('\r'),
+            'a' => Ok('\u{7}'),
+            'b' => Ok('\u{8}'),
+            'f' => Ok('\u{c}'),
+            'v' => Ok('\u{b}'),
+            '\\' | '"' => Ok(ch),
+            'x' => self.hex_escape(ch, 2),
+            'u' => self.hex_escape(ch, 4),
+            'U' => self.hex_escape(ch, 8),
+            '0'..='7' => self.octal_escape(ch),
+            _ => Err(bad_escape(line, &ch.to_string())),
+        }
+    }
+
+    /// Scans the digits of the escape `\x`, `\u` or `\U`, whose `letter` is already consumed.
+    fn hex_escape(&mut self, letter: char, digit_count: usize) -> Result<char, ScanError> {
         let digits = self.digits(digit_count);
-        let sequence = format!("{}{digits}", String::from_iter(ch));
-        // A `\x` escape denotes a single byte, which is a character only if it is ASCII.
-        decode_char(&digits, digit_count, radix)
-            .filter(|ch| digit_count > 2 || ch.is_ascii())
-            .ok_or_else(|| bad_escape(line, &sequence))
+        match decode_char(&digits, digit_count, 16) {
+            // A `\x` escape denotes a single byte, which is a character only if it is ASCII.
+            Some(ch) if letter != 'x' || ch.is_ascii() => Ok(ch),
+            _ => Err(bad_escape(self.line, &format!("{letter}{digits}"))),
+        }
+    }
+
+    /// Scans the rest of an escape of three octal digits, whose first digit is already consumed.
+    fn octal_escape(&mut self, first_digit: char) -> Result<char, ScanError> {
+        let digits = format!("{first_digit}{}", self.digits(2));
+        match decode_char(&digits, 3, 8) {
+            // An octal escape denotes a single byte too.
+            Some(ch) if ch.is_ascii() => Ok(ch),
+            _ => Err(bad_escape(self.line, &digits)),
+        }
     }
 
     /// Consumes up to `count` hex digits.
     fn digits(&mut self, count: usize) -> String {
-        let digits = self.rest.chars().take(count);
-        let digits: String = digits.take_while(char::is_ascii_hexdigit).collect();
+        let digits: String =
+            self.rest.chars().take(count).take_while(char::is_ascii_hexdigit).collect();
         self.rest = self.rest.get(digits.len()..).unwrap_or_default();
         digits
     }
@@ -206,30 +239,29 @@ impl<'a> Scanner<'a> {
     fn heredoc(&mut self, line: usize) -> Result<String, ScanError> {
         let opener = self.take_while(|ch| ch != '\n');
         self.next();
-        let marker = opener.strip_prefix("<<");
-        let marker = marker.ok_or_else(|| (line, "unexpected '<'".to_owned()))?;
-        let (strips_indent, marker) = match marker.strip_prefix('-') {
-            Some(marker) => (true, marker),
-            None => (false, marker),
+        let Some(after_arrows) = opener.strip_prefix("<<") else {
+            return Err(ScanError::new(line, "unexpected '<'"));
         };
+        let strips_indent = after_arrows.starts_with('-');
+        let marker = after_arrows.strip_prefix('-').unwrap_or(after_arrows);
         let is_word = |ch: char| ch.is_alphanumeric() || ch == '_';
         if marker.is_empty() || !marker.chars().all(is_word) {
             let message = format!("{opener:?} does not start a heredoc: write <<EOF");
-            return Err((line, message));
+            return Err(ScanError::new(line, message));
         }
+
         let mut lines = Vec::new();
         while !self.rest.is_empty() {
             let current_line = self.take_while(|ch| ch != '\n');
             // Leave the newline after the closing marker unconsumed: it may end the assignment.
             if current_line.trim() == marker {
-                let indent =
-                    current_line.get(..current_line.len() - current_line.trim_start().len());
-                return Ok(join_lines(&lines, indent.filter(|_| strips_indent)));
+                let indent = if strips_indent { indentation(current_line) } else { "" };
+                return Ok(join_lines(&lines, indent));
             }
             self.next();
             lines.push(current_line);
         }
-        Err((line, format!("unterminated heredoc <<{marker}")))
+        Err(ScanError::new(line, format!("unterminated heredoc <<{marker}")))
     }
 
     fn number(&mut self, line: usize) -> Result<Token, ScanError> {
@@ -247,20 +279,30 @@ impl<'a> Scanner<'a> {
         }
         let (text, rest) = self.rest.split_at(end);
         self.rest = rest;
-        let number = parse_integer(text).or_else(|| parse_float(text));
-        let message = || format!("{text:?} is not a number that fits 64 bits");
-        number.map(Token::Number).ok_or_else(|| (line, message()))
+
+        match parse_integer(text).or_else(|| parse_float(text)) {
+            Some(number) => Ok(Token::Number(number)),
+            None => {
+                Err(ScanError::new(line, format!("{text:?} is not a number that fits 64 bits")))
+            }
+        }
     }
+}
+
+/// Returns the whitespace at the start of `line`.
+fn indentation(line: &str) -> &str {
+    line.strip_suffix(line.trim_start()).unwrap_or_default()
 }
 
 /// Joins the lines of a heredoc, ending each with a newline. Strips `indent` if every line starts
 /// with it.
-fn join_lines(lines: &[&str], indent: Option<&str>) -> String {
-    let indent = indent.filter(|indent| lines.iter().all(|line| line.starts_with(indent)));
-    let indent = indent.unwrap_or_default();
+fn join_lines(lines: &[&str], indent: &str) -> String {
+    let is_common = lines.iter().all(|line| line.starts_with(indent));
+    let prefix = if is_common { indent } else { "" };
+
     let mut text = String::new();
     for line in lines {
-        text.push_str(line.strip_prefix(indent).unwrap_or(line));
+        text.push_str(line.strip_prefix(prefix).unwrap_or(line));
         text.push('\n');
     }
     text
@@ -268,40 +310,43 @@ fn join_lines(lines: &[&str], indent: Option<&str>) -> String {
 
 fn bad_escape(line: usize, text: &str) -> ScanError {
     let message = format!("\\{} is not a valid escape", text.escape_debug());
-    (line, message)
+    ScanError { line, message }
 }
 
-/// Converts an escape's digits to a character, if all `count` digits are present. An octal escape
-/// denotes a single byte, so it must be ASCII.
+/// Converts an escape's digits to a character, if all `count` digits are present.
 fn decode_char(digits: &str, count: usize, radix: u32) -> Option<char> {
-    let code = u32::from_str_radix(digits, radix).ok();
-    let code = code.filter(|_| digits.len() == count)?;
-    char::from_u32(code).filter(|ch| radix != 8 || ch.is_ascii())
+    if digits.len() != count {
+        return None;
+    }
+    let code = u32::from_str_radix(digits, radix).ok()?;
+    char::from_u32(code)
 }
 
 fn parse_integer(text: &str) -> Option<Number> {
-    let (sign, digits) = match text.strip_prefix('-') {
-        Some(digits) => ("-", digits),
-        None => ("", text),
-    };
-    let hexadecimal = digits.strip_prefix("0x").or(digits.strip_prefix("0X"));
-    let (digits, radix) = match (hexadecimal, digits.strip_prefix('0')) {
-        (Some(digits), _) => (digits, 16),
-        // As in Go, a leading zero means octal.
-        (None, Some(octal)) if !octal.is_empty() => (octal, 8),
-        _ => (digits, 10),
-    };
+    let is_negative = text.starts_with('-');
+    let magnitude = text.strip_prefix('-').unwrap_or(text);
+    let (digits, radix) = split_radix(magnitude);
     // `from_str_radix` would accept a sign here.
     if !digits.chars().all(|digit| digit.is_digit(radix)) {
         return None;
     }
-    let signed = i64::from_str_radix(&format!("{sign}{digits}"), radix);
-    let unsigned = || u64::from_str_radix(digits, radix).ok().map(Number::from);
-    match signed {
-        Ok(number) => Some(number.into()),
-        // Too large for `i64`, but it may still fit `u64`.
-        Err(_) if sign.is_empty() => unsigned(),
-        Err(_) => None,
+
+    if is_negative {
+        i64::from_str_radix(&format!("-{digits}"), radix).ok().map(Number::from)
+    } else {
+        u64::from_str_radix(digits, radix).ok().map(Number::from)
+    }
+}
+
+/// Removes the prefix that gives the radix of an integer. Returns the digits and the radix.
+fn split_radix(text: &str) -> (&str, u32) {
+    if let Some(digits) = text.strip_prefix("0x").or(text.strip_prefix("0X")) {
+        return (digits, 16);
+    }
+    match text.strip_prefix('0') {
+        // As in Go, a leading zero means octal.
+        Some(digits) if !digits.is_empty() => (digits, 8),
+        _ => (text, 10),
     }
 }
 
