@@ -128,7 +128,8 @@ impl<'a> Reader<'a> {
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, E>,
     ) -> Result<Vec<T>, E> {
-        (0..self.array()?).map(|_| read(self)).collect()
+        let count = self.array()?;
+        (0..count).map(|_| read(self)).collect()
     }
 
     /// Reads a string or binary value of either dialect. Nil is empty.
@@ -206,9 +207,11 @@ impl<'a> Reader<'a> {
 
     /// Consumes the next value if it is nil, and returns whether it was.
     pub fn nil(&mut self) -> bool {
-        let after_nil = self.rest.strip_prefix(&[0xc0]);
-        self.rest = after_nil.unwrap_or(self.rest);
-        after_nil.is_some()
+        let Some(after_nil) = self.rest.strip_prefix(&[0xc0]) else {
+            return false;
+        };
+        self.rest = after_nil;
+        true
     }
 
     /// Skips the next value, whatever its type.
@@ -233,14 +236,16 @@ impl<'a> Reader<'a> {
     /// Skips one value, within which containers may nest `depth` levels deep.
     fn skip_nested(&mut self, depth: usize) -> Result<(), ReadError> {
         let nested_count = match self.peek()? {
+            // A map, in which each pair is two values.
             0x80..=0x8f | 0xde | 0xdf => self.map()?.saturating_mul(2),
             0x90..=0x9f | 0xdc | 0xdd => self.array()?,
             0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6 => return self.bytes().map(drop),
             _ => {
-                let (bytes, _) = measure(self.rest)?.ok_or(ReadError::Truncated)?;
-                return self.take(bytes).map(drop);
+                let size = measure(self.rest)?.ok_or(ReadError::Truncated)?;
+                return self.take(size.bytes).map(drop);
             }
         };
+
         // An empty container adds no nesting level. `Scanner` counts levels in the same way, so
         // both accept the same input.
         if nested_count == 0 {
@@ -310,49 +315,72 @@ fn unexpected(marker: u8, expected: &'static str) -> ReadError {
 
 /// Decodes a big-endian length field.
 fn decode_length(bytes: &[u8]) -> usize {
-    let append = |length: usize, byte: &u8| length << 8 | usize::from(*byte);
-    bytes.iter().fold(0, append)
+    let mut length: usize = 0;
+    for &byte in bytes {
+        length = (length << 8) | usize::from(byte);
+    }
+    length
 }
 
-/// Returns a value's size in bytes, excluding nested values, and the number of nested values.
-/// Returns `None` if the input ends before that is known.
-pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError> {
-    let Some((&marker, rest)) = value.split_first() else {
+/// The size of one encoded value, as its header declares it.
+#[derive(Clone, Copy)]
+pub(super) struct Size {
+    /// Number of bytes, excluding nested values.
+    pub(super) bytes: usize,
+    /// Number of values directly inside it. A map has two for each pair.
+    pub(super) nested_values: usize,
+}
+
+impl Size {
+    /// Returns the size of a value that is neither an array nor a map.
+    fn scalar(bytes: usize) -> Self {
+        Self { bytes, nested_values: 0 }
+    }
+}
+
+/// Returns the size of the value at the start of `input`, or `None` if the input ends inside its
+/// header.
+pub(super) fn measure(input: &[u8]) -> Result<Option<Size>, ReadError> {
+    let Some((&marker, rest)) = input.split_first() else {
         return Ok(None);
     };
-    let fixed_size = |bytes| Ok(Some((bytes, 0)));
-    // Values of fixed size return here. The others have a length field of `width` bytes, followed
-    // by `extra` more header bytes.
-    let (width, extra) = match marker {
-        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed_size(1),
-        0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),
-        0x90..=0x9f => return Ok(Some((1, usize::from(marker & 0x0f)))),
-        0xa0..=0xbf => return fixed_size(1 + usize::from(marker & 0x1f)),
-        0xcc | 0xd0 => return fixed_size(2),
-        0xcd | 0xd1 | 0xd4 => return fixed_size(3),
-        0xd5 => return fixed_size(4),
-        0xca | 0xce | 0xd2 => return fixed_size(5),
-        0xd6 => return fixed_size(6),
-        0xcb | 0xcf | 0xd3 => return fixed_size(9),
-        0xd7 => return fixed_size(10),
-        0xd8 => return fixed_size(18),
-        0xc4 | 0xd9 => (1, 0),
-        0xc5 | 0xda | 0xdc | 0xde => (2, 0),
-        0xc6 | 0xdb | 0xdd | 0xdf => (4, 0),
-        // An extension has one more byte, for its type.
-        0xc7 => (1, 1),
-        0xc8 => (2, 1),
-        0xc9 => (4, 1),
+    let size = match marker {
+        // A small integer, nil or a boolean, which is only a marker.
+        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => Size::scalar(1),
+        // A short map, array or string, whose length is in the low bits of the marker.
+        0x80..=0x8f => Size { bytes: 1, nested_values: 2 * usize::from(marker & 0x0f) },
+        0x90..=0x9f => Size { bytes: 1, nested_values: usize::from(marker & 0x0f) },
+        0xa0..=0xbf => Size::scalar(1 + usize::from(marker & 0x1f)),
+        // A number or an extension of fixed size.
+        0xcc | 0xd0 => Size::scalar(2),
+        0xcd | 0xd1 | 0xd4 => Size::scalar(3),
+        0xd5 => Size::scalar(4),
+        0xca | 0xce | 0xd2 => Size::scalar(5),
+        0xd6 => Size::scalar(6),
+        0xcb | 0xcf | 0xd3 => Size::scalar(9),
+        0xd7 => Size::scalar(10),
+        0xd8 => Size::scalar(18),
+        // A value with a length field of 1, 2 or 4 bytes.
+        0xc4 | 0xc7 | 0xd9 => return Ok(measure_by_length(marker, rest, 1)),
+        0xc5 | 0xc8 | 0xda | 0xdc | 0xde => return Ok(measure_by_length(marker, rest, 2)),
+        0xc6 | 0xc9 | 0xdb | 0xdd | 0xdf => return Ok(measure_by_length(marker, rest, 4)),
         0xc1 => return Err(unexpected(marker, "a value")),
     };
-    let Some(length) = rest.get(..width) else {
-        return Ok(None);
-    };
-    let count = decode_length(length);
-    // For arrays and maps the length counts nested values; for the other types, payload bytes.
-    Ok(Some(match marker {
-        0xdc | 0xdd => (1 + width, count),
-        0xde | 0xdf => (1 + width, count.saturating_mul(2)),
-        _ => (count.saturating_add(1 + width + extra), 0),
-    }))
+    Ok(Some(size))
+}
+
+/// Returns the size of a value whose `marker` is followed by a length field of `width` bytes, or
+/// `None` if that field is incomplete.
+fn measure_by_length(marker: u8, after_marker: &[u8], width: usize) -> Option<Size> {
+    let length = decode_length(after_marker.get(..width)?);
+    let header_bytes = 1 + width;
+    Some(match marker {
+        // The length of an array counts values, and that of a map counts pairs.
+        0xdc | 0xdd => Size { bytes: header_bytes, nested_values: length },
+        0xde | 0xdf => Size { bytes: header_bytes, nested_values: length.saturating_mul(2) },
+        // An extension has one more byte, for its type.
+        0xc7..=0xc9 => Size::scalar(length.saturating_add(header_bytes + 1)),
+        // A string or binary data.
+        _ => Size::scalar(length.saturating_add(header_bytes)),
+    })
 }

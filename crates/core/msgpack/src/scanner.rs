@@ -29,28 +29,32 @@ impl Scanner {
     pub fn advance(&mut self, input: &[u8]) -> Result<Option<usize>, ReadError> {
         loop {
             // Close every container whose values have all been seen.
-            while self.pending.pop_if(|values| *values == 0).is_some() {}
-            let Some(values) = self.pending.last_mut() else {
+            while self.pending.last() == Some(&0) {
+                self.pending.pop();
+            }
+            let Some(pending_values) = self.pending.last_mut() else {
                 // The last value's payload may not have arrived yet.
-                return Ok((self.position <= input.len()).then_some(self.position));
+                let is_complete = self.position <= input.len();
+                return Ok(is_complete.then_some(self.position));
             };
+
             // The previous value's payload is still incomplete.
             let Some(value) = input.get(self.position..) else {
                 return Ok(None);
             };
-            // `bytes` is the value's size without its nested values, and `inner` is their number.
             // If the header is incomplete, no state changes, so the next call retries it.
-            let Some((bytes, inner)) = measure(value)? else {
+            let Some(size) = measure(value)? else {
                 return Ok(None);
             };
-            *values -= 1;
-            self.position = self.position.saturating_add(bytes);
+
+            *pending_values -= 1;
+            self.position = self.position.saturating_add(size.bytes);
             // Each nested value takes at least one byte.
-            if self.position.saturating_add(inner) > self.max_bytes {
+            if self.position.saturating_add(size.nested_values) > self.max_bytes {
                 return Err(ReadError::Limit { max_bytes: self.max_bytes });
             }
-            if inner > 0 {
-                self.pending.push(inner);
+            if size.nested_values > 0 {
+                self.pending.push(size.nested_values);
                 // The first counter is for the top-level values, and is not a nesting level.
                 if self.pending.len() > MAX_DEPTH + 1 {
                     return Err(ReadError::Depth);

@@ -22,16 +22,20 @@ fn encode_new(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     out
 }
 
+fn marked(marker: u8, payload: &[u8]) -> Vec<u8> {
+    let mut encoded = vec![marker];
+    encoded.extend_from_slice(payload);
+    encoded
+}
+
 /// Returns every valid encoding of `number`.
 fn encodings(number: i64) -> Vec<Vec<u8>> {
     let mut forms = Vec::new();
-    let mut form = |marker: u8, bytes: Option<Vec<u8>>| {
-        forms.extend(bytes.map(|bytes| [vec![marker], bytes].concat()));
-    };
+    // Adds the encoding with this marker, if the number fits the type.
     macro_rules! width {
         ($marker:literal, $width:ty) => {
-            let number = <$width>::try_from(number).ok();
-            form($marker, number.map(|number| number.to_be_bytes().to_vec()));
+            let narrowed = <$width>::try_from(number).ok();
+            forms.extend(narrowed.map(|narrowed| marked($marker, &narrowed.to_be_bytes())));
         };
     }
     width!(0xcc, u8);
@@ -98,6 +102,7 @@ fn integers_encode_in_shortest_form() {
             assert_eq!(written, encode_old(|writer| writer.unsigned(number)));
         }
     }
+
     let largest = encode_old(|writer| writer.unsigned(u64::MAX));
     assert_eq!(Reader::new(&largest).unsigned(), Ok(u64::MAX));
     assert_eq!(Reader::new(&largest).signed::<i64>(), Err(ReadError::Range));
@@ -131,15 +136,15 @@ fn nil_is_the_zero_value_of_every_type() {
 #[test]
 fn dialects_differ_in_strings_and_binary() {
     let long = "x".repeat(32);
-    let first = |written: Vec<u8>| written[0];
-    assert_eq!(first(encode_old(|writer| writer.string(&long))), 0xda);
-    assert_eq!(first(encode_new(|writer| writer.string(&long))), 0xd9);
-    assert_eq!(first(encode_new(|writer| writer.string("x"))), 0xa1);
-    assert_eq!(first(encode_old(|writer| writer.bytes(b"x"))), 0xa1);
-    assert_eq!(first(encode_new(|writer| writer.bytes(b"x"))), 0xc4);
-    assert_eq!(first(encode_new(|writer| writer.bytes(&[0; 256]))), 0xc5);
-    assert_eq!(first(encode_new(|writer| writer.bytes(&vec![0; 65_536]))), 0xc6);
-    assert_eq!(first(encode_old(|writer| writer.bytes(&vec![0; 65_536]))), 0xdb);
+    let marker = |written: Vec<u8>| written[0];
+    assert_eq!(marker(encode_old(|writer| writer.string(&long))), 0xda);
+    assert_eq!(marker(encode_new(|writer| writer.string(&long))), 0xd9);
+    assert_eq!(marker(encode_new(|writer| writer.string("x"))), 0xa1);
+    assert_eq!(marker(encode_old(|writer| writer.bytes(b"x"))), 0xa1);
+    assert_eq!(marker(encode_new(|writer| writer.bytes(b"x"))), 0xc4);
+    assert_eq!(marker(encode_new(|writer| writer.bytes(&[0; 256]))), 0xc5);
+    assert_eq!(marker(encode_new(|writer| writer.bytes(&vec![0; 65_536]))), 0xc6);
+    assert_eq!(marker(encode_old(|writer| writer.bytes(&vec![0; 65_536]))), 0xdb);
 }
 
 #[test]
@@ -157,6 +162,7 @@ fn strings_and_binary_decode_from_either_dialect() {
             assert!(reader.remaining().is_empty());
         }
     }
+
     // A string of the one byte `0xff`, which is not UTF-8.
     assert_eq!(Reader::new(b"\xa1\xff").string(), Err(ReadError::Utf8));
     assert_eq!(Reader::new(b"\xa1\xff").bytes(), Ok(&[0xff][..]));
@@ -169,9 +175,11 @@ fn lengths_of_every_width_round_trip() {
         // Fill the containers with nil values.
         map.resize(map.len() + 2 * count, 0xc0);
         assert_eq!(Reader::new(&map).map(), Ok(count));
+
         let mut array = encode_old(|writer| writer.array(count));
         array.resize(array.len() + count, 0xc0);
         assert_eq!(Reader::new(&array).array(), Ok(count));
+
         for whole in [map, array] {
             let mut reader = Reader::new(&whole);
             assert_eq!(reader.raw(), Ok(whole.as_slice()));
@@ -227,6 +235,7 @@ fn extensions_are_skipped() {
         assert_eq!(reader.raw(), Ok(value.as_slice()));
         assert_eq!(reader.unsigned(), Ok(7_u8));
     }
+
     // Extensions with a length field of 3. The four bytes of "type" serve as the type byte and the
     // data.
     for head in [&b"\xc7\x03"[..], b"\xc8\x00\x03", b"\xc9\x00\x00\x00\x03"] {
@@ -244,6 +253,7 @@ fn deep_nesting_is_rejected() {
     assert_eq!(Reader::new(&nested(16)).skip(), Ok(()));
     assert_eq!(Reader::new(&nested(17)).skip(), Err(ReadError::Depth));
     assert_eq!(Reader::new(&nested(20_000)).skip(), Err(ReadError::Depth));
+
     let scan = |depth| Scanner::new(1, 99_999).advance(&nested(depth));
     assert_eq!(scan(16), Ok(Some(17)));
     assert_eq!(scan(17), Err(ReadError::Depth));
@@ -297,9 +307,17 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let reader = || Reader::new(&bytes);
-        let _ = (reader().map(), reader().array(), reader().bytes(), reader().string());
-        let _ = (reader().unsigned::<u32>(), reader().signed::<i16>(), reader().boolean());
-        let _ = (reader().float(), reader().nil());
+        let _ = (
+            reader().map(),
+            reader().array(),
+            reader().bytes(),
+            reader().string(),
+            reader().unsigned::<u32>(),
+            reader().signed::<i16>(),
+            reader().boolean(),
+            reader().float(),
+            reader().nil(),
+        );
         if let Ok(raw) = reader().raw() {
             prop_assert!(bytes.starts_with(raw));
         }
@@ -330,6 +348,7 @@ proptest! {
                 break;
             }
         }
+
         let raw = Reader::new(&bytes).raw();
         match raw {
             Ok(raw) => prop_assert_eq!(scanned, Ok(Some(raw.len()))),
@@ -353,6 +372,7 @@ proptest! {
             writer.signed(number);
             writer.float(fraction);
             writer.boolean(flag);
+
             let mut reader = Reader::new(&written);
             prop_assert_eq!(reader.string(), Ok(text.as_str()));
             prop_assert_eq!(reader.bytes(), Ok(bytes.as_slice()));

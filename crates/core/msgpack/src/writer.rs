@@ -59,13 +59,14 @@ impl<'b> Writer<'b> {
 
     /// Writes a string.
     pub fn string(&mut self, text: &str) {
-        match (text.len(), self.dialect) {
-            // The old dialect has no str8 type, and uses a 16-bit length from 32 bytes on.
-            (bytes @ 32..=255, Dialect::New) => {
-                self.write_marked(0xd9, &[u8::try_from(bytes).unwrap_or(u8::MAX)]);
-                self.out.extend_from_slice(text.as_bytes());
-            }
-            _ => self.write_raw_type(text.as_bytes()),
+        // The old dialect has no str8 type, and uses a 16-bit length from 32 bytes on.
+        if self.dialect == Dialect::New
+            && let Ok(count @ 32..) = u8::try_from(text.len())
+        {
+            self.write_marked(0xd9, &[count]);
+            self.out.extend_from_slice(text.as_bytes());
+        } else {
+            self.write_raw_type(text.as_bytes());
         }
     }
 
@@ -74,10 +75,13 @@ impl<'b> Writer<'b> {
         if self.dialect == Dialect::Old {
             return self.write_raw_type(bytes);
         }
-        match (u8::try_from(bytes.len()), u16::try_from(bytes.len())) {
-            (Ok(count), _) => self.write_marked(0xc4, &[count]),
-            (_, Ok(count)) => self.write_marked(0xc5, &count.to_be_bytes()),
-            _ => self.write_marked(0xc6, &length(bytes.len()).to_be_bytes()),
+
+        if let Ok(count) = u8::try_from(bytes.len()) {
+            self.write_marked(0xc4, &[count]);
+        } else if let Ok(count) = u16::try_from(bytes.len()) {
+            self.write_marked(0xc5, &count.to_be_bytes());
+        } else {
+            self.write_marked(0xc6, &length(bytes.len()).to_be_bytes());
         }
         self.out.extend_from_slice(bytes);
     }
