@@ -62,7 +62,7 @@ fn parse_document(source: &str, text: &str, mode: Mode) -> Result<Node, Problem>
     let text = &text.replace("\r\n", "\n");
     let mut parser =
         Parser { source: source.into(), scanner: Scanner::new(text), peeked: None, mode };
-    let entries = parser.items(&Token::End, 0)?;
+    let entries = parser.members(&Token::End, 0)?;
     Ok(parser.node(1, Value::Object(entries)))
 }
 
@@ -92,7 +92,7 @@ impl Parser<'_> {
         if let Some(next) = self.peeked.take() {
             return Ok(next);
         }
-        let scanned = self.scanner.token();
+        let scanned = self.scanner.next_token();
         scanned.map_err(|error| self.problem(error.line, error.message))
     }
 
@@ -107,10 +107,10 @@ impl Parser<'_> {
     }
 
     /// Parses the members of an object, up to and including `end`.
-    fn items(&mut self, end: &Token, depth: usize) -> Result<Vec<Entry>, Problem> {
+    fn members(&mut self, end: &Token, depth: usize) -> Result<Vec<Entry>, Problem> {
         let mut entries = Vec::new();
         while !self.consume_if(end)? {
-            let entry = self.item(depth)?;
+            let entry = self.member(depth)?;
             match self.mode {
                 Mode::Merged => add_member(&mut entries, entry),
                 Mode::Unmerged => entries.push(entry),
@@ -122,7 +122,7 @@ impl Parser<'_> {
     }
 
     /// Parses one member: an assignment, or a block with its labels.
-    fn item(&mut self, depth: usize) -> Result<Entry, Problem> {
+    fn member(&mut self, depth: usize) -> Result<Entry, Problem> {
         let Scanned { token: first, line } = self.next_token()?;
         let key = match first {
             Token::Word(key) | Token::Text(key) => key,
@@ -161,7 +161,7 @@ impl Parser<'_> {
         let body_depth = depth.saturating_add(labels.len());
         self.validate_depth(line, body_depth)?;
         let entries =
-            self.items(&Token::Close, body_depth).map_err(|error| error.with_parent(&key))?;
+            self.members(&Token::Close, body_depth).map_err(|error| error.with_parent(&key))?;
         let mut node = self.node(line, Value::Object(entries));
 
         // The repeatable keys are `service`, `services`, `check` and `checks`.
@@ -212,7 +212,7 @@ impl Parser<'_> {
                 let shown = if word.len() < MIN_SECRET_BYTES { &word } else { "the value" };
                 return Err(self.problem(line, format!("{shown} must be quoted")));
             }
-            Token::Open => Value::Object(self.items(&Token::Close, depth)?),
+            Token::Open => Value::Object(self.members(&Token::Close, depth)?),
             Token::ListOpen => Value::List(self.list(depth)?),
             other => return Err(self.problem(line, format!("expected a value, found {other}"))),
         };

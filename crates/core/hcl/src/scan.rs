@@ -60,7 +60,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the next token. Keeps returning [`Token::End`] at the end of input.
-    pub(super) fn token(&mut self) -> Result<Scanned, ScanError> {
+    pub(super) fn next_token(&mut self) -> Result<Scanned, ScanError> {
         self.skip_trivia()?;
         let line = self.line;
         let Some(ch) = self.peek() else {
@@ -75,7 +75,7 @@ impl<'a> Scanner<'a> {
             '[' => self.punctuation(Token::ListOpen),
             ']' => self.punctuation(Token::ListClose),
             '"' => {
-                self.next();
+                self.next_char();
                 Token::Text(self.quoted(line)?)
             }
             '<' => Token::Text(self.heredoc(line)?),
@@ -93,7 +93,7 @@ impl<'a> Scanner<'a> {
 
     /// Consumes one character and returns `token`, which it stands for.
     fn punctuation(&mut self, token: Token) -> Token {
-        self.next();
+        self.next_char();
         token
     }
 
@@ -101,7 +101,7 @@ impl<'a> Scanner<'a> {
         self.rest.chars().next()
     }
 
-    fn next(&mut self) -> Option<char> {
+    fn next_char(&mut self) -> Option<char> {
         let ch = self.peek()?;
         self.rest = self.rest.get(ch.len_utf8()..).unwrap_or_default();
         if ch == '\n' {
@@ -148,7 +148,7 @@ impl<'a> Scanner<'a> {
     fn quoted(&mut self, line: usize) -> Result<String, ScanError> {
         let mut text = String::new();
         loop {
-            match self.next() {
+            match self.next_char() {
                 Some('"') => return Ok(text),
                 Some('\\') => text.push(self.escape()?),
                 // Quotes and newlines inside `${…}` do not end the string.
@@ -169,14 +169,14 @@ impl<'a> Scanner<'a> {
     /// Copies everything from `{` to its matching `}` verbatim, including quotes.
     fn interpolation(&mut self, text: &mut String, line: usize) -> Result<(), ScanError> {
         let mut depth = 0_usize;
-        while let Some(ch) = self.next() {
+        while let Some(ch) = self.next_char() {
             text.push(ch);
             match ch {
                 '{' => depth += 1,
                 '}' if depth == 1 => return Ok(()),
                 '}' => depth -= 1,
                 // An escaped brace does not change the depth.
-                '\\' => text.extend(self.next()),
+                '\\' => text.extend(self.next_char()),
                 _ => {}
             }
         }
@@ -186,7 +186,7 @@ impl<'a> Scanner<'a> {
     /// Scans an escape sequence after its backslash, and returns the character that it denotes.
     fn escape(&mut self) -> Result<char, ScanError> {
         let line = self.line;
-        let Some(ch) = self.next() else {
+        let Some(ch) = self.next_char() else {
             return Err(bad_escape(line, ""));
         };
         match ch {
@@ -238,7 +238,7 @@ impl<'a> Scanner<'a> {
     /// the closing line is removed from every line, provided that they all start with it.
     fn heredoc(&mut self, line: usize) -> Result<String, ScanError> {
         let opener = self.take_while(|ch| ch != '\n');
-        self.next();
+        self.next_char();
         let Some(after_arrows) = opener.strip_prefix("<<") else {
             return Err(ScanError::new(line, "unexpected '<'"));
         };
@@ -258,7 +258,7 @@ impl<'a> Scanner<'a> {
                 let indent = if strips_indent { indentation(current_line) } else { "" };
                 return Ok(join_lines(&lines, indent));
             }
-            self.next();
+            self.next_char();
             lines.push(current_line);
         }
         Err(ScanError::new(line, format!("unterminated heredoc <<{marker}")))
