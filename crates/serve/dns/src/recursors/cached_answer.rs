@@ -11,9 +11,9 @@ use rand::RngExt as _;
 use crate::config::settings::{Settings, ZoneMatch};
 use crate::wire::edns::Edns;
 use crate::wire::name::Name;
-use crate::wire::padding::{number, skip_name};
 use crate::wire::question::{HEADER_BYTES, QUESTION_TAIL_BYTES};
 use crate::wire::response::{alias_target, is_same_address_set};
+use crate::wire::scan::{number, skip_name};
 
 /// The RD flag, in the third byte of a message.
 const RECURSION_DESIRED: u8 = 0x01;

@@ -8,4 +8,5 @@ pub(crate) mod name;
 pub(crate) mod padding;
 pub(crate) mod question;
 pub(crate) mod response;
+pub(crate) mod scan;
 pub(crate) mod truncate;

@@ -1,6 +1,7 @@
 //! The EDNS padding option (RFC 7830), which hides the length of messages on encrypted connections.
 
 use super::question::{HEADER_BYTES, TYPE_OPT};
+use super::scan::{number, skip_name};
 
 /// Option code of padding (RFC 7830 §3).
 const OPTION_PADDING: u16 = 12;
@@ -60,23 +61,6 @@ fn final_opt_data(message: &[u8]) -> Option<usize> {
         offset = data + number(message, fields + 8)?;
     }
     opt_data.filter(|_| offset == message.len())
-}
-
-/// Returns the offset after the name that starts at `offset`.
-pub(crate) fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
-    loop {
-        match *message.get(offset)? {
-            0 => return Some(offset + 1),
-            // A compression pointer takes two bytes and ends the name.
-            0xc0.. => return Some(offset + 2),
-            length => offset += 1 + usize::from(length),
-        }
-    }
-}
-
-/// Reads the 16-bit number at `offset`.
-pub(crate) fn number(message: &[u8], offset: usize) -> Option<usize> {
-    Some(u16::from_be_bytes(*message.get(offset..)?.first_chunk()?).into())
 }
 
 #[cfg(test)]

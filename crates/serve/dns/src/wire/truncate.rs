@@ -1,8 +1,8 @@
 //! Shrinks a finished answer in place, so that it is barely longer than its query.
 
 use super::encode::rtype;
-use super::padding::{number, skip_name};
 use super::question::{HEADER_BYTES, QUESTION_TAIL_BYTES, TYPE_OPT};
+use super::scan::{number, skip_name};
 
 /// The type of a transaction signature (RFC 8945 §4.2).
 const TYPE_TSIG: u16 = 250;
