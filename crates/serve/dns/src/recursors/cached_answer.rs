@@ -13,7 +13,7 @@ use crate::wire::edns::Edns;
 use crate::wire::name::Name;
 use crate::wire::question::{HEADER_BYTES, QUESTION_TAIL_BYTES};
 use crate::wire::response::{alias_target, is_same_address_set};
-use crate::wire::scan::{number, skip_name};
+use crate::wire::scan::{read_u16, skip_name};
 
 /// The RD flag, in the third byte of a message.
 const RECURSION_DESIRED: u8 = 0x01;
@@ -44,7 +44,7 @@ impl CachedAnswer {
         let next_ttl = |_| {
             // The name is followed by the type, the class, the TTL and the length of the data.
             let ttl = skip_name(&message, offset)? + 4;
-            offset = ttl + 6 + number(&message, ttl + 4)?;
+            offset = ttl + 6 + read_u16(&message, ttl + 4)?;
             u16::try_from(ttl).ok()
         };
         let ttl_offsets = response.all_sections().map(next_ttl).collect::<Option<_>>()?;

@@ -1,7 +1,7 @@
 //! The EDNS padding option (RFC 7830), which hides the length of messages on encrypted connections.
 
 use super::question::{HEADER_BYTES, TYPE_OPT};
-use super::scan::{number, skip_name};
+use super::scan::{read_u16, skip_name};
 
 /// Option code of padding (RFC 7830 §3).
 const OPTION_PADDING: u16 = 12;
@@ -15,7 +15,9 @@ pub(crate) fn is_padded(message: &[u8]) -> bool {
     let Some(mut offset) = final_opt_data(message) else {
         return false;
     };
-    while let (Some(code), Some(length)) = (number(message, offset), number(message, offset + 2)) {
+    while let (Some(code), Some(length)) =
+        (read_u16(message, offset), read_u16(message, offset + 2))
+    {
         if code == usize::from(OPTION_PADDING) {
             return true;
         }
@@ -46,7 +48,8 @@ pub(crate) fn pad(answer: &[u8]) -> Option<Vec<u8>> {
 /// message.
 fn final_opt_data(message: &[u8]) -> Option<usize> {
     // The header ends with the number of entries in each section (RFC 1035 §4.1.1).
-    let [questions, answers, authorities, additional] = [4, 6, 8, 10].map(|at| number(message, at));
+    let [questions, answers, authorities, additional] =
+        [4, 6, 8, 10].map(|at| read_u16(message, at));
     let mut offset = HEADER_BYTES;
     for _ in 0..questions? {
         // The name is followed by the type and the class.
@@ -57,8 +60,8 @@ fn final_opt_data(message: &[u8]) -> Option<usize> {
         // The name is followed by the type, the class, four bytes of TTL, and RDLENGTH.
         let fields = skip_name(message, offset)?;
         let data = fields + 10;
-        opt_data = (number(message, fields)? == usize::from(TYPE_OPT)).then_some(data);
-        offset = data + number(message, fields + 8)?;
+        opt_data = (read_u16(message, fields)? == usize::from(TYPE_OPT)).then_some(data);
+        offset = data + read_u16(message, fields + 8)?;
     }
     opt_data.filter(|_| offset == message.len())
 }

@@ -13,6 +13,6 @@ pub(crate) fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
 }
 
 /// Reads the 16-bit number at `offset`.
-pub(crate) fn number(message: &[u8], offset: usize) -> Option<usize> {
+pub(crate) fn read_u16(message: &[u8], offset: usize) -> Option<usize> {
     Some(u16::from_be_bytes(*message.get(offset..)?.first_chunk()?).into())
 }

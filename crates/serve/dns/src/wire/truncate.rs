@@ -2,7 +2,7 @@
 
 use super::encode::rtype;
 use super::question::{HEADER_BYTES, QUESTION_TAIL_BYTES, TYPE_OPT};
-use super::scan::{number, skip_name};
+use super::scan::{read_u16, skip_name};
 
 /// The type of a transaction signature (RFC 8945 §4.2).
 const TYPE_TSIG: u16 = 250;
@@ -23,10 +23,11 @@ const QUESTION_NAME: [u8; 2] = [0xc0, 12];
 ///
 /// Returns `None` and changes nothing if the answer has no question, is malformed or is signed.
 pub(crate) fn to_first_address(answer: &mut [u8]) -> Option<usize> {
-    let [questions, answers, authorities, additional] = [4, 6, 8, 10].map(|at| number(answer, at));
+    let [questions, answers, authorities, additional] =
+        [4, 6, 8, 10].map(|at| read_u16(answer, at));
     questions.filter(|count| *count == 1)?;
     let name_end = skip_name(answer, HEADER_BYTES)?;
-    let query_type = u16::try_from(number(answer, name_end)?).ok()?;
+    let query_type = u16::try_from(read_u16(answer, name_end)?).ok()?;
     let question_end = name_end + QUESTION_TAIL_BYTES;
 
     let (mut address, mut opt, mut min_ttl) = (None, None, [u8::MAX; 4]);
@@ -35,7 +36,7 @@ pub(crate) fn to_first_address(answer: &mut [u8]) -> Option<usize> {
         let start = skip_name(answer, offset)?;
         let fields: [u8; FIELDS_BYTES] = *answer.get(start..)?.first_chunk()?;
         let [type0, type1, _, _, ttl @ .., _, _] = fields;
-        offset = start + FIELDS_BYTES + number(answer, start + 8)?;
+        offset = start + FIELDS_BYTES + read_u16(answer, start + 8)?;
         match u16::from_be_bytes([type0, type1]) {
             TYPE_TSIG => return None,
             TYPE_OPT => opt = Some(fields),
