@@ -24,7 +24,7 @@ use crate::config::settings::{Settings, ZoneMatch};
 use crate::handler::{Action, ReceivedQuery};
 use crate::upstream::{ResolveError, UpstreamResults};
 use crate::wire::edns::EdeCode;
-use crate::wire::response::{self, alias_target, has_type};
+use crate::wire::response::{self, TcPolicy, alias_target, has_type};
 
 /// Timeout for a whole chain. It is long enough to wait out one dead recursor, and shorter than the
 /// 5 s after which stub resolvers give up.
@@ -101,8 +101,13 @@ impl AliasResolver<'_> {
             // Unless the chain leads back into herald's zones, the recursor's answer is already
             // complete.
             if !(has_local_target && response::follows_aliases(question.query_type)) {
-                // `true` lets a recursor's answer set TC, whatever `enable_truncate` says.
-                return response::encode(first_response, max_bytes, true, settings);
+                // `enable_truncate` does not apply to a recursor's answer.
+                return response::encode(
+                    first_response,
+                    max_bytes,
+                    TcPolicy::OnAnyOmission,
+                    settings,
+                );
             }
             (first_response, Source::Recursors, max_bytes)
         };
@@ -117,9 +122,13 @@ impl AliasResolver<'_> {
         let last = self.follow(&mut chain, &mut answer, (source, first_response), max_bytes);
         let last = tokio::time::timeout(CHAIN_TIMEOUT, last).await;
         let last = last.unwrap_or_else(|_| response::servfail(EdeCode::NoReachableAuthority));
-        let may_truncate = settings.enable_truncate || !chain.has_catalog;
+        let tc_policy = if chain.has_catalog && !settings.enable_truncate {
+            TcPolicy::OnlyIfUnusable
+        } else {
+            TcPolicy::OnAnyOmission
+        };
         chain.finish(&mut answer, last);
-        response::encode(answer, max_bytes, may_truncate, settings)
+        response::encode(answer, max_bytes, tc_policy, settings)
     }
 
     /// Extends `chain` until a source gives a final response, and returns that response. The EDNS

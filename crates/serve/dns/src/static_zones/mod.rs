@@ -18,7 +18,7 @@ use hickory_proto::rr::{Name, RecordType};
 
 use super::handler::{Action, ReceivedQuery};
 use crate::config::settings::{Settings, ZoneMatch};
-use crate::wire::response;
+use crate::wire::response::{self, TcPolicy};
 use entries::ZoneFileError;
 use zone::Zone;
 
@@ -145,8 +145,8 @@ impl StaticZones {
             };
             return Some((action, bytes));
         }
-        // `true` lets the answer set TC, whatever `enable_truncate` says.
-        let bytes = response::encode(answer, max_bytes, true, settings)?;
+        // `enable_truncate` does not apply to static zones.
+        let bytes = response::encode(answer, max_bytes, TcPolicy::OnAnyOmission, settings)?;
         Some((Action::Send(bytes.len()), bytes))
     }
 

@@ -6,13 +6,17 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::message::{Message, WriteError};
-use super::name::{MAX_NAME_BYTES, Name, labels};
+use super::name::{MAX_NAME_BYTES, Name, POINTER_TAG, labels};
 use super::question::HEADER_BYTES;
 
 /// First offset that a 14-bit compression pointer cannot reach (RFC 1035 §4.1.4).
 const POINTER_LIMIT: usize = 0x4000;
 /// Pointer to the question's name.
-const QUESTION_POINTER: [u8; 2] = [0xc0, 0x0c];
+pub(super) const QUESTION_POINTER: [u8; 2] = [POINTER_TAG, 0x0c];
+/// The label `node` with its length byte.
+const NODE_LABEL: &[u8] = b"\x04node";
+/// The label `service` with its length byte.
+const SERVICE_LABEL: &[u8] = b"\x07service";
 
 /// The position of a name that is already in the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,19 +84,22 @@ impl Message<'_> {
     pub(crate) fn reuse_question(&mut self, name: &Name, zone_start: usize) {
         let label_offset = |label: usize| HEADER_BYTES + name.start(label);
         let zone_at = label_offset(zone_start);
-        if !self.settings.compress
-            || !(name.was_lowercase() || self.matches_at(zone_at, &self.zone.wire))
-        {
+        if !self.settings.compress {
+            return;
+        }
+        let has_same_case = name.was_lowercase() || self.matches_at(zone_at, &self.zone.wire);
+        if !has_same_case {
             return;
         }
         self.suffixes.zone = u16::try_from(zone_at).ok();
-        let datacenter = &self.settings.datacenter_label;
+
         // The label before the zone may be the datacenter; if so, generated names can point to it
         // too.
-        let datacenter_at = zone_start.checked_sub(1).map(label_offset);
-        self.suffixes.datacenter = datacenter_at
-            .filter(|at| self.matches_at(*at, datacenter))
-            .and_then(|at| u16::try_from(at).ok());
+        let datacenter = &self.settings.datacenter_label;
+        self.suffixes.datacenter = match zone_start.checked_sub(1).map(label_offset) {
+            Some(offset) if self.matches_at(offset, datacenter) => u16::try_from(offset).ok(),
+            _ => None,
+        };
     }
 
     fn matches_at(&self, at: usize, expected: &[u8]) -> bool {
@@ -123,13 +130,13 @@ impl Message<'_> {
         self.buffer.get(range).unwrap_or_default()
     }
 
-    /// Returns a compression pointer to the offset `at`, if compression is on and a pointer can
-    /// reach that offset.
+    /// Returns `offset` if compression is on and a pointer can reach that offset.
     #[inline]
-    fn pointer_to(&self, at: usize) -> Option<[u8; 2]> {
-        let at = u16::try_from(at).ok();
-        let at = at.filter(|at| self.settings.compress && usize::from(*at) < POINTER_LIMIT)?;
-        Some((0xc000 | at).to_be_bytes())
+    fn pointer_target(&self, offset: usize) -> Option<u16> {
+        if !self.settings.compress || offset >= POINTER_LIMIT {
+            return None;
+        }
+        u16::try_from(offset).ok()
     }
 
     /// Writes a name and returns its position.
@@ -142,8 +149,8 @@ impl Message<'_> {
                 let length = question.map_or(0, uncompressed_length);
                 self.copy_name(HEADER_BYTES, length)?;
             }
-            NameParts::Existing(span) => match self.pointer_to(span.offset) {
-                Some(pointer) => self.put(&pointer)?,
+            NameParts::Existing(span) => match self.pointer_target(span.offset) {
+                Some(target) => self.put(&pointer_to(target))?,
                 // Compression is off or the name is out of a pointer's reach, so repeat it.
                 None => self.copy_name(span.offset, span.length)?,
             },
@@ -157,12 +164,12 @@ impl Message<'_> {
                 self.write_zone_suffix()?;
             }
             NameParts::Node(labels) => {
-                self.validate_length(labels, b"\x04node")?;
+                self.validate_length(labels, NODE_LABEL)?;
                 self.put(labels)?;
                 self.write_node_suffix()?;
             }
             NameParts::Service(labels) => {
-                self.validate_length(labels, b"\x07service")?;
+                self.validate_length(labels, SERVICE_LABEL)?;
                 self.put(labels)?;
                 self.write_service_suffix()?;
             }
@@ -184,9 +191,9 @@ impl Message<'_> {
                 self.write_uncompressed_suffix()?;
             }
             UncompressedName::Node(labels) => {
-                self.validate_length(labels, b"\x04node")?;
+                self.validate_length(labels, NODE_LABEL)?;
                 self.put(labels)?;
-                self.put(b"\x04node")?;
+                self.put(NODE_LABEL)?;
                 self.write_uncompressed_suffix()?;
             }
             UncompressedName::Below(ip, name) => {
@@ -236,30 +243,29 @@ impl Message<'_> {
         Ok(())
     }
 
-    /// Writes `node.<datacenter>.<zone>`, or a pointer to it if the message already has it. The two
-    /// high bits, `0xc000`, mark a pointer. The next three methods do the same for the other
-    /// suffixes.
+    /// Writes `node.<datacenter>.<zone>`, or a pointer to it if the message already has it. The next
+    /// three methods do the same for the other suffixes.
     fn write_node_suffix(&mut self) -> Result<(), WriteError> {
-        if let Some(at) = self.suffixes.node {
-            return self.put(&(0xc000 | at).to_be_bytes());
+        if let Some(target) = self.suffixes.node {
+            return self.put(&pointer_to(target));
         }
         self.suffixes.node = self.pointer_offset();
-        self.put(b"\x04node")?;
+        self.put(NODE_LABEL)?;
         self.write_datacenter_suffix()
     }
 
     fn write_service_suffix(&mut self) -> Result<(), WriteError> {
-        if let Some(at) = self.suffixes.service {
-            return self.put(&(0xc000 | at).to_be_bytes());
+        if let Some(target) = self.suffixes.service {
+            return self.put(&pointer_to(target));
         }
         self.suffixes.service = self.pointer_offset();
-        self.put(b"\x07service")?;
+        self.put(SERVICE_LABEL)?;
         self.write_datacenter_suffix()
     }
 
     fn write_datacenter_suffix(&mut self) -> Result<(), WriteError> {
-        if let Some(at) = self.suffixes.datacenter {
-            return self.put(&(0xc000 | at).to_be_bytes());
+        if let Some(target) = self.suffixes.datacenter {
+            return self.put(&pointer_to(target));
         }
         self.suffixes.datacenter = self.pointer_offset();
         self.put(&self.settings.datacenter_label)?;
@@ -267,8 +273,8 @@ impl Message<'_> {
     }
 
     fn write_zone_suffix(&mut self) -> Result<(), WriteError> {
-        if let Some(at) = self.suffixes.zone {
-            return self.put(&(0xc000 | at).to_be_bytes());
+        if let Some(target) = self.suffixes.zone {
+            return self.put(&pointer_to(target));
         }
         self.suffixes.zone = self.pointer_offset();
         self.put(&self.zone.wire)
@@ -277,9 +283,14 @@ impl Message<'_> {
     /// Returns the current offset, if a compression pointer may refer to it.
     #[inline]
     fn pointer_offset(&self) -> Option<u16> {
-        let at = u16::try_from(self.offset).ok();
-        at.filter(|at| self.settings.compress && usize::from(*at) < POINTER_LIMIT)
+        self.pointer_target(self.offset)
     }
+}
+
+/// Encodes a compression pointer to the offset `target`.
+#[inline]
+fn pointer_to(target: u16) -> [u8; 2] {
+    (u16::from_be_bytes([POINTER_TAG, 0]) | target).to_be_bytes()
 }
 
 /// Returns the length of the uncompressed name at the start of `wire`, including the root.
@@ -287,6 +298,7 @@ fn uncompressed_length(wire: &[u8]) -> usize {
     1 + labels(wire).map(|label| 1 + label.len()).sum::<usize>()
 }
 
+/// Encodes `ip` as a label of 8 hex digits.
 fn hexadecimal_v4(ip: Ipv4Addr) -> [u8; 9] {
     // The first byte is the label's length; the others are overwritten.
     let mut label = [8; 9];
@@ -295,11 +307,14 @@ fn hexadecimal_v4(ip: Ipv4Addr) -> [u8; 9] {
     label
 }
 
+/// Encodes `ip` as a label of 32 hex digits.
 fn hexadecimal_v6(ip: Ipv6Addr) -> [u8; 33] {
     let mut label = [32; 33];
     let (_, digits) = label.split_at_mut(1);
-    for (digits, word) in digits.chunks_exact_mut(8).zip(ip.octets().as_chunks().0) {
-        digits.copy_from_slice(&hexadecimal(u32::from_be_bytes(*word)));
+    let bytes = ip.octets();
+    let (words, _) = bytes.as_chunks::<4>();
+    for (word_digits, word) in digits.chunks_exact_mut(8).zip(words) {
+        word_digits.copy_from_slice(&hexadecimal(u32::from_be_bytes(*word)));
     }
     label
 }
@@ -311,10 +326,12 @@ fn hexadecimal(word: u32) -> [u8; 8] {
     nibbles = (nibbles | nibbles << 16) & 0x0000_ffff_0000_ffff;
     nibbles = (nibbles | nibbles << 8) & 0x00ff_00ff_00ff_00ff;
     nibbles = (nibbles | nibbles << 4) & 0x0f0f_0f0f_0f0f_0f0f;
+
     // Adding 6 carries into bit 4 exactly for the nibbles above 9.
     let letters = ((nibbles + 0x0606_0606_0606_0606) >> 4) & 0x0101_0101_0101_0101;
     let to_letter = u64::from(b'a' - b'9' - 1);
-    (nibbles + 0x3030_3030_3030_3030 + letters * to_letter).to_be_bytes()
+    let ascii_zeros = u64::from_be_bytes([b'0'; 8]);
+    (nibbles + ascii_zeros + letters * to_letter).to_be_bytes()
 }
 
 #[cfg(test)]

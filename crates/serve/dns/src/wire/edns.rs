@@ -7,8 +7,18 @@ use herald_types::InlineString;
 
 /// Option code of the client subnet (RFC 7871 §6).
 pub(crate) const OPTION_SUBNET: u16 = 8;
+/// Option code of an extended error (RFC 8914 §2).
+pub(crate) const OPTION_EXTENDED_ERROR: u16 = 15;
+/// Size of an option's code and length.
+pub(crate) const OPTION_HEADER_BYTES: usize = 4;
+/// Size of an OPT record without options.
+pub(crate) const EMPTY_OPT_BYTES: usize = 11;
+/// The DO flag, in the third byte of an OPT record's TTL field (RFC 3225 §3).
+pub(crate) const DNSSEC_OK: u8 = 0x80;
+/// Size of the family, the prefix length and the scope, which precede a client subnet's address.
+const SUBNET_HEADER_BYTES: usize = 4;
 /// Maximum size of a client subnet option: its header and an IPv6 address.
-const MAX_SUBNET_BYTES: usize = 4 + 16;
+const MAX_SUBNET_BYTES: usize = SUBNET_HEADER_BYTES + 16;
 /// Maximum length of an extended error's text. Longer texts are truncated.
 const MAX_TEXT_BYTES: usize = 160;
 
@@ -30,7 +40,8 @@ impl Edns {
     /// other than 0, since their format is unknown.
     pub(crate) fn parse(class: u16, ttl: [u8; 4], rdata: &[u8]) -> Option<Self> {
         let [_, version, flags, _] = ttl;
-        let mut edns = Self { size: class, version, dnssec_ok: flags & 0x80 != 0, subnet: None };
+        let dnssec_ok = flags & DNSSEC_OK != 0;
+        let mut edns = Self { size: class, version, dnssec_ok, subnet: None };
         if version == 0 {
             edns.parse_options(rdata)?;
         }
@@ -42,10 +53,10 @@ impl Edns {
     fn parse_options(&mut self, rdata: &[u8]) -> Option<()> {
         let mut rest = rdata;
         while !rest.is_empty() {
-            let (&[code0, code1, length0, length1], tail) = rest.split_first_chunk()?;
+            let (&[code0, code1, length0, length1], after_header) = rest.split_first_chunk()?;
             let length = usize::from(u16::from_be_bytes([length0, length1]));
-            let (option, tail) = tail.split_at_checked(length)?;
-            rest = tail;
+            let (option, later_options) = after_header.split_at_checked(length)?;
+            rest = later_options;
             if u16::from_be_bytes([code0, code1]) == OPTION_SUBNET {
                 let parsed = Subnet::parse(option)?;
                 // Later subnet options are validated but ignored.
@@ -67,15 +78,16 @@ impl Edns {
 
     /// Returns the size of the answer's OPT record, excluding extended errors.
     pub(crate) fn encoded_len(&self) -> usize {
-        // The fixed fields take 11 bytes, and an option's code and length take 4.
-        11 + self.subnet.map_or(0, |subnet| 4 + subnet.as_bytes().len())
+        let option_bytes =
+            self.subnet.map_or(0, |subnet| OPTION_HEADER_BYTES + subnet.as_bytes().len());
+        EMPTY_OPT_BYTES + option_bytes
     }
 }
 
 /// The client subnet option as it is echoed in the answer. Its scope (the SCOPE PREFIX-LENGTH
 /// field) is 0, which means that the answer is valid for all clients (RFC 7871 §7.2.1). Only
-/// zone-aware answers and those to prepared queries depend on the client's location; for those, [`Edns::scoped`] sets
-/// the scope.
+/// zone-aware answers and those to prepared queries depend on the client's location; for those,
+/// [`Edns::scoped`] sets the scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
     /// The family (two bytes), the prefix length, the scope, and the address.
@@ -99,14 +111,15 @@ impl Subnet {
             prefix <= max_prefix && address.len() == usize::from(prefix.div_ceil(8));
         let excess_bits = match (prefix % 8, address.last()) {
             (0, _) | (_, None) => 0,
-            (used, Some(last)) => last & (0xff >> used),
+            (used_bits, Some(last_byte)) => last_byte & (0xff >> used_bits),
         };
         if !has_valid_length || excess_bits != 0 {
             return None;
         }
+
         let mut data = [0; MAX_SUBNET_BYTES];
-        data.get_mut(..4)?.copy_from_slice(&[family0, family1, prefix, 0]);
-        data.get_mut(4..option.len())?.copy_from_slice(address);
+        data.get_mut(..SUBNET_HEADER_BYTES)?.copy_from_slice(&[family0, family1, prefix, 0]);
+        data.get_mut(SUBNET_HEADER_BYTES..option.len())?.copy_from_slice(address);
         Some(Self { data, length: option.len() })
     }
 

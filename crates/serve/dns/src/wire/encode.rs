@@ -10,12 +10,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::compress::{NameParts, NameSpan, UncompressedName};
-use super::edns::{EdeCode, EdeText, Edns, OPTION_SUBNET};
+use super::edns::{EdeCode, EdeText, Edns, OPTION_EXTENDED_ERROR, OPTION_SUBNET};
+use super::flags;
 use super::message::{Message, Section, WriteError};
 use super::question::{CLASS_IN, HEADER_BYTES, TYPE_OPT};
-
-/// Option code of an extended error (RFC 8914 §2).
-const OPTION_EXTENDED_ERROR: u16 = 15;
+use super::scan::RECORD_FIELDS_BYTES;
 
 /// Record types that herald knows.
 pub(crate) mod rtype {
@@ -90,11 +89,12 @@ impl Message<'_> {
             self.rewind(mark);
         } else {
             let [answers, authority, additional] = &mut self.counts;
-            *match section {
+            let count = match section {
                 Section::Answer => answers,
                 Section::Authority => authority,
                 Section::Additional => additional,
-            } += 1;
+            };
+            *count += 1;
         }
         written
     }
@@ -107,15 +107,15 @@ impl Message<'_> {
         ttl: u32,
         ip: IpAddr,
     ) -> Result<(), WriteError> {
-        let written = self.write_record(section, |message| {
+        self.write_record(section, |message| {
             let span = message.write_name(owner)?;
             match ip {
                 IpAddr::V4(ip) => message.put(&address_v4(ttl, ip))?,
                 IpAddr::V6(ip) => message.put(&address_v6(ttl, ip))?,
             }
             Ok(span)
-        });
-        written.map(drop)
+        })?;
+        Ok(())
     }
 
     /// Writes an SRV record with priority 1 to the answer section, and returns the position of its
@@ -129,17 +129,17 @@ impl Message<'_> {
     ) -> Result<NameSpan, WriteError> {
         self.write_record(Section::Answer, |message| {
             message.write_name(NameParts::Question)?;
-            // RDATA starts after the type, class, TTL and length.
-            let start = message.offset + 10;
-            let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
-            let ([w0, w1], [p0, p1]) = (weight.to_be_bytes(), port.to_be_bytes());
+            let rdata_start = message.offset + RECORD_FIELDS_BYTES;
             let [t0, t1] = rtype::SRV.to_be_bytes();
+            let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
+            let [w0, w1] = weight.to_be_bytes();
+            let [p0, p1] = port.to_be_bytes();
             // The bytes are: type, class IN, TTL, the RDATA length (filled in below), priority 1,
             // weight and port.
             message.put(&[t0, t1, 0, 1, ttl0, ttl1, ttl2, ttl3, 0, 0, 0, 1, w0, w1, p0, p1])?;
-            let target = message.write_uncompressed_name(target)?;
-            message.patch_length(start)?;
-            Ok(target)
+            let target_span = message.write_uncompressed_name(target)?;
+            message.patch_length(rdata_start)?;
+            Ok(target_span)
         })
     }
 
@@ -157,10 +157,10 @@ impl Message<'_> {
             message.write_name(owner)?;
             // The length depends on compression, so it is patched once the name is written.
             message.put(&record_header(rtype, ttl, 0))?;
-            let start = message.offset;
-            let target = message.write_name(target)?;
-            message.patch_length(start)?;
-            Ok(target)
+            let rdata_start = message.offset;
+            let target_span = message.write_name(target)?;
+            message.patch_length(rdata_start)?;
+            Ok(target_span)
         })
     }
 
@@ -191,18 +191,18 @@ impl Message<'_> {
         serial: u32,
     ) -> Result<(), WriteError> {
         let settings = self.settings;
-        let written = self.write_record(section, |message| {
+        self.write_record(section, |message| {
             let span = message.write_name(owner)?;
             message.put(&record_header(rtype::SOA, settings.soa_ttl, 0))?;
-            let start = message.offset;
+            let rdata_start = message.offset;
             message.write_name(NameParts::NameServer)?;
             message.write_name(NameParts::Hostmaster)?;
             message.put(&serial.to_be_bytes())?;
             message.put(settings.soa_timers.as_flattened())?;
-            message.patch_length(start)?;
+            message.patch_length(rdata_start)?;
             Ok(span)
-        });
-        written.map(drop)
+        })?;
+        Ok(())
     }
 
     /// Writes the header and the OPT record, and returns the length of the message.
@@ -213,7 +213,9 @@ impl Message<'_> {
         errors: &[Option<(EdeCode, Option<EdeText>)>],
     ) -> usize {
         // The low four bits of the RCODE go into the header, and the rest into the OPT record.
-        let (rcode_low, rcode_high) = (response.rcode as u8 & 0x0f, response.rcode as u8 >> 4);
+        let rcode_low = response.rcode as u8 & flags::RCODE_MASK;
+        let rcode_high = response.rcode as u8 >> 4;
+
         let [answers, authority, mut additional] = self.counts;
         if let Some(edns) = edns {
             // Release the space that was reserved for the OPT record.
@@ -222,19 +224,24 @@ impl Message<'_> {
                 additional += 1;
             }
         }
+
         let recursion_available = self.settings.has_recursors();
         if let Some(header) = self.buffer.first_chunk_mut::<HEADER_BYTES>() {
-            let [id0, id1, flags, flags_low, ..] = *header;
-            let flag = |on: bool, bit: u8| if on { bit } else { 0 };
+            let [id0, id1, query_flags_high, query_flags_low, ..] = *header;
             // Set QR, and echo OPCODE, RD and CD from the query. AD and Z are never set.
-            let flags = 0x80
-                | (flags & 0x79)
-                | flag(response.authoritative, 0x04)
-                | flag(response.truncated, 0x02);
-            let flags_low = flag(recursion_available, 0x80) | (flags_low & 0x10) | rcode_low;
-            let [[q0, q1], [an0, an1], [ns0, ns1], [ar0, ar1]] =
-                [self.question_count, answers, authority, additional].map(u16::to_be_bytes);
-            *header = [id0, id1, flags, flags_low, q0, q1, an0, an1, ns0, ns1, ar0, ar1];
+            let flags_high = flags::RESPONSE
+                | (query_flags_high & (flags::OPCODE_MASK | flags::RECURSION_DESIRED))
+                | flags::set_if(response.authoritative, flags::AUTHORITATIVE)
+                | flags::set_if(response.truncated, flags::TRUNCATED);
+            let flags_low = flags::set_if(recursion_available, flags::RECURSION_AVAILABLE)
+                | (query_flags_low & flags::CHECKING_DISABLED)
+                | rcode_low;
+
+            let [q0, q1] = self.question_count.to_be_bytes();
+            let [an0, an1] = answers.to_be_bytes();
+            let [ns0, ns1] = authority.to_be_bytes();
+            let [ar0, ar1] = additional.to_be_bytes();
+            *header = [id0, id1, flags_high, flags_low, q0, q1, an0, an1, ns0, ns1, ar0, ar1];
         }
         self.offset
     }
@@ -244,34 +251,36 @@ impl Message<'_> {
     fn write_opt(
         &mut self,
         edns: &Edns,
-        rcode: u8,
+        rcode_high: u8,
         errors: &[Option<(EdeCode, Option<EdeText>)>],
     ) -> Result<(), WriteError> {
         let [t0, t1] = TYPE_OPT.to_be_bytes();
         let [s0, s1] = self.settings.edns_size.to_be_bytes();
         // The bytes are: the owner (the root), type, UDP size, extended RCODE, version 0, flags (DO
         // cleared) and RDATA length.
-        self.put(&[0, t0, t1, s0, s1, rcode, 0, 0, 0, 0, 0])?;
-        let start = self.offset;
+        self.put(&[0, t0, t1, s0, s1, rcode_high, 0, 0, 0, 0, 0])?;
+
+        let rdata_start = self.offset;
         if let Some(subnet) = &edns.subnet {
             self.write_option(OPTION_SUBNET, &[], subnet.as_bytes())?;
         }
         for (code, text) in errors.iter().flatten() {
-            let code = (*code as u16).to_be_bytes();
-            let text = text.as_ref().map_or(&[][..], EdeText::as_bytes);
-            let written = self.write_option(OPTION_EXTENDED_ERROR, &code, text);
-            if written.is_err() {
-                let _ = self.write_option(OPTION_EXTENDED_ERROR, &code, &[]);
+            let code_bytes = (*code as u16).to_be_bytes();
+            let text_bytes = text.as_ref().map(EdeText::as_bytes).unwrap_or_default();
+            if self.write_option(OPTION_EXTENDED_ERROR, &code_bytes, text_bytes).is_err() {
+                // An error that does not even fit without its text is omitted.
+                let _ = self.write_option(OPTION_EXTENDED_ERROR, &code_bytes, &[]);
             }
         }
-        self.patch_length(start)
+        self.patch_length(rdata_start)
     }
 
     /// Writes an EDNS option whose data is `head` followed by `tail`.
     fn write_option(&mut self, code: u16, head: &[u8], tail: &[u8]) -> Result<(), WriteError> {
         let length = u16::try_from(head.len() + tail.len()).map_err(|_| WriteError::Unencodable)?;
         let start = self.offset;
-        let ([c0, c1], [l0, l1]) = (code.to_be_bytes(), length.to_be_bytes());
+        let [c0, c1] = code.to_be_bytes();
+        let [l0, l1] = length.to_be_bytes();
         let written =
             self.put(&[c0, c1, l0, l1]).and_then(|()| self.put(head)).and_then(|()| self.put(tail));
         // Roll back a partial option, which would make the OPT record malformed.
@@ -285,33 +294,34 @@ impl Message<'_> {
     #[inline]
     fn patch_length(&mut self, start: usize) -> Result<(), WriteError> {
         let length = u16::try_from(self.offset - start).map_err(|_| WriteError::Unencodable)?;
-        let field = self.buffer.get_mut(start - 2..start);
-        let field = field.ok_or(WriteError::Full)?;
+        let field = self.buffer.get_mut(start - 2..start).ok_or(WriteError::Full)?;
         field.copy_from_slice(&length.to_be_bytes());
         Ok(())
     }
 }
 
 /// Encodes the type, class IN, TTL and RDATA length (RFC 1035 §4.1.3).
-fn record_header(rtype: u16, ttl: u32, length: u16) -> [u8; 10] {
-    let ([t0, t1], [c0, c1]) = (rtype.to_be_bytes(), CLASS_IN.to_be_bytes());
-    let ([ttl0, ttl1, ttl2, ttl3], [l0, l1]) = (ttl.to_be_bytes(), length.to_be_bytes());
+fn record_header(rtype: u16, ttl: u32, length: u16) -> [u8; RECORD_FIELDS_BYTES] {
+    let [t0, t1] = rtype.to_be_bytes();
+    let [c0, c1] = CLASS_IN.to_be_bytes();
+    let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
+    let [l0, l1] = length.to_be_bytes();
     [t0, t1, c0, c1, ttl0, ttl1, ttl2, ttl3, l0, l1]
 }
 
 /// Encodes an A record without its owner name.
-fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; 14] {
-    let mut record = [0; 14];
-    let (header, rdata) = record.split_at_mut(10);
+fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; RECORD_FIELDS_BYTES + 4] {
+    let mut record = [0; RECORD_FIELDS_BYTES + 4];
+    let (header, rdata) = record.split_at_mut(RECORD_FIELDS_BYTES);
     header.copy_from_slice(&record_header(rtype::A, ttl, 4));
     rdata.copy_from_slice(&ip.octets());
     record
 }
 
 /// Encodes an AAAA record without its owner name.
-fn address_v6(ttl: u32, ip: Ipv6Addr) -> [u8; 26] {
-    let mut record = [0; 26];
-    let (header, rdata) = record.split_at_mut(10);
+fn address_v6(ttl: u32, ip: Ipv6Addr) -> [u8; RECORD_FIELDS_BYTES + 16] {
+    let mut record = [0; RECORD_FIELDS_BYTES + 16];
+    let (header, rdata) = record.split_at_mut(RECORD_FIELDS_BYTES);
     header.copy_from_slice(&record_header(rtype::AAAA, ttl, 16));
     rdata.copy_from_slice(&ip.octets());
     record

@@ -121,8 +121,8 @@ impl<'b> Message<'b> {
         if end > self.end {
             return Err(WriteError::Full);
         }
-        let target = self.buffer.get_mut(self.offset..end);
-        target.ok_or(WriteError::Full)?.copy_from_slice(bytes);
+        let target = self.buffer.get_mut(self.offset..end).ok_or(WriteError::Full)?;
+        target.copy_from_slice(bytes);
         self.offset = end;
         Ok(())
     }

@@ -3,6 +3,7 @@
 pub(crate) mod compress;
 pub(crate) mod edns;
 pub(crate) mod encode;
+pub(crate) mod flags;
 pub(crate) mod message;
 pub(crate) mod name;
 pub(crate) mod padding;

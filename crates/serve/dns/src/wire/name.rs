@@ -12,6 +12,9 @@ pub(crate) const MAX_LABEL_BYTES: usize = 63;
 /// Maximum number of labels, excluding the root. The root leaves 254 bytes for them, and each label
 /// takes at least two.
 const MAX_LABELS: usize = 127;
+/// The two high bits that mark a compression pointer in place of a label's length (RFC 1035
+/// §4.1.4).
+pub(crate) const POINTER_TAG: u8 = 0xc0;
 
 /// Why a string is not a valid domain name. Nothing was changed, and a retry fails the same way.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,19 +43,19 @@ pub enum DomainError {
 /// optional, and `.` is the root.
 pub(crate) fn wire_from_text(text: &str, max_bytes: usize) -> Result<Box<[u8]>, DomainError> {
     let mut wire = Vec::with_capacity(text.len() + 2);
-    let labels = text.strip_suffix('.').unwrap_or(text);
+    let dotted = text.strip_suffix('.').unwrap_or(text);
     // The root has no labels, but splitting an empty string would yield one empty label.
-    for label in labels.split('.').filter(|_| !labels.is_empty()) {
-        match u8::try_from(label.len()) {
-            Ok(length) if (1..=MAX_LABEL_BYTES).contains(&label.len()) => wire.push(length),
-            _ => {
-                let (name, bytes) = (text.to_owned(), label.len());
-                return Err(DomainError::Label { name, bytes });
+    if !dotted.is_empty() {
+        for label in dotted.split('.') {
+            match u8::try_from(label.len()) {
+                Ok(length) if (1..=MAX_LABEL_BYTES).contains(&label.len()) => wire.push(length),
+                _ => return Err(DomainError::Label { name: text.to_owned(), bytes: label.len() }),
             }
+            wire.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
         }
-        wire.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
     }
     wire.push(0);
+
     if wire.len() > max_bytes {
         return Err(DomainError::Length {
             name: text.to_owned(),
@@ -104,6 +107,7 @@ impl Name {
     pub(crate) fn parse(&mut self, wire: &[u8]) -> Option<usize> {
         self.length = 1;
         self.labels = 0;
+
         let mut offset = 0_usize;
         let mut labels = 0_usize;
         loop {
@@ -125,14 +129,16 @@ impl Name {
         if length > MAX_NAME_BYTES {
             return None;
         }
-        let folded = self.bytes.get_mut(..length)?;
+
+        let lowercase = self.bytes.get_mut(..length)?;
         // A length byte is at most 63, so lowercasing never changes it.
-        let mut changed = 0;
-        for (folded, byte) in folded.iter_mut().zip(wire.get(..length)?) {
-            *folded = byte.to_ascii_lowercase();
-            changed |= *folded ^ byte;
+        let mut changed_bits = 0;
+        for (target, byte) in lowercase.iter_mut().zip(wire.get(..length)?) {
+            *target = byte.to_ascii_lowercase();
+            changed_bits |= *target ^ byte;
         }
-        self.was_lowercase = changed == 0;
+
+        self.was_lowercase = changed_bits == 0;
         self.length = length;
         self.labels = labels;
         Some(length)
@@ -178,7 +184,7 @@ impl Name {
     #[inline]
     pub(crate) fn start(&self, label: usize) -> usize {
         if label < self.labels {
-            self.starts.get(label).map_or(0, |it| usize::from(*it))
+            self.starts.get(label).map_or(0, |start| usize::from(*start))
         } else {
             self.length - 1
         }
@@ -219,11 +225,12 @@ impl DottedName {
     /// Joins the labels of `wire`. Returns `None` if there are none, or if a label contains a dot:
     /// `a\.b` is not the two-label name `a.b`, and is never in the catalog.
     pub(crate) fn join<'a>(&'a mut self, wire: &'a [u8]) -> Option<&'a [u8]> {
-        let (first, rest) = wire.split_first()?;
+        let (first_length, rest) = wire.split_first()?;
         // A single label needs no copy.
-        if usize::from(*first) == rest.len() {
+        if usize::from(*first_length) == rest.len() {
             return (!rest.contains(&b'.')).then_some(rest);
         }
+
         self.length = 0;
         for label in labels(wire) {
             // Check each label separately, because the length byte of a 46-byte label has the same
@@ -300,27 +307,28 @@ mod tests {
     mod rfc1035 {
         use super::*;
 
+        /// Encodes a name whose labels have these lengths.
+        fn wire_with_labels(lengths: &[u8]) -> Vec<u8> {
+            let mut wire = Vec::new();
+            for &length in lengths {
+                wire.push(length);
+                wire.resize(wire.len() + usize::from(length), b'a');
+            }
+            wire.push(0);
+            wire
+        }
+
         #[test]
         fn labels_are_limited_to_63_bytes_and_names_to_255() {
-            let label = |bytes: u8| {
-                let mut wire = vec![bytes];
-                wire.resize(1 + usize::from(bytes), b'a');
-                wire
-            };
-            let name = |lengths: &[u8]| {
-                let mut wire: Vec<u8> = lengths.iter().flat_map(|bytes| label(*bytes)).collect();
-                wire.push(0);
-                wire
-            };
-            let mut read = Name::default();
-            assert_eq!(read.parse(&name(&[63, 63, 63, 61])), Some(255));
-            assert_eq!(read.parse(&name(&[63, 63, 63, 62])), None);
-            assert_eq!(read.parse(&name(&[64])), None);
-            assert_eq!(read.parse(&name(&[1; 127])), Some(255));
+            let mut name = Name::default();
+            assert_eq!(name.parse(&wire_with_labels(&[63, 63, 63, 61])), Some(255));
+            assert_eq!(name.parse(&wire_with_labels(&[63, 63, 63, 62])), None);
+            assert_eq!(name.parse(&wire_with_labels(&[64])), None);
+            assert_eq!(name.parse(&wire_with_labels(&[1; 127])), Some(255));
             // A pointer, a cut-off label, and no bytes at all.
-            assert_eq!(read.parse(b"\xc0\x0c"), None);
-            assert_eq!(read.parse(b"\x03ab"), None);
-            assert_eq!(read.parse(b""), None);
+            assert_eq!(name.parse(b"\xc0\x0c"), None);
+            assert_eq!(name.parse(b"\x03ab"), None);
+            assert_eq!(name.parse(b""), None);
         }
     }
 }

@@ -1,22 +1,21 @@
 //! The EDNS padding option (RFC 7830), which hides the length of messages on encrypted connections.
 
-use super::question::{HEADER_BYTES, TYPE_OPT};
-use super::scan::{read_u16, skip_name};
+use super::edns::OPTION_HEADER_BYTES;
+use super::question::{HEADER_BYTES, QUESTION_TAIL_BYTES, TYPE_OPT};
+use super::scan::{RECORD_FIELDS_BYTES, SectionCounts, read_u16, record_end, skip_name};
 
 /// Option code of padding (RFC 7830 §3).
 const OPTION_PADDING: u16 = 12;
 /// Answers are padded to a multiple of this size (RFC 8467 §4.1).
 const BLOCK_BYTES: usize = 468;
-/// Size of an option's code and length.
-const OPTION_HEADER_BYTES: usize = 4;
 
 /// Returns whether `message` ends with an OPT record that has the padding option.
 pub(crate) fn is_padded(message: &[u8]) -> bool {
     let Some(mut offset) = final_opt_data(message) else {
         return false;
     };
-    while let (Some(code), Some(length)) =
-        (read_u16(message, offset), read_u16(message, offset + 2))
+    while let Some(code) = read_u16(message, offset)
+        && let Some(length) = read_u16(message, offset + 2)
     {
         if code == usize::from(OPTION_PADDING) {
             return true;
@@ -30,40 +29,47 @@ pub(crate) fn is_padded(message: &[u8]) -> bool {
 /// too long, or does not end with an OPT record. The last case includes signed answers, which must
 /// not be changed.
 pub(crate) fn pad(answer: &[u8]) -> Option<Vec<u8>> {
-    let data = final_opt_data(answer).filter(|_| !is_padded(answer))?;
-    let unpadded = answer.len() + OPTION_HEADER_BYTES;
-    let total = unpadded.next_multiple_of(BLOCK_BYTES);
-    u16::try_from(total).ok()?;
+    let data_start = final_opt_data(answer)?;
+    if is_padded(answer) {
+        return None;
+    }
+    let unpadded_bytes = answer.len() + OPTION_HEADER_BYTES;
+    let total_bytes = unpadded_bytes.next_multiple_of(BLOCK_BYTES);
+    if total_bytes > usize::from(u16::MAX) {
+        return None;
+    }
+
+    let padding_length = u16::try_from(total_bytes - unpadded_bytes).ok()?;
     let mut padded = answer.to_vec();
     padded.extend(OPTION_PADDING.to_be_bytes());
-    padded.extend(u16::try_from(total - unpadded).ok()?.to_be_bytes());
-    padded.resize(total, 0);
+    padded.extend(padding_length.to_be_bytes());
+    padded.resize(total_bytes, 0);
+
     // The RDLENGTH field directly precedes the data.
-    let data_length = u16::try_from(total - data).ok()?.to_be_bytes();
-    padded.get_mut(data - 2..data)?.copy_from_slice(&data_length);
+    let data_length = u16::try_from(total_bytes - data_start).ok()?;
+    padded.get_mut(data_start - 2..data_start)?.copy_from_slice(&data_length.to_be_bytes());
     Some(padded)
 }
 
 /// Returns the offset of the last record's data, if that record is an OPT record and ends the
 /// message.
 fn final_opt_data(message: &[u8]) -> Option<usize> {
-    // The header ends with the number of entries in each section (RFC 1035 §4.1.1).
-    let [questions, answers, authorities, additional] =
-        [4, 6, 8, 10].map(|at| read_u16(message, at));
+    let counts = SectionCounts::read(message)?;
     let mut offset = HEADER_BYTES;
-    for _ in 0..questions? {
-        // The name is followed by the type and the class.
-        offset = skip_name(message, offset)? + 4;
+    for _ in 0..counts.questions {
+        offset = skip_name(message, offset)? + QUESTION_TAIL_BYTES;
     }
-    let mut opt_data = None;
-    for _ in 0..answers? + authorities? + additional? {
-        // The name is followed by the type, the class, four bytes of TTL, and RDLENGTH.
-        let fields = skip_name(message, offset)?;
-        let data = fields + 10;
-        opt_data = (read_u16(message, fields)? == usize::from(TYPE_OPT)).then_some(data);
-        offset = data + read_u16(message, fields + 8)?;
+
+    let mut last_fields_start = None;
+    for _ in 0..counts.records() {
+        let fields_start = skip_name(message, offset)?;
+        last_fields_start = Some(fields_start);
+        offset = record_end(message, fields_start)?;
     }
-    opt_data.filter(|_| offset == message.len())
+
+    let fields_start = last_fields_start?;
+    let is_opt = read_u16(message, fields_start)? == usize::from(TYPE_OPT);
+    (is_opt && offset == message.len()).then_some(fields_start + RECORD_FIELDS_BYTES)
 }
 
 #[cfg(test)]
@@ -114,7 +120,7 @@ mod tests {
         fn damaged_message_is_padded_correctly_or_not_at_all(at in 0..79_usize, byte: u8) {
             let mut damaged = message(2, true);
             damaged[at] = byte;
-            prop_assert!(pad(&damaged).is_none_or(|it| it.len() == BLOCK_BYTES));
+            prop_assert!(pad(&damaged).is_none_or(|padded| padded.len() == BLOCK_BYTES));
         }
     }
 }

@@ -6,7 +6,9 @@
 //! **Invariant**: no input causes a panic, and the work is bounded by the input's length.
 
 use super::edns::Edns;
-use super::name::{MAX_LABEL_BYTES, MAX_NAME_BYTES, Name};
+use super::flags;
+use super::name::{MAX_LABEL_BYTES, MAX_NAME_BYTES, Name, POINTER_TAG};
+use super::scan::RECORD_FIELDS_BYTES;
 
 /// Size of a message header (RFC 1035 §4.1.1).
 pub(crate) const HEADER_BYTES: usize = 12;
@@ -66,10 +68,11 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
     if header.is_response {
         return Packet::Ignored;
     }
-    if header.opcode != 0 {
+    if !header.is_standard_query {
         salvage_edns(buffer, length, &header, edns);
         return Packet::OtherOpcode;
     }
+
     let [questions, answers, authority, additional] = header.counts;
     // The limits allow for one SOA record, as in NOTIFY or IXFR, and for an OPT and a TSIG record.
     if questions != 1 || answers > 1 || authority > 1 || additional > 2 {
@@ -77,30 +80,30 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
         return Packet::Malformed;
     }
     if length == HEADER_BYTES {
-        return match (answers, authority, additional) {
-            (0, 0, 0) => Packet::Empty,
-            _ => Packet::Malformed,
-        };
+        return if header.has_records() { Packet::Malformed } else { Packet::Empty };
     }
-    match read_question(buffer, length, name) {
+
+    let Some(question) = read_question(buffer, length, name) else {
+        return Packet::Malformed;
+    };
+    // The packet ended within the question, which `read_question` completed, so it cannot contain
+    // the records that its header announces.
+    if question.end > length && header.has_records() {
+        return Packet::Malformed;
+    }
+
+    let mut records = RecordReader::new(buffer, length, question.end, edns);
+    match records.walk(&header) {
+        Some(()) => Packet::Query(question),
         None => Packet::Malformed,
-        // The packet ended within the question, which `read_question` completed, so it cannot
-        // contain the records that its header announces.
-        Some(Query { end, .. }) if end > length && header.has_records() => Packet::Malformed,
-        Some(question) => {
-            let mut records = RecordReader::new(buffer, length, question.end, edns);
-            match records.walk(&header) {
-                Some(()) => Packet::Query(question),
-                None => Packet::Malformed,
-            }
-        }
     }
 }
 
 /// The header fields that decoding depends on.
 struct Header {
     is_response: bool,
-    opcode: u8,
+    /// Whether the opcode is QUERY (0).
+    is_standard_query: bool,
     /// The question, answer, authority and additional counts.
     counts: [u16; 4],
 }
@@ -108,17 +111,17 @@ struct Header {
 impl Header {
     fn parse(packet: &[u8]) -> Option<Self> {
         let header = packet.first_chunk::<HEADER_BYTES>()?;
-        let [_, _, flags, _, q0, q1, an0, an1, ns0, ns1, ar0, ar1] = *header;
+        let [_, _, flags_high, _, q0, q1, an0, an1, ns0, ns1, ar0, ar1] = *header;
         Some(Self {
-            is_response: flags & 0x80 != 0,
-            opcode: (flags >> 3) & 0x0f,
+            is_response: flags_high & flags::RESPONSE != 0,
+            is_standard_query: flags_high & flags::OPCODE_MASK == 0,
             counts: [[q0, q1], [an0, an1], [ns0, ns1], [ar0, ar1]].map(u16::from_be_bytes),
         })
     }
 
     fn has_records(&self) -> bool {
         let [_, answers, authority, additional] = self.counts;
-        (answers, authority, additional) != (0, 0, 0)
+        answers > 0 || authority > 0 || additional > 0
     }
 }
 
@@ -128,6 +131,7 @@ fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Qu
     let name_length = name.parse(buffer.get(HEADER_BYTES..length)?)?;
     let name_end = HEADER_BYTES + name_length;
     let end = name_end + QUESTION_TAIL_BYTES;
+
     let [in0, in1] = CLASS_IN.to_be_bytes();
     match *buffer.get(name_end..length.min(end))? {
         [_, _, _, _] => {}
@@ -135,6 +139,7 @@ fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Qu
         [] => buffer.get_mut(name_end..end)?.copy_from_slice(&[0, 0, in0, in1]),
         _ => return None,
     }
+
     let [type0, type1, class0, class1] = *buffer.get(name_end..end)?.first_chunk()?;
     Some(Query {
         qtype: u16::from_be_bytes([type0, type1]),
@@ -147,14 +152,13 @@ fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Qu
 fn salvage_edns(buffer: &[u8], length: usize, header: &Header, edns: &mut Option<Edns>) {
     let [questions, ..] = header.counts;
     let mut records = RecordReader::new(buffer, length, HEADER_BYTES, edns);
-    let questions_skipped = (0..questions).all(|_| {
-        let name = records.skip_name();
-        name.is_some() && records.take(QUESTION_TAIL_BYTES).is_some()
-    });
-    if questions_skipped {
-        // An OPT record read before an error is still used.
-        let _ = records.walk(header);
+    for _ in 0..questions {
+        if records.skip_question().is_none() {
+            return;
+        }
     }
+    // An OPT record read before an error is still used.
+    let _ = records.walk(header);
 }
 
 /// Walks the records after the question to find the OPT record.
@@ -210,8 +214,8 @@ impl<'a, 'e> RecordReader<'a, 'e> {
         let start = self.offset;
         self.skip_name()?;
         let owner_length = self.offset - start;
-        let fixed: &[u8; 10] = self.take(10)?.first_chunk()?;
-        let [t0, t1, c0, c1, ttl0, ttl1, ttl2, ttl3, l0, l1] = *fixed;
+        let fields: &[u8; RECORD_FIELDS_BYTES] = self.take(RECORD_FIELDS_BYTES)?.first_chunk()?;
+        let [t0, t1, c0, c1, ttl0, ttl1, ttl2, ttl3, l0, l1] = *fields;
         let rdata = self.take(u16::from_be_bytes([l0, l1]).into())?;
         Some(Record {
             owner_length,
@@ -220,6 +224,12 @@ impl<'a, 'e> RecordReader<'a, 'e> {
             ttl: [ttl0, ttl1, ttl2, ttl3],
             rdata,
         })
+    }
+
+    fn skip_question(&mut self) -> Option<()> {
+        self.skip_name()?;
+        self.take(QUESTION_TAIL_BYTES)?;
+        Some(())
     }
 
     fn take(&mut self, size: usize) -> Option<&'a [u8]> {
@@ -237,31 +247,34 @@ impl<'a, 'e> RecordReader<'a, 'e> {
             self.offset += 1;
             return Some(()); // Fast path for the root, the owner of OPT records.
         }
-        let mut end = None;
-        let (mut position, mut segment_start, mut size) = (self.offset, self.offset, 0_usize);
+
+        let mut position = self.offset;
+        // The start of the labels that are being read: the name itself, or a pointer's target.
+        let mut segment_start = self.offset;
+        let mut name_bytes = 0_usize;
+        let mut after_first_pointer = None;
         loop {
             let byte = *self.packet.get(position)?;
             let length = usize::from(byte);
             if length <= MAX_LABEL_BYTES {
-                size += 1 + length;
+                name_bytes += 1 + length;
                 position += 1 + length;
-                if size > MAX_NAME_BYTES {
+                if name_bytes > MAX_NAME_BYTES {
                     return None;
                 }
                 if length == 0 {
-                    self.offset = end.unwrap_or(position);
+                    self.offset = after_first_pointer.unwrap_or(position);
                     return Some(());
                 }
-            } else if byte >= 0xc0 {
-                // The two high bits mark a pointer.
-                let low = *self.packet.get(position + 1)?;
-                let target = usize::from(u16::from_be_bytes([byte & 0x3f, low]));
+            } else if byte >= POINTER_TAG {
+                let low_byte = *self.packet.get(position + 1)?;
+                let target = usize::from(u16::from_be_bytes([byte & !POINTER_TAG, low_byte]));
                 if target >= segment_start || target < HEADER_BYTES {
                     return None;
                 }
                 // Within the record, the name ends after its first pointer. The labels that the
                 // pointer leads to are only validated.
-                end = end.or(Some(position + 2));
+                after_first_pointer = after_first_pointer.or(Some(position + 2));
                 position = target;
                 segment_start = target;
             } else {

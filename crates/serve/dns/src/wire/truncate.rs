@@ -1,19 +1,24 @@
 //! Shrinks a finished answer in place, so that it is barely longer than its query.
 
+use std::ops::Range;
+
+use arrayvec::ArrayVec;
+
+use super::compress::QUESTION_POINTER;
+use super::edns::EMPTY_OPT_BYTES;
 use super::encode::rtype;
+use super::flags::{AUTHENTIC_DATA, TRUNCATED};
 use super::question::{HEADER_BYTES, QUESTION_TAIL_BYTES, TYPE_OPT};
-use super::scan::{read_u16, skip_name};
+use super::scan::{
+    RECORD_FIELDS_BYTES, SectionCounts, TTL_OFFSET, read_u16, record_end, skip_name,
+};
 
 /// The type of a transaction signature (RFC 8945 §4.2).
 const TYPE_TSIG: u16 = 250;
-/// The TC flag, in the third byte of a message.
-const TRUNCATED: u8 = 0x02;
-/// The AD flag, in the fourth byte of a message.
-const AUTHENTIC_DATA: u8 = 0x20;
-/// Size of a record's type, class, TTL and RDLENGTH.
-const FIELDS_BYTES: usize = 10;
-/// A compression pointer to the name in the question.
-const QUESTION_NAME: [u8; 2] = [0xc0, 12];
+/// Size of an AAAA record whose owner name is a compression pointer.
+const AAAA_RECORD_BYTES: usize = QUESTION_POINTER.len() + RECORD_FIELDS_BYTES + 16;
+/// Maximum size of the records that remain in a truncated answer.
+const MAX_RETAINED_BYTES: usize = AAAA_RECORD_BYTES + EMPTY_OPT_BYTES;
 
 /// Sets TC in `answer` and removes all its records, except the first address if the question asks
 /// for addresses, and the OPT record without its options. Returns the new length.
@@ -23,64 +28,91 @@ const QUESTION_NAME: [u8; 2] = [0xc0, 12];
 ///
 /// Returns `None` and changes nothing if the answer has no question, is malformed or is signed.
 pub(crate) fn to_first_address(answer: &mut [u8]) -> Option<usize> {
-    let [questions, answers, authorities, additional] =
-        [4, 6, 8, 10].map(|at| read_u16(answer, at));
-    questions.filter(|count| *count == 1)?;
+    let counts = SectionCounts::read(answer)?;
+    if counts.questions != 1 {
+        return None;
+    }
     let name_end = skip_name(answer, HEADER_BYTES)?;
     let query_type = u16::try_from(read_u16(answer, name_end)?).ok()?;
     let question_end = name_end + QUESTION_TAIL_BYTES;
 
-    let (mut address, mut opt, mut min_ttl) = (None, None, [u8::MAX; 4]);
-    let mut offset = question_end;
-    for index in 0..answers? + authorities? + additional? {
-        let start = skip_name(answer, offset)?;
-        let fields: [u8; FIELDS_BYTES] = *answer.get(start..)?.first_chunk()?;
-        let [type0, type1, _, _, ttl @ .., _, _] = fields;
-        offset = start + FIELDS_BYTES + read_u16(answer, start + 8)?;
-        match u16::from_be_bytes([type0, type1]) {
-            TYPE_TSIG => return None,
-            TYPE_OPT => opt = Some(fields),
-            record_type if index < answers? && address.is_none() => {
-                // The address will stand for the aliases before it, so it must not outlive them.
-                min_ttl = min_ttl.min(ttl);
-                if record_type == query_type && matches!(record_type, rtype::A | rtype::AAAA) {
-                    address = Some(start..offset);
+    let retained = RetainedRecords::find(answer, question_end, counts, query_type)?;
+    // Assemble the records elsewhere first, because they overlap the ones that they come from.
+    let records = retained.encode(answer)?;
+    let end = question_end + records.len();
+    answer.get_mut(question_end..end)?.copy_from_slice(&records);
+
+    let [_, _, flags_high, flags_low, _, _, record_counts @ ..] =
+        answer.first_chunk_mut::<HEADER_BYTES>()?;
+    *flags_high |= TRUNCATED;
+    *flags_low &= !AUTHENTIC_DATA;
+    let answer_count = u8::from(retained.address.is_some());
+    let additional_count = u8::from(retained.opt_fields.is_some());
+    *record_counts = [0, answer_count, 0, 0, 0, additional_count];
+    Some(end)
+}
+
+/// The records of an answer that remain after truncation.
+struct RetainedRecords {
+    /// The position of the first address record, without its owner name.
+    address: Option<Range<usize>>,
+    /// The lowest TTL of that address and the answer records before it, in network byte order.
+    min_ttl: [u8; 4],
+    /// The fixed fields of the OPT record.
+    opt_fields: Option<[u8; RECORD_FIELDS_BYTES]>,
+}
+
+impl RetainedRecords {
+    /// Scans the records after the question. Returns `None` if `answer` is malformed or signed.
+    fn find(
+        answer: &[u8],
+        question_end: usize,
+        counts: SectionCounts,
+        query_type: u16,
+    ) -> Option<Self> {
+        let mut retained = Self { address: None, min_ttl: [u8::MAX; 4], opt_fields: None };
+        let mut offset = question_end;
+        for index in 0..counts.records() {
+            let fields_start = skip_name(answer, offset)?;
+            let fields: [u8; RECORD_FIELDS_BYTES] = *answer.get(fields_start..)?.first_chunk()?;
+            let [type0, type1, _, _, ttl @ .., _, _] = fields;
+            offset = record_end(answer, fields_start)?;
+
+            match u16::from_be_bytes([type0, type1]) {
+                TYPE_TSIG => return None,
+                TYPE_OPT => retained.opt_fields = Some(fields),
+                record_type if index < counts.answers && retained.address.is_none() => {
+                    // The address replaces the aliases before it, so it must not outlive them.
+                    retained.min_ttl = retained.min_ttl.min(ttl);
+                    if record_type == query_type && matches!(record_type, rtype::A | rtype::AAAA) {
+                        retained.address = Some(fields_start..offset);
+                    }
                 }
+                _ => {}
             }
-            _ => {}
         }
+        Some(retained)
     }
 
-    // Assemble the records elsewhere first, because they overlap the ones that they come from. The
-    // buffer holds an AAAA record and an empty OPT record.
-    let (mut records, mut length) = ([0; 28 + 11], 0);
-    let mut put = |bytes: &[u8]| {
-        let target = records.get_mut(length..length + bytes.len())?;
-        target.copy_from_slice(bytes);
-        length += bytes.len();
-        Some(())
-    };
-    if let Some(range) = address.clone() {
-        let (type_and_class, rest) = answer.get(range)?.split_at_checked(4)?;
-        // The original owner may be the target of an alias that is now gone.
-        for part in [&QUESTION_NAME[..], type_and_class, &min_ttl, rest.get(4..)?] {
-            put(part)?;
+    /// Encodes the records, with the address copied from `answer`.
+    fn encode(&self, answer: &[u8]) -> Option<ArrayVec<u8, MAX_RETAINED_BYTES>> {
+        let mut records = ArrayVec::new();
+        if let Some(range) = self.address.clone() {
+            let (type_and_class, from_ttl) = answer.get(range)?.split_at_checked(TTL_OFFSET)?;
+            let length_and_data = from_ttl.get(self.min_ttl.len()..)?;
+            // The original owner may be the target of an alias that is now gone.
+            for part in [&QUESTION_POINTER[..], type_and_class, &self.min_ttl, length_and_data] {
+                records.try_extend_from_slice(part).ok()?;
+            }
         }
-    }
-    if let Some([fields @ .., _, _]) = opt {
-        // The root name, the fields with the extended RCODE and the flags, and an RDLENGTH of 0.
-        for part in [&[0][..], &fields, &[0, 0]] {
-            put(part)?;
+        if let Some([fields @ .., _, _]) = self.opt_fields {
+            // The root name, the fields with the extended RCODE and the flags, and an RDLENGTH of 0.
+            for part in [&[0][..], &fields, &[0, 0]] {
+                records.try_extend_from_slice(part).ok()?;
+            }
         }
+        Some(records)
     }
-    let end = question_end + length;
-    let target = answer.get_mut(question_end..end)?;
-    target.copy_from_slice(records.get(..length)?);
-    let [_, _, flags, code, _, _, counts @ ..] = answer.first_chunk_mut::<HEADER_BYTES>()?;
-    *flags |= TRUNCATED;
-    *code &= !AUTHENTIC_DATA;
-    *counts = [0, address.is_some().into(), 0, 0, 0, opt.is_some().into()];
-    Some(end)
 }
 
 #[cfg(test)]
@@ -178,8 +210,12 @@ mod tests {
             let mut bytes = answer(RecordType::A, records).to_vec().unwrap();
             *at.get_mut(&mut bytes) = byte;
             let before = bytes.clone();
-            let length = to_first_address(&mut bytes);
-            prop_assert!(length.map_or(bytes == before, |length| length <= before.len()));
+
+            if let Some(length) = to_first_address(&mut bytes) {
+                prop_assert!(length <= before.len());
+            } else {
+                prop_assert_eq!(bytes, before);
+            }
         }
     }
 }
