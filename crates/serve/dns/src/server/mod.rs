@@ -7,6 +7,7 @@ pub(crate) mod config;
 pub(crate) mod handler_pool;
 pub(crate) mod metrics;
 pub(crate) mod rate_limit;
+mod servfail;
 pub(crate) mod slow_path;
 pub(crate) mod socket;
 pub(crate) mod tcp;

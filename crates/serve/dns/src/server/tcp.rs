@@ -38,6 +38,7 @@ use super::metrics::{DnsMetrics, ShardCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
 use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transport};
 use crate::wire::encode::rtype;
+use crate::wire::framing::{first_message, frame, missing_bytes};
 use crate::wire::padding;
 use crate::wire::question::HEADER_BYTES;
 
@@ -450,27 +451,5 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
         // stays filled, which `run` checks.
         self.outgoing = Vec::new();
         Ok(())
-    }
-}
-
-/// Returns the first message in the buffer, if it is complete.
-fn first_message(bytes: &[u8]) -> Option<&[u8]> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    rest.get(..usize::from(u16::from_be_bytes(*length)))
-}
-
-/// Returns how many more bytes the first message needs.
-fn missing_bytes(bytes: &[u8]) -> usize {
-    match bytes.split_first_chunk() {
-        Some((length, rest)) => usize::from(u16::from_be_bytes(*length)).saturating_sub(rest.len()),
-        None => 2 - bytes.len(),
-    }
-}
-
-/// Appends a message with its length prefix.
-fn frame(outgoing: &mut Vec<u8>, message: &[u8]) {
-    if let Ok(length) = u16::try_from(message.len()) {
-        outgoing.extend_from_slice(&length.to_be_bytes());
-        outgoing.extend_from_slice(message);
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod compress;
 pub(crate) mod edns;
 pub(crate) mod encode;
 pub(crate) mod flags;
+pub(crate) mod framing;
 pub(crate) mod message;
 pub(crate) mod name;
 pub(crate) mod padding;
