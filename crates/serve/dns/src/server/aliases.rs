@@ -18,7 +18,7 @@ use hickory_proto::rr::{Name, Record, RecordType};
 
 use herald_runtime::clock;
 
-use super::handler_pool::InMemoryResolver;
+use super::handler_pool::{InMemoryResolver, MemoryAnswer};
 use super::slow_path::SlowPathSources;
 use crate::config::settings::{Settings, ZoneMatch};
 use crate::handler::{Action, ReceivedQuery};
@@ -48,6 +48,12 @@ enum Source {
     Catalog,
     StaticZone,
     Recursors,
+}
+
+/// The response for one name of a chain.
+struct Step {
+    source: Source,
+    response: Message,
 }
 
 /// The aliases from the query name to the name that is looked up next.
@@ -82,36 +88,48 @@ impl AliasResolver<'_> {
     /// [`Action::Forward`], and the answer so far for [`Action::Alias`]. Returns `None` if a
     /// message cannot be decoded or encoded.
     pub(crate) async fn complete(&self, action: Action, message: &[u8]) -> Option<Vec<u8>> {
-        let (settings, client) = (self.settings, self.received.source.ip());
-        let message = Message::from_vec(message).ok()?;
-        let question = message.queries.first()?.clone();
-        let (first_response, source, max_bytes) = if let Action::Alias { max_bytes, .. } = action {
+        let settings = self.settings;
+        let decoded = Message::from_vec(message).ok()?;
+        let question = decoded.queries.first()?.clone();
+
+        if let Action::Alias { max_bytes, .. } = action {
             let source = match response::match_zone(&question.name, settings) {
                 ZoneMatch::Static => Source::StaticZone,
                 _ => Source::Catalog,
             };
-            (message, source, max_bytes)
-        } else {
-            let edns_size = message.edns.as_ref().map(Edns::max_payload);
-            let max_bytes = self.received.max_answer_bytes(edns_size, settings);
-            let found = self.query_recursors(&message).await;
-            let first_response = response::for_query(&message, found, client, settings);
-            let mut targets = first_response.answers.iter().filter_map(alias_target);
-            let has_local_target = targets.any(|target| self.is_authoritative_for(target));
-            // Unless the chain leads back into herald's zones, the recursor's answer is already
-            // complete.
-            if !(has_local_target && response::follows_aliases(question.query_type)) {
-                // `enable_truncate` does not apply to a recursor's answer.
-                return response::encode(
-                    first_response,
-                    max_bytes,
-                    TcPolicy::OnAnyOmission,
-                    settings,
-                );
-            }
-            (first_response, Source::Recursors, max_bytes)
-        };
-        let mut answer = first_response.clone();
+            let first_step = Step { source, response: decoded };
+            return self.complete_chain(question, first_step, max_bytes).await;
+        }
+
+        let edns_size = decoded.edns.as_ref().map(Edns::max_payload);
+        let max_bytes = self.received.max_answer_bytes(edns_size, settings);
+        let found = self.query_recursors(&decoded).await;
+        let forwarded = response::for_query(&decoded, found, self.received.source.ip(), settings);
+
+        // Unless the chain leads back into herald's zones, the recursor's answer is already
+        // complete.
+        let has_local_target = forwarded
+            .answers
+            .iter()
+            .filter_map(alias_target)
+            .any(|target| self.is_authoritative_for(target));
+        if has_local_target && response::follows_aliases(question.query_type) {
+            let first_step = Step { source: Source::Recursors, response: forwarded };
+            return self.complete_chain(question, first_step, max_bytes).await;
+        }
+        // `enable_truncate` does not apply to a recursor's answer.
+        response::encode(forwarded, max_bytes, TcPolicy::OnAnyOmission, settings)
+    }
+
+    /// Follows the chain that starts with `first_step`, the response to `question`, and encodes the
+    /// complete answer.
+    async fn complete_chain(
+        &self,
+        question: Query,
+        first_step: Step,
+        max_bytes: u16,
+    ) -> Option<Vec<u8>> {
+        let mut answer = first_step.response.clone();
         // A recursor's AD bit does not cover records merged in from other sources.
         answer.metadata.authentic_data = false;
         let mut chain = Chain {
@@ -119,16 +137,19 @@ impl AliasResolver<'_> {
             end: Query::query(question.name, question.query_type),
             has_catalog: false,
         };
-        let last = self.follow(&mut chain, &mut answer, (source, first_response), max_bytes);
-        let last = tokio::time::timeout(CHAIN_TIMEOUT, last).await;
-        let last = last.unwrap_or_else(|_| response::servfail(EdeCode::NoReachableAuthority));
-        let tc_policy = if chain.has_catalog && !settings.enable_truncate {
+
+        let following = self.follow(&mut chain, &mut answer, first_step, max_bytes);
+        let last = tokio::time::timeout(CHAIN_TIMEOUT, following)
+            .await
+            .unwrap_or_else(|_| response::servfail(EdeCode::NoReachableAuthority));
+
+        let tc_policy = if chain.has_catalog && !self.settings.enable_truncate {
             TcPolicy::OnlyIfUnusable
         } else {
             TcPolicy::OnAnyOmission
         };
         chain.finish(&mut answer, last);
-        response::encode(answer, max_bytes, tc_policy, settings)
+        response::encode(answer, max_bytes, tc_policy, self.settings)
     }
 
     /// Extends `chain` until a source gives a final response, and returns that response. The EDNS
@@ -137,98 +158,110 @@ impl AliasResolver<'_> {
         &self,
         chain: &mut Chain,
         answer: &mut Message,
-        (mut source, mut step_response): (Source, Message),
+        mut step: Step,
         max_bytes: u16,
     ) -> Message {
-        let empty = || Message::response(0, OpCode::Query);
         loop {
-            chain.has_catalog |= source == Source::Catalog;
+            chain.has_catalog |= step.source == Source::Catalog;
             let mut has_advanced = false;
-            while let Some(target) = chain.advance(&step_response) {
+            while let Some(target) = chain.advance(&step.response) {
                 // The chain loops, so return the aliases collected so far and nothing else.
                 if chain.aliases.iter().any(|alias| alias.name == target) {
-                    return empty();
+                    return empty_response();
                 }
                 if chain.aliases.len() > MAX_ALIASES {
                     return response::servfail(EdeCode::Other);
                 }
                 // Never trust a recursor about one of herald's own names.
-                if source == Source::Recursors && self.is_authoritative_for(&target) {
-                    step_response = empty();
+                if step.source == Source::Recursors && self.is_authoritative_for(&target) {
+                    step.response = empty_response();
                 }
                 has_advanced = true;
             }
-            if !has_advanced || chain.ends_in(&step_response) {
+
+            if !has_advanced || chain.ends_in(&step.response) {
                 // From a recursor only the SOA is retained, which a negative answer needs.
-                if source == Source::Recursors {
-                    let is_soa = |it: &Record| it.record_type() == RecordType::SOA;
-                    step_response.authorities.retain(is_soa);
-                    step_response.additionals.clear();
+                if step.source == Source::Recursors {
+                    let is_soa = |record: &Record| record.record_type() == RecordType::SOA;
+                    step.response.authorities.retain(is_soa);
+                    step.response.additionals.clear();
                 }
-                return step_response;
+                return step.response;
             }
-            merge_options(answer, &step_response);
+
+            merge_options(answer, &step.response);
             let query = next_query(answer, chain.end.clone(), max_bytes);
             match self.lookup(&query).await {
-                Some(next) => (source, step_response) = next,
-                None => return empty(),
+                Some(next_step) => step = next_step,
+                None => return empty_response(),
             }
         }
     }
 
     /// Sends `query` to the source responsible for its name. Returns `None` if there is none for
     /// this client.
-    async fn lookup(&self, query: &Message) -> Option<(Source, Message)> {
+    async fn lookup(&self, query: &Message) -> Option<Step> {
         let question = query.queries.first()?;
         // A client that does not set RD (recursion desired) is a resolver that follows aliases
         // itself.
         let may_recurse =
             query.recursion_desired && self.settings.recurses_for(self.received.source.ip());
+
         match response::match_zone(&question.name, self.settings) {
             ZoneMatch::External => {}
             ZoneMatch::Static => {
                 let found = self.sources.zones.lookup(question)?;
                 // A referral is of no use to a stub resolver, so it falls through to the recursors.
-                if !(may_recurse && response::is_referral(&found)) {
-                    return Some((Source::StaticZone, found));
+                if !may_recurse || !response::is_referral(&found) {
+                    return Some(Step { source: Source::StaticZone, response: found });
                 }
             }
             ZoneMatch::Catalog(_) | ZoneMatch::Reverse(_) => match self.query_memory(query).await {
                 // A reverse name whose address is not in the catalog falls through to the
                 // recursors.
-                Ok((Action::Forward, _)) => {}
-                Ok((Action::Send(_) | Action::Alias { .. }, bytes)) => {
-                    let found = Message::from_vec(&bytes);
-                    let found = found.unwrap_or_else(|_| response::servfail(EdeCode::Other));
-                    return Some((Source::Catalog, found));
+                Ok(MemoryAnswer { action: Action::Forward, .. }) => {}
+                Ok(MemoryAnswer {
+                    action: Action::Send(_) | Action::Alias { .. },
+                    message,
+                    ..
+                }) => {
+                    let found = Message::from_vec(&message)
+                        .unwrap_or_else(|_| response::servfail(EdeCode::Other));
+                    return Some(Step { source: Source::Catalog, response: found });
                 }
                 Ok(_) => return None,
-                Err(code) => return Some((Source::Catalog, response::servfail(code))),
+                Err(code) => {
+                    return Some(Step {
+                        source: Source::Catalog,
+                        response: response::servfail(code),
+                    });
+                }
             },
         }
+
         if !may_recurse {
             return None;
         }
-        Some((Source::Recursors, self.query_recursors(query).await))
+        let found = self.query_recursors(query).await;
+        Some(Step { source: Source::Recursors, response: found })
     }
 
     /// Answers `query` from the catalog, asking the servers for whatever is missing from memory.
-    async fn query_memory(&self, query: &Message) -> Result<(Action, Vec<u8>), EdeCode> {
-        let query = query.to_vec().map_err(|_| EdeCode::Other)?;
-        let received = ReceivedQuery { length: query.len(), ..*self.received };
+    async fn query_memory(&self, query: &Message) -> Result<MemoryAnswer, EdeCode> {
+        let sources = self.sources;
+        let encoded = query.to_vec().map_err(|_| EdeCode::Other)?;
+        let received = ReceivedQuery { length: encoded.len(), ..*self.received };
         let deadline = clock::now() + UPSTREAM_TIMEOUT;
-        let (upstream, datacenters) = (&self.sources.upstream, &self.sources.datacenters);
-        self.sources.freshness.wait_until_loaded(deadline).await;
-        let attempt = |results: &UpstreamResults| self.memory.answer(&query, &received, results);
-        let resolved = upstream.resolve(datacenters, deadline, attempt).await;
-        let (action, bytes, _) = resolved.map_err(ResolveError::code)?;
-        Ok((action, bytes))
+
+        sources.freshness.wait_until_loaded(deadline).await;
+        let attempt = |results: &UpstreamResults| self.memory.answer(&encoded, &received, results);
+        let resolved = sources.upstream.resolve(&sources.datacenters, deadline, attempt).await;
+        resolved.map_err(ResolveError::code)
     }
 
     async fn query_recursors(&self, query: &Message) -> Message {
-        let (recursors, options) = (&self.sources.recursors, &self.settings.recursors);
-        let transport = self.received.transport;
-        recursors.resolve(query, transport, options).await
+        let options = &self.settings.recursors;
+        self.sources.recursors.resolve(query, self.received.transport, options).await
     }
 
     fn is_authoritative_for(&self, name: &Name) -> bool {
@@ -241,7 +274,7 @@ impl Chain {
     /// Appends the CNAME that `step_response` has for the end of the chain, and returns the new
     /// end.
     fn advance(&mut self, step_response: &Message) -> Option<Name> {
-        let records = step_response.answers.iter().filter(|it| it.name == self.end.name);
+        let records = step_response.answers.iter().filter(|record| record.name == self.end.name);
         let target = records.clone().find_map(alias_target)?.clone();
         // Any other record with this name can only be the CNAME's signature, so it is copied too.
         self.aliases.extend(records.cloned());
@@ -254,7 +287,7 @@ impl Chain {
     fn ends_in(&self, step_response: &Message) -> bool {
         step_response.response_code != ResponseCode::NoError
             || has_type(&step_response.authorities, RecordType::SOA)
-            || step_response.answers.iter().any(|it| self.is_wanted(it))
+            || step_response.answers.iter().any(|record| self.is_wanted(record))
     }
 
     /// Returns whether `record` answers the question at the end of the chain.
@@ -267,7 +300,7 @@ impl Chain {
         merge_options(answer, &last);
         if response::is_conclusive(&last) {
             // The aliases in `last` are already part of the chain, so they must not be added twice.
-            last.answers.retain(|it| self.is_wanted(it));
+            last.answers.retain(|record| self.is_wanted(record));
             last.answers.splice(..0, self.aliases.drain(..));
         } else {
             // A client would mistake an answer with only the aliases for a negative answer, and
@@ -275,12 +308,19 @@ impl Chain {
             last = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
             answer.metadata.authoritative = false;
         }
+
         // RFC 6604: the AA flag refers to the first name of the chain, and the RCODE to the last.
         answer.metadata.response_code = last.response_code;
         answer.metadata.truncation = last.truncation;
-        (answer.answers, answer.authorities) = (last.answers, last.authorities);
+        answer.answers = last.answers;
+        answer.authorities = last.authorities;
         answer.additionals = last.additionals;
     }
+}
+
+/// Builds a NOERROR response without records.
+fn empty_response() -> Message {
+    Message::response(0, OpCode::Query)
 }
 
 /// Builds the query that the client would send for `question`. The client's flags and subnet are
@@ -311,10 +351,10 @@ fn merge_options(answer: &mut Message, step: &Message) {
             options.options.push(error);
         }
     }
-    let edns = step.edns.as_ref();
-    let subnet = edns.and_then(|it| it.option(EdnsCode::Subnet));
+
     // A non-zero scope means that the answer depends on the client's subnet (RFC 7871).
-    if let Some(option @ EdnsOption::Subnet(subnet)) = subnet
+    if let Some(edns) = &step.edns
+        && let Some(option @ EdnsOption::Subnet(subnet)) = edns.option(EdnsCode::Subnet)
         && subnet.scope_prefix() > 0
     {
         options.remove(EdnsCode::Subnet);

@@ -38,19 +38,30 @@ impl<H: Handler> HandlerPool<H> {
             handler: (self.factory)(),
             buffer: vec![0; MAX_MESSAGE_BYTES],
         });
-        let pairs = pooled.buffer.iter_mut().zip(query);
-        pairs.for_each(|(target, byte)| *target = *byte);
+        let length = query.len().min(MAX_MESSAGE_BYTES);
+        pooled.buffer[..length].copy_from_slice(&query[..length]);
+
         let result = work(&mut pooled.handler, &mut pooled.buffer);
         self.free.lock().push(pooled);
         result
     }
 }
 
+/// The result of answering a query from memory.
+#[derive(Debug)]
+pub struct MemoryAnswer {
+    /// What the engine should do next.
+    pub action: Action,
+    /// The DNS message that the action applies to.
+    pub message: Vec<u8>,
+    /// The properties that are recorded in metrics.
+    pub summary: QuerySummary,
+}
+
 /// Answers queries from this agent's memory.
 pub trait InMemoryResolver: Send + Sync {
-    /// Returns the next action, the DNS message that the action applies to, and a summary for the
-    /// metrics. Returns `None` if the query gets no response. `results` holds what has been fetched
-    /// from the servers for this query so far.
+    /// Answers `query`, or returns `None` if it gets no response. `results` holds what has been
+    /// fetched from the servers for this query so far.
     ///
     /// # Errors
     /// [`LookupMiss`] if the answer needs data that is neither in memory nor in `results`.
@@ -59,7 +70,7 @@ pub trait InMemoryResolver: Send + Sync {
         query: &[u8],
         received: &ReceivedQuery,
         results: &UpstreamResults,
-    ) -> Result<Option<(Action, Vec<u8>, QuerySummary)>, LookupMiss>;
+    ) -> Result<Option<MemoryAnswer>, LookupMiss>;
 }
 
 impl<H: Handler> InMemoryResolver for HandlerPool<H> {
@@ -68,10 +79,12 @@ impl<H: Handler> InMemoryResolver for HandlerPool<H> {
         query: &[u8],
         received: &ReceivedQuery,
         results: &UpstreamResults,
-    ) -> Result<Option<(Action, Vec<u8>, QuerySummary)>, LookupMiss> {
+    ) -> Result<Option<MemoryAnswer>, LookupMiss> {
         self.with_handler(query, |handler, buffer| {
-            let answer = handler.try_answer(received, buffer, results)?;
-            Ok(answer.map(|(action, message)| (action, message, handler.summary())))
+            let Some((action, message)) = handler.try_answer(received, buffer, results)? else {
+                return Ok(None);
+            };
+            Ok(Some(MemoryAnswer { action, message, summary: handler.summary() }))
         })
     }
 }

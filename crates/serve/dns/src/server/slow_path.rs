@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +31,7 @@ use super::config::SlowPathConfig;
 use super::handler_pool::InMemoryResolver;
 use super::metrics::{DnsMetrics, ShardCounter};
 use super::rate_limit::ResponseLimiter;
-use super::servfail::write_servfail;
+use super::servfail::{ERROR_OPT_BYTES, write_servfail};
 use super::socket::{DnsSocket, LocalAddress};
 use crate::config::options::Options;
 use crate::config::settings::Settings;
@@ -111,8 +110,10 @@ impl SlowPathSources {
         if action != Action::Forward {
             return action;
         }
-        let length = self.recursors.answer_in_place(received, buffer, &self.settings.load());
-        length.map_or(action, Action::Send)
+        match self.recursors.answer_in_place(received, buffer, &self.settings.load()) {
+            Some(length) => Action::Send(length),
+            None => action,
+        }
     }
 
     /// Passes the request of a secondary name server to the code that serves zone transfers, and
@@ -130,16 +131,17 @@ impl SlowPathSources {
 impl From<StaticZones> for SlowPathSources {
     /// Creates sources with only static zones, default settings and nothing to wait for.
     fn from(zones: StaticZones) -> Self {
-        let why_valid = "the datacenter and node names are valid";
-        let mut options =
-            Options::new("dc1".parse().expect(why_valid), "n1".parse().expect(why_valid));
+        let datacenter = "dc1".parse().expect("the datacenter name is valid");
+        let node_name = "n1".parse().expect("the node name is valid");
+        let mut options = Options::new(datacenter, node_name);
         options.static_zones = zones.origins().to_vec();
         let settings = Settings::new(options).expect("the defaults are valid");
         let max_forwarded = SlowPathConfig::default().max_forwarded;
+        let (_, catalog) = store::open_server();
         Self {
             zones,
             recursors: Recursors::new(max_forwarded, &Metrics::new(), &Tasks::new()),
-            primary: Primary::new(store::open_server().1, &Metrics::new()),
+            primary: Primary::new(catalog, &Metrics::new()),
             upstream: Upstream::Absent,
             datacenters: Datacenters::default(),
             settings: Arc::new(ArcSwap::from_pointee(settings)),
@@ -197,36 +199,37 @@ impl SlowPath {
         &self.pool.sources
     }
 
-    /// Queues the message in `buffer` for `action`. Returns the number of bytes of `buffer` that
-    /// the caller must send now, which is 0 if the message was queued.
+    /// Queues the message in `buffer` for `action`, and returns `None`.
     ///
-    /// If the slow path is full, writes SERVFAIL to `buffer` and returns its length. Before the
-    /// initial state is loaded it returns 0 instead, so that the client gets no reply and retries.
+    /// If the slow path is full, writes SERVFAIL to `buffer` and returns its length, and the caller
+    /// must send it. Before the initial state is loaded it returns `None` instead, so that the
+    /// client gets no reply and retries.
     pub(crate) fn submit(
         &self,
         action: Action,
         received: &ReceivedQuery,
         buffer: &mut [u8],
         reply_to: impl FnOnce() -> ReplyTarget,
-    ) -> usize {
-        let message = action.message(received, buffer);
-        let job = self.pool.try_acquire(action).map(|permit| Job {
-            action,
-            message: message.to_vec(),
-            received: *received,
-            started: clock::now(),
-            permit: Some(permit),
-        });
-        // The channel has capacity for every permit, so sending fails only during shutdown.
-        if job.is_some_and(|job| self.jobs.try_send((job, reply_to())).is_ok()) {
-            return 0;
+    ) -> Option<usize> {
+        if let Some(permit) = self.pool.try_acquire(action) {
+            let job = Job {
+                action,
+                message: action.message(received, buffer).to_vec(),
+                received: *received,
+                started: clock::now(),
+                permit: Some(permit),
+            };
+            // The channel has capacity for every permit, so sending fails only during shutdown.
+            if self.jobs.try_send((job, reply_to())).is_ok() {
+                return None;
+            }
         }
+
         self.pool.metrics.engine.slow_path_rejected.inc();
         if action == Action::SlowPath && !self.sources().freshness.is_loaded() {
-            return 0;
+            return None;
         }
-        let code = EdeCode::NoReachableAuthority;
-        write_servfail(buffer, received.length, action, code)
+        Some(write_servfail(buffer, received.length, action, EdeCode::NoReachableAuthority))
     }
 }
 
@@ -256,17 +259,12 @@ impl Pool {
             let deadline = job.started + self.deadline + WAN_EXTRA_TIME;
             let outcome = tokio::time::timeout_at(deadline, self.answer(&job)).await;
             match outcome.unwrap_or(Err(TIMED_OUT)) {
-                Ok(next) => (job.action, job.message) = next,
+                Ok((action, message)) => {
+                    job.action = action;
+                    job.message = message;
+                }
                 Err(error) => {
-                    let engine = &self.metrics.engine;
-                    let counter = match error {
-                        ResolveError::Timeout(_) => Some(&engine.slow_path_timeouts),
-                        ResolveError::Busy(_) => Some(&engine.slow_path_rejected),
-                        ResolveError::Failed(_) => None,
-                    };
-                    if let Some(counter) = counter {
-                        counter.inc();
-                    }
+                    self.count_error(error);
                     return self.send(&job, servfail(&job, error.code()), reply_to);
                 }
             }
@@ -283,67 +281,89 @@ impl Pool {
         // UDP. Only its first message is sent, because the answer is a single datagram.
         if job.action == Action::Transfer {
             let mut messages = self.sources.transfer(&job.message, &job.received).await;
-            let answer = messages.recv().await;
-            let answer = answer.unwrap_or_else(|| servfail(&job, EdeCode::Other));
+            let answer = messages.recv().await.unwrap_or_else(|| servfail(&job, EdeCode::Other));
             return self.send(&job, answer, reply_to);
         }
 
-        let (sources, memory) = (&self.sources, &*self.memory);
-        let completed = sources.complete(memory, job.action, &job.message, &job.received);
-        // Without a permit the action is skipped, and the client gets SERVFAIL.
-        let completed = OptionFuture::from(job.permit.as_ref().map(|_| completed));
-        // A recursor can take seconds, which must not delay shutdown.
-        let answer = self.stopping.run_until_cancelled(completed).await;
-        let answer = answer.flatten().flatten();
-        let answer = answer.unwrap_or_else(|| servfail(&job, EdeCode::NoReachableAuthority));
+        let completed = self.complete(&job).await;
+        let answer = completed.unwrap_or_else(|| servfail(&job, EdeCode::NoReachableAuthority));
         self.send(&job, answer, reply_to);
     }
 
-    fn send(&self, job: &Job, mut answer: Vec<u8>, reply_to: ReplyTarget) {
+    /// Forwards the query of `job`, or follows the alias in its answer. Returns `None` if the job
+    /// has no permit, a message is malformed, or the agent is stopping.
+    async fn complete(&self, job: &Job) -> Option<Vec<u8>> {
+        // Without a permit the action is skipped, and the client gets SERVFAIL.
+        job.permit.as_ref()?;
+
+        let completion =
+            self.sources.complete(&*self.memory, job.action, &job.message, &job.received);
+        // A recursor can take seconds, which must not delay shutdown.
+        self.stopping.run_until_cancelled(completion).await?
+    }
+
+    fn count_error(&self, error: ResolveError) {
+        let counter = match error {
+            ResolveError::Timeout(_) => &self.metrics.engine.slow_path_timeouts,
+            ResolveError::Busy(_) => &self.metrics.engine.slow_path_rejected,
+            ResolveError::Failed(_) => return,
+        };
+        counter.inc();
+    }
+
+    fn send(&self, job: &Job, answer: Vec<u8>, reply_to: ReplyTarget) {
         match reply_to {
             // A closed connection needs no answer.
             ReplyTarget::Connection(sender) => drop(sender.send(answer)),
-            ReplyTarget::Datagram(socket, local) => {
-                let (shard, add) = (&self.metrics.slow, ShardCounter::add_atomic);
-                if let Some(length) = self.limiter.limit(job.received.source.ip(), &mut answer) {
-                    answer.truncate(length);
-                    shard.rate_limited.add_atomic(1);
-                }
-                match socket.send(&answer, job.received.source, local) {
-                    Ok(_) => {
-                        let latency = clock::now() - job.started;
-                        shard.record_answer(&answer, latency, add);
-                        self.sources.tap.record(
-                            &answer,
-                            job.received.source,
-                            Transport::Udp,
-                            latency,
-                        );
-                    }
-                    Err(_) => shard.send_errors.add_atomic(1),
-                }
-            }
+            ReplyTarget::Datagram(socket, local) => self.send_datagram(job, answer, &socket, local),
         }
+    }
+
+    /// Applies the rate limit to `answer`, sends it from `local`, and records it.
+    fn send_datagram(
+        &self,
+        job: &Job,
+        mut answer: Vec<u8>,
+        socket: &DnsSocket,
+        local: Option<LocalAddress>,
+    ) {
+        let shard = &self.metrics.slow;
+        let client = job.received.source;
+        if let Some(length) = self.limiter.limit(client.ip(), &mut answer) {
+            answer.truncate(length);
+            shard.rate_limited.add_atomic(1);
+        }
+
+        if socket.send(&answer, client, local).is_err() {
+            shard.send_errors.add_atomic(1);
+            return;
+        }
+        let latency = clock::now() - job.started;
+        shard.record_answer(&answer, latency, ShardCounter::add_atomic);
+        self.sources.tap.record(&answer, client, Transport::Udp, latency);
     }
 
     /// Answers from the static zones or from memory. Returns the next action with its message, or
     /// the reason for a SERVFAIL.
     async fn answer(&self, job: &Job) -> Result<(Action, Vec<u8>), ResolveError> {
         let sources = &self.sources;
-        let from_zones = async {
-            let _active = self.acquire_concurrency().await?;
+        let zone_lookup = async {
+            let _permit = self.acquire_concurrency().await?;
             let settings = sources.settings.load_full();
             Ok::<_, ResolveError>(sources.zones.answer(&job.message, &job.received, &settings))
         };
-        let from_zones = tokio::time::timeout_at(job.started + self.deadline, from_zones).await;
-        if let Some(next) = from_zones.map_err(|_| TIMED_OUT)?? {
+        let zone_deadline = job.started + self.deadline;
+        let from_zones = tokio::time::timeout_at(zone_deadline, zone_lookup).await;
+        if let Some(next) = from_zones.unwrap_or(Err(TIMED_OUT))? {
             return Ok(next);
         }
+
         // Reserve a tenth of the time to answer from memory if the upstream times out.
         let upstream_deadline = job.started + self.deadline * 9 / 10;
         // Wait without a concurrency permit, so that static zones are answered in the meantime.
         sources.freshness.wait_until_loaded(upstream_deadline).await;
         sources.freshness.wait_until_complete(upstream_deadline).await;
+
         let mut concurrency_permit = Some(self.acquire_concurrency().await?);
         let attempt = |results: &UpstreamResults| {
             let answer = self.memory.answer(&job.message, &job.received, results);
@@ -351,22 +371,22 @@ impl Pool {
             concurrency_permit = None;
             answer
         };
-        let upstream = &sources.upstream;
-        let resolved = upstream.resolve(&sources.datacenters, upstream_deadline, attempt);
-        let (action, message, summary) = resolved.await?;
+        let answer =
+            sources.upstream.resolve(&sources.datacenters, upstream_deadline, attempt).await?;
+
         // The worker or TCP connection has already counted the query, so only the properties of the
         // answer are counted here.
         let shard = match job.received.transport {
             Transport::Udp => &self.metrics.slow,
             Transport::Tcp => &self.metrics.tcp,
         };
-        shard.record_properties(summary, ShardCounter::add_atomic);
-        Ok((action, message))
+        shard.record_properties(answer.summary, ShardCounter::add_atomic);
+        Ok((answer.action, answer.message))
     }
 
     async fn acquire_concurrency(&self) -> Result<SemaphorePermit<'_>, ResolveError> {
-        let active = self.concurrency.acquire().await;
-        active.map_err(|_| ResolveError::Failed(EdeCode::NoReachableAuthority))
+        let acquired = self.concurrency.acquire().await;
+        acquired.map_err(|_| ResolveError::Failed(EdeCode::NoReachableAuthority))
     }
 }
 
@@ -375,8 +395,8 @@ fn servfail(job: &Job, code: EdeCode) -> Vec<u8> {
     let query = &job.message;
     let mut answer = query.clone();
     // Make space for the OPT record with the extended error, which may be longer than the query's.
-    answer.resize(query.len() + 32, 0);
-    let size = write_servfail(&mut answer, query.len(), job.action, code);
-    answer.truncate(size);
+    answer.resize(query.len() + ERROR_OPT_BYTES, 0);
+    let length = write_servfail(&mut answer, query.len(), job.action, code);
+    answer.truncate(length);
     answer
 }

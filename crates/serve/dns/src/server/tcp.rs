@@ -38,7 +38,7 @@ use super::metrics::{DnsMetrics, ShardCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
 use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transport};
 use crate::wire::encode::rtype;
-use crate::wire::framing::{first_message, frame, missing_bytes};
+use crate::wire::framing::{PREFIX_BYTES, first_message, frame, missing_bytes};
 use crate::wire::padding;
 use crate::wire::question::HEADER_BYTES;
 
@@ -74,9 +74,16 @@ struct Connection<H, S> {
     padding: Padding,
     incoming: Vec<u8>,
     outgoing: Vec<u8>,
-    /// Answers that may be waiting for a recursor, with their queries' arrival times. The slow path
-    /// bounds their number.
-    pending: FuturesUnordered<BoxFuture<'static, (Option<Vec<u8>>, Instant)>>,
+    /// Answers that may be waiting for a recursor. The slow path bounds their number.
+    pending: FuturesUnordered<BoxFuture<'static, DeferredAnswer>>,
+}
+
+/// An answer from the slow path that later answers may have overtaken.
+struct DeferredAnswer {
+    /// `None` if the slow path dropped the query.
+    message: Option<Vec<u8>>,
+    /// When the query arrived.
+    start: Instant,
 }
 
 /// Whether a connection pads its answers, to hide their length from observers (RFC 7830).
@@ -144,14 +151,59 @@ impl<H: Handler> Server<H> {
         &self,
         outgoing: &mut Vec<u8>,
         answer: &[u8],
-        (peer, padding): (SocketAddr, Padding),
+        peer: SocketAddr,
+        padding: Padding,
         start: Instant,
     ) {
-        let padded = (padding == Padding::Requested).then(|| padding::pad(answer));
-        frame(outgoing, padded.flatten().as_deref().unwrap_or(answer));
+        if padding == Padding::Requested
+            && let Some(padded) = padding::pad(answer)
+        {
+            frame(outgoing, &padded);
+        } else {
+            frame(outgoing, answer);
+        }
+
         let latency = clock::now() - start;
         self.metrics.tcp.record_answer(answer, latency, ShardCounter::add_atomic);
         self.slow_path.sources().tap.record(answer, peer, Transport::Tcp, latency);
+    }
+
+    /// Passes `query` to a handler, and to the slow path if necessary. Calls `send` if there is an
+    /// answer at once.
+    fn handle(&self, query: &[u8], received: &ReceivedQuery, send: impl FnOnce(&[u8])) -> NextStep {
+        let shard = &self.metrics.tcp;
+        self.handlers.with_handler(query, |handler, buffer| {
+            let handler_action = handler.handle(received, buffer);
+            let action = self.slow_path.sources().skip_if_cached(handler_action, received, buffer);
+            let summary = handler.summary();
+            shard.record_query(summary, ShardCounter::add_atomic);
+
+            let length = match action {
+                Action::Send(length) => length,
+                Action::Drop => {
+                    shard.dropped.add_atomic(1);
+                    return NextStep::Nothing;
+                }
+                Action::Transfer => return NextStep::Transfer(query.to_vec()),
+                Action::SlowPath | Action::FailOver | Action::Forward | Action::Alias { .. } => {
+                    shard.slow.add_atomic(1);
+                    let (sender, answer) = oneshot::channel();
+                    let reply_to = || ReplyTarget::Connection(sender);
+                    // Do not wait for the answer to a PTR query. A client agent learns only on the
+                    // slow path that the address is unknown, and may then forward the query to a
+                    // recursor.
+                    let should_wait =
+                        action == Action::SlowPath && summary.qtype != Some(rtype::PTR);
+                    match self.slow_path.submit(action, received, buffer, reply_to) {
+                        Some(servfail_length) => servfail_length,
+                        None if should_wait => return NextStep::Wait(answer),
+                        None => return NextStep::Defer(answer),
+                    }
+                }
+            };
+            send(buffer.get(..length).unwrap_or_default());
+            NextStep::Answered
+        })
     }
 
     /// Accepts connections until the agent stops.
@@ -189,6 +241,7 @@ impl<H: Handler> Server<H> {
             }
             return;
         };
+
         let guards = (GaugeGuard::new(&self.metrics.engine.connections), permit);
         let server = Arc::clone(self);
         // The connection watches the stop signal itself, and finishes the answers in flight.
@@ -248,9 +301,9 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
         // write, though, the stream may end in the middle of a message, so nothing more is sent. In
         // that case `outgoing` is not empty.
         while self.outgoing.is_empty()
-            && let Some((answer, start)) = self.pending.next().await
+            && let Some(deferred) = self.pending.next().await
         {
-            self.push(answer.as_deref(), start);
+            self.push(deferred.message.as_deref(), deferred.start);
             if self.flush().await.is_err() {
                 break;
             }
@@ -261,19 +314,19 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
     /// Reads and answers queries until there is a reason to close the connection.
     async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let limits = self.server.limits.clone();
-        // The time at which the connection is closed if it stays idle.
-        let mut deadline = clock::now() + limits.first_byte_timeout;
+        let mut idle_deadline = clock::now() + limits.first_byte_timeout;
         loop {
-            self.read(deadline).await?;
+            self.read(idle_deadline).await?;
+
             let mut message_deadline = clock::now() + limits.message_timeout;
-            // A partial message must be completed by `message_deadline`. An idle connection holds
-            // no buffer.
+            // A partial message must be completed by `message_deadline`.
             while !self.incoming.is_empty() {
                 let buffered_before = self.incoming.len();
                 // Only a real query extends the idle timeout, so other messages cannot hold the
                 // connection open.
-                if self.answer_buffered().await? {
-                    deadline = clock::now() + limits.idle_timeout;
+                let has_answered = self.answer_buffered().await?;
+                if has_answered {
+                    idle_deadline = clock::now() + limits.idle_timeout;
                 }
                 if self.incoming.len() < buffered_before {
                     // The remainder belongs to a later message, which gets its own deadline.
@@ -284,6 +337,8 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
                 }
                 self.read(message_deadline).await?;
             }
+
+            // An idle connection holds no buffer.
             self.incoming = Vec::new();
         }
     }
@@ -291,22 +346,22 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
     /// Reads some bytes, and meanwhile sends any pending answers that complete.
     async fn read(&mut self, deadline: Instant) -> Result<(), CloseReason> {
         // Reserve the whole message at once if its length is already known.
-        let missing = missing_bytes(&self.incoming).max(1);
+        let missing = missing_bytes(&self.incoming);
         self.incoming.reserve(missing.clamp(READ_BYTES, MAX_MESSAGE_BYTES));
         loop {
             let read = timeout_at(deadline, self.stream.read_buf(&mut self.incoming));
-            let (answer, start) = tokio::select! {
+            let deferred = tokio::select! {
                 biased;
                 () = self.server.stopping.cancelled() => return Err(CloseReason::Stopping),
                 Some(arrived) = self.pending.next() => arrived,
-                read = read => return match read {
+                result = read => return match result {
                     Ok(Ok(0)) => Err(CloseReason::Peer(io::ErrorKind::UnexpectedEof.into())),
                     Ok(Ok(_)) => Ok(()),
                     Ok(Err(error)) => Err(error.into()),
                     Err(_) => Err(CloseReason::Stalled),
                 },
             };
-            self.push(answer.as_deref(), start);
+            self.push(deferred.message.as_deref(), deferred.start);
             self.flush().await?;
         }
     }
@@ -325,15 +380,16 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
             if length < HEADER_BYTES {
                 break Err(CloseReason::TooShort(length));
             }
-            // Skip the two bytes of the length prefix.
-            let range = offset + 2..offset + 2 + length;
-            offset = range.end;
-            has_answered |= self.answer(range).await?;
+
+            let query_start = offset + PREFIX_BYTES;
+            offset = query_start + length;
+            has_answered |= self.answer(query_start..offset).await?;
             // Flush early, so that a client that pipelines without reading cannot grow the buffer.
             if self.outgoing.len() >= FLUSH_BYTES {
                 self.flush().await?;
             }
         };
+
         // Send the answers so far, even if a bad message closes the connection.
         self.incoming.drain(..offset);
         self.flush().await?;
@@ -342,49 +398,17 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
 
     /// Answers the query at `range` of `incoming`. Returns whether it has or will get an answer.
     async fn answer(&mut self, range: std::ops::Range<usize>) -> Result<bool, CloseReason> {
-        let server = Arc::clone(&self.server);
-        let shard = &server.metrics.tcp;
         let start = clock::now();
-        shard.received.add_atomic(1);
+        self.server.metrics.tcp.received.add_atomic(1);
         let query = self.incoming.get(range).unwrap_or_default();
         if self.padding == Padding::NotRequested && padding::is_padded(query) {
             self.padding = Padding::Requested;
         }
+
         let received =
             ReceivedQuery { length: query.len(), transport: Transport::Tcp, source: self.peer };
-        let next_step = server.handlers.with_handler(query, |handler, buffer| {
-            let action = handler.handle(&received, buffer);
-            let action = server.slow_path.sources().skip_if_cached(action, &received, buffer);
-            let summary = handler.summary();
-            shard.record_query(summary, ShardCounter::add_atomic);
-            let bytes = match action {
-                Action::Send(bytes) => bytes,
-                Action::Drop => {
-                    shard.dropped.add_atomic(1);
-                    return NextStep::Nothing;
-                }
-                Action::Transfer => return NextStep::Transfer(query.to_vec()),
-                Action::SlowPath | Action::FailOver | Action::Forward | Action::Alias { .. } => {
-                    shard.slow.add_atomic(1);
-                    let (sender, answer) = oneshot::channel();
-                    let reply_to = || ReplyTarget::Connection(sender);
-                    // `submit` returns 0 if no answer is to be sent now, or else the length of a
-                    // SERVFAIL.
-                    match server.slow_path.submit(action, &received, buffer, reply_to) {
-                        // Do not wait for the answer to a PTR query. A client agent learns only on
-                        // the slow path that the address is unknown, and may then forward the query
-                        // to a recursor.
-                        0 if action == Action::SlowPath && summary.qtype != Some(rtype::PTR) => {
-                            return NextStep::Wait(answer);
-                        }
-                        0 => return NextStep::Defer(answer),
-                        bytes => bytes,
-                    }
-                }
-            };
-            let answer = buffer.get(..bytes).unwrap_or_default();
-            server.push(&mut self.outgoing, answer, (self.peer, self.padding), start);
-            NextStep::Answered
+        let next_step = self.server.handle(query, &received, |answer| {
+            self.server.push(&mut self.outgoing, answer, self.peer, self.padding, start);
         });
         match next_step {
             NextStep::Nothing => return Ok(false),
@@ -403,7 +427,8 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
 
     /// Arranges for an answer to be sent whenever it arrives (RFC 7766 §7).
     fn defer(&mut self, answer: oneshot::Receiver<Vec<u8>>, start: Instant) {
-        self.pending.push(answer.map(move |it| (it.ok(), start)).boxed());
+        let deferred = answer.map(move |result| DeferredAnswer { message: result.ok(), start });
+        self.pending.push(deferred.boxed());
     }
 
     /// Sends the messages of a zone transfer as fast as the peer reads them. They count as one
@@ -432,7 +457,7 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
     /// Appends the slow path's answer to a query that arrived at `start`.
     fn push(&mut self, answer: Option<&[u8]>, start: Instant) {
         if let Some(answer) = answer {
-            self.server.push(&mut self.outgoing, answer, (self.peer, self.padding), start);
+            self.server.push(&mut self.outgoing, answer, self.peer, self.padding, start);
         }
     }
 
@@ -445,8 +470,11 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
             // TLS buffers what is written.
             self.stream.flush().await
         };
-        let written = timeout(self.server.limits.write_timeout, write).await;
-        written.map_err(|_| CloseReason::Stalled)??;
+        let Ok(written) = timeout(self.server.limits.write_timeout, write).await else {
+            return Err(CloseReason::Stalled);
+        };
+        written?;
+
         // Free the buffer, so that an idle connection holds no memory. After a failed write it
         // stays filled, which `run` checks.
         self.outgoing = Vec::new();

@@ -1,5 +1,8 @@
 //! The length prefix of messages on a TCP or TLS connection (RFC 1035 §4.2.2).
 
+/// Size of the length prefix.
+pub(crate) const PREFIX_BYTES: usize = 2;
+
 /// Returns the first message in the buffer, if it is complete.
 pub(crate) fn first_message(bytes: &[u8]) -> Option<&[u8]> {
     let (length, rest) = bytes.split_first_chunk()?;
@@ -10,7 +13,7 @@ pub(crate) fn first_message(bytes: &[u8]) -> Option<&[u8]> {
 pub(crate) fn missing_bytes(bytes: &[u8]) -> usize {
     match bytes.split_first_chunk() {
         Some((length, rest)) => usize::from(u16::from_be_bytes(*length)).saturating_sub(rest.len()),
-        None => 2 - bytes.len(),
+        None => PREFIX_BYTES - bytes.len(),
     }
 }
 

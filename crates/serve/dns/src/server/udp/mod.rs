@@ -20,9 +20,10 @@ use std::os::fd::AsFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tokio::runtime::RuntimeMetrics;
 
 use herald_dns_tap::Producer;
 use herald_runtime::clock;
@@ -61,7 +62,7 @@ pub(crate) struct Worker<H> {
     /// The engine's metrics.
     pub(crate) metrics: Arc<DnsMetrics>,
     /// The runtime on which the rest of the agent runs.
-    pub(crate) runtime: tokio::runtime::RuntimeMetrics,
+    pub(crate) runtime: RuntimeMetrics,
     /// Set when the worker should stop.
     pub(crate) stop: Arc<AtomicBool>,
 }
@@ -115,48 +116,52 @@ impl<H: Handler> Worker<H> {
             limiter: self.limiter,
             shard,
         };
-        let (deadline, target) = (config.queue_deadline, config.queue_target);
-        let entry = |socket: &Arc<DnsSocket>| WorkerSocket {
-            io: make_io(Arc::clone(socket)),
-            shedder: LoadShedder::new(deadline, target, config.receive_buffer_bytes),
-            socket: Arc::clone(socket),
-        };
-        let mut entries: Vec<WorkerSocket<L>> = self.sockets.iter().map(entry).collect();
+        let mut entries = Vec::with_capacity(self.sockets.len());
+        for socket in &self.sockets {
+            let shedder = LoadShedder::new(
+                config.queue_deadline,
+                config.queue_target,
+                config.receive_buffer_bytes,
+            );
+            let io = make_io(Arc::clone(socket));
+            entries.push(WorkerSocket { socket: Arc::clone(socket), io, shedder });
+        }
         let mut batch = Batch::new();
+
         let fds = self.sockets.iter().map(|socket| socket.socket().as_fd());
-        let mut ready: Vec<_> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+        let mut poll_fds: Vec<_> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let poll_timeout = PollTimeout::try_from(POLL_TIMEOUT).unwrap_or(PollTimeout::ZERO);
         // With a single socket, the worker can block in the receive call, and needs no `poll`.
         let wait_mode = if entries.len() == 1 { Wait::First } else { Wait::No };
-        let load = |at| Load {
-            at,
-            queries: shard.received.get(),
-            worker_busy: thread_cpu_time(),
-            agent_busy: (0..self.runtime.num_workers())
-                .map(|it| self.runtime.worker_total_busy_duration(it))
-                .sum(),
-        };
+
         let priority = ThreadPriority::raise(config.worker_priority, config.worker_realtime);
-        let mut policy = PriorityPolicy::new(load(clock::monotonic()));
+        let mut policy =
+            PriorityPolicy::new(measure_load(clock::monotonic(), shard, &self.runtime));
+
         while !self.stop.load(Ordering::Relaxed) {
-            if let Some(priority) = &priority
-                && let Some(now) = Some(clock::monotonic()).filter(|now| policy.is_due(*now))
-                && let Some(level) =
-                    policy.update(load(now), entries.iter().any(|it| it.shedder.is_standing()))
-            {
-                priority.set(level);
+            if let Some(priority) = &priority {
+                let now = clock::monotonic();
+                if policy.is_due(now) {
+                    let load = measure_load(now, shard, &self.runtime);
+                    let is_standing = entries.iter().any(|entry| entry.shedder.is_standing());
+                    if let Some(level) = policy.update(load, is_standing) {
+                        priority.set(level);
+                    }
+                }
             }
-            let mut is_idle = true;
+
+            let mut batches_served = 0;
             for entry in &mut entries {
-                is_idle &= worker.poll_socket(entry, &mut batch, wait_mode) == 0;
+                batches_served += worker.poll_socket(entry, &mut batch, wait_mode);
             }
             // With several sockets no receive blocks, so sleep in `poll` once all of them are
             // empty.
-            if is_idle && wait_mode == Wait::No {
+            if batches_served == 0 && wait_mode == Wait::No {
                 // An error only means that the wait ended early.
-                let _ = poll(&mut ready, poll_timeout);
+                let _ = poll(&mut poll_fds, poll_timeout);
             }
         }
+
         worker.drain(&mut entries, &mut batch);
     }
 }
@@ -207,20 +212,29 @@ impl<H: Handler> WorkerLoop<'_, H> {
         let decision = entry.shedder.observe(now, now.saturating_sub(oldest));
         self.shard.batches.add(1);
         self.shard.received.add(to_u64(batch.slots().len()));
-        let shed_before = decision.max_wait.map(|wait| now.saturating_sub(wait));
-        let shed = self.answer_batch(&entry.socket, batch, shed_before.unwrap_or_default());
+
+        let earliest = match decision.max_wait {
+            Some(max_wait) => now.saturating_sub(max_wait),
+            None => Duration::ZERO,
+        };
+        let shed = self.answer_batch(&entry.socket, batch, earliest);
         self.shard.shed.add(shed);
+
         let end = clock::since_epoch();
-        self.shard.send_errors.add(entry.io.send(batch));
+        let rejected = entry.io.send(batch);
+        self.shard.send_errors.add(rejected);
+
         // Record after sending, which zeroes the length of each reply that the kernel rejected.
         let mut tap = self.tap.batch();
         for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
-            self.shard.record_answer(bytes, end.saturating_sub(slot.received), ShardCounter::add);
+            let latency = end.saturating_sub(slot.received);
+            self.shard.record_answer(bytes, latency, ShardCounter::add);
             if let Some(tap) = &mut tap {
                 tap.record((&bytes[..slot.reply_length], &slot.source, slot.received), end);
             }
         }
         drop(tap);
+
         if let Some(bytes) = decision.resize
             && let Err(error) = entry.socket.set_receive_buffer(bytes)
         {
@@ -278,14 +292,20 @@ impl<H: Handler> WorkerLoop<'_, H> {
     fn answer(&mut self, socket: &Arc<DnsSocket>, slot: &Slot, buffer: &mut [u8]) -> usize {
         let received =
             ReceivedQuery { length: slot.length, transport: Transport::Udp, source: slot.source };
-        let action = self.handler.handle(&received, buffer);
-        let action = self.slow_path.sources().skip_if_cached(action, &received, buffer);
+        let handler_action = self.handler.handle(&received, buffer);
+        let action = self.slow_path.sources().skip_if_cached(handler_action, &received, buffer);
         self.shard.record_query(self.handler.summary(), ShardCounter::add);
+
         match action {
-            Action::Send(bytes) => {
-                let answer = buffer.get_mut(..bytes).unwrap_or_default();
-                let truncated = self.limiter.limit(slot.source.ip(), answer);
-                truncated.inspect(|_| self.shard.rate_limited.add(1)).unwrap_or(bytes)
+            Action::Send(length) => {
+                let answer = buffer.get_mut(..length).unwrap_or_default();
+                match self.limiter.limit(slot.source.ip(), answer) {
+                    Some(truncated_length) => {
+                        self.shard.rate_limited.add(1);
+                        truncated_length
+                    }
+                    None => length,
+                }
             }
             Action::Drop => {
                 self.shard.dropped.add(1);
@@ -296,9 +316,22 @@ impl<H: Handler> WorkerLoop<'_, H> {
                 // The reply target is built lazily, so that a rejected query does not touch the
                 // socket's reference count.
                 let reply_to = || ReplyTarget::Datagram(Arc::clone(socket), slot.local);
-                self.slow_path.submit(action, &received, buffer, reply_to)
+                self.slow_path.submit(action, &received, buffer, reply_to).unwrap_or(0)
             }
         }
+    }
+}
+
+/// Reads the load of the calling worker, which counts its queries in `shard`, and of the rest of
+/// the agent.
+fn measure_load(now: Instant, shard: &MetricsShard, runtime: &RuntimeMetrics) -> Load {
+    Load {
+        at: now,
+        queries: shard.received.get(),
+        worker_busy: thread_cpu_time(),
+        agent_busy: (0..runtime.num_workers())
+            .map(|thread| runtime.worker_total_busy_duration(thread))
+            .sum(),
     }
 }
 
@@ -307,7 +340,7 @@ impl<H: Handler> WorkerLoop<'_, H> {
 fn reset_implausible_timestamps(batch: &mut Batch, now: Duration) {
     let is_implausible = |slot: &Slot| now.saturating_sub(slot.received) > MAX_PLAUSIBLE_WAIT;
     if batch.slots().first().is_some_and(is_implausible) {
-        for slot in batch.slots_mut().iter_mut().filter(|it| is_implausible(it)) {
+        for slot in batch.slots_mut().iter_mut().filter(|slot| is_implausible(slot)) {
             slot.received = now;
         }
     }
