@@ -18,7 +18,8 @@ use herald_runtime::metrics::{Metrics, metrics};
 
 use super::socket::{self, DnsSocket};
 use crate::handler::{QuerySummary, Transport};
-use crate::wire::encode::rtype;
+use crate::wire::encode::{Rcode, rtype};
+use crate::wire::flags;
 
 /// Number of latency buckets. Bucket `n` counts latencies of up to 2^n µs, and the last bucket
 /// counts all longer ones.
@@ -149,8 +150,10 @@ impl MetricsShard {
     /// Records the query type, and whether the answer was stale, omitted instances or failed over.
     /// `add` is [`ShardCounter::add`] on a worker's shard, else [`ShardCounter::add_atomic`].
     pub(crate) fn record_query(&self, summary: QuerySummary, add: impl Fn(&ShardCounter, u64)) {
-        if let Some(count) = summary.qtype.and_then(|it| self.questions.get(type_index(it))) {
-            add(count, 1);
+        if let Some(qtype) = summary.qtype
+            && let Some(counter) = self.questions.get(type_index(qtype))
+        {
+            add(counter, 1);
         }
         self.record_properties(summary, add);
     }
@@ -182,24 +185,24 @@ impl MetricsShard {
     pub(crate) fn record_answer(
         &self,
         message: &[u8],
-        time: Duration,
+        latency: Duration,
         add: impl Fn(&ShardCounter, u64),
     ) {
-        let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        if let Some(count) = self.answers.get(rcode(message)) {
-            add(count, 1);
+        let nanoseconds = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
+        if let Some(counter) = self.answers.get(rcode(message)) {
+            add(counter, 1);
         }
-        if let Some(count) = self.latency_buckets.get(bucket(nanoseconds)) {
-            add(count, 1);
+        if let Some(counter) = self.latency_buckets.get(bucket(nanoseconds)) {
+            add(counter, 1);
         }
         add(&self.nanoseconds, nanoseconds);
     }
 
     /// Records `count` queries of type `qtype` that got NOERROR after an unknown time.
     pub(crate) fn record_answered(&self, qtype: u16, count: u64) {
-        for counter in [&self.received, &self.questions[type_index(qtype)], &self.answers[0]] {
-            counter.add_atomic(count);
-        }
+        self.received.add_atomic(count);
+        self.questions[type_index(qtype)].add_atomic(count);
+        self.answers[Rcode::NoError as usize].add_atomic(count);
     }
 
     fn answered(&self) -> u64 {
@@ -224,7 +227,7 @@ fn type_index(qtype: u16) -> usize {
 }
 
 fn rcode(message: &[u8]) -> usize {
-    message.get(3).map_or(0, |byte| usize::from(byte & 0x0f))
+    message.get(flags::LOW_BYTE).map_or(0, |byte| usize::from(byte & flags::RCODE_MASK))
 }
 
 /// Returns the index of the latency bucket for a duration.
@@ -263,6 +266,7 @@ impl DnsMetrics {
         let register_sum = |name, help, pick: fn(&MetricsShard) -> &ShardCounter| {
             register(name, help, MetricKind::Sum(pick));
         };
+
         register_sum("dns_queries", "Messages received", |shard| &shard.received);
         register("dns_questions", "Questions, by type", MetricKind::Questions);
         register("dns_answers", "Answers sent, by RCODE", MetricKind::Answers);
@@ -305,13 +309,13 @@ impl DnsMetrics {
             self.workers.iter().map(pick).map(ShardCounter::get).sum()
         };
         let answered_by_workers: u64 = self.workers.iter().map(MetricsShard::answered).sum();
-        let refused: u64 = sum(|shard| &shard.send_errors);
+        let refused_for_workers: u64 = sum(|shard| &shard.send_errors);
         DatagramTotals {
             received: sum(|shard| &shard.received),
             answered: answered_by_workers + self.slow.answered(),
             shed: sum(|shard| &shard.shed),
             dropped: sum(|shard| &shard.dropped),
-            refused: refused + self.slow.send_errors.get(),
+            refused: refused_for_workers + self.slow.send_errors.get(),
             kernel_dropped: socket::kernel_drops(&self.sockets),
             batches: sum(|shard| &shard.batches),
         }
@@ -369,9 +373,7 @@ impl SumMetric {
     ) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
             for index in 0..N {
-                let count =
-                    |shard: &MetricsShard| pick(shard).get(index).map_or(0, ShardCounter::get);
-                let value = self.counters.sum(transport, count);
+                let value = self.counters.sum(transport, |shard| pick(shard)[index].get());
                 if value > 0 {
                     let labels = [("transport", transport.to_string()), (label, names(index))];
                     encoder
@@ -387,14 +389,18 @@ impl SumMetric {
     fn encode_latency(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
             let labels = [("transport", transport.to_string())];
-            let total = |pick: &dyn Fn(&MetricsShard) -> u64| self.counters.sum(transport, pick);
-            let bounds = (0..BUCKETS - 1).map(|bucket| (1_u64 << bucket) as f64 / 1e6);
-            let counts = (0..BUCKETS).map(|index| {
-                total(&|shard| shard.latency_buckets.get(index).map_or(0, ShardCounter::get))
-            });
-            // The encoder writes a bound of `f64::MAX` as `+Inf`.
-            let buckets: Vec<(f64, u64)> = bounds.chain([f64::MAX]).zip(counts).collect();
-            let seconds = total(&|shard| shard.nanoseconds.get()) as f64 / 1e9;
+            let mut buckets: Vec<(f64, u64)> = Vec::with_capacity(BUCKETS);
+            for index in 0..BUCKETS {
+                // The encoder writes a bound of `f64::MAX` as `+Inf`.
+                let is_last = index == BUCKETS - 1;
+                let max_seconds = if is_last { f64::MAX } else { (1_u64 << index) as f64 / 1e6 };
+                let count =
+                    self.counters.sum(transport, |shard| shard.latency_buckets[index].get());
+                buckets.push((max_seconds, count));
+            }
+
+            let nanoseconds = self.counters.sum(transport, |shard| shard.nanoseconds.get());
+            let seconds = nanoseconds as f64 / 1e9;
             let count = buckets.iter().map(|(_, count)| count).sum();
             encoder
                 .encode_family(&labels)?
@@ -408,17 +414,16 @@ impl EncodeMetric for SumMetric {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         match self.kind {
             MetricKind::Questions => {
-                let name = |index: usize| TYPES.get(index).copied().unwrap_or_default().to_owned();
+                let name = |index: usize| TYPES[index].to_owned();
                 self.encode_labeled(encoder, "type", name, |shard| &shard.questions)
             }
-            MetricKind::Steps => self.encode_labeled(
-                encoder,
-                "step",
-                |it| STEPS[it].to_owned(),
-                |shard| &shard.steps,
-            ),
+            MetricKind::Steps => {
+                let name = |index: usize| STEPS[index].to_owned();
+                self.encode_labeled(encoder, "step", name, |shard| &shard.steps)
+            }
             MetricKind::Answers => {
-                self.encode_labeled(encoder, "rcode", |it| it.to_string(), |shard| &shard.answers)
+                let name = |rcode: usize| rcode.to_string();
+                self.encode_labeled(encoder, "rcode", name, |shard| &shard.answers)
             }
             MetricKind::Sum(pick) => self.encode_sum(encoder, pick),
             MetricKind::Latency => self.encode_latency(encoder),
@@ -470,6 +475,7 @@ mod tests {
             shard.record_query(QuerySummary::default(), ShardCounter::add);
         }
         counters.tcp.record_answer(&nxdomain, Duration::from_secs(9), ShardCounter::add_atomic);
+
         let text = metrics.to_openmetrics();
         for line in [
             "herald_dns_queries_total{transport=\"udp\"} 10",

@@ -126,19 +126,21 @@ pub fn start<H: Handler>(
     if config.addresses.is_empty() {
         return Err(StartError::NoAddress);
     }
+
     // Bind before spawning anything, so that a port conflict leaves nothing running.
     let workers = config.worker_count();
     let bound = socket::bind(config, workers)?;
-    let addresses = bound.iter().map(|bound| bound.address).collect();
-    let (tls_addresses, tls_listeners): (_, Vec<_>) = socket::bind_tls(config)?.into_iter().unzip();
-    let udp_sockets = bound.iter().flat_map(|bound| &bound.udp_sockets);
+    let tls_listeners = socket::bind_tls(config)?;
+    let addresses = bound.iter().map(|sockets| sockets.address).collect();
+    let tls_addresses = tls_listeners.iter().map(|listener| listener.address).collect();
+    let udp_sockets = bound.iter().flat_map(|sockets| &sockets.udp_sockets);
     let assignments = assign_sockets(&bound, workers);
     let dns_metrics = DnsMetrics::new(assignments.len(), udp_sockets.cloned().collect(), metrics);
+
     let handlers: HandlerFactory<H> = Arc::new(handlers);
     let handler_pool = Arc::new(HandlerPool::new(Arc::clone(&handlers)));
     let memory_source = Arc::clone(&handler_pool);
     let sources: SlowPathSources = sources.into();
-    let freshness = Arc::clone(&sources.freshness);
     let limiter = Arc::new(ResponseLimiter::new(Arc::clone(&sources.settings)));
     let slow_path = SlowPath::start(
         &config.slow,
@@ -148,10 +150,10 @@ pub fn start<H: Handler>(
         &dns_metrics,
         tasks,
     );
+
     // Workers block in system calls on their own threads, so they poll a flag instead of awaiting
     // the cancellation token of `tasks`.
     let stop = stop_flag(tasks);
-    let runtime = tokio::runtime::Handle::current();
     for (index, sockets) in assignments.into_iter().enumerate() {
         let worker = Worker {
             index,
@@ -160,24 +162,32 @@ pub fn start<H: Handler>(
             slow_path: slow_path.clone(),
             limiter: Arc::clone(&limiter),
             metrics: Arc::clone(&dns_metrics),
-            runtime: runtime.metrics(),
+            runtime: tokio::runtime::Handle::current().metrics(),
             stop: Arc::clone(&stop),
         };
-        let (config, runtime) = (config.clone(), runtime.clone());
-        let initial_state = wait_for_initial_state(Arc::clone(&freshness), tasks.stopping());
-        tasks.spawn_thread(&format!("dns-{index}"), move || {
-            runtime.block_on(initial_state);
-            worker.run(&config);
-        })?;
+        spawn_worker(worker, config.clone(), tasks)?;
     }
+
     let server = tcp::Server::new(&config.tcp, handler_pool, slow_path, &dns_metrics, tasks);
-    let plain = bound.into_iter().map(|bound| (bound.listener, None));
-    let encrypted = tls_listeners.into_iter().map(|it| (it, config.tls.clone()));
-    for (listener, tls) in plain.chain(encrypted) {
-        let listener = TcpListener::from_std(listener)?;
+    let plain = bound.into_iter().map(|sockets| (sockets.listener, None));
+    let encrypted = tls_listeners.into_iter().map(|listener| (listener.socket, config.tls.clone()));
+    for (socket, tls) in plain.chain(encrypted) {
+        let listener = TcpListener::from_std(socket)?;
         tasks.spawn(Arc::clone(&server).accept(listener, tls, tasks.clone()));
     }
     Ok(Handle { addresses, tls_addresses, workers, metrics: dns_metrics })
+}
+
+/// Starts a thread that waits for the initial state and then runs `worker`.
+fn spawn_worker<H: Handler>(worker: Worker<H>, config: Config, tasks: &Tasks) -> io::Result<()> {
+    let runtime = tokio::runtime::Handle::current();
+    let freshness = Arc::clone(&worker.slow_path.sources().freshness);
+    let initial_state = wait_for_initial_state(freshness, tasks.stopping());
+    let name = format!("dns-{}", worker.index);
+    tasks.spawn_thread(&name, move || {
+        runtime.block_on(initial_state);
+        worker.run(&config);
+    })
 }
 
 /// Waits until the catalog is loaded, for at most [`INITIAL_STATE_TIMEOUT`] or until the agent
@@ -215,6 +225,7 @@ fn stop_flag(tasks: &Tasks) -> Arc<AtomicBool> {
             self.0.store(true, Ordering::Relaxed);
         }
     }
+
     let flag = Arc::new(AtomicBool::new(false));
     let guard = SetOnDrop(Arc::clone(&flag));
     // The task never finishes by itself; cancelling or dropping it runs the guard.

@@ -26,6 +26,10 @@ use crate::wire::truncate;
 const MAX_NETWORKS: usize = 8_192;
 /// Number of networks that are remembered as logged.
 const MAX_LOGGED_NETWORKS: usize = 256;
+/// Prefix length of the IPv4 networks whose clients share a limit.
+const IPV4_PREFIX_BITS: u8 = 24;
+/// Prefix length of the IPv6 networks whose clients share a limit.
+const IPV6_PREFIX_BITS: u8 = 56;
 /// How often one network is logged.
 const LOG_RATE_PER_NETWORK: Rate = Rate::new(Duration::from_secs(3_600), 1);
 /// How often any network is logged. An attacker can forge any number of them.
@@ -55,7 +59,8 @@ impl ResponseLimiter {
     /// its new length.
     #[inline]
     pub fn limit(&self, client: IpAddr, answer: &mut [u8]) -> Option<usize> {
-        // Nearly all clients end here, without a look at the settings or the clock.
+        // Nearly all clients are private, so they are checked before the settings or the clock are
+        // read.
         if is_private(client) {
             return None;
         }
@@ -67,11 +72,12 @@ impl ResponseLimiter {
         let rate = self.settings.load().response_rate(client)?;
         // A victim's whole network suffers from an attack, whichever of its addresses is forged.
         let address = client.to_canonical();
-        let prefix = if address.is_ipv4() { 24 } else { 56 };
+        let prefix = if address.is_ipv4() { IPV4_PREFIX_BITS } else { IPV6_PREFIX_BITS };
         let network = Network { address, prefix }.truncated();
         if self.answers.try_acquire(network.address, rate) {
             return None;
         }
+
         if self.logged_networks.try_acquire(network.address, LOG_RATE_PER_NETWORK)
             && self.log_lines.try_acquire((), LOG_RATE)
         {
@@ -105,7 +111,10 @@ mod tests {
     /// Returns whether any of `count` answers to `client` is truncated.
     fn is_limited(limiter: &ResponseLimiter, client: &str, count: usize) -> bool {
         let client = client.parse().unwrap();
-        (0..count).any(|_| limiter.limit(client, &mut { ANSWER }).is_some())
+        (0..count).any(|_| {
+            let mut answer = ANSWER;
+            limiter.limit(client, &mut answer).is_some()
+        })
     }
 
     #[test]
@@ -123,15 +132,15 @@ mod tests {
 
     #[test]
     fn clients_are_counted_by_network() {
-        for (client, neighbour, stranger) in [
+        for (client, same_network, other_network) in [
             ("198.51.100.1", "::ffff:198.51.100.254", "198.51.101.1"),
             ("2001:db8::1", "2001:db8:0:ff::1", "2001:db8:0:100::1"),
         ] {
             let limiter = limiter(20);
             assert!(is_limited(&limiter, client, 1_000));
+            assert!(is_limited(&limiter, same_network, 20), "{same_network}");
             // A network that has not been counted gets its whole burst.
-            assert!(is_limited(&limiter, neighbour, 20), "{neighbour}");
-            assert!(!is_limited(&limiter, stranger, 20), "{stranger}");
+            assert!(!is_limited(&limiter, other_network, 20), "{other_network}");
         }
     }
 }

@@ -33,6 +33,9 @@ pub(crate) const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// Number of retries if the system picks a port that turns out to be in use.
 const MAX_RETRIES: usize = 15;
 
+/// Index of the `inode` column in `/proc/net/udp` (proc(5)).
+const INODE_COLUMN: usize = 9;
+
 /// A socket that could not be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address} port {port} ({transport}): {source}", address = .address.ip(), port = .address.port())]
@@ -80,6 +83,15 @@ pub(crate) struct BoundSockets {
     pub(crate) udp_sockets: Vec<Arc<DnsSocket>>,
 }
 
+/// A TCP listener with its actual address.
+#[derive(Debug)]
+pub(crate) struct BoundListener {
+    /// The address, with the port that was picked.
+    pub(crate) address: SocketAddr,
+    /// The listener, in non-blocking mode.
+    pub(crate) socket: TcpListener,
+}
+
 /// Binds every address of `config`, with a UDP socket for each of `workers` workers.
 pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
     // A port that the system picks is only known to be free for TCP on the first address. If it is
@@ -96,10 +108,12 @@ pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>,
 
 fn bind_all(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
     let mut listed = config.addresses.clone();
-    if listed.iter().all(IpAddr::is_ipv4) && listed.iter().any(IpAddr::is_unspecified) && has_ipv6()
-    {
+    let is_ipv4_only = listed.iter().all(IpAddr::is_ipv4);
+    let has_wildcard = listed.iter().any(IpAddr::is_unspecified);
+    if is_ipv4_only && has_wildcard && has_ipv6() {
         listed.push(Ipv6Addr::UNSPECIFIED.into());
     }
+
     let mut port = config.port;
     let mut all_sockets = Vec::with_capacity(listed.len());
     for ip in &listed {
@@ -130,43 +144,41 @@ fn bind_one(
     workers: usize,
 ) -> Result<BoundSockets, BindError> {
     // With port 0, this is where the port for the UDP sockets becomes known.
-    let (address, listener) = bind_tcp(address, listed, config)?;
+    let BoundListener { address, socket: listener } = bind_tcp(address, listed, config)?;
+
     let inherited = config.sockets.take_udp(address);
-    let udp_sockets = if inherited.is_empty() {
+    let udp_result = if inherited.is_empty() {
         share_port(Endpoint::among(address, listed.iter().copied()), config, workers)
     } else {
         adopt_all(inherited, address, config, workers)
     };
     let udp_sockets =
-        udp_sockets.map_err(|source| BindError { address, transport: "udp", source })?;
+        udp_result.map_err(|source| BindError { address, transport: "udp", source })?;
     Ok(BoundSockets { address, listener, udp_sockets })
 }
 
-/// Binds the addresses for DNS over TLS, if there is a certificate. Returns each listener with its
-/// actual address.
-pub(crate) fn bind_tls(config: &Config) -> Result<Vec<(SocketAddr, TcpListener)>, BindError> {
+/// Binds the addresses for DNS over TLS, if there is a certificate.
+pub(crate) fn bind_tls(config: &Config) -> Result<Vec<BoundListener>, BindError> {
     if config.tls.is_none() {
         return Ok(Vec::new());
     }
     let listed: Vec<IpAddr> = config.listen_tls.iter().map(SocketAddr::ip).collect();
-    let bind = |address: &SocketAddr| bind_tcp(*address, &listed, config);
-    config.listen_tls.iter().map(bind).collect()
+    config.listen_tls.iter().map(|address| bind_tcp(*address, &listed, config)).collect()
 }
 
-/// Inherits or binds a TCP listener, and returns it with its actual address.
+/// Inherits or binds a TCP listener.
 fn bind_tcp(
     address: SocketAddr,
     listed: &[IpAddr],
     config: &Config,
-) -> Result<(SocketAddr, TcpListener), BindError> {
-    let listener = config.sockets.listen(address, listed.iter().copied());
-    let bound = listener.and_then(|listener| {
-        // Answers are written whole, so Nagle's algorithm would only add delay. Connections inherit
-        // this option, which saves each a system call.
-        socket2::SockRef::from(&listener).set_tcp_nodelay(true)?;
-        Ok((listener.local_addr()?, listener))
-    });
-    bound.map_err(|source| BindError { address, transport: "tcp", source })
+) -> Result<BoundListener, BindError> {
+    let bind_error = |source: io::Error| BindError { address, transport: "tcp", source };
+    let socket = config.sockets.listen(address, listed.iter().copied()).map_err(bind_error)?;
+    // Answers are written whole, so Nagle's algorithm would only add delay. Connections inherit
+    // this option, which saves each a system call.
+    socket2::SockRef::from(&socket).set_tcp_nodelay(true).map_err(bind_error)?;
+    let actual_address = socket.local_addr().map_err(bind_error)?;
+    Ok(BoundListener { address: actual_address, socket })
 }
 
 /// Distributes inherited sockets among the workers.
@@ -219,16 +231,17 @@ impl DnsSocket {
         // The timeouts let a blocked worker notice the stop signal.
         socket.set_read_timeout(Some(POLL_TIMEOUT))?;
         socket.set_write_timeout(Some(POLL_TIMEOUT))?;
+
         let inode = system::inode(&socket);
-        let this = Self {
+        let dns_socket = Self {
             socket,
             #[cfg(target_os = "linux")]
             address,
             inode,
         };
-        let resized = this.set_receive_buffer(config.receive_buffer_bytes);
+        let resized = dns_socket.set_receive_buffer(config.receive_buffer_bytes);
         warn_if_unsupported("a larger queue for DNS queries", resized);
-        Ok(this)
+        Ok(dns_socket)
     }
 
     /// Returns the underlying socket.
@@ -280,16 +293,21 @@ pub(crate) fn kernel_drops(sockets: &[Arc<DnsSocket>]) -> u64 {
         .sum()
 }
 
-/// Sums the `drops` column of a `/proc/net/udp` table over the sockets in `inodes` (proc(5)). The
-/// inode is the tenth column, and `drops` the last. The procfs crate does not expose `drops`.
+/// Sums the `drops` column of a `/proc/net/udp` table over the sockets in `inodes`. The procfs
+/// crate does not expose that column.
 fn sum_drops(table: &str, inodes: &[u64]) -> u64 {
-    let drops = |line: &str| -> Option<u64> {
-        let mut columns = line.split_ascii_whitespace();
-        let inode: u64 = columns.nth(9)?.parse().ok()?;
-        let drops = columns.next_back().filter(|_| inodes.contains(&inode))?;
-        drops.parse().ok()
-    };
-    table.lines().skip(1).filter_map(drops).sum()
+    // The first line has the column names.
+    table.lines().skip(1).filter_map(|row| own_drops(row, inodes)).sum()
+}
+
+/// Returns the last column of `row`, `drops`, if the row describes one of the sockets in `inodes`.
+fn own_drops(row: &str, inodes: &[u64]) -> Option<u64> {
+    let mut columns = row.split_ascii_whitespace();
+    let inode: u64 = columns.nth(INODE_COLUMN)?.parse().ok()?;
+    if !inodes.contains(&inode) {
+        return None;
+    }
+    columns.next_back()?.parse().ok()
 }
 
 impl LocalAddress {
@@ -393,10 +411,10 @@ pub(crate) mod system {
     ) -> io::Result<usize> {
         let slices = [IoSlice::new(bytes)];
         let target = SockaddrStorage::from(target);
-        let info = local.map(PacketInfo::from);
-        let info: Option<ControlMessage> = info.as_ref().map(PacketInfo::control_message);
-        let (fd, flags) = (socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
-        Ok(sendmsg(fd, &slices, info.as_slice(), flags, Some(&target))?)
+        let packet_info = local.map(PacketInfo::from);
+        let control = packet_info.as_ref().map(PacketInfo::control_message);
+        let flags = MsgFlags::MSG_DONTWAIT;
+        Ok(sendmsg(socket.as_raw_fd(), &slices, control.as_slice(), flags, Some(&target))?)
     }
 }
 
@@ -511,12 +529,14 @@ mod tests {
         for _ in 0..200 {
             client.send_to(&[0; 100], bound[0].address).unwrap();
         }
+
         let mut bytes = [0; 200];
         let mut queued = 0;
         udp_sockets[0].socket().set_nonblocking(true).unwrap();
         while udp_sockets[0].socket().recv(&mut bytes).is_ok() {
             queued += 1;
         }
+
         assert!(queued < 200);
         assert_eq!(kernel_drops(udp_sockets), 200 - queued);
     }

@@ -84,6 +84,7 @@ impl LoadShedder {
         if let Some(bytes) = resize {
             self.buffer_bytes = bytes;
         }
+
         let received = now.saturating_sub(wait);
         // Queries arrive in order. If the oldest arrived after the previous batch was read, that
         // batch emptied the queue.
@@ -96,6 +97,7 @@ impl LoadShedder {
         if !self.is_shrunk() || received >= self.window.start {
             self.window.record(wait);
         }
+
         let max_wait = self.is_standing.then_some(self.target);
         ShedDecision { max_wait, resize }
     }
@@ -120,22 +122,27 @@ impl LoadShedder {
         if elapsed.is_some_and(|elapsed| elapsed < length) {
             return None;
         }
+
         let window = std::mem::replace(&mut self.window, Window::new(now));
         // `elapsed` is `None` if the clock was set back.
-        if elapsed? > 2 * self.deadline {
+        let elapsed = elapsed?;
+        if elapsed > 2 * self.deadline {
             // The process was idle or stopped, so the old measurements no longer apply.
             self.is_standing = false;
             return Some(self.max_buffer_bytes);
         }
+
         // A window without batches says nothing, so the size stays.
         let mean_wait = window.sum.checked_div(window.batches)?;
         // A shrunk buffer keeps waits short by itself. So while it is shrunk, only an empty queue
         // proves that the overload is over.
         self.is_standing = !window.emptied && (self.is_shrunk() || window.min_wait > self.target);
-        match (self.is_standing, self.is_shrunk()) {
-            (true, true) => Some(self.adjust(mean_wait)),
-            (true, false) => Some(self.shrink(mean_wait)),
-            (false, _) => Some(self.grow()),
+        if !self.is_standing {
+            Some(self.grow())
+        } else if self.is_shrunk() {
+            Some(self.adjust(mean_wait))
+        } else {
+            Some(self.shrink(mean_wait))
         }
     }
 
@@ -160,10 +167,9 @@ impl LoadShedder {
     /// Returns the size at which a query would wait half the target, given that it waits `wait`
     /// now. Waiting time is proportional to the buffer size.
     fn shrink(&self, wait: Duration) -> usize {
-        let size_times_target =
-            u128::try_from(self.buffer_bytes).unwrap_or(u128::MAX) * self.target.as_nanos();
-        let bytes = size_times_target / (2 * wait.as_nanos()).max(1);
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        let current_bytes = u128::try_from(self.buffer_bytes).unwrap_or(u128::MAX);
+        let scaled_bytes = current_bytes * self.target.as_nanos() / (2 * wait.as_nanos()).max(1);
+        let bytes = usize::try_from(scaled_bytes).unwrap_or(usize::MAX);
         bytes.clamp(MIN_BUFFER_BYTES.min(self.buffer_bytes), self.buffer_bytes)
     }
 }
@@ -215,8 +221,8 @@ mod tests {
     /// Returns the wait under overload with a buffer of `bytes`, for a server that takes 80 ms to
     /// drain a full buffer.
     fn standing(bytes: usize) -> Duration {
-        let (bytes, full) = (u32::try_from(bytes).unwrap(), u32::try_from(FULL).unwrap());
-        Duration::from_millis(80) * (bytes / 4_096) / (full / 4_096)
+        let pages = |size: usize| u32::try_from(size / 4_096).unwrap();
+        Duration::from_millis(80) * pages(bytes) / pages(FULL)
     }
 
     /// Answer everything and leave the buffer size unchanged.

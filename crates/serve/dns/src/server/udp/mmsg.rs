@@ -14,12 +14,12 @@ use arrayvec::ArrayVec;
 use nix::cmsg_space;
 use nix::libc;
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, SockaddrIn, SockaddrIn6,
-    SockaddrLike, recvmmsg, sendmmsg,
+    ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, SockaddrIn, SockaddrIn6, SockaddrLike,
+    recvmmsg, sendmmsg,
 };
 use nix::sys::time::TimeSpec;
 use rustix::net::addr::SocketAddrArg as _;
-use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags};
+use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, SocketAddrAny};
 
 use super::batch::{BATCH_SIZE, Batch, BatchIo, Slot, Wait};
 use crate::server::socket::system::PacketInfo;
@@ -111,48 +111,46 @@ impl<A: AddressFamily> Headers<A> {
     fn new(socket: Arc<DnsSocket>) -> Self {
         let incoming = receive_headers(&socket);
         // Only a wildcard socket sends a control message, to set the source address.
-        let space = match (socket.is_wildcard(), socket.is_ipv6()) {
-            (false, _) => None,
-            (true, false) => Some(cmsg_space!(libc::in_pktinfo)),
-            (true, true) => Some(cmsg_space!(libc::in6_pktinfo)),
+        let space = if !socket.is_wildcard() {
+            None
+        } else if socket.is_ipv6() {
+            Some(cmsg_space!(libc::in6_pktinfo))
+        } else {
+            Some(cmsg_space!(libc::in_pktinfo))
         };
         let outgoing = MultiHeaders::preallocate(BATCH_SIZE, space);
         Self { socket, incoming, outgoing }
     }
 
-    /// Sends the replies whose source address is `local`, starting at slot `from`. Returns the
-    /// slots that were attempted and how many of them were sent.
-    fn send_group(
-        &mut self,
-        batch: &Batch,
-        from: usize,
-        local: Option<LocalAddress>,
-    ) -> (SendGroup, usize) {
-        let mut group = SendGroup { slots: [0; BATCH_SIZE], length: 0 };
+    /// Sends the reply in slot `first`, and all later replies with the same local address.
+    fn send_group(&mut self, batch: &Batch, first: usize) -> SendGroup {
+        let local = batch.slots()[first].local;
+        let mut slot_indexes = ArrayVec::<usize, BATCH_SIZE>::new();
         let mut targets: [Option<A>; BATCH_SIZE] = [None; BATCH_SIZE];
         let mut slices = [[IoSlice::new(&[])]; BATCH_SIZE];
-        let replies = batch.entries().enumerate().skip(from);
-        let replies = replies.filter(|(_, (slot, _))| slot.reply_length > 0 && slot.local == local);
-        let outputs = group.slots.iter_mut().zip(&mut targets).zip(&mut slices);
-        for ((index, (slot, bytes)), ((position, target), slice)) in replies.zip(outputs) {
-            *position = index;
-            *target = A::from_socket_addr(slot.source);
-            let reply = bytes.get(..slot.reply_length).unwrap_or_default();
-            *slice = [IoSlice::new(reply)];
-            group.length += 1;
+        for (index, (slot, bytes)) in batch.entries().enumerate().skip(first) {
+            if slot.reply_length == 0 || slot.local != local {
+                continue;
+            }
+            let position = slot_indexes.len();
+            targets[position] = A::from_socket_addr(slot.source);
+            slices[position] = [IoSlice::new(bytes.get(..slot.reply_length).unwrap_or_default())];
+            slot_indexes.push(index);
         }
-        let info = local.map(PacketInfo::from);
-        let info: Option<ControlMessage> = info.as_ref().map(PacketInfo::control_message);
-        let sent = sendmmsg(
+
+        let packet_info = local.map(PacketInfo::from);
+        let control = packet_info.as_ref().map(PacketInfo::control_message);
+        let result = sendmmsg(
             self.socket.socket().as_raw_fd(),
             &mut self.outgoing,
-            slices.iter().take(group.length),
+            slices.iter().take(slot_indexes.len()),
             targets,
-            info.as_slice(),
+            control.as_slice(),
             MsgFlags::empty(),
         );
         // An error means that the first datagram was rejected.
-        (group, sent.map_or(0, Iterator::count))
+        let sent_count = result.map_or(0, Iterator::count);
+        SendGroup { slot_indexes, sent_count }
     }
 
     fn receive(&mut self, batch: &mut Batch, wait: Wait) -> io::Result<()> {
@@ -162,6 +160,7 @@ impl<A: AddressFamily> Headers<A> {
             Wait::First => MsgFlags::MSG_WAITFORONE,
             Wait::No => MsgFlags::MSG_DONTWAIT,
         };
+
         let mut has_all_control_messages = true;
         let mut filled = 0;
         {
@@ -172,11 +171,13 @@ impl<A: AddressFamily> Headers<A> {
             let messages = recvmmsg(fd, &mut self.incoming, slices.iter_mut(), flags, None)?;
             let is_wildcard = self.socket.is_wildcard();
             for (slot, message) in slots.iter_mut().zip(messages) {
-                has_all_control_messages &= fill_slot(slot, &message, is_wildcard);
+                fill_slot(slot, &message);
+                has_all_control_messages &= has_control_messages(slot, is_wildcard);
                 filled += 1;
             }
         }
         batch.set_filled(filled);
+
         if !has_all_control_messages {
             // In each header, the kernel reduces the length of the control buffer to what the last
             // message used. Allocate new headers to restore the full length.
@@ -189,31 +190,29 @@ impl<A: AddressFamily> Headers<A> {
         if !self.socket.is_wildcard() {
             return send_from_bound_address(&self.socket, batch);
         }
-        let mut rejected = 0;
-        let mut from = 0;
-        let mut pending = [false; BATCH_SIZE];
-        for (pending, slot) in pending.iter_mut().zip(batch.slots()) {
-            *pending = slot.reply_length > 0;
+
+        let mut is_pending = [false; BATCH_SIZE];
+        for (index, slot) in batch.slots().iter().enumerate() {
+            is_pending[index] = slot.reply_length > 0;
         }
+
         // All datagrams of a call share its control messages, so each local address needs its own
         // call. In practice a batch has only one local address.
-        while let Some((first, local)) = next_pending(batch, &pending, from) {
-            from = first;
-            let (group, sent_count) = self.send_group(batch, first, local);
-            let tried = group.slots.iter().take(group.length);
-            // Slots after the rejected one stay pending for the next call.
-            for (order, index) in tried.enumerate().take(sent_count + 1) {
-                let (Some(pending), Some(slot)) =
-                    (pending.get_mut(*index), batch.slots_mut().get_mut(*index))
-                else {
-                    continue;
-                };
-                *pending = false;
-                // The call stops at the first datagram that the kernel rejects.
-                if order == sent_count {
-                    slot.reply_length = 0;
-                    rejected += 1;
-                }
+        let mut rejected = 0;
+        for first in 0..batch.slots().len() {
+            if !is_pending[first] {
+                continue;
+            }
+            let group = self.send_group(batch, first);
+            for &index in group.slot_indexes.iter().take(group.sent_count) {
+                is_pending[index] = false;
+            }
+            // The call stops at the first datagram that the kernel rejects. The slots after that
+            // one stay pending for the next call.
+            if let Some(&index) = group.slot_indexes.get(group.sent_count) {
+                is_pending[index] = false;
+                batch.slots_mut()[index].reply_length = 0;
+                rejected += 1;
             }
         }
         rejected
@@ -224,72 +223,75 @@ impl<A: AddressFamily> Headers<A> {
 /// nix calls, makes a system call for each datagram. rustix makes one in all, but cannot set the
 /// source address.
 fn send_from_bound_address(socket: &DnsSocket, batch: &mut Batch) -> u64 {
-    let mut rejected = ArrayVec::<usize, BATCH_SIZE>::new();
-    {
-        let mut replies = ArrayVec::<_, BATCH_SIZE>::new();
-        for (index, (slot, bytes)) in
-            batch.entries().enumerate().filter(|(_, (slot, _))| slot.reply_length > 0)
-        {
-            let reply = [IoSlice::new(bytes.get(..slot.reply_length).unwrap_or_default())];
-            replies.push((index, slot.source.as_any(), reply));
-        }
-        let mut controls: ArrayVec<_, BATCH_SIZE> =
-            replies.iter().map(|_| SendAncillaryBuffer::default()).collect();
-        let parts = replies.iter().zip(&mut controls);
-        let headers = parts
-            .map(|((_, target, reply), control)| MMsgHdr::new_with_addr(target, reply, control));
-        let (mut headers, mut done) = (headers.collect::<ArrayVec<_, BATCH_SIZE>>(), 0);
-        while let Some(unsent @ [_, ..]) = headers.get_mut(done..) {
-            // The call stops at a datagram that the kernel rejects, and fails if that is the first.
-            if let Ok(sent @ 1..) =
-                rustix::net::sendmmsg(socket.socket(), unsent, SendFlags::empty())
-            {
-                done += sent;
-            } else {
-                rejected.extend(replies.get(done).map(|(index, ..)| *index));
-                done += 1;
-            }
-        }
-    }
+    let rejected = send_replies(socket, batch);
     for index in &rejected {
         batch.slots_mut()[*index].reply_length = 0;
     }
     rejected.len() as u64
 }
 
-/// The slots sent by one `sendmmsg` call.
-struct SendGroup {
-    slots: [usize; BATCH_SIZE],
-    length: usize,
+/// Sends every reply in `batch`, and returns the slots whose replies the kernel rejected.
+fn send_replies(socket: &DnsSocket, batch: &Batch) -> ArrayVec<usize, BATCH_SIZE> {
+    let mut replies = ArrayVec::<Reply<'_>, BATCH_SIZE>::new();
+    for (slot_index, (slot, bytes)) in batch.entries().enumerate() {
+        if slot.reply_length > 0 {
+            let data = [IoSlice::new(bytes.get(..slot.reply_length).unwrap_or_default())];
+            replies.push(Reply { slot_index, target: slot.source.as_any(), data });
+        }
+    }
+    // Each header needs a buffer for control messages, even though none are sent.
+    let mut controls: ArrayVec<_, BATCH_SIZE> =
+        replies.iter().map(|_| SendAncillaryBuffer::default()).collect();
+    let mut headers: ArrayVec<_, BATCH_SIZE> = replies
+        .iter()
+        .zip(&mut controls)
+        .map(|(reply, control)| MMsgHdr::new_with_addr(&reply.target, &reply.data, control))
+        .collect();
+
+    let mut rejected = ArrayVec::new();
+    let mut done = 0;
+    while done < headers.len() {
+        // The call stops at a datagram that the kernel rejects, and fails if that is the first.
+        match rustix::net::sendmmsg(socket.socket(), &mut headers[done..], SendFlags::empty()) {
+            Ok(0) | Err(_) => {
+                rejected.push(replies[done].slot_index);
+                done += 1;
+            }
+            Ok(sent) => done += sent,
+        }
+    }
+    rejected
 }
 
-/// Returns the first unsent slot at or after `from`, with its local address.
-fn next_pending(
-    batch: &Batch,
-    pending: &[bool; BATCH_SIZE],
-    from: usize,
-) -> Option<(usize, Option<LocalAddress>)> {
-    let slots = batch.slots().iter().zip(pending).enumerate().skip(from);
-    let mut waiting = slots.filter(|(_, (_, pending))| **pending);
-    waiting.next().map(|(index, (slot, _))| (index, slot.local))
+/// The outcome of one `sendmmsg` call.
+struct SendGroup {
+    /// The slots whose replies were passed to the call, in order.
+    slot_indexes: ArrayVec<usize, BATCH_SIZE>,
+    /// How many of them the kernel accepted, counted from the first.
+    sent_count: usize,
+}
+
+/// The parts of a reply that its message header points to.
+struct Reply<'a> {
+    slot_index: usize,
+    target: SocketAddrAny,
+    data: [IoSlice<'a>; 1],
 }
 
 /// Allocates receive headers, with space for the control messages that `socket` delivers.
 fn receive_headers<A: AddressFamily>(socket: &DnsSocket) -> MultiHeaders<A> {
-    let space = match (socket.is_wildcard(), socket.is_ipv6()) {
-        (false, _) => cmsg_space!(TimeSpec),
-        (true, false) => cmsg_space!(TimeSpec, libc::in_pktinfo),
-        (true, true) => cmsg_space!(TimeSpec, libc::in6_pktinfo),
+    let space = if !socket.is_wildcard() {
+        cmsg_space!(TimeSpec)
+    } else if socket.is_ipv6() {
+        cmsg_space!(TimeSpec, libc::in6_pktinfo)
+    } else {
+        cmsg_space!(TimeSpec, libc::in_pktinfo)
     };
     MultiHeaders::preallocate(BATCH_SIZE, Some(space))
 }
 
-/// Stores a datagram's metadata in `slot`. Returns whether its control messages were complete.
-fn fill_slot<A: AddressFamily>(
-    slot: &mut Slot,
-    message: &RecvMsg<'_, '_, A>,
-    is_wildcard: bool,
-) -> bool {
+/// Stores a datagram's metadata in `slot`.
+fn fill_slot<A: AddressFamily>(slot: &mut Slot, message: &RecvMsg<'_, '_, A>) {
     let source = message.address.map(A::to_socket_addr);
     // A datagram without a source cannot be answered. A length of 0 gets it dropped.
     slot.length = if source.is_some() { message.bytes } else { 0 };
@@ -299,7 +301,11 @@ fn fill_slot<A: AddressFamily>(
     // `MAX` marks a missing timestamp. Such a query appears not to have waited, so it is never shed
     // (discarded under overload).
     slot.received = Duration::MAX;
-    for control in message.cmsgs().into_iter().flatten() {
+
+    let Ok(controls) = message.cmsgs() else {
+        return;
+    };
+    for control in controls {
         match control {
             ControlMessageOwned::ScmTimestampns(stamp) => slot.received = stamp.into(),
             ControlMessageOwned::Ipv4PacketInfo(info) => {
@@ -319,5 +325,9 @@ fn fill_slot<A: AddressFamily>(
             _ => {}
         }
     }
+}
+
+/// Returns whether the datagram in `slot` came with all control messages that its socket requests.
+fn has_control_messages(slot: &Slot, is_wildcard: bool) -> bool {
     slot.received != Duration::MAX && (slot.local.is_some() || !is_wildcard)
 }

@@ -38,13 +38,17 @@ impl BatchIo for PortableSocket {
     fn receive(&mut self, batch: &mut Batch, wait: Wait) -> io::Result<()> {
         batch.clear();
         self.set_blocking(wait == Wait::First)?;
+
         let (slots, mut buffers) = batch.parts_mut();
         let [slot, ..] = slots;
         let buffer = buffers.next().unwrap_or_default();
-        (slot.length, slot.source) = self.socket.socket().recv_from(buffer)?;
+        let (length, source) = self.socket.socket().recv_from(buffer)?;
+        slot.length = length;
+        slot.source = source;
         slot.reply_length = 0;
         slot.local = None;
         slot.received = clock::since_epoch();
+
         drop(buffers);
         batch.set_filled(1);
         Ok(())
