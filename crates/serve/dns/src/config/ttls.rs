@@ -10,6 +10,7 @@ pub(crate) struct ServiceTtls {
     exact: BTreeMap<Box<[u8]>, u32>,
     /// Longest prefix first.
     prefixes: Vec<(Box<[u8]>, u32)>,
+    /// The limit on a TTL that a service sets with `dns-ttl`.
     max_stated: u32,
 }
 
@@ -27,14 +28,17 @@ pub(crate) struct TtlEntry<'a> {
 impl ServiceTtls {
     /// Builds the table from TTLs keyed by name, or by a prefix that ends in `*`.
     pub(crate) fn new(settings: &zone::Settings) -> Self {
-        let (mut exact, mut prefixes) = (BTreeMap::new(), Vec::<(Box<[u8]>, _)>::new());
+        let mut exact = BTreeMap::new();
+        let mut prefixes: Vec<(Box<[u8]>, u32)> = Vec::new();
         for (key, ttl) in &settings.service_ttl {
             let folded = key.to_ascii_lowercase();
-            match folded.strip_suffix('*') {
-                Some(prefix) => prefixes.push((prefix.as_bytes().into(), *ttl)),
-                None => drop(exact.insert(folded.as_bytes().into(), *ttl)),
+            if let Some(prefix) = folded.strip_suffix('*') {
+                prefixes.push((prefix.as_bytes().into(), *ttl));
+            } else {
+                exact.insert(folded.as_bytes().into(), *ttl);
             }
         }
+
         // With the longest prefix first, the first match in `entry` is the most specific.
         prefixes.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
         Self { exact, prefixes, max_stated: settings.max_service_ttl.unwrap_or(0) }
@@ -45,23 +49,24 @@ impl ServiceTtls {
         self.entry(folded).map_or(0, |entry| entry.ttl)
     }
 
-    /// Returns the TTL of a service that may have `stated` one. That yields to an entry with the
-    /// service's whole name, but not to a prefix.
+    /// Returns the TTL of a service, given the TTL that it has `stated` with `dns-ttl`, if any. An
+    /// entry for the exact name overrides the stated TTL, but an entry for a prefix does not.
     pub(crate) fn resolve(&self, folded: &[u8], stated: Option<u32>) -> u32 {
-        match stated {
-            Some(stated) => self.exact.get(folded).map_or(stated.min(self.max_stated), |it| *it),
-            None => self.get(folded),
+        let Some(stated) = stated else {
+            return self.get(folded);
+        };
+        match self.exact.get(folded) {
+            Some(configured) => *configured,
+            None => stated.min(self.max_stated),
         }
     }
 
     /// Returns the entry that determines the service's TTL.
     pub(crate) fn entry(&self, folded: &[u8]) -> Option<TtlEntry<'_>> {
-        let entry = |key, is_prefix, ttl| TtlEntry { key, is_prefix, ttl };
         if let Some((key, ttl)) = self.exact.get_key_value(folded) {
-            return Some(entry(key, false, *ttl));
+            return Some(TtlEntry { key, is_prefix: false, ttl: *ttl });
         }
-        let mut prefixes = self.prefixes.iter();
-        let (key, ttl) = prefixes.find(|(prefix, _)| folded.starts_with(prefix))?;
-        Some(entry(key, true, *ttl))
+        let (key, ttl) = self.prefixes.iter().find(|(prefix, _)| folded.starts_with(prefix))?;
+        Some(TtlEntry { key, is_prefix: true, ttl: *ttl })
     }
 }

@@ -24,13 +24,16 @@ keys! {
     pub struct Soa {
         /// Refresh interval of secondary name servers in seconds, as published in the SOA record.
         /// Default: 3600, or 10 if zone transfers are enabled.
-        refresh: Option<Duration> => key_with("dns_config.soa.refresh", |it| Some(seconds(it))).reloads(),
+        refresh: Option<Duration>
+            => key_with("dns_config.soa.refresh", |field| Some(seconds(field))).reloads(),
         /// Seconds after which a secondary name server retries a failed refresh. Default: 600, or 5
         /// if zone transfers are enabled.
-        retry: Option<Duration> => key_with("dns_config.soa.retry", |it| Some(seconds(it))).reloads(),
+        retry: Option<Duration>
+            => key_with("dns_config.soa.retry", |field| Some(seconds(field))).reloads(),
         /// Seconds after which a secondary name server that cannot refresh the zone stops answering
         /// for it. Default: 86400, or 2419200 (four weeks) if zone transfers are enabled.
-        expire: Option<Duration> => key_with("dns_config.soa.expire", |it| Some(seconds(it))).reloads(),
+        expire: Option<Duration>
+            => key_with("dns_config.soa.expire", |field| Some(seconds(field))).reloads(),
         /// TTL in seconds of negative answers (RFC 2308 §4), and of the SOA record itself.
         min_ttl: Duration => key_with("dns_config.soa.min_ttl", seconds).reloads(),
     }
@@ -42,10 +45,11 @@ keys! {
     pub struct Options {
         /// Domain that DNS answers for.
         domain: String = "consul.".to_owned()
-            => key_with("domain", |it| domain(it.non_empty()?)).shown("DNSDomain"),
+            => key_with("domain", |field| domain(field.non_empty()?)).shown("DNSDomain"),
         /// Second domain under which DNS serves the same records as under `domain`.
         alt_domain: Option<String>
-            => key_with("alt_domain", |it| Some(domain(it.non_empty()?))).shown("DNSAltDomain"),
+            => key_with("alt_domain", |field| Some(domain(field.non_empty()?)))
+                .shown("DNSAltDomain"),
         /// The local datacenter.
         datacenter: Datacenter = datacenter,
         /// This agent's node, which `ns.<zone>` falls back to.
@@ -56,10 +60,11 @@ keys! {
         /// TTL of service records, by service name. A name that ends in `*` is a prefix. An exact
         /// name takes precedence over a prefix, and a longer prefix over a shorter one.
         service_ttl: BTreeMap<String, Duration>
-            => key_with("dns_config.service_ttl", |it| it.map(ttl).map(BTreeMap::from_iter))
+            => key_with("dns_config.service_ttl", |field| field.map(ttl).map(BTreeMap::from_iter))
                 .reloads(),
         /// Maximum TTL that a service may [state for itself](routing.md#ttl) with `dns-ttl`.
-        max_service_ttl: Duration = Duration::from_secs(3_600) => key_with("dns_config.service_ttl_max", ttl).reloads(),
+        max_service_ttl: Duration = Duration::from_secs(3_600)
+            => key_with("dns_config.service_ttl_max", ttl).reloads(),
         /// Zone-aware answers and the guard.
         routing: RoutingOptions => nested(),
         /// Excludes instances in warning state from answers, as well as critical ones.
@@ -94,7 +99,7 @@ keys! {
         /// amplification attacks, which use queries with a forged source address. Default: 65000
         /// for clients on this machine or on a directly connected network, 1232 for other clients.
         max_udp_size: Option<u16>
-            => key_with("dns_config.max_udp_size", |it| Some(it.integer(512..=65_000)))
+            => key_with("dns_config.max_udp_size", |field| Some(field.integer(512..=65_000)))
                 .reloads(),
         /// Maximum number of full UDP answers per second to one public network (a /24 or a /56); 0
         /// means no limit. Further answers are truncated, so that clients retry over TCP.
@@ -111,7 +116,7 @@ keys! {
         /// addresses itself instead of asking a recursor. SOA records in answers carry the name of
         /// the zone.
         reverse_zones: Vec<String>
-            => key_with("dns_config.reverse_zones", |all| all.list(domain)).reloads(),
+            => key_with("dns_config.reverse_zones", |field| field.list(domain)).reloads(),
         /// The EDNS size that herald advertises, 512 to 65,535 bytes. It applies only to what
         /// herald receives.
         edns_size: u16 = 1232,
@@ -129,19 +134,21 @@ keys! {
 /// Maximum TTL, in seconds (RFC 2181 §8).
 const MAX_TTL_SECONDS: u32 = 2_147_483_647;
 
+/// Reads an integer number of seconds, up to the maximum TTL.
 fn seconds(field: &mut Field<'_>) -> Option<Duration> {
     let seconds = field.integer(0..=MAX_TTL_SECONDS.into());
     seconds.map(Duration::from_secs)
 }
 
+/// Reads a duration, up to the maximum TTL.
 fn ttl(field: &mut Field<'_>) -> Option<Duration> {
     let ttl: Duration = field.get()?;
-    match ttl.as_secs() {
-        seconds if seconds <= MAX_TTL_SECONDS.into() => Some(ttl),
-        seconds => {
-            field.reject(format!("TTL of {seconds} s, at most {MAX_TTL_SECONDS} s are allowed"))
-        }
+    let seconds = ttl.as_secs();
+    if seconds > u64::from(MAX_TTL_SECONDS) {
+        return field
+            .reject(format!("TTL of {seconds} s, at most {MAX_TTL_SECONDS} s are allowed"));
     }
+    Some(ttl)
 }
 
 /// Why the options are invalid. Nothing was changed, and the previous settings remain in effect.

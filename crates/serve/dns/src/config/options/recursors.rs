@@ -24,8 +24,8 @@ keys! {
         allowed: Vec<Network> => key("dns_config.recursion_allowed").reloads(),
         /// Order in which the recursors are tried: `sequential` or `random`. An unresponsive one is
         /// tried last until it responds again.
-        strategy: Strategy => key_with("dns_config.recursor_strategy", |it| {
-            it.parse("a strategy as a string", |text| {
+        strategy: Strategy => key_with("dns_config.recursor_strategy", |field| {
+            field.parse("a strategy as a string", |text| {
                 text.parse().map_err(|_| format!("{text:?} is neither sequential nor random"))
             })
         })

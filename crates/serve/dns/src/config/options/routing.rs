@@ -13,7 +13,9 @@ keys! {
     pub struct RoutingOptions {
         /// The `dns-locality` of services that state none: `off`, `zone` or `zone+srv`. See
         /// [Zones](routing.md#zones). Default: `off`.
-        mode: LocalityMode => key_with("dns_config.locality.default", |it| it.parse("a string", str::parse)).reloads(),
+        mode: LocalityMode
+            => key_with("dns_config.locality.default", |field| field.parse("a string", str::parse))
+                .reloads(),
         /// The localities of clients by network, as in `{ "10.1.0.0/16" = "eu/eu-1a" }`. The longest
         /// prefix wins. Default: none.
         networks: Vec<(Network, Arc<Locality>)> => key_with("dns_config.locality.networks", networks).reloads(),
@@ -42,10 +44,11 @@ impl RoutingOptions {
     }
 }
 
+/// Reads a map from networks to localities.
 fn networks(field: &mut Field<'_>) -> Option<Vec<(Network, Arc<Locality>)>> {
-    let pairs = field.map(|it| it.parse("a string", str::parse::<Locality>))?;
+    let pairs = field.map(|entry| entry.parse("a string", str::parse::<Locality>))?;
     let parsed = pairs
         .into_iter()
-        .map(|(network, it)| network.parse().map(|network| (network, Arc::new(it))));
+        .map(|(key, locality)| key.parse().map(|network| (network, Arc::new(locality))));
     field.ok_or_reject(parsed.collect::<Result<_, _>>())
 }

@@ -29,27 +29,30 @@ keys! {
         /// Name of the TSIG key (hmac-sha256) that transfers must be signed with. The key also
         /// signs each NOTIFY. Default: none, and access is decided by address alone.
         key_name: Option<String>
-            => key_with("dns_config.transfer.key_name", |it| Some(domain(it.non_empty()?)))
+            => key_with("dns_config.transfer.key_name", |field| Some(domain(field.non_empty()?)))
                 .reloads().shown("DNSTransferKeyName"),
         /// Base64-encoded secret of the TSIG key named by `dns_config.transfer.key_name`. It must
         /// have at least 16 bytes; `herald keygen` generates one. Default: none.
         key_secret: Option<Secret>
-            => key_with("dns_config.transfer.key_secret", |it| Some(Secret::read(it.non_empty()?)))
-                .reloads(),
+            => key_with("dns_config.transfer.key_secret", |field| {
+                Some(Secret::read(field.non_empty()?))
+            })
+            .reloads(),
     }
 }
 
 impl TransferOptions {
     /// Returns whether any name server may transfer the zone.
     pub fn is_enabled(&self) -> bool {
-        !(self.notify.is_empty() && self.allow.is_empty())
+        !self.notify.is_empty() || !self.allow.is_empty()
     }
 
     /// Returns whether `client` is an address that may transfer the zone.
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();
         let is_client = |secondary: &SocketAddr| secondary.ip().to_canonical() == client;
-        self.notify.iter().any(is_client) || self.allow.iter().any(|it| it.contains(client))
+        self.notify.iter().any(is_client)
+            || self.allow.iter().any(|network| network.contains(client))
     }
 }
 

@@ -34,6 +34,19 @@ const MAX_UDP_ANSWERS: usize = 8;
 /// with its length byte.
 const ADDRESS_LABELS_BYTES: usize = 33 + 5;
 
+/// The timers of the SOA record that apply unless they are configured, in seconds.
+struct DefaultTimers {
+    refresh: u32,
+    retry: u32,
+    expire: u32,
+}
+
+impl DefaultTimers {
+    const WITHOUT_TRANSFER: Self = Self { refresh: 3_600, retry: 600, expire: 86_400 };
+    /// Secondaries should catch up soon after a lost NOTIFY, and survive a long outage.
+    const WITH_TRANSFER: Self = Self { refresh: 10, retry: 5, expire: 28 * 86_400 };
+}
+
 /// A zone answered from the catalog, or a reverse zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Zone {
@@ -115,8 +128,10 @@ pub struct Settings {
     pub(crate) soa_ttl: u32,
     pub(crate) allow_stale: bool,
     pub(crate) max_stale: Duration,
-    /// Maximum UDP size for clients in the local networks, and for all others.
-    max_udp_size: (u16, u16),
+    /// Maximum size of a UDP reply to a client in the local networks.
+    max_local_udp_bytes: u16,
+    /// Maximum size of a UDP reply to any other client.
+    max_external_udp_bytes: u16,
     local_networks: Vec<Network>,
     /// `None` if there is no limit.
     response_rate: Option<Rate>,
@@ -141,18 +156,15 @@ impl Settings {
         if options.transfer.key_name.is_some() != options.transfer.key_secret.is_some() {
             return Err(SettingsError::IncompleteKey);
         }
-        let (answer_limit, edns_size) = (options.udp_answer_limit, options.edns_size);
-        let udp_size = options.max_udp_size.unwrap_or(MAX_UDP_BYTES);
-        let (min, max) = (usize::from(MIN_UDP_BYTES), usize::from(MAX_UDP_BYTES));
-        validate_range("dns_config.udp_answer_limit", answer_limit, 1, usize::MAX)?;
-        validate_range("dns_config.max_udp_size", udp_size.into(), min, max)?;
-        validate_range("the EDNS size", edns_size.into(), min, u16::MAX.into())?;
+        validate_limits(&options)?;
+
         // The names above a zone exist as empty non-terminals (RFC 8020), so they are collected
         // once here.
-        let apexes = catalog_zones.iter().map(|zone| &zone.wire);
-        let apexes = apexes.chain(&static_zones);
+        let apexes = catalog_zones.iter().map(|zone| &zone.wire).chain(&static_zones);
+        let zone_parents = apexes.flat_map(|apex| parents(apex)).collect();
+
         Ok(Self {
-            zone_parents: apexes.flat_map(|apex| parents(apex)).collect(),
+            zone_parents,
             catalog_zones,
             reverse_zones: reverse_zones(&options.reverse_zones)?,
             max_static_zone_labels: static_zones.iter().map(|wire| count_labels(wire)).max(),
@@ -179,10 +191,8 @@ impl Settings {
             soa_ttl: zone.negative_ttl,
             allow_stale: options.allow_stale,
             max_stale: options.max_stale,
-            max_udp_size: match options.max_udp_size {
-                Some(size) => (size, size),
-                None => (MAX_UDP_BYTES, DEFAULT_EXTERNAL_UDP_BYTES),
-            },
+            max_local_udp_bytes: options.max_udp_size.unwrap_or(MAX_UDP_BYTES),
+            max_external_udp_bytes: options.max_udp_size.unwrap_or(DEFAULT_EXTERNAL_UDP_BYTES),
             local_networks: options.local_networks,
             response_rate: Rate::per_second(options.responses_per_second, 1),
             rate_limit_exempt: options.rate_limit_exempt,
@@ -197,12 +207,17 @@ impl Settings {
     /// would be too long.
     pub(crate) fn for_datacenter(&self, datacenter: &Datacenter) -> Option<Self> {
         let datacenter_label = encode_label(datacenter.as_str());
-        let adapt_zone = |zone: &Zone| {
-            let zone = Zone::catalog(zone.wire.clone(), &datacenter_label);
-            (ADDRESS_LABELS_BYTES + zone.name_suffix.len() <= MAX_NAME_BYTES).then_some(zone)
-        };
+        let mut catalog_zones = Vec::with_capacity(self.catalog_zones.len());
+        for local_zone in &self.catalog_zones {
+            let zone = Zone::catalog(local_zone.wire.clone(), &datacenter_label);
+            if ADDRESS_LABELS_BYTES + zone.name_suffix.len() > MAX_NAME_BYTES {
+                return None;
+            }
+            catalog_zones.push(zone);
+        }
+
         Some(Self {
-            catalog_zones: self.catalog_zones.iter().map(adapt_zone).collect::<Option<_>>()?,
+            catalog_zones,
             datacenter: datacenter.clone(),
             is_remote: true,
             datacenter_label,
@@ -235,25 +250,28 @@ impl Settings {
     pub(crate) fn max_datagram_bytes(&self, client: IpAddr, edns_size: Option<u16>) -> u16 {
         // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
         let edns_size = edns_size.map_or(MIN_UDP_BYTES, |size| size.max(MIN_UDP_BYTES));
-        let (local, external) = self.max_udp_size;
         // Most clients advertise no more than the limit for external clients, so the lookup of
         // their network can be skipped.
-        if edns_size <= external || !self.is_local_client(client) {
-            edns_size.min(external)
+        if edns_size > self.max_external_udp_bytes && self.is_local_client(client) {
+            edns_size.min(self.max_local_udp_bytes)
         } else {
-            edns_size.min(local)
+            edns_size.min(self.max_external_udp_bytes)
         }
     }
 
     /// Returns the limit on UDP answers to `client`, a public address, or `None` if it has none.
     pub(crate) fn response_rate(&self, client: IpAddr) -> Option<Rate> {
+        let rate = self.response_rate?;
         let mut exempt = self.local_networks.iter().chain(&self.rate_limit_exempt);
-        self.response_rate.filter(|_| !exempt.any(|network| network.contains(client)))
+        if exempt.any(|network| network.contains(client)) {
+            return None;
+        }
+        Some(rate)
     }
 
     fn is_local_client(&self, client: IpAddr) -> bool {
-        let mut networks = self.local_networks.iter();
-        client.to_canonical().is_loopback() || networks.any(|network| network.contains(client))
+        client.to_canonical().is_loopback()
+            || self.local_networks.iter().any(|network| network.contains(client))
     }
 
     /// Returns the zone that `name` belongs to. The longest suffix wins.
@@ -264,32 +282,41 @@ impl Settings {
             .iter()
             .filter(|zone| zone.covers(name))
             .max_by_key(|zone| zone.label_count);
-        let (zone_match, depth) = match catalog {
-            Some(zone) => (ZoneMatch::Catalog(zone), zone.label_count),
+        let zone_match = match catalog {
+            Some(zone) => ZoneMatch::Catalog(zone),
             // Reverse zones are sorted longest first, so the first match is the best.
             None => match self.reverse_zones.iter().find(|zone| zone.covers(name)) {
-                Some(zone) => (ZoneMatch::Reverse(zone), zone.label_count),
-                None => (ZoneMatch::External, 0),
+                Some(zone) => ZoneMatch::Reverse(zone),
+                None => ZoneMatch::External,
             },
         };
-        // Without static zones, `max_static_zone_labels` is `None` and the hash lookups are
-        // skipped.
-        let static_match =
-            self.max_static_zone_labels.filter(|_| self.in_static_zone(name, depth, &zone_match));
-        static_match.map_or(zone_match, |_| ZoneMatch::Static)
+
+        // Without static zones, the hash lookups are skipped.
+        if let Some(max_labels) = self.max_static_zone_labels
+            && self.in_longer_static_zone(name, zone_match, max_labels)
+        {
+            return ZoneMatch::Static;
+        }
+        zone_match
     }
 
-    /// Returns whether a static zone with more than `depth` labels covers `name`. For a name
-    /// outside all other zones, a static root zone counts too.
-    fn in_static_zone(&self, name: &Name, depth: usize, zone_match: &ZoneMatch<'_>) -> bool {
-        let min = match zone_match {
-            ZoneMatch::External => 0,
-            _ => depth + 1,
+    /// Returns whether `name` is in a static zone that has more labels than the zone of
+    /// `zone_match`, and at most `max_labels`. For a name outside all other zones, a static root
+    /// zone counts too.
+    fn in_longer_static_zone(
+        &self,
+        name: &Name,
+        zone_match: ZoneMatch<'_>,
+        max_labels: usize,
+    ) -> bool {
+        let min_labels = match zone_match {
+            ZoneMatch::Catalog(zone) | ZoneMatch::Reverse(zone) => zone.label_count + 1,
+            ZoneMatch::Static | ZoneMatch::External => 0,
         };
-        let label_count = name.label_count();
-        let max = self.max_static_zone_labels.unwrap_or(0).min(label_count);
-        let mut suffixes = (min..=max).rev().map(|it| name.suffix(label_count - it));
-        suffixes.any(|suffix| self.static_zones.contains(suffix))
+        let name_labels = name.label_count();
+        (min_labels..=max_labels.min(name_labels))
+            .rev()
+            .any(|zone_labels| self.static_zones.contains(name.suffix(name_labels - zone_labels)))
     }
 
     /// Returns `domain` and `alt_domain` in wire format.
@@ -334,8 +361,7 @@ impl Settings {
     /// Returns the position of the label in `name` at which its longest matching static zone
     /// starts.
     pub(crate) fn static_zone_label(&self, name: &Name) -> Option<usize> {
-        let mut labels = 0..=name.label_count();
-        labels.find(|label| self.static_zones.contains(name.suffix(*label)))
+        (0..=name.label_count()).find(|label| self.static_zones.contains(name.suffix(*label)))
     }
 }
 
@@ -361,17 +387,19 @@ fn parse_zone(key: &'static str, text: &str, max_bytes: usize) -> Result<Box<[u8
 fn catalog_zones(options: &Options, datacenter_label: &[u8]) -> Result<Vec<Zone>, SettingsError> {
     // Leave space for the longest generated name, `<hex>.addr.<datacenter>.<zone>`.
     let max_bytes = MAX_NAME_BYTES - ADDRESS_LABELS_BYTES - datacenter_label.len();
-    let zone = |key: &'static str, text: &str| {
+    let parse = |key: &'static str, text: &str| {
         let wire = parse_zone(key, text, max_bytes)?;
-        match wire.len() {
-            // A single byte is the root label alone.
-            1 => Err(SettingsError::Root { key }),
-            _ => Ok(Zone::catalog(wire, datacenter_label)),
+        if count_labels(&wire) == 0 {
+            return Err(SettingsError::Root { key });
         }
+        Ok(Zone::catalog(wire, datacenter_label))
     };
-    let mut zones = vec![zone("domain", &options.domain)?];
-    if let Some(text) = options.alt_domain.as_deref().filter(|it| !it.is_empty()) {
-        let alternative = zone("alt_domain", text)?;
+
+    let mut zones = vec![parse("domain", &options.domain)?];
+    if let Some(alt_domain) = &options.alt_domain
+        && !alt_domain.is_empty()
+    {
+        let alternative = parse("alt_domain", alt_domain)?;
         if !zones.contains(&alternative) {
             zones.push(alternative);
         }
@@ -389,8 +417,7 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
             || wire.ends_with(b"\x07in-addr\x04arpa\0")
             || wire.ends_with(b"\x03ip6\x04arpa\0");
         if !is_reverse_zone {
-            let zone = text.to_owned();
-            return Err(SettingsError::ReverseZone { zone });
+            return Err(SettingsError::ReverseZone { zone: text.to_owned() });
         }
         zones.push(Zone::reverse(wire));
     }
@@ -399,26 +426,27 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
 }
 
 fn parse_static_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
-    let wire = |text: &String| parse_zone("zones", text, MAX_NAME_BYTES);
-    texts.iter().map(wire).collect()
+    texts.iter().map(|text| parse_zone("zones", text, MAX_NAME_BYTES)).collect()
 }
 
 /// Validates the durations and limits that apply both to this agent's answers and to the
 /// transferred zone.
 fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
-    // Secondaries should catch up soon after a lost NOTIFY, and survive a long outage.
-    let [refresh, retry, expire] =
-        if options.transfer.is_enabled() { [10, 5, 28 * 86_400] } else { [3_600, 600, 86_400] };
-    let timer = |key, time: Option<_>, default| time.map_or(Ok(default), |time| seconds(key, time));
+    let defaults = if options.transfer.is_enabled() {
+        DefaultTimers::WITH_TRANSFER
+    } else {
+        DefaultTimers::WITHOUT_TRANSFER
+    };
     let service_ttl = options.service_ttl.iter().map(|(key, ttl)| {
         let ttl = seconds(&format!("dns_config.service_ttl[{key:?}]"), *ttl)?;
         Ok((key.clone(), ttl))
     });
+
     let soa = &options.soa;
     Ok(zone::Settings {
-        refresh: timer("dns_config.soa.refresh", soa.refresh, refresh)?,
-        retry: timer("dns_config.soa.retry", soa.retry, retry)?,
-        expire: timer("dns_config.soa.expire", soa.expire, expire)?,
+        refresh: seconds_or("dns_config.soa.refresh", soa.refresh, defaults.refresh)?,
+        retry: seconds_or("dns_config.soa.retry", soa.retry, defaults.retry)?,
+        expire: seconds_or("dns_config.soa.expire", soa.expire, defaults.expire)?,
         negative_ttl: seconds("dns_config.soa.min_ttl", soa.min_ttl)?,
         node_ttl: seconds("dns_config.node_ttl", options.node_ttl)?,
         service_ttl: service_ttl.collect::<Result<_, _>>()?,
@@ -433,11 +461,30 @@ fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
     })
 }
 
+/// Converts the setting `key` to whole seconds, or returns `default` if it is not set.
+fn seconds_or(key: &str, time: Option<Duration>, default: u32) -> Result<u32, SettingsError> {
+    match time {
+        Some(time) => seconds(key, time),
+        None => Ok(default),
+    }
+}
+
+/// Converts the setting `key` to whole seconds, which must not exceed the maximum TTL.
 fn seconds(key: &str, time: Duration) -> Result<u32, SettingsError> {
     match u32::try_from(time.as_secs()) {
         Ok(seconds) if time.as_secs() <= MAX_TTL_SECONDS => Ok(seconds),
         _ => Err(SettingsError::Seconds { key: key.to_owned(), seconds: time.as_secs() }),
     }
+}
+
+/// Validates the limits on the size of UDP messages and on their number of records.
+fn validate_limits(options: &Options) -> Result<(), SettingsError> {
+    let min_bytes = usize::from(MIN_UDP_BYTES);
+    validate_range("dns_config.udp_answer_limit", options.udp_answer_limit, 1, usize::MAX)?;
+    if let Some(size) = options.max_udp_size {
+        validate_range("dns_config.max_udp_size", size.into(), min_bytes, MAX_UDP_BYTES.into())?;
+    }
+    validate_range("the EDNS size", options.edns_size.into(), min_bytes, u16::MAX.into())
 }
 
 fn validate_range(

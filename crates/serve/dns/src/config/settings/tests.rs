@@ -37,6 +37,7 @@ fn longest_zone_matches() {
     options.static_zones = vec!["static.consul.".to_owned(), "10.in-addr.arpa".to_owned()];
     options.reverse_zones = vec!["168.192.in-addr.arpa.".to_owned()];
     let settings = Settings::new(options).unwrap();
+
     // Describes the match. A number is the label count of the zone.
     let zone = |text: &str| match settings.match_zone(&name(text)) {
         ZoneMatch::Catalog(zone) => format!("catalog {}", zone.label_count),
@@ -76,6 +77,7 @@ fn domain_that_is_too_long_or_the_root_is_rejected() {
         Settings::new(options.clone()),
         Err(SettingsError::Domain { key: "domain", source: DomainError::Length { .. } })
     ));
+
     options.domain = ".".to_owned();
     assert_eq!(
         Settings::new(options).unwrap_err().to_string(),
@@ -107,13 +109,14 @@ fn out_of_range_numbers_are_rejected_with_their_key() {
     );
 }
 
-#[test]
 /// In `web.consul.consul`, the first `consul` repeats the zone by mistake, unless it is the name of
 /// the datacenter.
+#[test]
 fn datacenter_named_like_the_zone_is_not_a_repeated_zone() {
     // The zone starts at label 2.
     let repeats = |settings: &Settings| settings.repeats_zone(&name("web.consul.consul"), 2);
     assert!(repeats(&Settings::new(options()).unwrap()));
+
     let mut options = options();
     options.datacenter = "consul".parse().unwrap();
     assert!(!repeats(&Settings::new(options).unwrap()));
