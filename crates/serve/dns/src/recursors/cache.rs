@@ -17,12 +17,15 @@ use tokio::time::Instant;
 use herald_runtime::clock;
 
 use super::cached_answer::CachedAnswer;
-use super::exchange::Request;
+use super::exchange::{DnssecFlags, Request};
 use crate::wire::name::MAX_NAME_BYTES;
 use crate::wire::response::{extended_errors, has_type, shuffle_addresses};
 
 /// Maximum size of a cached response.
 const MAX_RESPONSE_BYTES: usize = 1_232;
+
+/// Maximum size of a key: a name, two bytes for the type, and one byte for each of three flags.
+const MAX_KEY_BYTES: usize = MAX_NAME_BYTES + 2 + 3;
 
 /// A bounded cache with two generations. When the young generation is full, the old one is evicted
 /// and the young one takes its place.
@@ -47,12 +50,14 @@ struct Entry {
 
 /// The name of a request in lower case and wire format, its type, and its DO, AD and CD flags. EDNS
 /// alone does not affect the records.
-pub(super) struct Key(ArrayVec<u8, { MAX_NAME_BYTES + 5 }>);
+pub(super) struct Key(ArrayVec<u8, MAX_KEY_BYTES>);
 
 impl Key {
-    pub(super) fn new(name: &[u8], query_type: u16, flags: [bool; 3]) -> Option<Self> {
+    pub(super) fn new(name: &[u8], query_type: u16, flags: DnssecFlags) -> Option<Self> {
+        let flag_bytes =
+            [flags.dnssec_ok, flags.authentic_data, flags.checking_disabled].map(u8::from);
         let mut key = ArrayVec::new();
-        for part in [name, &query_type.to_be_bytes(), &flags.map(u8::from)] {
+        for part in [name, &query_type.to_be_bytes(), &flag_bytes] {
             key.try_extend_from_slice(part).ok()?;
         }
         Some(Self(key))
@@ -60,7 +65,7 @@ impl Key {
 
     fn of(request: &Request) -> Option<Self> {
         let name = request.question.name.to_lowercase().to_bytes().ok()?;
-        Self::new(&name, request.question.query_type.into(), request.flags())
+        Self::new(&name, request.question.query_type.into(), request.flags)
     }
 }
 
@@ -68,8 +73,8 @@ impl Entry {
     /// Returns the age in seconds, unless the entry has expired. An expired entry is not removed; it
     /// is overwritten, or evicted with its generation.
     fn age(&self) -> Option<u32> {
-        let age = u32::try_from((clock::now() - self.stored_at).as_secs()).ok();
-        age.filter(|age| *age < self.ttl_seconds)
+        let age = u32::try_from((clock::now() - self.stored_at).as_secs()).ok()?;
+        (age < self.ttl_seconds).then_some(age)
     }
 }
 
@@ -92,6 +97,7 @@ impl Cache {
             generations.young.get(&*key)?.clone()
         };
         let age = entry.age()?;
+
         let mut response = Message::from_vec(&entry.answer.message).ok()?;
         let sections =
             [&mut response.answers, &mut response.authorities, &mut response.additionals];
@@ -103,7 +109,8 @@ impl Cache {
     }
 
     /// Calls `inspect` with the cached answer and its age in seconds. This never waits: it returns
-    /// `None` if the cache is being changed, or if the answer must first be promoted by [`Cache::get`].
+    /// `None` if the cache is being changed, or if the answer must first be promoted by
+    /// [`Cache::get`].
     pub(super) fn try_inspect<T>(
         &self,
         Key(key): &Key,
@@ -117,27 +124,27 @@ impl Cache {
     /// Caches a NOERROR or NXDOMAIN response if it is not truncated, is small, and has a TTL above
     /// 0.
     pub(super) fn insert(&self, request: &Request, response: &Message) {
-        // RFC 2308 §5: a negative answer gets its TTL only from the SOA record.
-        let is_missing_soa =
-            is_negative(request, response) && !has_type(&response.authorities, RecordType::SOA);
-        let ttl_seconds = response.all_sections().map(|it| it.ttl).min().unwrap_or(0);
-        if self.generation_entries == 0 || ttl_seconds == 0 || is_missing_soa || response.truncation
-        {
+        let ttl_seconds = response.all_sections().map(|record| record.ttl).min().unwrap_or(0);
+        if self.generation_entries == 0 || ttl_seconds == 0 || response.truncation {
             return;
         }
-        // Some servers omit the question. Of the OPT record, only the extended errors are passed on.
-        let (mut stored, errors) = (response.clone(), extended_errors(response));
-        (stored.queries, stored.edns) = (vec![request.question.clone()], None);
-        stored.metadata.message_type = MessageType::Response;
-        if !errors.is_empty() {
-            stored.edns.insert(Edns::new()).options_mut().options = errors;
+        // RFC 2308 §5: a negative answer gets its TTL only from the SOA record.
+        if is_negative(request, response) && !has_type(&response.authorities, RecordType::SOA) {
+            return;
         }
-        if let (Some(Key(key)), Some(answer)) = (Key::of(request), CachedAnswer::new(&stored))
-            && answer.message.len() <= MAX_RESPONSE_BYTES
-        {
-            let entry = Entry { answer: Arc::new(answer), stored_at: clock::now(), ttl_seconds };
-            self.generations.write().insert(key.as_slice().into(), entry, self.generation_entries);
+
+        let Some(Key(key)) = Key::of(request) else {
+            return;
+        };
+        let Some(answer) = CachedAnswer::new(&stored_form(request, response)) else {
+            return;
+        };
+        if answer.message.len() > MAX_RESPONSE_BYTES {
+            return;
         }
+
+        let entry = Entry { answer: Arc::new(answer), stored_at: clock::now(), ttl_seconds };
+        self.generations.write().insert(key.as_slice().into(), entry, self.generation_entries);
     }
 
     pub(super) fn clear(&self) {
@@ -155,6 +162,22 @@ impl Generations {
         }
         self.young.insert(key, entry);
     }
+}
+
+/// Returns the copy of `response` that is stored in the cache.
+fn stored_form(request: &Request, response: &Message) -> Message {
+    let mut stored = response.clone();
+    stored.metadata.message_type = MessageType::Response;
+    // Some servers omit the question.
+    stored.queries = vec![request.question.clone()];
+
+    // Of the OPT record, only the extended errors are passed on.
+    stored.edns = None;
+    let errors = extended_errors(response);
+    if !errors.is_empty() {
+        stored.edns.insert(Edns::new()).options_mut().options = errors;
+    }
+    stored
 }
 
 /// Returns whether a response has none of the requested records. A negative answer may still
@@ -192,8 +215,10 @@ mod tests {
     async fn ttl_counts_down_until_entry_expires() {
         let cache = Cache::new(2);
         let request = store(&cache, "a.example.");
+
         tokio::time::advance(Duration::from_secs(9)).await;
         assert_eq!(cache.get(&request).unwrap().answers[0].ttl, 1);
+
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(cache.get(&request).is_none());
     }
@@ -201,11 +226,14 @@ mod tests {
     #[test]
     fn full_cache_retains_entries_in_use() {
         let cache = Cache::new(8);
-        let [used, unused] = ["used.example.", "unused.example."].map(|name| store(&cache, name));
+        let used = store(&cache, "used.example.");
+        let unused = store(&cache, "unused.example.");
+
         for number in 0..100 {
             store(&cache, &format!("n{number}.example."));
             assert!(cache.get(&used).is_some());
         }
+
         assert!(cache.get(&unused).is_none());
         let generations = cache.generations.read();
         assert!(generations.young.len() + generations.old.len() <= 8);

@@ -17,7 +17,7 @@ use herald_runtime::clock;
 use herald_runtime::udp::connect_udp;
 use herald_types::Transport;
 
-use crate::wire::response;
+use crate::wire::{flags, response};
 
 /// Number of datagrams sent within the timeout, at equal intervals.
 pub(super) const UDP_ATTEMPTS: u32 = 3;
@@ -31,16 +31,21 @@ const MAX_DATAGRAM_BYTES: usize = 4_096;
 /// The flags are copied from the client's query. A recursor that cannot handle EDNS or the AD flag
 /// therefore still works for clients that do not use them, as it does with Consul.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the query")]
 pub(super) struct Request {
     pub(super) question: Query,
     has_edns: bool,
+    pub(super) flags: DnssecFlags,
+}
+
+/// The DNSSEC flags of a query. By default none is set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct DnssecFlags {
     /// DO: the answer should carry signatures (RFC 3225).
-    dnssec_ok: bool,
+    pub(super) dnssec_ok: bool,
     /// AD: the answer should say whether it was validated (RFC 6840 §5.7).
-    authentic_data: bool,
+    pub(super) authentic_data: bool,
     /// CD: the answer need not be validated (RFC 4035 §3.2.2).
-    checking_disabled: bool,
+    pub(super) checking_disabled: bool,
 }
 
 impl Request {
@@ -50,39 +55,30 @@ impl Request {
         Some(Self {
             question: Query::query(question.name.clone(), question.query_type),
             has_edns: query.edns.is_some(),
-            dnssec_ok: response::is_dnssec_ok(query),
-            authentic_data: query.authentic_data,
-            checking_disabled: query.checking_disabled,
+            flags: DnssecFlags {
+                dnssec_ok: response::is_dnssec_ok(query),
+                authentic_data: query.authentic_data,
+                checking_disabled: query.checking_disabled,
+            },
         })
     }
 
     /// Creates a request without EDNS and without DNSSEC flags, as in RFC 1035.
     pub(super) fn plain(question: Query) -> Self {
-        Self {
-            question,
-            has_edns: false,
-            dnssec_ok: false,
-            authentic_data: false,
-            checking_disabled: false,
-        }
-    }
-
-    /// Returns the flags DO, AD and CD.
-    pub(super) fn flags(&self) -> [bool; 3] {
-        [self.dnssec_ok, self.authentic_data, self.checking_disabled]
+        Self { question, has_edns: false, flags: DnssecFlags::default() }
     }
 
     fn encode(&self, id: u16) -> io::Result<Vec<u8>> {
         let mut query = Message::query();
         query.metadata.id = id;
         query.metadata.recursion_desired = true;
-        query.metadata.authentic_data = self.authentic_data;
-        query.metadata.checking_disabled = self.checking_disabled;
+        query.metadata.authentic_data = self.flags.authentic_data;
+        query.metadata.checking_disabled = self.flags.checking_disabled;
         query.add_query(self.question.clone());
         if self.has_edns {
             let edns = query.edns.insert(Edns::new());
             edns.set_max_payload(EDNS_BYTES);
-            edns.set_dnssec_ok(self.dnssec_ok);
+            edns.set_dnssec_ok(self.flags.dnssec_ok);
         }
         query.to_vec().map_err(io::Error::other)
     }
@@ -90,7 +86,7 @@ impl Request {
     /// Returns whether `response` echoes this question. Some old servers omit the question, and
     /// Consul accepts that.
     fn matches(&self, response: &Message) -> bool {
-        response.queries.iter().all(|it| *it == self.question)
+        response.queries.iter().all(|echoed| *echoed == self.question)
     }
 }
 
@@ -112,23 +108,31 @@ pub(super) async fn send_query(
         deadline: clock::now() + limit,
     };
     let first_result = exchange.run(request).await;
-    let is_rejection = |code| matches!(code, ResponseCode::FormErr | ResponseCode::NotImp);
-    let rejects_edns = match &first_result {
-        Ok(it) if is_rejection(it.response_code) => true,
-        // After any other error, do not retry without EDNS if the client wants DNSSEC: the error
-        // may be transient, and the unsigned answer would be cached.
-        _ if request.dnssec_ok => false,
-        // RFC 6891 §7 requires FORMERR, but servers without EDNS also send other errors, or
-        // garbage.
-        Ok(it) => it.edns.is_none() && !response::is_conclusive(it),
-        Err(error) => error.kind() == io::ErrorKind::InvalidData,
-    };
-    if request.has_edns && rejects_edns {
+    if request.has_edns && should_retry_without_edns(request, &first_result) {
         let plain = Request::plain(request.question.clone());
         // If the retry fails too, the first result is the more informative one.
         return exchange.run(&plain).await.or(first_result);
     }
     first_result
+}
+
+/// Returns whether `result` suggests that the recursor cannot handle the OPT record of `request`.
+fn should_retry_without_edns(request: &Request, result: &io::Result<Message>) -> bool {
+    if let Ok(message) = result
+        && matches!(message.response_code, ResponseCode::FormErr | ResponseCode::NotImp)
+    {
+        return true;
+    }
+    // After any other error, do not retry without EDNS if the client wants DNSSEC: the error may be
+    // transient, and the unsigned answer would be cached.
+    if request.flags.dnssec_ok {
+        return false;
+    }
+    // RFC 6891 §7 requires FORMERR, but servers without EDNS also send other errors, or garbage.
+    match result {
+        Ok(message) => message.edns.is_none() && !response::is_conclusive(message),
+        Err(error) => error.kind() == io::ErrorKind::InvalidData,
+    }
 }
 
 /// The parameters that all attempts of one query share.
@@ -153,7 +157,10 @@ impl Exchange {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => self.over_tcp(request).await.or(Err(error)),
             // UDP is overdue but may still succeed, so race it against TCP.
-            Err(_) => Ok(select_ok([udp, self.over_tcp(request).boxed()]).await?.0),
+            Err(_) => {
+                let (response, _) = select_ok([udp, self.over_tcp(request).boxed()]).await?;
+                Ok(response)
+            }
         }
     }
 
@@ -162,26 +169,34 @@ impl Exchange {
     async fn over_udp(&self, request: &Request) -> io::Result<Message> {
         // All attempts share one socket and id, so a delayed response to an earlier one still
         // counts.
-        let (socket, id) = (connect_udp(self.server).await?, rand::random());
+        let socket = connect_udp(self.server).await?;
+        let id = rand::random();
         let plain = Request::plain(request.question.clone());
+
         for attempt in 1..=UDP_ATTEMPTS {
+            let is_last = attempt == UDP_ATTEMPTS;
             // Some firewalls drop EDNS, so the last attempt omits it, unless the client needs
             // signatures.
-            let (sent, until) = match attempt {
-                UDP_ATTEMPTS if request.dnssec_ok => (request, self.deadline),
-                UDP_ATTEMPTS => (&plain, self.deadline),
-                _ => (request, self.deadline.min(clock::now() + self.interval)),
+            let sent = if is_last && !request.flags.dnssec_ok { &plain } else { request };
+            let attempt_deadline = if is_last {
+                self.deadline
+            } else {
+                self.deadline.min(clock::now() + self.interval)
             };
+
             socket.send(&sent.encode(id)?).await?;
-            let Ok(received) = timeout_at(until, receive(&socket, id, request)).await else {
+            let Ok(received) = timeout_at(attempt_deadline, receive(&socket, id, request)).await
+            else {
                 continue;
             };
             return match received? {
                 Some(response) if !response.truncation => Ok(response),
                 // If TCP fails, the truncated response is the best available.
-                partial => self.over_tcp(sent).await.or_else(|error| {
-                    partial.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, error))
-                }),
+                Some(truncated) => Ok(self.over_tcp(sent).await.unwrap_or(truncated)),
+                None => {
+                    let result = self.over_tcp(sent).await;
+                    result.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+                }
             };
         }
         Err(io::ErrorKind::TimedOut.into())
@@ -192,6 +207,7 @@ impl Exchange {
         let query = request.encode(id)?;
         let length = u16::try_from(query.len()).map_err(io::Error::other)?;
         let framed = [&length.to_be_bytes()[..], &query].concat();
+
         let exchange = async {
             let mut stream = TcpStream::connect(self.server).await?;
             stream.write_all(&framed).await?;
@@ -199,9 +215,12 @@ impl Exchange {
             stream.read_exact(&mut bytes).await?;
             io::Result::Ok(bytes)
         };
-        let response = Message::from_vec(&timeout_at(self.deadline, exchange).await??).ok();
-        let response = response.filter(|it| it.id == id && request.matches(it));
-        response.ok_or_else(|| io::ErrorKind::InvalidData.into())
+        let bytes = timeout_at(self.deadline, exchange).await??;
+
+        match Message::from_vec(&bytes) {
+            Ok(response) if response.id == id && request.matches(&response) => Ok(response),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
     }
 }
 
@@ -212,16 +231,18 @@ async fn receive(socket: &UdpSocket, id: u16, request: &Request) -> io::Result<O
     loop {
         bytes.clear();
         socket.recv_buf(&mut bytes).await?;
-        // Ignore messages with another ID, and those that are not responses (QR, the top bit of the
-        // third byte, is clear).
-        if !bytes.starts_with(&id.to_be_bytes()) || !matches!(bytes.get(2), Some(0x80..)) {
+        let has_id = bytes.starts_with(&id.to_be_bytes());
+        let is_response =
+            bytes.get(flags::HIGH_BYTE).is_some_and(|byte| byte & flags::RESPONSE != 0);
+        if !has_id || !is_response {
             continue;
         }
         match Message::from_vec(&bytes) {
             // A response to another question may be forged, so keep waiting for the real one
             // (RFC 5452 §9.1).
             Ok(response) if !request.matches(&response) => {}
-            response => return Ok(response.ok()),
+            Ok(response) => return Ok(Some(response)),
+            Err(_) => return Ok(None),
         }
     }
 }

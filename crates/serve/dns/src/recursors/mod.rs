@@ -21,15 +21,14 @@ use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 
 use self::cache::Key;
-use self::cached_answer::{AUTHENTIC_DATA, CHECKING_DISABLED, CachedAnswer};
-use self::exchange::Request;
+use self::exchange::{DnssecFlags, Request};
 use self::resolver::{RecursorMetrics, Resolver};
 use super::handler::{ReceivedQuery, Transport};
 use crate::config::options::RecursorOptions;
 use crate::config::settings::Settings;
 use crate::wire::edns::{EdeCode, Edns};
 use crate::wire::question::{Packet, QuestionBuffers, decode};
-use crate::wire::response;
+use crate::wire::{flags, response};
 
 /// A handle to the recursors. Clones share the cache and the concurrency limit.
 #[derive(Clone, Debug)]
@@ -69,27 +68,34 @@ impl Recursors {
         buffer: &mut [u8],
         settings: &Settings,
     ) -> Option<usize> {
-        let (resolver, mut question) = (self.resolver.load(), QuestionBuffers::default());
-        let resolver = resolver.as_ref().filter(|it| it.options == settings.recursors)?;
+        let current = self.resolver.load();
+        let resolver = current.as_ref()?;
+        if resolver.options != settings.recursors {
+            return None;
+        }
+
+        let mut question = QuestionBuffers::default();
         let Packet::Query(query) = decode(buffer, received.length, &mut question) else {
             return None;
         };
         let edns = question.edns.as_ref();
-        let has_flag = |flag| buffer[3] & flag != 0;
-        let flags = [
-            edns.is_some_and(|it| it.dnssec_ok),
-            has_flag(AUTHENTIC_DATA),
-            has_flag(CHECKING_DISABLED),
-        ];
-        let key = Key::new(question.name.suffix(0), query.qtype, flags)?;
-        // The slow path echoes a client subnet, and truncates what does not fit.
-        let max_bytes = usize::from(received.max_answer_bytes(edns.map(|it| it.size), settings));
-        let write = |answer: &CachedAnswer, age| {
-            let fits = answer.message.len() + edns.map_or(0, Edns::encoded_len) <= max_bytes;
-            (fits && edns.is_none_or(|it| it.subnet.is_none()))
-                .then(|| answer.write(buffer, (query.end, edns), age, settings))?
+        let dnssec_flags = DnssecFlags {
+            dnssec_ok: edns.is_some_and(|edns| edns.dnssec_ok),
+            authentic_data: buffer[flags::LOW_BYTE] & flags::AUTHENTIC_DATA != 0,
+            checking_disabled: buffer[flags::LOW_BYTE] & flags::CHECKING_DISABLED != 0,
         };
-        let length = resolver.cache.try_inspect(&key, write)?;
+        let key = Key::new(question.name.suffix(0), query.qtype, dnssec_flags)?;
+
+        let max_bytes = received.max_answer_bytes(edns.map(|edns| edns.size), settings);
+        let length = resolver.cache.try_inspect(&key, |answer, age| {
+            let answer_bytes = answer.message.len() + edns.map_or(0, Edns::encoded_len);
+            let has_subnet = edns.is_some_and(|edns| edns.subnet.is_some());
+            // The slow path truncates what does not fit, and echoes a client subnet.
+            if answer_bytes > usize::from(max_bytes) || has_subnet {
+                return None;
+            }
+            answer.write(buffer, query.end, edns, age, settings)
+        })?;
         resolver.hits.inc();
         Some(length)
     }
@@ -115,7 +121,9 @@ impl Recursors {
         // options replaces the whole resolver.
         loop {
             let current = self.resolver.load();
-            if let Some(resolver) = current.as_ref().filter(|it| it.options == *options) {
+            if let Some(resolver) = current.as_ref()
+                && resolver.options == *options
+            {
                 return Arc::clone(resolver);
             }
             let created = Resolver::new(options, self.metrics.clone(), &self.tasks);

@@ -48,6 +48,13 @@ metrics! {
 /// The result of a lookup in flight.
 type Lookup = Shared<oneshot::Receiver<Message>>;
 
+/// A recursor in the order of one lookup.
+struct Candidate {
+    server: Arc<Server>,
+    /// Whether the strategy put another recursor before it, responsive or not.
+    is_fallback: bool,
+}
+
 /// The recursors of one configuration, and their cached answers.
 #[derive(derive_more::Debug)]
 pub(super) struct Resolver {
@@ -90,6 +97,7 @@ impl Resolver {
     ) -> Message {
         let count = |outcome| self.metrics.lookups.with([outcome]).inc();
         let failure = || response::servfail(EdeCode::NoReachableAuthority);
+
         // Check the cache before taking a permit, so that cached names are answered during an
         // outage.
         if let Some(cached) = self.cache.get(&request) {
@@ -101,6 +109,7 @@ impl Resolver {
             count("busy");
             return failure();
         };
+
         let (lookup, _permit) = self.join(request, transport, permit);
         let message = lookup.await.unwrap_or_else(|_| failure());
         let is_answered = response::is_conclusive(&message);
@@ -122,6 +131,7 @@ impl Resolver {
         if let Some(lookup) = lookups.get(&request) {
             return (lookup.clone(), Some(permit));
         }
+
         let (sender, receiver) = oneshot::channel();
         let lookup = receiver.shared();
         lookups.insert(request.clone(), lookup.clone());
@@ -132,7 +142,8 @@ impl Resolver {
             // this lookup finds it there.
             resolver.lookups.lock().remove(&request);
             // All clients may have given up, so a failed send is not an error.
-            drop((sender.send(message), permit));
+            let _ = sender.send(message);
+            drop(permit);
         });
         (lookup, None)
     }
@@ -141,14 +152,14 @@ impl Resolver {
     /// answer. Returns SERVFAIL if none does.
     async fn query_in_order(&self, request: &Request, transport: Transport) -> Message {
         let mut failure = response::servfail(EdeCode::NoReachableAuthority);
-        for (position, server) in self.order() {
+        for Candidate { server, is_fallback } in self.order() {
             match server.query(request, transport).await {
                 Ok(mut message) if response::is_conclusive(&message) => {
                     // herald only relays this answer, so neither the recursor's AA bit nor its
                     // transaction signature applies.
                     message.metadata.authoritative = false;
                     message.signature = None;
-                    self.limit_ttls(request, &mut message, position > 0);
+                    self.limit_ttls(request, &mut message, is_fallback);
                     self.cache.insert(request, &message);
                     return message;
                 }
@@ -166,39 +177,43 @@ impl Resolver {
         failure
     }
 
-    /// Lists the recursors with the unresponsive ones last, each with the position that the
-    /// strategy gave it.
-    fn order(&self) -> Vec<(usize, Arc<Server>)> {
+    /// Lists the recursors with the unresponsive ones last.
+    fn order(&self) -> Vec<Candidate> {
         let mut servers = self.servers.clone();
         if self.options.strategy == Strategy::Random {
             servers.shuffle(&mut rand::rng());
         }
-        let order = servers.into_iter().enumerate();
+
         // The strategy's order holds within each group.
-        let (responsive, unresponsive): (Vec<_>, Vec<_>) =
-            order.partition(|(_, it)| !it.is_unresponsive());
+        let (unresponsive, responsive): (Vec<_>, Vec<_>) = servers
+            .into_iter()
+            .enumerate()
+            .map(|(position, server)| Candidate { server, is_fallback: position > 0 })
+            .partition(|candidate| candidate.server.is_unresponsive());
         responsive.into_iter().chain(unresponsive).collect()
     }
 
     /// Caps the TTLs in the message itself, so that the limits also apply to clients' caches.
     fn limit_ttls(&self, request: &Request, message: &mut Message, is_fallback: bool) {
-        let (mut positive, mut negative) = (self.options.max_ttl, self.options.max_negative_ttl);
+        let mut max_ttl = self.options.max_ttl;
+        let mut max_negative_ttl = self.options.max_negative_ttl;
         if is_fallback {
-            positive = positive.min(FALLBACK_MAX_TTL);
-            negative = negative.min(FALLBACK_MAX_NEGATIVE_TTL);
+            max_ttl = max_ttl.min(FALLBACK_MAX_TTL);
+            max_negative_ttl = max_negative_ttl.min(FALLBACK_MAX_NEGATIVE_TTL);
         }
+
         let is_negative = cache::is_negative(request, message);
         // The SOA in the authority section decides how long a negative answer is cached.
-        let authority_limit = if is_negative { negative } else { positive };
+        let max_authority_ttl = if is_negative { max_negative_ttl } else { max_ttl };
         let sections = [
-            (&mut message.answers, positive),
-            (&mut message.authorities, authority_limit),
-            (&mut message.additionals, positive),
+            (&mut message.answers, max_ttl),
+            (&mut message.authorities, max_authority_ttl),
+            (&mut message.additionals, max_ttl),
         ];
         for (records, limit) in sections {
-            let limit = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
+            let limit_seconds = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
             for record in records {
-                record.ttl = record.ttl.min(limit);
+                record.ttl = record.ttl.min(limit_seconds);
                 if is_negative && let RData::SOA(soa) = &record.data {
                     // The TTL of a negative answer is also limited by the SOA's minimum field
                     // (RFC 2308 §5).

@@ -48,6 +48,13 @@ struct Health {
     is_probed: bool,
 }
 
+impl Health {
+    /// Returns whether the recursor has responded at `time` or later.
+    fn has_responded_since(&self, time: Instant) -> bool {
+        self.responded_at.is_some_and(|responded_at| responded_at >= time)
+    }
+}
+
 impl Server {
     pub(super) fn new(address: SocketAddr, timeout: Duration, tasks: &Tasks) -> Self {
         Self { address, timeout, health: Mutex::default(), tasks: tasks.clone() }
@@ -78,6 +85,7 @@ impl Server {
             self.start_probing(sent_at, &request.question);
             response.await
         };
+
         match &result {
             Ok(_) => {
                 self.health.lock().answered = Some(request.question.clone());
@@ -96,7 +104,8 @@ impl Server {
     fn record_response(&self) {
         let mut health = self.health.lock();
         health.responded_at = Some(clock::now());
-        if std::mem::take(&mut health.is_unresponsive) {
+        if health.is_unresponsive {
+            health.is_unresponsive = false;
             tracing::info!("recursor {} responds again", self.address);
         }
     }
@@ -105,7 +114,7 @@ impl Server {
     fn record_no_response(&self, since: Instant, error: &io::Error) {
         let mut health = self.health.lock();
         // A response to any query since this one was sent proves that the recursor is alive.
-        if health.responded_at < Some(since) && !health.is_unresponsive {
+        if !health.has_responded_since(since) && !health.is_unresponsive {
             health.is_unresponsive = true;
             let address = self.address;
             tracing::warn!("recursor {address} is not responding and will be tried last: {error}");
@@ -115,7 +124,7 @@ impl Server {
     /// Starts a probe task, unless one is running or the recursor has responded after `since`.
     fn start_probing(self: &Arc<Self>, since: Instant, unanswered: &Query) {
         let mut health = self.health.lock();
-        if health.responded_at < Some(since) && !health.is_probed {
+        if !health.has_responded_since(since) && !health.is_probed {
             health.is_probed = true;
             // Prefer a question that is known to work, since the unanswered name may itself be the
             // problem.
@@ -144,15 +153,17 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
         if select_ok(probes).await.is_ok() {
             server.record_response();
         }
+
         {
             let mut health = server.health.lock();
             // Check the health and clear `is_probed` under one lock, so that a new failure either
             // sees this probe running or starts another.
-            if health.responded_at >= Some(since) && !health.is_unresponsive {
+            if health.has_responded_since(since) && !health.is_unresponsive {
                 health.is_probed = false;
                 return;
             }
         }
+
         // Do not keep the server alive while sleeping, so that a reload can end this task.
         drop(server);
         tokio::time::sleep_until(next_probe_at).await;
