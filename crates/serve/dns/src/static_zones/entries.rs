@@ -3,6 +3,8 @@
 //! This module handles lines, comments, parentheses and quotes. The module `records` interprets the
 //! words, using the hickory library.
 
+use std::fmt::Display;
+
 /// Maximum line length. No record needs more than a few hundred bytes.
 const MAX_LINE_BYTES: usize = 4_095;
 
@@ -12,6 +14,17 @@ pub(super) struct ZoneFileError {
     /// The offending line, counted from 1, or `None` if the error concerns the whole file.
     pub(super) line: Option<usize>,
     pub(super) reason: String,
+}
+
+/// Why a line cannot be split into words.
+#[derive(Debug, thiserror::Error)]
+enum WordError {
+    #[error("a word with an escaped space, semicolon or parenthesis needs quotes")]
+    EscapeOutsideQuotes,
+    #[error("an escape of the form \\DDD is not supported")]
+    DecimalEscape,
+    #[error("a quote is not closed on its line")]
+    UnclosedQuote,
 }
 
 /// One directive or record.
@@ -27,26 +40,27 @@ pub(super) struct Entry<'a> {
 
 impl ZoneFileError {
     /// Creates an error for one line.
-    pub(super) fn at(line: usize, reason: impl Into<String>) -> Self {
-        Self { line: Some(line), reason: reason.into() }
+    pub(super) fn at(line: usize, reason: impl Display) -> Self {
+        Self { line: Some(line), reason: reason.to_string() }
     }
 
     /// Creates an error for the whole file.
-    pub(super) fn whole_file(reason: impl Into<String>) -> Self {
-        Self { line: None, reason: reason.into() }
+    pub(super) fn whole_file(reason: impl Display) -> Self {
+        Self { line: None, reason: reason.to_string() }
     }
 }
 
 /// Passes each entry of `file` to `visit`, in order. An error from `visit` is attributed to the
 /// entry's line.
-pub(super) fn for_each(
+pub(super) fn for_each<E: Display>(
     file: &[u8],
-    mut visit: impl FnMut(&Entry<'_>) -> Result<(), String>,
+    mut visit: impl FnMut(&Entry<'_>) -> Result<(), E>,
 ) -> Result<(), ZoneFileError> {
     let unclosed = |line| ZoneFileError::at(line, "\"(\" is not closed");
     let mut entry = Entry::default();
     // The line of the open parenthesis, if any. The entry continues until it is closed.
     let mut open_paren_line = None;
+
     for (bytes, line) in file.split(|byte| *byte == b'\n').zip(1..) {
         let mut rest = decode_line(bytes, line)?;
         // Inside parentheses a line continues the current entry instead of starting one.
@@ -55,6 +69,7 @@ pub(super) fn for_each(
             entry.is_indented = rest.starts_with(char::is_whitespace);
             entry.words.clear();
         }
+
         while let Some(word) =
             next_word(&mut rest).map_err(|reason| ZoneFileError::at(line, reason))?
         {
@@ -67,12 +82,17 @@ pub(super) fn for_each(
                 _ => entry.words.push(word),
             }
         }
+
         // Blank lines and comment lines have no words and are skipped.
         if open_paren_line.is_none() && !entry.words.is_empty() {
             visit(&entry).map_err(|reason| ZoneFileError::at(entry.line, reason))?;
         }
     }
-    open_paren_line.map_or(Ok(()), |line| Err(unclosed(line)))
+
+    match open_paren_line {
+        Some(line) => Err(unclosed(line)),
+        None => Ok(()),
+    }
 }
 
 fn decode_line(bytes: &[u8], line: usize) -> Result<&str, ZoneFileError> {
@@ -86,9 +106,9 @@ fn decode_line(bytes: &[u8], line: usize) -> Result<&str, ZoneFileError> {
 }
 
 /// Takes a word or a parenthesis from the front of `rest`. A comment ends the line.
-fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, &'static str> {
+fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, WordError> {
     let text = rest.trim_start();
-    let ends_word = |it: char| it.is_whitespace() || matches!(it, ';' | '(' | ')');
+    let ends_word = |next: char| next.is_whitespace() || matches!(next, ';' | '(' | ')');
     let length = match text.chars().next() {
         None | Some(';') => return Ok(None),
         Some('(' | ')') => 1,
@@ -98,22 +118,27 @@ fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, &'static str> {
     let (word, after) = text.split_at(length);
     // hickory does not support escapes outside quotes, and would split the word here.
     if word.ends_with('\\') {
-        return Err("a word with an escaped space, semicolon or parenthesis needs quotes");
+        return Err(WordError::EscapeOutsideQuotes);
     }
     *rest = after;
     Ok(Some(word))
 }
 
 /// Returns the length of the quoted word at the front of `text`, including both quotes.
-fn quoted_length(text: &str) -> Result<usize, &'static str> {
+fn quoted_length(text: &str) -> Result<usize, WordError> {
     let mut is_escaped = false;
     for (index, byte) in text.bytes().enumerate().skip(1) {
-        match (byte, is_escaped) {
-            (b'"', false) => return Ok(index + 1),
+        if is_escaped {
             // hickory decodes a backslash followed by digits differently from RFC 1035 §5.1.
-            (b'0'..=b'9', true) => return Err("an escape of the form \\DDD is not supported"),
-            _ => is_escaped = byte == b'\\' && !is_escaped,
+            if byte.is_ascii_digit() {
+                return Err(WordError::DecimalEscape);
+            }
+            is_escaped = false;
+        } else if byte == b'\\' {
+            is_escaped = true;
+        } else if byte == b'"' {
+            return Ok(index + 1);
         }
     }
-    Err("a quote is not closed on its line")
+    Err(WordError::UnclosedQuote)
 }

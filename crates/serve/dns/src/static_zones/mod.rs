@@ -83,12 +83,13 @@ impl StaticZones {
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(directory).map_err(read_error(directory))? {
             let path = entry.map_err(read_error(directory))?.path();
-            if path.extension().is_some_and(|it| it == EXTENSION) {
+            if path.extension().is_some_and(|extension| extension == EXTENSION) {
                 paths.push(path);
             }
         }
         // Directory order is arbitrary; sorting makes the origins and the first error reproducible.
         paths.sort();
+
         let mut zones = HashMap::new();
         let mut origins = Vec::new();
         for path in paths {
@@ -118,18 +119,22 @@ impl StaticZones {
         if self.zones.is_empty() {
             return None;
         }
-        let (parsed, client) = (Message::from_vec(query).ok()?, received.source.ip());
+
+        let parsed = Message::from_vec(query).ok()?;
         let question = parsed.queries.first()?;
         // The catalog's domain may lie within a static zone, and then takes precedence.
         let ZoneMatch::Static = response::match_zone(&question.name, settings) else {
             return None;
         };
         let found = self.lookup(question)?;
+
+        let client = received.source.ip();
         // A stub resolver cannot follow a referral (RFC 1034 §4.3.1), so ask the recursors instead.
         let may_recurse = parsed.recursion_desired && settings.recurses_for(client);
         if may_recurse && response::is_referral(&found) {
             return Some((Action::Forward, query.to_vec()));
         }
+
         let is_alias = response::has_type(&found.answers, RecordType::CNAME);
         let answer = response::for_query(&parsed, found, client, settings);
         let edns_size = parsed.edns.as_ref().map(Edns::max_payload);
@@ -145,6 +150,7 @@ impl StaticZones {
             };
             return Some((action, bytes));
         }
+
         // `enable_truncate` does not apply to static zones.
         let bytes = response::encode(answer, max_bytes, TcPolicy::OnAnyOmission, settings)?;
         Some((Action::Send(bytes.len()), bytes))
@@ -152,13 +158,18 @@ impl StaticZones {
 
     /// Looks up `question` in the longest zone that contains its name.
     pub(super) fn lookup(&self, question: &Query) -> Option<Message> {
-        let (name, query_type) = (&question.name, question.query_type);
+        let name = &question.name;
         let depths = (0..=name.iter().count()).rev();
         let mut zones = depths.filter_map(|depth| self.zones.get(&name.trim_to(depth)));
         let longest = zones.next()?;
+
         // RFC 4035 §3.1.4.1: the DS records of a zone are in its parent.
-        let parent = zones.find(|zone| query_type == RecordType::DS && zone.delegates(name));
-        Some(parent.unwrap_or(longest).lookup(name, query_type))
+        if question.query_type == RecordType::DS
+            && let Some(parent) = zones.find(|zone| zone.delegates(name))
+        {
+            return Some(parent.lookup(name, question.query_type));
+        }
+        Some(longest.lookup(name, question.query_type))
     }
 }
 
@@ -174,19 +185,22 @@ fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
         let reason = format!("{size} bytes long, at most {MAX_FILE_BYTES} are allowed");
         return Err(invalid(ZoneFileError::whole_file(reason)));
     }
-    let origin = origin_of(path).map_err(|reason| invalid(ZoneFileError::whole_file(reason)))?;
+
+    let origin = origin_of(path).map_err(invalid)?;
     let file = std::fs::read(path).map_err(read_error(path))?;
     let zone = records::parse_zone(&origin, &file).map_err(invalid)?;
     Ok((origin, zone))
 }
 
 /// Derives the zone's name from the name of its file.
-fn origin_of(path: &Path) -> Result<Name, String> {
-    let stem = path.file_stem().and_then(|stem| stem.to_str());
-    let stem = stem.ok_or("the file name is not valid UTF-8")?;
-    let mut origin = Name::from_str(stem)
-        .map_err(|error| format!("{stem:?} is not a domain name: {error}"))?
-        .to_lowercase();
+fn origin_of(path: &Path) -> Result<Name, ZoneFileError> {
+    let Some(stem) = path.file_stem().and_then(|stem| stem.to_str()) else {
+        return Err(ZoneFileError::whole_file("the file name is not valid UTF-8"));
+    };
+    let name = Name::from_str(stem).map_err(|error| {
+        ZoneFileError::whole_file(format!("{stem:?} is not a domain name: {error}"))
+    })?;
+    let mut origin = name.to_lowercase();
     origin.set_fqdn(true);
     Ok(origin)
 }

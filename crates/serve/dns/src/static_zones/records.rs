@@ -19,11 +19,53 @@ use hickory_server::zone_handler::{AxfrPolicy, ZoneType};
 use super::entries::{self, Entry, ZoneFileError};
 use super::zone::Zone;
 
-/// The error for a first record that starts with whitespace.
-pub(super) const NO_NAME: &str = "the first record has no name: its line starts with whitespace";
+/// Why a directive or record is invalid. The whole file is rejected.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EntryError {
+    #[error("the parser failed on it")]
+    ParserPanicked,
+    #[error("the parser found no record")]
+    ParserFoundNothing,
 
-/// The error for a first record without a TTL.
-pub(super) const NO_TTL: &str = "the record has no TTL, and no $TTL comes before it";
+    #[error("unknown directive {0:?}")]
+    UnknownDirective(String),
+    #[error("{0} takes one value")]
+    DirectiveValueCount(String),
+    #[error("$INCLUDE is not supported")]
+    IncludeUnsupported,
+
+    #[error("the first record has no name: its line starts with whitespace")]
+    NoName,
+    #[error("{0:?} is not a domain name")]
+    BadName(String),
+    #[error("the record has no TTL, and no $TTL comes before it")]
+    NoTtl,
+    #[error("{0:?} is not a TTL")]
+    BadTtl(String),
+    #[error("the record has two TTLs")]
+    TwoTtls,
+    #[error("class {0} is not served, only IN")]
+    ClassUnsupported(DNSClass),
+    #[error("the record has no type")]
+    NoType,
+    #[error("unknown type or class {0:?}")]
+    UnknownType(String),
+    #[error("ANAME is not supported: use a CNAME, or addresses")]
+    AnameUnsupported,
+    #[error("the {0} record has no data")]
+    NoData(RecordType),
+    #[error("bad {record_type} record {data:?}: {reason}")]
+    BadData { record_type: RecordType, data: String, reason: String },
+
+    #[error("{name} is outside the zone {apex}")]
+    OutsideZone { name: String, apex: String },
+    #[error("the SOA record belongs at {apex}, not at {name}")]
+    SoaBelowApex { name: String, apex: String },
+    #[error("{name} has a second {record_type} record")]
+    SecondRecord { name: String, record_type: RecordType },
+    #[error("{name} has a CNAME beside other data")]
+    CnameConflict { name: String },
+}
 
 /// Parses `file` as the zone `apex`.
 pub(super) fn parse_zone(apex: &Name, file: &[u8]) -> Result<Zone, ZoneFileError> {
@@ -37,13 +79,15 @@ pub(super) fn parse_zone(apex: &Name, file: &[u8]) -> Result<Zone, ZoneFileError
     entries::for_each(file, |entry| {
         // hickory has panicked on bad input before.
         catch_unwind(AssertUnwindSafe(|| builder.add_entry(entry)))
-            .unwrap_or_else(|_| Err("the parser failed on it".to_owned()))
+            .unwrap_or(Err(EntryError::ParserPanicked))
     })?;
+
     let soa = RrKey::new(apex.into(), RecordType::SOA);
     if !builder.zone.records_get_mut().contains_key(&soa) {
         let reason = format!("an SOA record must be present at {apex}");
         return Err(ZoneFileError::whole_file(reason));
     }
+
     // Move the records into herald's own `Zone`, because hickory's lookup deviates from the RFCs
     // for wildcards, delegations and negative answers.
     let sets = builder.zone.records_get_mut().values();
@@ -58,12 +102,25 @@ struct ZoneBuilder<'a> {
     /// The origin that is appended to relative names.
     origin: Name,
     default_ttl: Option<u32>,
-    /// The name and TTL of the previous record.
-    previous: Option<(Name, u32)>,
+    previous: Option<PreviousRecord>,
+}
+
+/// What a record can inherit from the one before it.
+struct PreviousRecord {
+    name: Name,
+    ttl: u32,
+}
+
+/// The words of a record after its name.
+struct RecordBody<'a> {
+    ttl: Option<u32>,
+    record_type: RecordType,
+    /// The fields of the data, not yet parsed.
+    fields: &'a [&'a str],
 }
 
 impl ZoneBuilder<'_> {
-    fn add_entry(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+    fn add_entry(&mut self, entry: &Entry<'_>) -> Result<(), EntryError> {
         let (name, rest) = match entry.words.as_slice() {
             [first, values @ ..] if first.starts_with('$') => {
                 return self.apply_directive(first, values);
@@ -73,113 +130,147 @@ impl ZoneBuilder<'_> {
                 (parse_name(first, Some(&self.origin))?, rest)
             }
             // An indented record inherits the previous record's name (RFC 1035 §5.1).
-            rest => (self.previous.as_ref().ok_or(NO_NAME)?.0.clone(), rest),
+            rest => {
+                let previous = self.previous.as_ref().ok_or(EntryError::NoName)?;
+                (previous.name.clone(), rest)
+            }
         };
-        let (ttl, record_type, fields) = parse_ttl_and_type(rest)?;
-        let data = parse_rdata(record_type, fields, &self.origin)?;
+        let body = parse_body(rest)?;
+        let data = parse_rdata(body.record_type, body.fields, &self.origin)?;
+
         // A missing TTL defaults to $TTL (RFC 2308 §4), or else to the previous one
         // (RFC 1035 §5.1).
-        let last_ttl = self.previous.as_ref().map(|(_, ttl)| *ttl);
-        let ttl = ttl.or(self.default_ttl).or(last_ttl).ok_or(NO_TTL)?;
-        self.previous = Some((name.clone(), ttl));
+        let previous_ttl = self.previous.as_ref().map(|previous| previous.ttl);
+        let ttl = body.ttl.or(self.default_ttl).or(previous_ttl).ok_or(EntryError::NoTtl)?;
+
+        self.previous = Some(PreviousRecord { name: name.clone(), ttl });
         self.insert(Record::from_rdata(name, ttl, data))
     }
 
     /// Applies a directive.
-    fn apply_directive(&mut self, directive: &str, values: &[&str]) -> Result<(), String> {
+    fn apply_directive(&mut self, directive: &str, values: &[&str]) -> Result<(), EntryError> {
         match (directive.to_ascii_uppercase().as_str(), values) {
             ("$ORIGIN", [value]) => self.origin = parse_name(value, None)?,
             ("$TTL", [value]) => {
-                let ttl = parse_ttl(value).map_err(|_| format!("{value:?} is not a TTL"))?;
+                let ttl = parse_ttl(value).map_err(|_| EntryError::BadTtl((*value).to_owned()))?;
                 self.default_ttl = Some(ttl);
             }
-            ("$ORIGIN" | "$TTL", _) => return Err(format!("{directive} takes one value")),
-            ("$INCLUDE", _) => return Err("$INCLUDE is not supported".to_owned()),
-            _ => return Err(format!("unknown directive {directive:?}")),
+            ("$ORIGIN" | "$TTL", _) => {
+                return Err(EntryError::DirectiveValueCount(directive.to_owned()));
+            }
+            ("$INCLUDE", _) => return Err(EntryError::IncludeUnsupported),
+            _ => return Err(EntryError::UnknownDirective(directive.to_owned())),
         }
         Ok(())
     }
 
     /// Adds a record to the zone, or returns why it conflicts with the zone.
-    fn insert(&mut self, record: Record) -> Result<(), String> {
-        let (name, record_type, apex) = (record.name.clone(), record.record_type(), self.apex);
+    fn insert(&mut self, record: Record) -> Result<(), EntryError> {
+        let name = record.name.clone();
+        let record_type = record.record_type();
+        let apex = self.apex;
         if !apex.zone_of(&name) {
-            return Err(format!("{name} is outside the zone {apex}"));
+            return Err(EntryError::OutsideZone { name: name.to_string(), apex: apex.to_string() });
         }
         if record_type == RecordType::SOA && name != *apex {
-            return Err(format!("the SOA record belongs at {apex}, not at {name}"));
+            return Err(EntryError::SoaBelowApex {
+                name: name.to_string(),
+                apex: apex.to_string(),
+            });
         }
+
         let key = RrKey::new((&name).into(), record_type);
         if let Some(set) = self.zone.records_get_mut().get(&key) {
-            let mut records = set.records_without_rrsigs();
-            let is_duplicate = records.any(|it| it.data == record.data);
-            match record_type {
-                // Identical records are merged (RFC 2181 §5), but a second SOA is an error even if
-                // it is equal.
-                _ if is_duplicate && record_type != RecordType::SOA => return Ok(()),
-                // A name may have only one SOA or CNAME record, and hickory would silently drop one
-                // of two.
-                RecordType::SOA | RecordType::CNAME => {
-                    return Err(format!("{name} has a second {record_type} record"));
-                }
-                _ => {}
+            let is_duplicate =
+                set.records_without_rrsigs().any(|existing| existing.data == record.data);
+            // Identical records are merged (RFC 2181 §5), but a second SOA is an error even if it
+            // is equal.
+            if is_duplicate && record_type != RecordType::SOA {
+                return Ok(());
+            }
+            // A name may have only one SOA or CNAME record, and hickory would silently drop one of
+            // two.
+            if matches!(record_type, RecordType::SOA | RecordType::CNAME) {
+                return Err(EntryError::SecondRecord { name: name.to_string(), record_type });
             }
         }
+
         // The only remaining reason for hickory to reject a record is that a name with a CNAME may
         // have no other records (RFC 1034 §3.6.2).
         if !self.zone.upsert_mut(record, 0) {
-            return Err(format!("{name} has a CNAME beside other data"));
+            return Err(EntryError::CnameConflict { name: name.to_string() });
         }
         Ok(())
     }
 }
 
-fn parse_name(word: &str, origin: Option<&Name>) -> Result<Name, String> {
-    let mut name =
-        Name::parse(word, origin).map_err(|_| format!("{word:?} is not a domain name"))?;
+fn parse_name(word: &str, origin: Option<&Name>) -> Result<Name, EntryError> {
+    let mut name = Name::parse(word, origin).map_err(|_| EntryError::BadName(word.to_owned()))?;
     name.set_fqdn(true);
     Ok(name)
 }
 
-/// Parses the words between a record's name and its data, and also returns the data fields.
-fn parse_ttl_and_type<'a>(
-    mut words: &'a [&'a str],
-) -> Result<(Option<u32>, RecordType, &'a [&'a str]), String> {
+/// Parses the TTL, class and type from the words after a record's name.
+fn parse_body<'a>(mut words: &'a [&'a str]) -> Result<RecordBody<'a>, EntryError> {
     let mut ttl = None;
     // TTL and class are optional, and come in either order.
     while let [word, rest @ ..] = words {
         words = rest;
         let upper = word.to_ascii_uppercase();
         if let Ok(seconds) = parse_ttl(word) {
-            if ttl.replace(seconds).is_some() {
-                return Err("the record has two TTLs".to_owned());
+            if ttl.is_some() {
+                return Err(EntryError::TwoTtls);
             }
+            ttl = Some(seconds);
         } else if let Ok(class) = DNSClass::from_str(&upper) {
             if class != DNSClass::IN {
-                return Err(format!("class {class} is not served, only IN"));
+                return Err(EntryError::ClassUnsupported(class));
             }
+        } else if let Ok(record_type) = RecordType::from_str(&upper) {
+            return Ok(RecordBody { ttl, record_type, fields: rest });
         } else {
-            let unknown = |_| format!("unknown type or class {word:?}");
-            return Ok((ttl, RecordType::from_str(&upper).map_err(unknown)?, rest));
+            return Err(EntryError::UnknownType((*word).to_owned()));
         }
     }
-    Err("the record has no type".to_owned())
+    Err(EntryError::NoType)
 }
 
 /// Parses the data of one record with hickory.
-fn parse_rdata(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData, String> {
-    let bad = |reason: String| format!("bad {record_type} record {:?}: {reason}", fields.join(" "));
+fn parse_rdata(
+    record_type: RecordType,
+    fields: &[&str],
+    origin: &Name,
+) -> Result<RData, EntryError> {
+    let bad_data =
+        |reason: String| EntryError::BadData { record_type, data: fields.join(" "), reason };
     // hickory parses this draft type, which no resolver supports.
     if record_type == RecordType::ANAME {
-        return Err("ANAME is not supported: use a CNAME, or addresses".to_owned());
+        return Err(EntryError::AnameUnsupported);
     }
     if fields.is_empty() {
-        return Err(format!("the {record_type} record has no data"));
+        return Err(EntryError::NoData(record_type));
     }
     // hickory would silently ignore extra fields, which can hide a missing line break.
-    if let Some(extra) = max_fields(record_type).and_then(|count| fields.get(count)) {
-        return Err(bad(format!("{extra:?} is one field too many")));
+    if let Some(count) = max_fields(record_type)
+        && let Some(extra) = fields.get(count)
+    {
+        return Err(bad_data(format!("{extra:?} is one field too many")));
     }
+
+    let line = hickory_line(record_type, fields, origin);
+    let parsed = Parser::new(line, None, Some(origin.clone())).parse();
+    let (_, sets) = parsed.map_err(|error| bad_data(describe_error(&error)))?;
+    let Some(record) = sets.values().find_map(|set| set.records_without_rrsigs().next()) else {
+        return Err(EntryError::ParserFoundNothing);
+    };
+
+    // Data that cannot be encoded, such as an overlong string, would make every answer fail.
+    record.data.to_bytes().map_err(|error| bad_data(error.to_string()))?;
+    Ok(record.data.clone())
+}
+
+/// Formats a record with the data `fields` as one line that hickory parses correctly.
+fn hickory_line(record_type: RecordType, fields: &[&str], origin: &Name) -> String {
     // Only the data is needed, so the name and TTL are placeholders.
     let mut line = format!("@ 0 {record_type}");
     for field in fields {
@@ -194,13 +285,7 @@ fn parse_rdata(record_type: RecordType, fields: &[&str], origin: &Name) -> Resul
             line.extend([" (", field, ")"]);
         }
     }
-    let parsed = Parser::new(line, None, Some(origin.clone())).parse();
-    let (_, sets) = parsed.map_err(|error| bad(describe_error(&error)))?;
-    let record = sets.values().find_map(|set| set.records_without_rrsigs().next());
-    let data = &record.ok_or("the parser found no record")?.data;
-    // Data that cannot be encoded, such as an overlong string, would make every answer fail.
-    data.to_bytes().map_err(|error| bad(error.to_string()))?;
-    Ok(data.clone())
+    line
 }
 
 /// Returns whether the data of a type consists only of names and numbers.

@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use hickory_proto::rr::Record;
 
+use super::records::EntryError;
 use super::*;
 
 /// Lines 1 to 3 of most files here.
@@ -41,14 +42,18 @@ fn error_has_path_line_and_reason() {
     let directory = std::env::temp_dir().join(format!("herald-zone-{}", uuid::Uuid::new_v4()));
     std::fs::create_dir(&directory).unwrap();
     let path = directory.join("example.zone");
+
     let errors = [&format!("{HEAD}a IN WHAT 1\n"), "a 60 A 192.0.2.1\n"].map(|text| {
         std::fs::write(&path, text).unwrap();
         StaticZones::load(&directory).unwrap_err().to_string()
     });
     std::fs::remove_dir_all(&directory).unwrap();
-    let expected =
-        [":4: unknown type or class \"WHAT\"", ": an SOA record must be present at example."];
-    let expected = expected.map(|rest| format!("bad zone file {}{rest}", path.display()));
+
+    let prefix = format!("bad zone file {}", path.display());
+    let expected = [
+        format!("{prefix}:4: unknown type or class \"WHAT\""),
+        format!("{prefix}: an SOA record must be present at example."),
+    ];
     assert_eq!(errors, expected);
 }
 
@@ -65,10 +70,11 @@ fn bad_record_error_has_the_line_number() {
         ("a ANAME b", 4, "ANAME is not supported"),
         ("a..b A 192.0.2.1", 4, "\"a..b\" is not a domain name"),
     ]);
+
     let error = |text: &str| read(text.as_bytes()).err().unwrap();
-    assert_eq!(error("\n@ A 192.0.2.1"), ZoneFileError::at(2, records::NO_TTL));
+    assert_eq!(error("\n@ A 192.0.2.1"), ZoneFileError::at(2, EntryError::NoTtl));
     let nameless = error(" 60 A 192.0.2.1");
-    assert_eq!(nameless, ZoneFileError::at(1, records::NO_NAME));
+    assert_eq!(nameless, ZoneFileError::at(1, EntryError::NoName));
 }
 
 #[test]

@@ -81,11 +81,13 @@ impl Zone {
                 response.authorities = record_set(node, RecordType::NS);
             }
         }
+
         // RFC 4592 §3.3.1: wildcard records take the query name.
         for record in &mut response.answers {
             record.name = name.clone();
         }
         shuffle_addresses(&mut response.answers);
+
         // A referral also has no answers, but it is not negative and gets no SOA.
         if response.answers.is_empty() && response.authoritative {
             response.authorities.extend(self.negative_soa());
@@ -136,9 +138,10 @@ impl Zone {
             };
             // Targets outside the zone have no addresses here, and a shared target is added only
             // once.
-            if !self.apex.zone_of(target) || addresses.iter().any(|it| it.name == *target) {
+            if !self.apex.zone_of(target) || addresses.iter().any(|added| added.name == *target) {
                 continue;
             }
+
             let node = match self.find(target, RecordType::A) {
                 Match::Node(node) => node,
                 // Data below a zone cut is glue, which is only for finding name servers.
@@ -146,8 +149,9 @@ impl Zone {
                 Match::Delegation(_) | Match::Missing => continue,
             };
             for record_type in [RecordType::A, RecordType::AAAA] {
-                let set = record_set(node, record_type).into_iter();
-                addresses.extend(set.map(|it| Record::from_rdata(target.clone(), it.ttl, it.data)));
+                for address in record_set(node, record_type) {
+                    addresses.push(Record::from_rdata(target.clone(), address.ttl, address.data));
+                }
             }
         }
         addresses
@@ -156,8 +160,7 @@ impl Zone {
 
 /// Copies the records of one type. They all get the lowest TTL among them (RFC 2181 §5.2).
 fn record_set(node: &[Record], record_type: RecordType) -> Vec<Record> {
-    let set = || node.iter().filter(|it| it.record_type() == record_type);
-    let ttl = set().map(|it| it.ttl).min().unwrap_or(0);
-    let copy = |it: &Record| Record::from_rdata(it.name.clone(), ttl, it.data.clone());
-    set().map(copy).collect()
+    let set = node.iter().filter(|record| record.record_type() == record_type);
+    let ttl = set.clone().map(|record| record.ttl).min().unwrap_or(0);
+    set.map(|record| Record::from_rdata(record.name.clone(), ttl, record.data.clone())).collect()
 }
