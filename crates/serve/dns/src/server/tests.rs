@@ -25,6 +25,7 @@ use herald_runtime::clock;
 use super::*;
 use crate::handler::{Action, QuerySummary, ReceivedQuery, Transport};
 use crate::server::config::{SlowPathConfig, TcpLimits};
+use crate::wire::encode::rtype;
 use crate::{StaticZones, UpstreamResults};
 
 /// Echoes each query as a response.
@@ -71,7 +72,7 @@ struct Stale(QuerySummary);
 
 impl Handler for Stale {
     fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Action {
-        self.0 = QuerySummary { qtype: Some(33), ..QuerySummary::default() };
+        self.0 = QuerySummary { qtype: Some(rtype::SRV), ..QuerySummary::default() };
         Action::SlowPath
     }
 
@@ -124,7 +125,9 @@ struct Panicking {
 
 impl Handler for Panicking {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
-        self.broken |= buffer[1] == 13;
+        if buffer[1] == 13 {
+            self.broken = true;
+        }
         assert!(!self.broken, "intentional panic");
         Echo.handle(received, buffer)
     }
@@ -145,7 +148,8 @@ fn start_engine<H: Handler>(
     sources: impl Into<SlowPathSources>,
     handlers: impl Fn() -> H + Send + Sync + 'static,
 ) -> TestEngine {
-    let (metrics, tasks) = (Metrics::new(), Tasks::new());
+    let metrics = Metrics::new();
+    let tasks = Tasks::new();
     let handle = start(config, sources, handlers, &metrics, &tasks).unwrap();
     TestEngine { handle, metrics, tasks }
 }
@@ -228,6 +232,11 @@ fn read_framed(stream: &mut TcpStream) -> Vec<u8> {
     answer
 }
 
+fn exchange_tcp(stream: &mut TcpStream, bytes: &[u8]) -> Vec<u8> {
+    stream.write_all(&framed(bytes)).unwrap();
+    read_framed(stream)
+}
+
 /// Returns whether the peer closes the connection within the read timeout.
 fn is_closed(stream: &mut TcpStream) -> bool {
     match stream.read(&mut [0; 1]) {
@@ -239,7 +248,8 @@ fn is_closed(stream: &mut TcpStream) -> bool {
 /// Asserts that a UDP query with this id is echoed by the server at `address`.
 fn assert_answers(address: SocketAddr, id: u16) {
     let answer = exchange_udp(&client(address), &query(id));
-    assert_eq!(answer[..3], [id.to_be_bytes().as_slice(), &[0x80]].concat());
+    assert_eq!(answer[..2], id.to_be_bytes());
+    assert_eq!(answer[2], 0x80);
 }
 
 /// Runs a UDP test with and without batched system calls.
@@ -272,8 +282,7 @@ fn assert_every_address_answers(addresses: &[&str]) {
                 assert_answers(*address, id);
             }
             let mut stream = TcpStream::connect(address).unwrap();
-            stream.write_all(&framed(&query(7))).unwrap();
-            assert_eq!(read_framed(&mut stream)[..3], [0, 7, 0x80]);
+            assert_eq!(exchange_tcp(&mut stream, &query(7))[..3], [0, 7, 0x80]);
         }
     });
 }
@@ -301,8 +310,7 @@ async fn ipv6_wildcard_socket_replies_from_queried_address() {
         let address = SocketAddr::new(host.parse().unwrap(), port);
         assert_answers(address, 3);
         let mut stream = TcpStream::connect(address).unwrap();
-        stream.write_all(&framed(&query(4))).unwrap();
-        assert_eq!(read_framed(&mut stream)[..3], [0, 4, 0x80]);
+        assert_eq!(exchange_tcp(&mut stream, &query(4))[..3], [0, 4, 0x80]);
     }
     engine.stop().await;
 
@@ -322,12 +330,13 @@ async fn ipv6_wildcard_socket_replies_from_queried_address() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_batch_may_hold_queries_to_many_addresses() {
-    let (entered, release, engine) =
+    let GatedEngine { engine, entered, release } =
         start_gated(&Config { addresses: vec!["0.0.0.0".parse().unwrap()], ..config() });
     let port = engine.address().port();
     let clients: Vec<_> = (1..=9)
         .map(|host| client(SocketAddr::new(format!("127.0.0.{host}").parse().unwrap(), port)))
         .collect();
+
     // While the handler blocks on the first query, the other queries queue up and form one batch.
     clients[0].send(&query(0)).unwrap();
     entered.recv().unwrap();
@@ -339,6 +348,7 @@ async fn one_batch_may_hold_queries_to_many_addresses() {
         entered.recv().unwrap();
         release.send(()).unwrap();
     }
+
     let mut ids = Vec::new();
     for id in 0..27 {
         let mut answer = [0; 64];
@@ -350,9 +360,16 @@ async fn one_batch_may_hold_queries_to_many_addresses() {
     engine.stop().await;
 }
 
-/// Starts an engine with [`Gate`] handlers. Returns the channel that signals when a query enters a
-/// handler, the channel that releases one query, and the engine.
-fn start_gated(config: &Config) -> (Receiver<()>, SyncSender<()>, TestEngine) {
+/// An engine with [`Gate`] handlers.
+struct GatedEngine {
+    engine: TestEngine,
+    /// Signals when a query enters a handler.
+    entered: Receiver<()>,
+    /// Lets the handler answer one query.
+    release: SyncSender<()>,
+}
+
+fn start_gated(config: &Config) -> GatedEngine {
     let (entered_sender, entered) = sync_channel(100);
     let (release, release_receiver) = sync_channel(100);
     let release_receiver = Arc::new(Mutex::new(release_receiver));
@@ -360,14 +377,16 @@ fn start_gated(config: &Config) -> (Receiver<()>, SyncSender<()>, TestEngine) {
         entered: entered_sender.clone(),
         release: Arc::clone(&release_receiver),
     });
-    (entered, release, engine)
+    GatedEngine { engine, entered, release }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_delayed_by_a_brief_stall_are_answered_not_shed() {
     let deadline = Duration::from_millis(20);
-    let (entered, release, engine) = start_gated(&Config { queue_deadline: deadline, ..config() });
+    let GatedEngine { engine, entered, release } =
+        start_gated(&Config { queue_deadline: deadline, ..config() });
     let client = engine.client();
+
     // One query is in the handler and two are queued while the worker stalls past `queue_deadline`,
     // the time after which a queue that never empties counts as overload.
     client.send(&query(1)).unwrap();
@@ -381,6 +400,7 @@ async fn queries_delayed_by_a_brief_stall_are_answered_not_shed() {
     for _ in 1..=3 {
         release.send(()).unwrap();
     }
+
     for id in 1..=3 {
         let mut answer = [0; 64];
         client.recv(&mut answer).unwrap();
@@ -396,12 +416,14 @@ async fn queries_delayed_by_a_brief_stall_are_answered_not_shed() {
 async fn queries_are_shed_under_overload() {
     let engine = start_engine(&config(), StaticZones::none(), || Sluggish);
     let client = engine.client();
+
     let start = clock::monotonic();
     while engine.handle.totals().shed == 0 {
         let elapsed = clock::monotonic() - start;
         assert!(elapsed < Duration::from_secs(30), "{:?}", engine.handle.totals());
         client.send(&query(1)).unwrap();
     }
+
     let text = engine.metrics.to_openmetrics();
     assert!(!text.contains("herald_dns_shed_total{transport=\"udp\"} 0"), "{text}");
     engine.stop().await;
@@ -412,6 +434,7 @@ async fn non_queries_are_dropped_and_next_query_is_answered() {
     with_and_without_batching(|config| {
         let engine = start_echo(&config);
         let client = engine.client();
+
         // Twelve datagrams that are shorter than a header, and one response, are dropped.
         for length in 0..12 {
             client.send(&query(9)[..length]).unwrap();
@@ -419,6 +442,7 @@ async fn non_queries_are_dropped_and_next_query_is_answered() {
         let mut response = query(9);
         response[2] = 0x80;
         client.send(&response).unwrap();
+
         assert_eq!(exchange_udp(&client, &query(10))[..2], [0, 10]);
         let totals = engine.settled_totals();
         assert_eq!((totals.received, totals.dropped, totals.answered), (14, 13, 1));
@@ -441,17 +465,18 @@ async fn datagram_of_any_length_is_echoed_intact() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_queries_are_answered_on_shutdown() {
-    let (entered, release, engine) = start_gated(&config());
+    let GatedEngine { engine, entered, release } = start_gated(&config());
     let client = engine.client();
     client.send(&query(0)).unwrap();
     entered.recv().unwrap();
     for id in 1..100 {
         client.send(&query(id)).unwrap();
     }
+
     let tasks = engine.tasks.clone();
     // Stop the engine while 99 queries are still queued. All 100 must be answered.
     let stop = async { assert!(tasks.stop(Duration::from_secs(10)).await) };
-    let answers = tokio::task::spawn_blocking(move || {
+    let receiving = tokio::task::spawn_blocking(move || {
         for _ in 0..100 {
             release.send(()).unwrap();
         }
@@ -459,8 +484,8 @@ async fn queued_queries_are_answered_on_shutdown() {
             client.recv(&mut [0; 64]).unwrap();
         }
     });
-    let ((), answers) = tokio::join!(stop, answers);
-    answers.unwrap();
+    let ((), outcome) = tokio::join!(stop, receiving);
+    outcome.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -468,8 +493,11 @@ async fn error_for_a_used_port_contains_address_and_port() {
     let first = start_echo(&config());
     let port = first.address().port();
     let second = Config { port, ..config() };
-    let (metrics, tasks) = (Metrics::new(), Tasks::new());
+    let metrics = Metrics::new();
+    let tasks = Tasks::new();
+
     let error = start(&second, StaticZones::none(), || Echo, &metrics, &tasks).unwrap_err();
+
     let text = error.to_string();
     assert!(text.starts_with(&format!("cannot listen on 127.0.0.1 port {port} (tcp): ")), "{text}");
     first.stop().await;
@@ -503,10 +531,11 @@ mod tcp {
             stream.write_all(&[byte]).unwrap();
         }
         assert_eq!(read_framed(&mut stream)[..2], [0, 3]);
+
         let mut bytes = vec![0x5a; 65_535];
+        // Clear the flags, so that the filler is a query.
         bytes[2] = 0;
-        stream.write_all(&framed(&bytes)).unwrap();
-        assert_eq!(read_framed(&mut stream).len(), 65_535);
+        assert_eq!(exchange_tcp(&mut stream, &bytes).len(), 65_535);
         engine.stop().await;
     }
 
@@ -534,8 +563,7 @@ mod tcp {
 
         let engine = start_with_limits(TcpLimits { idle_timeout: short, ..TcpLimits::default() });
         let mut stream = engine.connect();
-        stream.write_all(&framed(&query(6))).unwrap();
-        assert_eq!(read_framed(&mut stream)[..2], [0, 6]);
+        assert_eq!(exchange_tcp(&mut stream, &query(6))[..2], [0, 6]);
         assert!(is_closed(&mut stream));
         engine.stop().await;
     }
@@ -546,10 +574,12 @@ mod tcp {
             message_timeout: Duration::from_millis(100),
             ..TcpLimits::default()
         });
+
         // The length prefix announces 100 bytes, but only 3 follow.
         let mut stream = engine.connect();
         stream.write_all(&[0, 100, 1, 2, 3]).unwrap();
         assert!(is_closed(&mut stream));
+
         // Keep sending one byte at a time, until the server closes the connection and a write
         // fails.
         let mut stream = engine.connect();
@@ -587,11 +617,10 @@ mod tcp {
             ..TcpLimits::default()
         });
         let mut stream = engine.connect();
-        let mut bytes = vec![0; 60_000];
-        bytes[2] = 0;
-        let framed = framed(&bytes);
+        let large_query = framed(&vec![0; 60_000]);
+
         // The unread answers fill the socket buffers. A write fails once the server has hung up.
-        while stream.write_all(&framed).is_ok() {}
+        while stream.write_all(&large_query).is_ok() {}
         engine.stop().await;
     }
 
@@ -608,15 +637,15 @@ mod tcp {
         let engine = start_with_limits(limits);
         let mut open: Vec<_> = (0..2).map(|_| engine.connect()).collect();
         for stream in &mut open {
-            stream.write_all(&framed(&query(1))).unwrap();
-            read_framed(stream);
+            exchange_tcp(stream, &query(1));
         }
+
         assert!(is_closed(&mut engine.connect()));
+
         let text = engine.metrics.to_openmetrics();
         assert!(text.contains("herald_dns_tcp_rejected_total 1"), "{text}");
         assert!(text.contains("herald_dns_tcp_connections 2"), "{text}");
-        open[0].write_all(&framed(&query(2))).unwrap();
-        assert_eq!(read_framed(&mut open[0])[..2], [0, 2]);
+        assert_eq!(exchange_tcp(&mut open[0], &query(2))[..2], [0, 2]);
         engine.stop().await;
         assert!(is_closed(&mut open[1]));
     }
@@ -637,10 +666,8 @@ mod slow_path {
         let mut message = Message::new(77, MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = true;
         message.add_query(Query::query(name.parse::<Name>().unwrap(), record));
-        if let Some(bytes) = edns {
-            let mut edns = Edns::new();
-            edns.set_max_payload(bytes);
-            message.edns = Some(edns);
+        if let Some(size) = edns {
+            message.edns.insert(Edns::new()).set_max_payload(size);
         }
         message.to_vec().unwrap()
     }
@@ -657,9 +684,10 @@ mod slow_path {
         assert_eq!(answer.metadata.id, 77);
         assert!(answer.metadata.authoritative);
         assert_eq!(answer.answers.len(), 2);
+
         let mut stream = engine.connect();
-        stream.write_all(&framed(&bytes)).unwrap();
-        assert_eq!(decode_message(&read_framed(&mut stream)).answers.len(), 2);
+        assert_eq!(decode_message(&exchange_tcp(&mut stream, &bytes)).answers.len(), 2);
+
         let missing = question("nowhere.example.", RecordType::A, None);
         let answer = decode_message(&exchange_udp(&engine.client(), &missing));
         assert_eq!(answer.metadata.response_code, ResponseCode::NXDomain);
@@ -673,9 +701,9 @@ mod slow_path {
         exchange_udp(&engine.client(), &query(7));
         let mut stream = engine.connect();
         for _ in 0..2 {
-            stream.write_all(&framed(&query(7))).unwrap();
-            read_framed(&mut stream);
+            exchange_tcp(&mut stream, &query(7));
         }
+
         let text = engine.metrics.to_openmetrics();
         for line in [
             "herald_dns_questions_total{transport=\"udp\",type=\"SRV\"} 1",
@@ -715,19 +743,21 @@ mod slow_path {
         let zones = StaticZones::load(&directory).unwrap();
         assert_eq!(zones.origins(), ["limits.test."]);
         let engine = start_engine(&config(), zones.clone(), || AlwaysSlow);
+
         for (edns, max_bytes) in [(None, 512), (Some(100), 512), (Some(1_000), 1_000)] {
-            let bytes = question("big.limits.test.", RecordType::A, edns);
-            let bytes = exchange_udp(&engine.client(), &bytes);
-            assert!(bytes.len() <= max_bytes, "{} of {max_bytes}", bytes.len());
-            assert!(decode_message(&bytes).metadata.truncation);
+            let query = question("big.limits.test.", RecordType::A, edns);
+            let reply = exchange_udp(&engine.client(), &query);
+            assert!(reply.len() <= max_bytes, "{} of {max_bytes}", reply.len());
+            assert!(decode_message(&reply).metadata.truncation);
         }
+
         let mut stream = engine.connect();
         let bytes = question("big.limits.test.", RecordType::A, None);
-        stream.write_all(&framed(&bytes)).unwrap();
-        let answer = decode_message(&read_framed(&mut stream));
+        let answer = decode_message(&exchange_tcp(&mut stream, &bytes));
         assert_eq!((answer.answers.len(), answer.metadata.truncation), (100, false));
         engine.stop().await;
         std::fs::remove_dir_all(directory).unwrap();
+
         // A client outside the local networks gets no large datagram.
         let bytes = question("big.limits.test.", RecordType::A, Some(4_096));
         let settings = SlowPathSources::from(zones.clone()).settings.load_full();
@@ -778,9 +808,9 @@ mod slow_path {
                 let bytes = question("www.example.", RecordType::A, edns);
                 assert_failure(&exchange_udp(&engine.client(), &bytes), edns.is_some());
                 let mut stream = engine.connect();
-                stream.write_all(&framed(&bytes)).unwrap();
-                assert_failure(&read_framed(&mut stream), edns.is_some());
+                assert_failure(&exchange_tcp(&mut stream, &bytes), edns.is_some());
             }
+
             let text = engine.metrics.to_openmetrics();
             // Two transports, each with and without EDNS.
             assert!(text.contains(&format!("herald_{metric}_total 4")), "{text}");
@@ -810,12 +840,13 @@ mod slow_path {
             fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
                 let settings = SlowPathSources::from(zones()).settings.load_full();
                 let answered = zones().answer(&buffer[..received.length], received, &settings);
-                let (step, answer) = answered.unwrap();
-                assert!(matches!(step, Action::Alias { .. }));
+                let (action, answer) = answered.unwrap();
+                assert!(matches!(action, Action::Alias { .. }));
                 buffer[..answer.len()].copy_from_slice(&answer);
-                step
+                action
             }
         }
+
         let slow = SlowPathConfig { max_queries: 0, ..SlowPathConfig::default() };
         let engine = start_engine(&Config { slow, ..config() }, zones(), || Aliasing);
         for edns in [None, Some(1_232)] {
@@ -832,8 +863,7 @@ mod slow_path {
         let answer = decode_message(&exchange_udp(&engine.client(), &bytes));
         assert_eq!(answer.metadata.response_code, ResponseCode::YXDomain);
         let mut stream = engine.connect();
-        stream.write_all(&framed(&bytes)).unwrap();
-        let answer = decode_message(&read_framed(&mut stream));
+        let answer = decode_message(&exchange_tcp(&mut stream, &bytes));
         assert_eq!(answer.metadata.response_code, ResponseCode::YXDomain);
         engine.stop().await;
     }
@@ -875,9 +905,11 @@ mod initial_state {
         client.send(&long).unwrap();
         let mut stream = engine.connect();
         stream.write_all(&framed(&long)).unwrap();
+
         // No answer arrives before the state is loaded.
         client.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         assert!(client.recv(&mut [0; 64]).is_err());
+
         freshness.set_loaded();
         client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let mut answer = [0; 64];
@@ -901,8 +933,10 @@ mod initial_state {
         while engine.handle.totals().received == 1 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+
         freshness.set_loaded();
         let answer = exchange_udp(&client, &query(3));
+
         // The first reply is a SERVFAIL, and not for query 1, which was rejected silently.
         assert_eq!(answer[3] & 0x0f, 2);
         assert_ne!(answer[..2], [0, 1]);
@@ -961,15 +995,16 @@ async fn panic_drops_one_query_and_is_counted() {
     with_and_without_batching(|config| {
         let engine = start_engine(&config, StaticZones::none(), Panicking::default);
         let client = engine.client();
+
         for id in [1, 13, 2, 3] {
             client.send(&query(id)).unwrap();
         }
-        let ids = [(); 3].map(|()| {
+
+        for id in [1, 2, 3] {
             let mut answer = [0; 64];
             client.recv(&mut answer).unwrap();
-            answer[1]
-        });
-        assert_eq!(ids, [1, 2, 3]);
+            assert_eq!(answer[1], id);
+        }
         let totals = engine.settled_totals();
         assert_eq!((totals.answered, totals.dropped), (3, 1));
         let text = engine.metrics.to_openmetrics();
