@@ -15,7 +15,7 @@ use hickory_proto::op::{OpCode, ResponseCode};
 
 use herald_types::{Address, Status};
 
-use super::fixture::{Fixture, new_query, tags};
+use super::fixture::{Fixture, meta, new_query, tags};
 use crate::{Action, Transport};
 
 /// Query types other than the address types.
@@ -116,6 +116,7 @@ mod rfc8020 {
                 assert!(fixture.send(&new_query(name, qtype)).is_nodata(), "{name} {qtype}");
             }
         }
+
         for name in [
             "_nosuch.service.consul",
             "1.web.service.consul",
@@ -147,6 +148,7 @@ mod name_without_eligible_instances {
         fixture.node("n2", "10.0.0.2").instance("n2", "web-2", |_| {});
         fixture.check("n1", "c", Some("web"), Status::Critical);
         fixture.check("n2", "_node_maintenance", None, Status::Critical);
+
         for qtype in ["A", "SRV", "MX"] {
             let answer = fixture.send(&new_query("web.service.consul", qtype));
             assert!(answer.is_nodata());
@@ -186,6 +188,7 @@ mod classes {
             assert_eq!(answer.rcode(), ResponseCode::Refused, "{class}");
             assert!(answer.message.edns.is_some() && !answer.is_authoritative());
         }
+
         let mut question = new_query("n1.node.consul", "A");
         question.class = 255;
         assert_eq!(fixture.send(&question).answers().len(), 1);
@@ -347,15 +350,19 @@ mod alt_domain {
             Fixture::with_options(|options| options.alt_domain = Some("sub.consul".to_owned()));
         fixture.node("n1", "10.0.0.1").instance("n1", "web", |_| {});
         fixture.instance("n1", "consul", |_| {});
+
         let answer = fixture.send(&new_query("web.service.sub.consul", "SRV"));
         let endpoint = "web.service.sub.consul. SRV 1 1 80 n1.node.dc1.sub.consul.";
         assert_eq!(answer.answers(), [endpoint]);
         assert_eq!(answer.additionals(), ["n1.node.dc1.sub.consul. A 10.0.0.1"]);
+
         let answer = fixture.send(&new_query("no.service.sub.consul", "A"));
         assert_eq!(answer.soa_owner().as_deref(), Some("service.sub.consul."));
         assert!(answer.authorities()[0].contains("ns.sub.consul. hostmaster.sub.consul."));
+
         let answer = fixture.send(&new_query("sub.consul", "NS"));
         assert_eq!(answer.answers(), ["sub.consul. NS n1.node.dc1.sub.consul."]);
+
         // Reverse lookups always use the primary zone.
         let answer = fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR"));
         assert!(answer.answers()[0].ends_with("PTR n1.node.dc1.consul."));
@@ -374,8 +381,10 @@ mod name_servers {
         let answer = fixture.send(&new_query("NS.consul", "A"));
         assert_eq!(answer.answers(), ["NS.consul. A 10.0.0.1"]);
         assert!(fixture.send(&new_query("ns.consul", "MX")).is_nodata());
+
         fixture.node("n7", "10.0.0.7").instance("n7", "consul", |_| {});
         assert_eq!(fixture.send(&new_query("ns.consul", "A")).answers(), ["ns.consul. A 10.0.0.7"]);
+
         let answer = fixture.send(&new_query("consul", "NS"));
         let target = answer.answers()[0].split(' ').next_back().unwrap().to_owned();
         assert_eq!(
@@ -395,30 +404,35 @@ mod reverse_names {
             options.reverse_zones = vec!["10.in-addr.arpa".to_owned()];
         });
         fixture.node("n1", "10.0.0.1").node("n2", "192.0.2.2");
-        // Returns whether the answer is NODATA, whether it is NXDOMAIN, and the owner of its SOA.
-        let negative_answer = |fixture: &mut Fixture, name: &str, qtype: &str| {
-            let answer = fixture.send(&new_query(name, qtype));
-            assert!(answer.is_authoritative());
-            (answer.is_nodata(), answer.is_nxdomain(), answer.soa_owner().unwrap())
-        };
+
         for qtype in ["A", "TXT", "NS", "SOA"] {
-            let nodata = (true, false, "10.in-addr.arpa.".to_owned());
-            assert_eq!(negative_answer(&mut fixture, "1.0.0.10.in-addr.arpa", qtype), nodata);
+            let answer = fixture.send(&new_query("1.0.0.10.in-addr.arpa", qtype));
+            assert!(answer.is_nodata(), "{qtype}");
+            assert_eq!(answer.soa_owner().as_deref(), Some("10.in-addr.arpa."), "{qtype}");
         }
-        let nxdomain = |apex: &str| (false, true, apex.to_owned());
-        let nodata = |apex: &str| (true, false, apex.to_owned());
-        for (name, expected) in [
-            ("9.0.0.10.in-addr.arpa", nxdomain("10.in-addr.arpa.")),
-            ("9.9.9.9.in-addr.arpa", nxdomain("in-addr.arpa.")),
-            ("x.1.0.0.10.in-addr.arpa", nxdomain("10.in-addr.arpa.")),
-            ("999.0.0.10.in-addr.arpa", nxdomain("10.in-addr.arpa.")),
-            ("0.10.in-addr.arpa", nodata("10.in-addr.arpa.")),
-            ("2.192.in-addr.arpa", nodata("in-addr.arpa.")),
-            ("in-addr.arpa", nodata("in-addr.arpa.")),
-            ("8.b.d.0.ip6.arpa", nodata("ip6.arpa.")),
+
+        for (name, soa_owner) in [
+            ("9.0.0.10.in-addr.arpa", "10.in-addr.arpa."),
+            ("9.9.9.9.in-addr.arpa", "in-addr.arpa."),
+            ("x.1.0.0.10.in-addr.arpa", "10.in-addr.arpa."),
+            ("999.0.0.10.in-addr.arpa", "10.in-addr.arpa."),
         ] {
-            assert_eq!(negative_answer(&mut fixture, name, "PTR"), expected, "{name}");
+            let answer = fixture.send(&new_query(name, "PTR"));
+            assert!(answer.is_nxdomain(), "{name}");
+            assert_eq!(answer.soa_owner().as_deref(), Some(soa_owner), "{name}");
         }
+
+        for (name, soa_owner) in [
+            ("0.10.in-addr.arpa", "10.in-addr.arpa."),
+            ("2.192.in-addr.arpa", "in-addr.arpa."),
+            ("in-addr.arpa", "in-addr.arpa."),
+            ("8.b.d.0.ip6.arpa", "ip6.arpa."),
+        ] {
+            let answer = fixture.send(&new_query(name, "PTR"));
+            assert!(answer.is_nodata(), "{name}");
+            assert_eq!(answer.soa_owner().as_deref(), Some(soa_owner), "{name}");
+        }
+
         let apex = fixture.send(&new_query("10.in-addr.arpa", "SOA"));
         assert!(
             apex.answers()[0].starts_with("10.in-addr.arpa. SOA ns.consul. hostmaster.consul.")
@@ -429,27 +443,27 @@ mod reverse_names {
 /// Catalog data that exceeds the DNS limits on names, labels or strings.
 mod unencodable_records {
     use super::*;
-    use crate::tests::fixture::meta;
 
     #[test]
     fn one_bad_record_does_not_suppress_the_answer() {
         let mut fixture = single_instance();
+        let zone = format!("{}.consul", "d".repeat(60));
+        fixture.reload(|options| options.domain.clone_from(&zone));
         let label = "l".repeat(63);
         // With `.node.dc1.<zone>` appended, this name exceeds the length limit.
         let long = format!("{label}.{label}.{}", "l".repeat(50));
-        fixture.reload(|options| options.domain = format!("{}.consul", "d".repeat(60)));
         fixture.node_with(&long, "10.0.0.2", |node| node.meta = meta(&[("k", "v")]));
         fixture.instance(&long, "web-2", |_| {});
         // A label of 64 bytes makes this host name invalid.
         fixture.node("bad", &format!("{}.example", "h".repeat(64)));
         fixture.instance("bad", "web-3", |_| {});
-        let zone = format!("{}.consul", "d".repeat(60));
-        let answer =
-            fixture.send(&new_query(&format!("web.service.{zone}"), "SRV").with_edns_size(4096));
+
+        let name = format!("web.service.{zone}");
+        let answer = fixture.send(&new_query(&name, "SRV").with_edns_size(4096));
         assert_eq!(answer.answers().len(), 1);
         assert_eq!(fixture.sources.unencodable.get(), 1);
-        let answer =
-            fixture.send(&new_query(&format!("web.service.{zone}"), "A").with_edns_size(4096));
+
+        let answer = fixture.send(&new_query(&name, "A").with_edns_size(4096));
         assert_eq!(answer.answers().len(), 2);
         assert!(fixture.send(&new_query(&format!("bad.node.{zone}"), "A")).is_nodata());
     }
@@ -462,11 +476,10 @@ mod unencodable_records {
         let answer = fixture.send(&new_query("n1.node.consul", "TXT"));
         assert_eq!(answer.answers().len(), 1);
         assert!(answer.bytes.len() > 512);
+
         // Metadata that does not fit must not displace the SRV record.
-        assert_eq!(
-            fixture.send(&new_query("web.service.consul", "SRV").without_edns()).answers().len(),
-            1
-        );
+        let answer = fixture.send(&new_query("web.service.consul", "SRV").without_edns());
+        assert_eq!(answer.answers().len(), 1);
     }
 }
 
@@ -521,11 +534,12 @@ mod chains {
         assert_eq!(fixture.send(&new_query("a.service.consul", "A")).answers().len(), 4);
         assert_eq!(fixture.send(&new_query("c.service.consul", "A")).answers().len(), 4);
         assert_eq!(fixture.send(&new_query("e.service.consul", "A")).answers().len(), 2);
+
         for (name, qtype, is_complete) in [("a", "A", false), ("c", "A", true), ("c", "AAAA", true)]
         {
-            let step = fixture
-                .next_step("127.0.0.1", &new_query(&format!("{name}.service.consul"), qtype));
-            assert_eq!(matches!(step, Action::Send(_)), is_complete, "{name} {qtype}");
+            let query = new_query(&format!("{name}.service.consul"), qtype);
+            let action = fixture.next_step("127.0.0.1", &query);
+            assert_eq!(matches!(action, Action::Send(_)), is_complete, "{name} {qtype}");
         }
     }
 
@@ -550,6 +564,7 @@ mod chains {
 /// 19 (Stale NXDOMAIN Answer) and 22 (No Reachable Authority).
 mod rfc8914 {
     use super::*;
+    use crate::wire::encode::rtype;
     use crate::{Freshness, Handler, QuerySummary};
 
     /// Builds [`single_instance`] with this `freshness`, which tracks whether the catalog is loaded
@@ -562,25 +577,31 @@ mod rfc8914 {
         fixture
     }
 
+    /// Returns the codes of the extended errors in the answer to an A query for `name`.
+    fn error_codes(fixture: &mut Fixture, name: &str) -> Vec<u16> {
+        let errors = fixture.send(&new_query(name, "A")).errors();
+        errors.into_iter().map(|(code, _)| code).collect()
+    }
+
     #[test]
     fn answers_are_stale_after_five_seconds_without_a_leader() {
         let mut fixture = with_freshness(Freshness::fresh());
         assert!(fixture.send(&new_query("n1.node.consul", "A")).errors().is_empty());
+
         fixture.sources.freshness.set_last_contact(Duration::from_secs(4));
         assert!(fixture.send(&new_query("n1.node.consul", "A")).errors().is_empty());
+
         fixture.sources.freshness.set_last_contact(Duration::from_secs(6));
-        let codes = |fixture: &mut Fixture, name: &str| -> Vec<u16> {
-            let errors = fixture.send(&new_query(name, "A")).errors();
-            errors.into_iter().map(|(code, _)| code).collect()
-        };
-        assert_eq!(codes(&mut fixture, "n1.node.consul"), [3]);
-        assert_eq!(codes(&mut fixture, "no.node.consul"), [19]);
-        assert_eq!(codes(&mut fixture, "1.0.0.10.in-addr.arpa"), [3]);
-        assert_eq!(codes(&mut fixture, "0a000001.addr.consul"), [0_u16; 0]);
+        assert_eq!(error_codes(&mut fixture, "n1.node.consul"), [3]);
+        assert_eq!(error_codes(&mut fixture, "no.node.consul"), [19]);
+        assert_eq!(error_codes(&mut fixture, "1.0.0.10.in-addr.arpa"), [3]);
+        assert!(error_codes(&mut fixture, "0a000001.addr.consul").is_empty());
+
         fixture.check("n1", "c", None, Status::Critical);
-        assert_eq!(codes(&mut fixture, "web.service.consul"), [3, 0]);
+        assert_eq!(error_codes(&mut fixture, "web.service.consul"), [3, 0]);
+
         fixture.sources.freshness.set_leader();
-        assert_eq!(codes(&mut fixture, "n1.node.consul"), [0_u16; 0]);
+        assert!(error_codes(&mut fixture, "n1.node.consul").is_empty());
     }
 
     #[test]
@@ -590,14 +611,17 @@ mod rfc8914 {
             fixture.send(&new_query(name, qtype));
             fixture.responder.summary()
         };
-        let srv = |stale| QuerySummary { qtype: Some(33), stale, ..QuerySummary::default() };
-        assert_eq!(summary_of(&mut fixture, "web.service.consul", "SRV"), srv(false));
-        assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), srv(false));
+        let fresh = QuerySummary { qtype: Some(rtype::SRV), ..QuerySummary::default() };
+        let stale = QuerySummary { stale: true, ..fresh };
+        assert_eq!(summary_of(&mut fixture, "web.service.consul", "SRV"), fresh);
+        assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), fresh);
+
         fixture.sources.freshness.set_last_contact(Duration::from_secs(6));
-        assert_eq!(summary_of(&mut fixture, "web.service.consul", "SRV"), srv(true));
+        assert_eq!(summary_of(&mut fixture, "web.service.consul", "SRV"), stale);
         // An answer that does not come from the catalog is never stale, even after a stale answer.
-        assert_eq!(summary_of(&mut fixture, "0a000001.addr.consul", "SRV"), srv(false));
-        assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), srv(false));
+        assert_eq!(summary_of(&mut fixture, "0a000001.addr.consul", "SRV"), fresh);
+        assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), fresh);
+
         let mut non_query = new_query("n1.node.consul", "A").encode();
         non_query[2] |= 0x20; // Not a QUERY.
         fixture.send_raw(&non_query, Transport::Udp).unwrap();
@@ -612,9 +636,11 @@ mod rfc8914 {
         let query = new_query("n1.node.consul", "A").encode();
         assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
         assert_eq!(fixture.send(&new_query("0a000001.addr.consul", "A")).answers().len(), 1);
+
         // If the leader is unreachable, the server answers from its own stale state.
         let answer = fixture.send_without_upstream(&query);
         assert_eq!((answer.answers().len(), answer.errors()[0].0), (1, 3));
+
         fixture.reload(|options| options.allow_stale = false);
         fixture.sources.freshness.set_last_contact(Duration::ZERO);
         assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
@@ -636,6 +662,7 @@ mod rfc8914 {
         }
         assert_eq!(fixture.send(&new_query("0a000001.addr.consul", "A")).answers().len(), 1);
         assert_eq!(fixture.send(&new_query("com", "A")).rcode(), ResponseCode::Refused);
+
         // The zone's own records do not need a catalog.
         let apex = fixture.send(&new_query("consul", "SOA"));
         assert_eq!((apex.answers().len(), apex.errors().len()), (1, 0));
@@ -643,9 +670,11 @@ mod rfc8914 {
             let answer = fixture.send(&new_query(name, qtype));
             assert!(answer.is_nodata() && answer.errors().is_empty(), "{name} {qtype}");
         }
+
         // The list of datacenters is not known yet.
         let remote = new_query("web.service.dc9.consul", "A");
         assert_eq!(fixture.send_without_upstream(&remote.encode()).errors(), [(14, String::new())]);
+
         fixture.sources.freshness.set_loaded();
         assert_eq!(fixture.send(&remote).rcode(), ResponseCode::NXDomain);
         assert_eq!(fixture.send(&new_query("n1.node.consul", "A")).answers().len(), 1);
@@ -678,11 +707,13 @@ mod rfc8914 {
         let query = new_query(&format!("web.service.{zone}"), "A");
         let text = "1 instance: 1 critical".to_owned();
         assert_eq!(fixture.send(&query).errors(), [(0, text)]);
+
         let answer = fixture.send(&query.with_edns_size(512));
         assert!(answer.bytes.len() <= 512 && answer.is_nodata());
         assert_eq!(answer.errors(), [(0, String::new())]);
+
         // The error is also reported if the zone name is so long that the SOA does not fit.
-        let zone = [&"z".repeat(63)[..], &"y".repeat(63), "x"].join(".");
+        let zone = format!("{}.{}.x", "z".repeat(63), "y".repeat(63));
         fixture.reload(|options| options.domain.clone_from(&zone));
         let answer =
             fixture.send(&new_query(&format!("web.service.{zone}"), "A").with_edns_size(512));
@@ -708,6 +739,7 @@ mod several_tags {
             let address_of = |text: &String| text.rsplit(' ').next().unwrap().to_owned();
             answers.iter().map(address_of).collect()
         };
+
         assert_eq!(addresses(&mut fixture, "a.web"), ["10.0.0.1", "10.0.0.2"]);
         assert_eq!(addresses(&mut fixture, "a.B.web"), ["10.0.0.1"]);
         assert_eq!(addresses(&mut fixture, "b.a.web"), ["10.0.0.2"]);
@@ -729,6 +761,7 @@ mod several_tags {
                 service.address = Address::from_text("10.1.0.7");
             });
         }
+
         // The cost depends on the rarest tag in the query. Only one instance has `b`, so a worker
         // answers directly. Too many have `c`, so that query goes to the slow path.
         let answer = fixture.send(&new_query("a.b.web.service.consul", "A"));
@@ -737,6 +770,7 @@ mod several_tags {
         assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.answers(), ["a.c.web.service.consul. A 10.1.0.7"]);
+
         // If the service has an unhealthy instance, all its instances may have to be scanned.
         fixture.check("n1", "down", Some("web-7"), Status::Critical);
         let query = new_query("a.b.web.service.consul", "A").encode();
@@ -755,13 +789,15 @@ mod any {
     fn returns_all_records() {
         let mut fixture = single_instance();
         fixture.node_with("n6", "2001:db8::6", |node| {
-            node.meta = crate::tests::fixture::meta(&[("k", "v")]);
+            node.meta = meta(&[("k", "v")]);
         });
         fixture.instance("n6", "web-6", |_| {});
+
         let answer = fixture.send(&new_query("web.service.consul", "ANY"));
         let name = "web.service.consul.";
         let both = [format!("{name} A 10.0.0.1"), format!("{name} AAAA 2001:db8::6")];
         assert_eq!(answer.answers(), both);
+
         let answer = fixture.send(&new_query("n6.node.consul", "ANY"));
         let name = "n6.node.consul.";
         let all = [format!("{name} AAAA 2001:db8::6"), format!("{name} TXT k=v")];
@@ -805,6 +841,7 @@ mod rfc2181 {
         assert!(fixture.send(&new_query(name, "AAAA")).is_nodata());
         assert!(fixture.send(&new_query(name, "TXT")).is_nodata());
         assert_eq!(fixture.send(&new_query(name, "SRV")).answers().len(), 2);
+
         // Once no healthy instance has an IP address, every query type except SRV gets the CNAME.
         fixture.check("n1", "c", Some("web"), Status::Critical);
         for qtype in ["A", "AAAA", "ANY", "TXT", "MX", "CNAME"] {
@@ -867,6 +904,7 @@ mod client_derived_names {
         ] {
             assert!(fixture.send(&new_query(name, "SRV")).is_nxdomain(), "{name}");
         }
+
         // An instance that has `_mongodb._tcp` as a tag takes precedence.
         fixture.instance("n1", "orders-3", |service| {
             service.tags = tags(&["_mongodb._tcp"]);
@@ -880,39 +918,46 @@ mod client_derived_names {
         let mut fixture = orders();
         let name = "_mongodb._tcp.Orders.service.consul";
         let answer = fixture.send(&new_query(name, "SRV"));
-        let v6 = "20010db8000000000000000000000006.orders.service.consul.";
-        let targets = ["0a000001.orders.service.consul.", v6];
-        let records = targets.map(|target| format!("{name}. SRV 1 1 80 {target}"));
+
+        let target_v4 = "0a000001.orders.service.consul.";
+        let target_v6 = "20010db8000000000000000000000006.orders.service.consul.";
+        let records = [target_v4, target_v6].map(|target| format!("{name}. SRV 1 1 80 {target}"));
         assert_eq!(answer.answers(), records);
-        let addresses = [format!("{} A 10.0.0.1", targets[0]), format!("{v6} AAAA 2001:db8::6")];
-        assert_eq!(answer.additionals(), addresses);
+        let a_record = format!("{target_v4} A 10.0.0.1");
+        let aaaa_record = format!("{target_v6} AAAA 2001:db8::6");
+        assert_eq!(answer.additionals(), [a_record.as_str(), aaaa_record.as_str()]);
+
         // Each target resolves only to the address that it encodes.
-        assert_eq!(fixture.send(&new_query(targets[0], "A")).answers(), [&*addresses[0]]);
-        assert!(fixture.send(&new_query(targets[0], "AAAA")).is_nodata());
-        assert_eq!(fixture.send(&new_query(v6, "AAAA")).answers(), [&*addresses[1]]);
+        assert_eq!(fixture.send(&new_query(target_v4, "A")).answers(), [a_record]);
+        assert!(fixture.send(&new_query(target_v4, "AAAA")).is_nodata());
+        assert_eq!(fixture.send(&new_query(target_v6, "AAAA")).answers(), [aaaa_record]);
+
         // A hex label resolves only if it is the address of an instance of that service. Otherwise
         // a removed tag, such as a commit hash, would be mistaken for an address.
         for missing in ["0a000001.nosuch", "3f2a91bc.orders", "0a000001.x.orders"] {
             let name = format!("{missing}.service.consul");
             assert!(fixture.send(&new_query(&name, "A")).is_nxdomain(), "{name}");
         }
+
         // A tag that equals the hex label takes precedence.
         fixture.instance("n6", "orders-2", |service| {
             service.tags = tags(&["0A000001"]);
         });
-        assert!(fixture.send(&new_query(targets[0], "A")).is_nodata());
-        assert_eq!(fixture.send(&new_query(targets[0], "AAAA")).answers().len(), 1);
+        assert!(fixture.send(&new_query(target_v4, "A")).is_nodata());
+        assert_eq!(fixture.send(&new_query(target_v4, "AAAA")).answers().len(), 1);
     }
 
     #[test]
     fn filter_by_udp_only_if_an_instance_has_that_tag() {
         let mut fixture = orders();
         fixture.instance("n1", "orders-1", |service| service.tags = tags(&["udp"]));
-        let answers = |fixture: &mut Fixture, protocol: &str| {
+        let answer_count = |fixture: &mut Fixture, protocol: &str| {
             let name = format!("_x.{protocol}.orders.service.consul");
             fixture.send(&new_query(&name, "SRV")).answers().len()
         };
-        assert_eq!((answers(&mut fixture, "_udp"), answers(&mut fixture, "_tcp")), (1, 2));
+
+        assert_eq!(answer_count(&mut fixture, "_udp"), 1);
+        assert_eq!(answer_count(&mut fixture, "_tcp"), 2);
     }
 }
 
@@ -954,6 +999,7 @@ mod hyphens {
             assert_eq!(answer.answers(), [format!("{name}. A 10.0.0.1")]);
         }
         assert!(fixture.send(&new_query("my-apps.service.consul", "A")).is_nxdomain());
+
         fixture.node("n2", "10.0.0.2").instance("n2", "x", |service| {
             service.name = "my-app".parse().unwrap();
         });
@@ -979,7 +1025,8 @@ mod partial_answer {
             });
         }
         let name = "web.service.consul";
-        let text = |answered: usize| vec![(0, format!("{answered} of 200 instances"))];
+        let expected_errors = |answered: usize| vec![(0, format!("{answered} of 200 instances"))];
+
         let mut reported = 0;
         // Try many sizes, so that the space left after the last record varies.
         for size in 4000..4100 {
@@ -989,16 +1036,19 @@ mod partial_answer {
             // omitted if even the code does not fit.
             let errors = answer.errors();
             if errors.iter().any(|(_, text)| !text.is_empty()) {
-                assert_eq!(errors, text(answer.answers().len()));
+                assert_eq!(errors, expected_errors(answer.answers().len()));
                 reported += 1;
             }
         }
         assert!(reported > 20, "{reported}");
+
         let complete = fixture.send(&new_query(name, "A").with_edns_size(4096));
         assert!(complete.errors().is_empty() && !fixture.responder.summary().partial);
+
         fixture.send(&new_query(name, "A").without_edns());
         assert!(fixture.responder.summary().partial);
+
         fixture.reload(|options| options.a_record_limit = 5);
-        assert_eq!(fixture.send(&new_query(name, "A")).errors(), text(5));
+        assert_eq!(fixture.send(&new_query(name, "A")).errors(), expected_errors(5));
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{RData, Record, RecordType};
 use prometheus_client::metrics::counter::Counter;
 
@@ -69,6 +70,7 @@ pub(crate) fn new_query(name: &str, qtype: &str) -> TestQuery {
 /// Encodes a dotted name in wire format. `\.` is a dot inside a label.
 pub(crate) fn wire(name: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
+    // An escaped dot is hidden as the byte 1 while the name is split.
     let escaped = name.trim_end_matches('.').replace("\\.", "\u{1}");
     for label in escaped.split('.').filter(|label| !label.is_empty()) {
         bytes.push(u8::try_from(label.len()).unwrap());
@@ -191,19 +193,21 @@ impl Answer {
         let Some(edns) = &self.message.edns else {
             return Vec::new();
         };
-        let options = edns.options().as_ref().iter();
-        let errors = options.filter_map(|(code, option)| match (u16::from(*code), option) {
+        let mut errors = Vec::new();
+        for (option_code, option) in edns.options().as_ref() {
             // Option 15 is an extended error: a two-byte code, and a text.
-            (15, hickory_proto::rr::rdata::opt::EdnsOption::Unknown(_, data)) => {
+            if u16::from(*option_code) == 15
+                && let EdnsOption::Unknown(_, data) = option
+            {
                 let code = u16::from_be_bytes([data[0], data[1]]);
-                Some((code, String::from_utf8(data[2..].to_vec()).unwrap()))
+                errors.push((code, String::from_utf8(data[2..].to_vec()).unwrap()));
             }
-            _ => None,
-        });
-        errors.collect()
+        }
+        errors
     }
 }
 
+/// Formats each record as `owner TYPE data`, and sorts them.
 fn sorted(records: &[Record]) -> Vec<String> {
     let text =
         |record: &Record| format!("{} {} {}", record.name, record.record_type(), record.data);
@@ -463,5 +467,5 @@ pub(crate) fn add_tagged_address(service: &mut Service, label: &str, address: &s
 
 /// Builds metadata from key-value pairs.
 pub(crate) fn meta(pairs: &[(&str, &str)]) -> Meta {
-    Meta::from_pairs(pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())))
+    Meta::from_pairs(pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())))
 }

@@ -8,7 +8,7 @@ use hickory_proto::op::ResponseCode;
 use herald_types::{Address, Status};
 
 use super::fixture::{Fixture, add_tagged_address, meta, new_query, tags, wire};
-use crate::Action;
+use crate::{Action, Transport};
 
 /// Builds a catalog with two instances of `web`. Only `web-2` has an address of its own.
 fn web() -> Fixture {
@@ -36,6 +36,7 @@ fn service_answers_a_and_srv_queries() {
         answer.answers(),
         ["web.service.consul. A 10.0.0.1", "web.service.consul. A 10.1.0.2"]
     );
+
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     assert_eq!(
         answer.answers(),
@@ -73,9 +74,11 @@ fn tags_and_datacenters_narrow_a_service() {
         let answer = fixture.send(&new_query(name, "A"));
         assert_eq!(answer.answers(), [format!("{name}. A {address}")]);
     }
+
     for name in ["_web._tcp.service.consul", "_web._TCP.service.consul", "_web._.service.consul"] {
         assert_eq!(fixture.send(&new_query(name, "A")).answers().len(), 2, "{name}");
     }
+
     for name in [
         "nosuch.web.service.consul",
         "_web._udp.service.consul",
@@ -113,8 +116,9 @@ fn unsupported_forms_are_nxdomain() {
 
 #[test]
 fn worker_defers_prepared_queries_to_the_slow_path() {
-    let (mut fixture, query) = (web(), new_query("web.query.consul", "A").encode());
-    assert_eq!(fixture.send_raw(&query, crate::Transport::Udp), Err(Action::SlowPath));
+    let mut fixture = web();
+    let query = new_query("web.query.consul", "A").encode();
+    assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
     assert!(fixture.send_without_upstream(&query).is_nxdomain());
 }
 
@@ -179,10 +183,13 @@ fn reverse_lookup_prefers_nodes_to_services() {
         service.address = Address::from_text("2001:db8::1");
     });
     fixture.check("n1", "serfHealth", None, Status::Critical);
+
     let answer = fixture.send(&new_query("1.0.0.10.IN-addr.arpa", "PTR"));
     assert_eq!(answer.answers(), ["1.0.0.10.IN-addr.arpa. PTR N0.node.dc1.consul."]);
+
     let answer = fixture.send(&new_query("2.0.1.10.in-addr.arpa", "PTR"));
     assert_eq!(answer.answers(), ["2.0.1.10.in-addr.arpa. PTR web.service.dc1.consul."]);
+
     let digits = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2";
     let answer = fixture.send(&new_query(&format!("{digits}.ip6.arpa"), "ANY"));
     assert_eq!(answer.answers(), [format!("{digits}.ip6.arpa. PTR db.service.dc1.consul.")]);
@@ -206,7 +213,7 @@ fn static_zone_names_are_deferred_to_the_slow_path() {
     });
     for name in ["www.example", "example", "a.STATIC.consul"] {
         let query = new_query(name, "A").encode();
-        assert_eq!(fixture.send_raw(&query, crate::Transport::Udp), Err(Action::SlowPath));
+        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
     }
     assert_eq!(fixture.send(&new_query("com", "A")).rcode(), ResponseCode::Refused);
 }
@@ -217,11 +224,12 @@ fn with_recursors_the_ra_flag_is_set_and_unknown_reverse_names_are_forwarded() {
         options.recursors.addresses = vec![([192, 0, 2, 53], 53).into()];
     });
     fixture.node("n1", "10.0.0.1");
+
     let answer = fixture.send(&new_query("n1.node.consul", "A"));
-    // The RA flag is set.
-    assert!(answer.flag(3, 0x80) && answer.is_authoritative());
+    assert!(answer.message.recursion_available && answer.is_authoritative());
+
     let unknown = new_query("9.9.9.9.in-addr.arpa", "PTR").encode();
-    assert_eq!(fixture.send_raw(&unknown, crate::Transport::Udp), Err(Action::Forward));
+    assert_eq!(fixture.send_raw(&unknown, Transport::Udp), Err(Action::Forward));
     assert_eq!(fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR")).answers().len(), 1);
 }
 
@@ -232,8 +240,10 @@ fn only_private_and_listed_networks_may_use_the_recursors() {
         options.recursors.allowed = vec!["198.51.100.0/24".parse().unwrap()];
     });
     fixture.node("ext", "www.example");
-    let [external, reverse, alias] =
-        ["www.example", "9.9.9.9.in-addr.arpa", "ext.node.consul"].map(|name| new_query(name, "A"));
+    let external = new_query("www.example", "A");
+    let reverse = new_query("9.9.9.9.in-addr.arpa", "A");
+    let alias = new_query("ext.node.consul", "A");
+
     let allowed = "127.0.0.9 10.1.2.3 172.31.0.1 192.168.0.1 100.64.0.1 169.254.0.1 ::1 fd00::1 \
         fe80::1 ::ffff:10.0.0.1 198.51.100.7";
     for client in allowed.split(' ') {
@@ -241,6 +251,7 @@ fn only_private_and_listed_networks_may_use_the_recursors() {
         assert_eq!(fixture.next_step(client, &reverse), Action::Forward, "{client}");
         assert!(matches!(fixture.next_step(client, &alias), Action::Alias { .. }));
     }
+
     // Public addresses. Two of them lie just past the end of a private range.
     for client in ["192.0.2.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
         for (question, code) in [
@@ -260,8 +271,10 @@ fn reregistered_service_is_found() {
     let mut fixture = web();
     let question = new_query("web.service.consul", "A");
     assert_eq!(fixture.send(&question).answers().len(), 2);
+
     fixture.remove("n1", "web-1").remove("n2", "web-2");
     assert!(fixture.send(&question).is_nxdomain());
+
     fixture.instance("n1", "web-9", |_| {});
     assert_eq!(fixture.send(&question).answers().len(), 1);
 }
@@ -296,10 +309,12 @@ fn labels_and_names_are_accepted_up_to_their_limits() {
     let mut fixture = Fixture::new();
     let label = "a".repeat(63);
     assert!(fixture.send(&new_query(&format!("{label}.service.consul"), "A")).is_nxdomain());
+
     // 255 bytes in wire format: three labels of 63 bytes, one of 46, and `service.consul`.
     let name = format!("{}.{label}.{label}.{label}.service.consul", "b".repeat(46));
     assert_eq!(wire(&name).len(), 255);
     assert!(fixture.send(&new_query(&name, "A")).is_nxdomain());
+
     // A label may contain any bytes.
     let answer = fixture.send(&new_query("\u{0}\u{7f}\u{e9} .service.consul", "A"));
     assert!(answer.is_nxdomain());

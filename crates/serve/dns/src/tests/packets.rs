@@ -16,15 +16,24 @@ fn query() -> Vec<u8> {
     new_query("n1.node.consul", "A").without_edns().encode()
 }
 
-/// Returns the RCODE and length of the reply.
-fn outcome(fixture: &mut Fixture, bytes: &[u8]) -> (u8, usize) {
-    let reply = fixture.send_raw(bytes, Transport::Udp).unwrap();
-    assert!(reply[2] & 0x80 != 0);
-    (reply[3] & 0x0f, reply.len())
+/// The RCODE and length of a reply.
+#[derive(Debug, PartialEq, Eq)]
+struct Outcome {
+    rcode: u8,
+    length: usize,
 }
 
-/// The [`outcome`] of a FORMERR reply that consists only of the header.
-const FORMERR: (u8, usize) = (1, 12);
+/// A FORMERR reply that consists only of the header.
+const FORMERR: Outcome = Outcome { rcode: 1, length: 12 };
+/// The RCODE of a successful reply.
+const NOERROR: u8 = 0;
+
+/// Sends `bytes` over UDP, and expects a reply with the QR flag.
+fn outcome(fixture: &mut Fixture, bytes: &[u8]) -> Outcome {
+    let reply = fixture.send_raw(bytes, Transport::Udp).unwrap();
+    assert!(reply[2] & 0x80 != 0);
+    Outcome { rcode: reply[3] & 0x0f, length: reply.len() }
+}
 
 #[test]
 fn responses_and_short_packets_are_dropped() {
@@ -36,8 +45,9 @@ fn responses_and_short_packets_are_dropped() {
     for length in 0..12 {
         assert_eq!(fixture.send_raw(&query()[..length], Transport::Udp), Err(Action::Drop));
     }
-    // A valid query still gets NOERROR.
-    assert_eq!(outcome(&mut fixture, &query()).0, 0);
+
+    // A valid query is still answered.
+    assert_eq!(outcome(&mut fixture, &query()).rcode, NOERROR);
 }
 
 #[test]
@@ -46,7 +56,8 @@ fn any_number_of_questions_but_one_is_malformed() {
     let mut no_question = query();
     no_question[5] = 0;
     assert_eq!(outcome(&mut fixture, &no_question), FORMERR);
-    for edns in [None, Some(1232)] {
+
+    for has_edns in [false, true] {
         for count in [0, 2] {
             // A header with all counts 0. Each question is for type A and class IN.
             let mut packet = b"\x12\x34\0\0\0\0\0\0\0\0\0\0".to_vec();
@@ -55,13 +66,13 @@ fn any_number_of_questions_but_one_is_malformed() {
                 packet.extend(wire("n1.node.consul"));
                 packet.extend(b"\0\x01\0\x01");
             }
-            if edns.is_some() {
+            if has_edns {
                 packet[11] = 1;
                 // An OPT record, which adds 11 bytes to the FORMERR reply.
                 packet.extend(b"\0\0\x29\x04\xd0\0\0\0\0\0\0");
             }
-            let length = if edns.is_some() { 23 } else { 12 };
-            assert_eq!(outcome(&mut fixture, &packet), (1, length), "{count}");
+            let length = if has_edns { 23 } else { 12 };
+            assert_eq!(outcome(&mut fixture, &packet), Outcome { length, ..FORMERR }, "{count}");
         }
     }
 }
@@ -77,8 +88,9 @@ fn too_many_records_are_malformed() {
             packet.extend(b"\0\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
         }
         assert_eq!(outcome(&mut fixture, &packet), FORMERR);
+
         packet[count_offset] = max;
-        assert_eq!(outcome(&mut fixture, &packet).0, 0);
+        assert_eq!(outcome(&mut fixture, &packet).rcode, NOERROR);
     }
 }
 
@@ -90,7 +102,8 @@ fn extra_records_in_a_query_are_ignored_but_must_be_complete() {
         packet[count_offset] = 1;
         // An A record whose name is a pointer to the question.
         packet.extend(b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
-        assert_eq!(outcome(&mut fixture, &packet).0, 0);
+        assert_eq!(outcome(&mut fixture, &packet).rcode, NOERROR);
+
         packet.pop();
         assert_eq!(outcome(&mut fixture, &packet), FORMERR);
     }
@@ -110,19 +123,23 @@ fn truncated_question_is_parsed_as_far_as_possible() {
     let mut fixture = single_node();
     let packet = query();
     let end = packet.len();
+
     // A bare header gets REFUSED (5).
-    assert_eq!(outcome(&mut fixture, &packet[..12]), (5, 12));
+    assert_eq!(outcome(&mut fixture, &packet[..12]), Outcome { rcode: 5, length: 12 });
     for length in 13..end - 4 {
         assert_eq!(outcome(&mut fixture, &packet[..length]), FORMERR, "{length}");
     }
+
     // A question that ends before its type and class is treated as a query for type 0.
     let answer = fixture.send_bytes(&packet[..end - 4], Transport::Udp).unwrap();
     assert!(answer.is_nodata());
     assert_eq!(outcome(&mut fixture, &packet[..end - 3]), FORMERR);
+
     // A question that lacks only its class is answered.
     let answer = fixture.send_bytes(&packet[..end - 2], Transport::Udp).unwrap();
     assert_eq!(answer.answers().len(), 1);
     assert_eq!(outcome(&mut fixture, &packet[..end - 1]), FORMERR);
+
     // A cut-off question is malformed if the header announces a record after it.
     let mut overcounted = packet[..end - 4].to_vec();
     overcounted[11] = 1;
@@ -163,18 +180,20 @@ fn record_pointers_must_point_backwards() {
         packet.extend(b"\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
         packet
     };
-    let offset = query().len();
-    let itself = [0xc0, u8::try_from(offset).unwrap()];
-    let forward = [0xc0, u8::try_from(offset + 4).unwrap()];
-    let loops = [1, b'a', 0xc0, u8::try_from(offset).unwrap()];
+
+    let owner_offset = u8::try_from(query().len()).unwrap();
+    let itself = [0xc0, owner_offset];
+    let forward = [0xc0, owner_offset + 4];
+    let loops = [1, b'a', 0xc0, owner_offset];
     // The last two owners point into the header and past the end of the packet.
     for owner in [&itself[..], &forward, &loops, b"\xc0\x02", b"\xff\xff"] {
         assert_eq!(outcome(&mut fixture, &with_owner(owner)), FORMERR, "{owner:02x?}");
     }
+
     // Valid owners: a pointer to the question; the label `a` followed by a pointer into the
     // question; the root.
     for owner in [&b"\xc0\x0c"[..], b"\x01a\xc0\x0f", b"\0"] {
-        assert_eq!(outcome(&mut fixture, &with_owner(owner)).0, 0, "{owner:02x?}");
+        assert_eq!(outcome(&mut fixture, &with_owner(owner)).rcode, NOERROR, "{owner:02x?}");
     }
 }
 
@@ -205,6 +224,7 @@ fn rd_and_cd_are_echoed_but_ad_and_z_are_not() {
     let reply = fixture.send_raw(&packet, Transport::Udp).unwrap();
     // The reply has QR, AA and RD in byte 2, and only CD in byte 3.
     assert_eq!((reply[2], reply[3]), (0x85, 0x10));
+
     packet[2] = 0;
     packet[3] = 0;
     let reply = fixture.send_raw(&packet, Transport::Udp).unwrap();

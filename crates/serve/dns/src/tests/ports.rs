@@ -1,5 +1,7 @@
 //! Tests the names that select a named port.
 
+use hickory_proto::rr::RData;
+
 use herald_types::{Service, Status};
 use herald_wire::{NodeService, ServicePort};
 
@@ -13,9 +15,9 @@ fn set_ports(service: &mut Service, ports: &[(&'static str, u16)]) {
         port: port.into(),
         is_default: position == 0,
     });
-    let row =
+    let registration =
         NodeService { service: "api".into(), ports: named.collect(), ..NodeService::default() };
-    let stored = row.into_model().unwrap();
+    let stored = registration.into_model().unwrap();
     service.port = stored.port;
     service.passthrough = stored.passthrough;
 }
@@ -40,9 +42,13 @@ fn api() -> Fixture {
 /// Returns the sorted ports of the SRV records of `name`.
 fn srv_ports(fixture: &mut Fixture, name: &str) -> Vec<u16> {
     let answer = fixture.send(&new_query(name, "SRV"));
-    let records = answer.answers();
-    let ports = records.iter().map(|record| record.rsplit(' ').nth(1).unwrap().parse().unwrap());
-    let mut ports: Vec<u16> = ports.collect();
+    let mut ports = Vec::new();
+    for record in &answer.message.answers {
+        let RData::SRV(srv) = &record.data else {
+            panic!("{record}");
+        };
+        ports.push(srv.port);
+    }
     ports.sort_unstable();
     ports
 }
@@ -59,6 +65,7 @@ fn name_selects_the_instances_with_its_port() {
     ] {
         assert_eq!(srv_ports(&mut fixture, name), [9001, 9002], "{name}");
     }
+
     for name in [
         "v1.api.service.grpc.port.consul",
         "v1.eu.api.service.grpc.port.consul",
@@ -67,6 +74,7 @@ fn name_selects_the_instances_with_its_port() {
     ] {
         assert_eq!(srv_ports(&mut fixture, name), [9001], "{name}");
     }
+
     let answer = fixture.send(&new_query("api.service.grpc.port.consul", "A"));
     assert_eq!(answer.answers(), ["api.service.grpc.port.consul. A 10.0.0.1"]);
     for name in ["api.service.admin.port.consul", "old.api.service.grpc.port.consul"] {

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use herald_types::{Address, Status};
 
-use super::fixture::{Fixture, TestQuery, add_tagged_address, meta, new_query, tags, wire};
+use super::fixture::{Answer, Fixture, TestQuery, add_tagged_address, meta, new_query, tags, wire};
 use crate::random::Random;
 use crate::{Action, Transport};
 
@@ -91,12 +91,12 @@ fn assert_valid_reply(fixture: &mut Fixture, packet: &[u8], transport: Transport
             assert!(is_query, "{packet:02x?}");
             assert_eq!(reply[..2], packet[..2]);
             assert!(reply[2] & 0x80 != 0);
-            let max = match transport {
+            let max_bytes = match transport {
                 Transport::Udp => 65_000,
                 Transport::Tcp => 65_535,
             };
-            assert!(reply.len() <= max);
-            super::fixture::Answer::decode(reply);
+            assert!(reply.len() <= max_bytes);
+            Answer::decode(reply);
         }
         Err(Action::Drop) => assert!(!is_query, "{packet:02x?}"),
         Err(Action::SlowPath) => assert!(is_query),
@@ -111,6 +111,7 @@ fn random_packet(random: &mut Random) -> Vec<u8> {
         let length = random.below(80);
         return (0..length).map(|_| random_byte(random)).collect();
     }
+
     let mut question = new_query(NAMES[random.below(NAMES.len())], "A");
     question.qtype = TYPES[random.below(TYPES.len())];
     question.edns = match random.below(4) {
@@ -122,6 +123,7 @@ fn random_packet(random: &mut Random) -> Vec<u8> {
         // The client subnet 10.1.2.0/24.
         question.options = b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02".to_vec();
     }
+
     let mut packet = question.encode();
     for _ in 0..random.below(4) {
         let offset = random.below(packet.len());
@@ -190,18 +192,17 @@ proptest! {
     /// RFC 8020: if a name exists, so do all its parents.
     #[test]
     fn parents_of_existing_names_are_never_nxdomain(catalog in catalog()) {
-        let (mut fixture, names) = build(&catalog);
+        let mut fixture = catalog.fixture();
         let mut queried = BTreeSet::new();
-        for name in names {
+        for name in catalog.candidate_names() {
             for qtype in ["SRV", "A", "PTR"] {
                 let reply = fixture.send(&new_query(&name, qtype));
                 if reply.rcode() == ResponseCode::NXDomain {
                     continue;
                 }
-                let mut rest = &*name;
-                while let Some((_, parent)) = rest.split_once('.') {
-                    rest = parent;
-                    if !is_in_zone(parent) || !queried.insert(parent.to_owned()) {
+                for parent in parents_in_zone(&name) {
+                    let is_new = queried.insert(parent.to_owned());
+                    if !is_new {
                         continue;
                     }
                     for qtype in ["A", "NS", "SRV"] {
@@ -218,7 +219,11 @@ proptest! {
     /// TC (the truncation flag) is set exactly when answer records were omitted, and no size limit
     /// is exceeded.
     #[test]
-    fn answer_fits_and_tc_marks_omissions(count in 1..60_usize, size in 0..4096_u16, qtype in 0..3_usize) {
+    fn answer_fits_and_tc_marks_omissions(
+        count in 1..60_usize,
+        size in 0..4096_u16,
+        qtype in prop::sample::select(vec!["A", "SRV", "ANY"]),
+    ) {
         let mut fixture = Fixture::with_options(|options| options.enable_truncate = true);
         fixture.node("n1", "10.0.0.1");
         for number in 0..count {
@@ -226,60 +231,72 @@ proptest! {
                 service.address = Address::from_text(&format!("10.1.0.{number}"));
             });
         }
-        let question = new_query("web.service.consul", ["A", "SRV", "ANY"][qtype]);
+
+        let question = new_query("web.service.consul", qtype);
         // A `size` below 12 stands for a client without EDNS.
         let sized = if size < 12 { question.without_edns() } else { question.with_edns_size(size) };
         let reply = fixture.send(&sized);
-        let max = usize::from(size.max(512));
-        prop_assert!(reply.bytes.len() <= max);
+
+        let max_bytes = usize::from(size.max(512));
+        prop_assert!(reply.bytes.len() <= max_bytes);
         prop_assert!(!reply.answers().is_empty());
         prop_assert_eq!(reply.is_truncated(), reply.answers().len() < count);
     }
 }
 
-/// Services as (name, tags, is critical), and node names. All names are built from a few labels, so
-/// that they often collide.
-type Catalog = (Vec<(String, Vec<String>, bool)>, Vec<String>);
+/// A generated catalog. All names are built from a few labels, so that they often collide.
+#[derive(Debug)]
+struct Catalog {
+    /// The instances, which all run on the first node.
+    instances: Vec<Instance>,
+    nodes: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Instance {
+    service: &'static str,
+    tags: Vec<String>,
+    is_critical: bool,
+}
 
 fn catalog() -> impl Strategy<Value = Catalog> {
     let label =
         || prop::sample::select(vec!["a", "b", "_a", "_b", "service", "node", "tcp", "dc1"]);
     let dotted = || prop::collection::vec(label(), 1..4).prop_map(|labels| labels.join("."));
-    let service = (
-        label().prop_map(str::to_owned),
-        prop::collection::vec(dotted(), 0..4),
-        prop::bool::weighted(0.3),
-    );
-    (prop::collection::vec(service, 1..5), prop::collection::vec(dotted(), 1..4))
+    let instance = (label(), prop::collection::vec(dotted(), 0..4), prop::bool::weighted(0.3))
+        .prop_map(|(service, tags, is_critical)| Instance { service, tags, is_critical });
+    (prop::collection::vec(instance, 1..5), prop::collection::vec(dotted(), 1..4))
+        .prop_map(|(instances, nodes)| Catalog { instances, nodes })
 }
 
-/// Builds a fixture from a generated catalog, and returns it with the names that might resolve in
-/// it.
-fn build((services, nodes): &Catalog) -> (Fixture, Vec<String>) {
-    let mut fixture = Fixture::new();
-    let mut names = vec!["0a000001.addr.dc1.consul".to_owned(), "ns.consul".to_owned()];
-    for node in nodes {
-        fixture.node(node, "10.0.0.1");
-        names.push(format!("{node}.node.consul"));
-        names.push(format!("{node}.node.dc1.consul"));
-    }
-    for (number, (name, service_tags, critical)) in services.iter().enumerate() {
-        let id = format!("{name}-{number}");
-        let list: Vec<&str> = service_tags.iter().map(String::as_str).collect();
-        fixture.instance(&nodes[0], &id, |service| service.tags = tags(&list));
-        if *critical {
-            fixture.check(&nodes[0], &id, Some(&id), Status::Critical);
+impl Catalog {
+    /// Builds a fixture that has these nodes and instances.
+    fn fixture(&self) -> Fixture {
+        let mut fixture = Fixture::new();
+        for node in &self.nodes {
+            fixture.node(node, "10.0.0.1");
         }
-        // Each tag alone, and each pair of tags.
-        let forms = service_tags.iter().chain(service_tags).flat_map(|tag| {
-            let pairs: Vec<String> =
-                service_tags.iter().map(|other| format!("{tag}.{other}")).collect();
-            pairs.into_iter().chain([tag.clone()])
-        });
-        let prefixes: Vec<String> = forms.map(|tag| format!("{tag}.{name}")).collect();
-        let rfc2782 = service_tags.iter().map(|tag| format!("_{name}._{tag}"));
-        let simple = [name.clone(), format!("_{name}._tcp"), format!("_{name}._")];
-        for prefix in prefixes.iter().cloned().chain(rfc2782).chain(simple) {
+
+        let node = &self.nodes[0];
+        for (number, instance) in self.instances.iter().enumerate() {
+            let id = format!("{}-{number}", instance.service);
+            let tag_list: Vec<&str> = instance.tags.iter().map(String::as_str).collect();
+            fixture.instance(node, &id, |service| service.tags = tags(&tag_list));
+            if instance.is_critical {
+                fixture.check(node, &id, Some(&id), Status::Critical);
+            }
+        }
+        fixture
+    }
+
+    /// Returns the names that might resolve in this catalog.
+    fn candidate_names(&self) -> Vec<String> {
+        let mut names = vec!["0a000001.addr.dc1.consul".to_owned(), "ns.consul".to_owned()];
+        for node in &self.nodes {
+            names.push(format!("{node}.node.consul"));
+            names.push(format!("{node}.node.dc1.consul"));
+        }
+        for prefix in self.instances.iter().flat_map(Instance::name_prefixes) {
             names.push(format!("{prefix}.service.consul"));
             names.push(format!("{prefix}.service.dc1.consul"));
             names.push(format!("{prefix}.service.dc1.dc.consul"));
@@ -287,12 +304,31 @@ fn build((services, nodes): &Catalog) -> (Fixture, Vec<String>) {
             names.push(format!("_any._tcp.{prefix}.service.consul"));
             names.push(format!("0a000001.{prefix}.service.consul"));
         }
+        names
     }
-    (fixture, names)
 }
 
-fn is_in_zone(name: &str) -> bool {
-    name == "consul" || name.ends_with(".consul")
+impl Instance {
+    /// Returns the labels before `service` in each name that might select this instance: with no
+    /// tag, with one tag or with two, and in the form of RFC 2782.
+    fn name_prefixes(&self) -> Vec<String> {
+        let service = self.service;
+        let mut prefixes =
+            vec![service.to_owned(), format!("_{service}._tcp"), format!("_{service}._")];
+        for tag in &self.tags {
+            prefixes.push(format!("{tag}.{service}"));
+            prefixes.push(format!("_{service}._{tag}"));
+            for other_tag in &self.tags {
+                prefixes.push(format!("{tag}.{other_tag}.{service}"));
+            }
+        }
+        prefixes
+    }
+}
+
+/// Returns the names above `name`, a name in the zone `consul`, up to the apex.
+fn parents_in_zone(name: &str) -> impl Iterator<Item = &str> {
+    name.match_indices('.').map(|(dot, _)| &name[dot + 1..])
 }
 
 #[test]

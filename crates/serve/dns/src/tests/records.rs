@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hickory_proto::rr::{RData, Record};
+use hickory_proto::rr::{RData, Record, RecordType};
 
 use herald_types::{Address, Status, Weights};
 
@@ -21,11 +21,9 @@ fn records_use_the_configured_node_or_service_ttl() {
         options.node_ttl = Duration::from_secs(7);
         options.service_ttl = [("w*".to_owned(), Duration::from_secs(9))].into();
     });
-    fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("a", "b")])).instance(
-        "n1",
-        "web",
-        |_| {},
-    );
+    fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("a", "b")]));
+    fixture.instance("n1", "web", |_| {});
+
     // The A record, and the TXT record that holds the node's metadata.
     assert_eq!(ttls(&fixture.send(&new_query("n1.node.consul", "A"))), [7, 7]);
     // The SRV record, the target's address and the TXT record.
@@ -41,6 +39,7 @@ fn reload_changes_ttls_immediately() {
     fixture.node("n1", "10.0.0.1").instance("n1", "web", |_| {});
     let question = new_query("web.service.consul", "A");
     assert_eq!(ttls(&fixture.send(&question)), [0]);
+
     fixture.reload(|options| {
         options.service_ttl.insert("web".to_owned(), Duration::from_secs(3));
     });
@@ -53,16 +52,15 @@ fn srv_weight_depends_on_check_status() {
     fixture.node("n1", "10.0.0.1").instance("n1", "web", |service| {
         service.weights = Weights { passing: 10, warning: 3 };
     });
-    let priority_and_weight = |fixture: &mut Fixture| match &fixture
-        .send(&new_query("web.service.consul", "SRV"))
-        .message
-        .answers[0]
-        .data
-    {
-        RData::SRV(srv) => (srv.priority, srv.weight),
-        other => panic!("{other}"),
+    let priority_and_weight = |fixture: &mut Fixture| {
+        let answer = fixture.send(&new_query("web.service.consul", "SRV"));
+        match &answer.message.answers[0].data {
+            RData::SRV(srv) => (srv.priority, srv.weight),
+            other => panic!("{other}"),
+        }
     };
     assert_eq!(priority_and_weight(&mut fixture), (1, 10));
+
     fixture.check("n1", "disk", None, Status::Warning);
     assert_eq!(priority_and_weight(&mut fixture), (1, 3));
 }
@@ -70,18 +68,15 @@ fn srv_weight_depends_on_check_status() {
 #[test]
 fn srv_answer_has_node_metadata_in_the_additional_section() {
     let mut fixture = Fixture::new();
-    fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("rack", "7")])).instance(
-        "n1",
-        "web-1",
-        |service| {
-            service.address = Address::from_text("10.1.0.1");
-        },
-    );
+    fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("rack", "7")]));
+    fixture.instance("n1", "web-1", |service| service.address = Address::from_text("10.1.0.1"));
+
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     assert_eq!(
         answer.additionals(),
         ["0a010001.addr.dc1.consul. A 10.1.0.1", "n1.node.dc1.consul. TXT rack=7"]
     );
+
     fixture.reload(|options| options.enable_additional_node_meta_txt = false);
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     assert_eq!(answer.additionals(), ["0a010001.addr.dc1.consul. A 10.1.0.1"]);
@@ -107,24 +102,27 @@ fn additional_section_repeats_addresses_but_not_metadata() {
     fixture.instance("n2", "web-4", |service| {
         service.address = Address::from_text("10.1.0.4");
     });
+
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
+
     let targets: Vec<String> = answer.message.answers.iter().map(target_of).collect();
-    let records = answer.message.additionals.iter();
-    let kinds: Vec<(String, String)> =
-        records.map(|record| (record.record_type().to_string(), record.name.to_string())).collect();
-    let owners = |kind: &str| -> Vec<String> {
-        let same = kinds.iter().filter(|(other, _)| other == kind);
-        same.map(|(_, owner)| owner.clone()).collect()
-    };
-    assert_eq!(owners("A"), targets);
-    assert_eq!(owners("AAAA"), ["n1.node.dc1.consul."; 3]);
-    let mut order: Vec<&str> = kinds.iter().map(|(kind, _)| &**kind).collect();
-    order.dedup();
-    assert_eq!(order, ["A", "AAAA", "TXT"]);
-    let mut texts = owners("TXT");
-    texts.sort();
-    let [n1, n2] = ["n1.node.dc1.consul.", "n2.node.dc1.consul."];
-    assert_eq!(texts, [n1, n1, n2]);
+    let additionals = &answer.message.additionals;
+    assert_eq!(owners(additionals, RecordType::A), targets);
+    assert_eq!(owners(additionals, RecordType::AAAA), ["n1.node.dc1.consul."; 3]);
+
+    let mut type_order: Vec<RecordType> = additionals.iter().map(Record::record_type).collect();
+    type_order.dedup();
+    assert_eq!(type_order, [RecordType::A, RecordType::AAAA, RecordType::TXT]);
+
+    let mut txt_owners = owners(additionals, RecordType::TXT);
+    txt_owners.sort();
+    assert_eq!(txt_owners, ["n1.node.dc1.consul.", "n1.node.dc1.consul.", "n2.node.dc1.consul."]);
+}
+
+/// Returns the owner names of the records of one type, in order.
+fn owners(records: &[Record], record_type: RecordType) -> Vec<String> {
+    let matching = records.iter().filter(|record| record.record_type() == record_type);
+    matching.map(|record| record.name.to_string()).collect()
 }
 
 fn target_of(record: &Record) -> String {
@@ -151,13 +149,14 @@ fn srv_target_is_not_compressed() {
             service.address = Address::from_text(address);
         });
     }
+
     for name in ["web.service.consul", "_web._tcp.service.DC1.consul"] {
         let answer = fixture.send(&new_query(name, "SRV").over_tcp());
         assert_eq!(answer.answers().len(), 5);
         for target in answer.message.answers.iter().map(target_of) {
             let uncompressed = wire(&target);
-            let mut bytes = answer.bytes.windows(uncompressed.len());
-            assert!(bytes.any(|bytes| bytes == uncompressed), "{target} in {name}");
+            let mut windows = answer.bytes.windows(uncompressed.len());
+            assert!(windows.any(|window| window == uncompressed), "{target} in {name}");
         }
     }
 }
@@ -166,11 +165,12 @@ fn srv_target_is_not_compressed() {
 fn duplicate_records_are_answered_once() {
     let mut fixture = Fixture::new();
     fixture.node("n1", "10.0.0.1").node("n2", "10.0.0.1");
-    for id in ["web-1", "web-2", "web-3"] {
-        fixture.instance("n1", id, |service| service.port = if id == "web-3" { 81 } else { 80 });
+    for (id, port) in [("web-1", 80), ("web-2", 80), ("web-3", 81)] {
+        fixture.instance("n1", id, |service| service.port = port);
     }
     fixture.instance("n2", "web-4", |_| {});
     fixture.check("n1", "web-2", Some("web-2"), Status::Warning);
+
     let answer = fixture.send(&new_query("web.service.consul", "A"));
     assert_eq!(answer.answers(), ["web.service.consul. A 10.0.0.1"]);
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
@@ -193,6 +193,7 @@ fn soa_and_ns_answers_list_only_servers_with_valid_host_names() {
     for node in ["N1", "bad_name", "n3"] {
         fixture.instance(node, "consul", |_| {});
     }
+
     let answer = fixture.send(&new_query("consul", "SOA"));
     let RData::SOA(soa) = &answer.message.answers[0].data else {
         panic!("{answer:?}");
@@ -228,6 +229,7 @@ fn no_more_than_three_servers_are_named() {
         fixture.node(&format!("n{number}"), &format!("10.0.0.{number}"));
         fixture.instance(&format!("n{number}"), "consul", |_| {});
     }
+
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..100 {
         let answer = fixture.send(&new_query("consul", "NS"));
@@ -249,6 +251,7 @@ fn host_name_becomes_a_cname_that_is_followed_within_the_zone() {
         })
         .instance("n1", "target", |_| {})
         .instance("ext", "db", |_| {});
+
     let name = "alias.service.consul";
     let answer = fixture.send(&new_query(name, "A"));
     assert_eq!(
@@ -262,6 +265,7 @@ fn host_name_becomes_a_cname_that_is_followed_within_the_zone() {
         fixture.send(&new_query(name, "CNAME")).answers(),
         [format!("{name}. CNAME target.service.consul.")]
     );
+
     for name in ["ext.node.consul", "db.service.consul"] {
         for qtype in ["A", "AAAA", "ANY", "CNAME"] {
             let answer = fixture.send(&new_query(name, qtype));
@@ -285,6 +289,7 @@ fn srv_target_that_is_a_host_name_gets_its_addresses() {
     let answer = fixture.send(&new_query("a.service.consul", "SRV"));
     assert_eq!(answer.answers(), ["a.service.consul. SRV 1 1 80 n2.node.consul."]);
     assert_eq!(answer.additionals(), ["n2.node.consul. A 10.0.0.2"]);
+
     let answer = fixture.send(&new_query("b.service.consul", "SRV"));
     assert_eq!(answer.answers(), ["b.service.consul. SRV 1 1 80 www.example.com."]);
     assert!(answer.additionals().is_empty());
@@ -298,6 +303,7 @@ fn srv_target_is_resolved_if_the_node_address_is_a_host_name() {
     assert_eq!(answer.answers(), ["a.service.consul. SRV 1 1 80 n2.node.consul."]);
     let address = "n2.node.consul. A 10.0.0.2";
     assert_eq!(answer.additionals(), [address]);
+
     // The target is also resolved if the node has metadata.
     fixture.node_with("n3", "n2.node.consul", |node| {
         node.meta = meta(&[("k", "v")]);
@@ -318,6 +324,7 @@ fn service_that_points_to_itself_resolves_to_its_node() {
         fixture.send(&new_query(name, "SRV")).answers(),
         [format!("{name}. SRV 1 1 80 n1.node.dc1.consul.")]
     );
+
     // If the query uses another name for the service, the address is an ordinary CNAME target.
     let tagged = "_web._tcp.service.consul";
     let answer = fixture.send(&new_query(tagged, "A"));
@@ -336,12 +343,24 @@ fn only_passing_excludes_warnings() {
     for qtype in ["A", "SRV", "ANY"] {
         assert_eq!(fixture.send(&new_query("web.service.consul", qtype)).answers().len(), 1);
     }
+
     fixture.check("n1", "c", Some("web-1"), Status::Warning);
     let answer = fixture.send(&new_query("web.service.consul", "A"));
     assert!(answer.is_nodata());
     assert_eq!(answer.errors(), [(0, "2 instances: 2 warning".to_owned())]);
+
     fixture.reload(|options| options.only_passing = false);
     assert_eq!(fixture.send(&new_query("web.service.consul", "A")).answers().len(), 2);
+}
+
+/// Returns the records of each section. SOA records are left out, because their serial is the
+/// current time.
+fn sections_without_soa(answer: &Answer) -> [Vec<String>; 3] {
+    let mut sections = [answer.answers(), answer.authorities(), answer.additionals()];
+    for records in &mut sections {
+        records.retain(|record| !record.contains(" SOA "));
+    }
+    sections
 }
 
 #[test]
@@ -361,26 +380,19 @@ fn compression_can_be_turned_off() {
         ("1.0.0.10.in-addr.arpa", "PTR"),
         ("9.0.0.10.in-addr.arpa", "PTR"),
     ];
-    // Returns the size and the records of each answer. SOA records are left out, because their
-    // serial is the current time.
     let query_all = |fixture: &mut Fixture| {
-        questions.map(|(name, qtype)| {
-            let answer = fixture.send(&new_query(name, qtype));
-            let without_soa = |texts: Vec<String>| -> Vec<String> {
-                let no_soa = |text: &String| !text.contains(" SOA ");
-                texts.into_iter().filter(no_soa).collect()
-            };
-            let sections = [answer.answers(), answer.authorities(), answer.additionals()];
-            (answer.bytes.len(), sections.map(without_soa))
-        })
+        questions.map(|(name, qtype)| fixture.send(&new_query(name, qtype)))
     };
-    let compressed = query_all(&mut fixture);
+
+    let with_compression = query_all(&mut fixture);
     fixture.reload(|options| options.disable_compression = true);
-    let uncompressed = query_all(&mut fixture);
-    for (compressed, uncompressed) in compressed.into_iter().zip(uncompressed) {
-        assert_eq!(compressed.1, uncompressed.1);
-        assert!(compressed.0 < uncompressed.0);
+    let without_compression = query_all(&mut fixture);
+
+    for (compressed, uncompressed) in with_compression.iter().zip(&without_compression) {
+        assert_eq!(sections_without_soa(compressed), sections_without_soa(uncompressed));
+        assert!(compressed.bytes.len() < uncompressed.bytes.len());
     }
+
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     // The bytes between the header (12 bytes) and the OPT record (11 bytes) contain no compression
     // pointer to the question name.

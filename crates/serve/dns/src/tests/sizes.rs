@@ -17,7 +17,8 @@ fn large_service(count: usize) -> Fixture {
         });
     }
     for number in 0..count {
-        let (high, low) = (number / 250, number % 250);
+        let high = number / 250;
+        let low = number % 250;
         fixture.instance(&format!("n{}", number % 10), &format!("big-{number}"), |service| {
             service.address = Address::from_text(&format!("10.1.{high}.{low}"));
         });
@@ -44,6 +45,7 @@ fn client_without_edns_gets_three_answers_and_no_tc() {
         assert!(!has_txt(&answer));
     }
     assert_eq!(fixture.send(&big_query("SRV").without_edns()).additionals().len(), 3);
+
     // A `udp_answer_limit` above 8 is treated as 8.
     fixture.reload(|options| options.udp_answer_limit = 100);
     assert_eq!(fixture.send(&big_query("A").without_edns()).answers().len(), 8);
@@ -69,25 +71,29 @@ fn ten_instances_reach_a_client_that_advertises_512_bytes() {
 fn records_that_do_not_fit_are_dropped_in_order() {
     let mut fixture = large_service(20);
     let complete = fixture.send(&big_query("SRV").with_edns_size(4096)).bytes.len();
-    // The numbers of SRV, A and TXT records at the previous size.
-    let mut previous_counts = (usize::MAX, usize::MAX, usize::MAX);
+
+    let mut previous_srv_count = usize::MAX;
+    let mut previous_txt_count = usize::MAX;
     for size in (512..=u16::try_from(complete).unwrap()).rev() {
         let answer = fixture.send(&big_query("SRV").with_edns_size(size));
         let additionals = answer.additionals();
-        let addresses = additionals.iter().filter(|r| r.contains(" A ")).count();
-        // The numbers of SRV (`.0`), A (`.1`) and TXT (`.2`) records at this size.
-        let counts = (answer.answers().len(), addresses, additionals.len() - addresses);
-        if counts.2 > 0 {
-            assert_eq!(counts, (20, 20, 10), "{size}");
+        let srv_count = answer.answers().len();
+        let address_count = additionals.iter().filter(|record| record.contains(" A ")).count();
+        let txt_count = additionals.len() - address_count;
+
+        if txt_count > 0 {
+            assert_eq!((srv_count, address_count, txt_count), (20, 20, 10), "{size}");
         }
-        if counts.0 < 20 {
-            assert_eq!(addresses, 0, "{size}");
+        if srv_count < 20 {
+            assert_eq!(address_count, 0, "{size}");
         }
-        assert!(counts.0 <= previous_counts.0 && counts.2 <= previous_counts.2, "{size}");
-        previous_counts = counts;
+        assert!(srv_count <= previous_srv_count && txt_count <= previous_txt_count, "{size}");
+        previous_srv_count = srv_count;
+        previous_txt_count = txt_count;
     }
+
     // Ten SRV records still fit in 512 bytes.
-    assert_eq!(previous_counts.0, 10);
+    assert_eq!(previous_srv_count, 10);
 }
 
 #[test]
@@ -108,8 +114,8 @@ fn tc_marks_omitted_answers_only_if_enabled() {
     }
 }
 
-#[test]
 /// `a_record_limit` is the setting that caps the number of address records.
+#[test]
 fn a_record_limit_does_not_set_tc() {
     let mut fixture = large_service(40);
     fixture.reload(|options| {
@@ -141,9 +147,10 @@ fn answer_fills_but_never_exceeds_the_size_limit() {
                 let bytes = answer.bytes.len();
                 let limit = usize::from(size);
                 assert!(bytes <= limit, "{qtype} {size}: {bytes}");
+
                 let count = answer.answers().len();
-                let min = if size == 512 { 3 } else { 4 };
-                assert!(count >= min);
+                let min_count = if size == 512 { 3 } else { 4 };
+                assert!(count >= min_count);
                 assert_eq!(answer.is_truncated(), count < 80, "{qtype} {size}");
                 assert!(answer.message.edns.is_some());
                 if size > 512 && count < 80 {
@@ -172,6 +179,7 @@ fn largest_datagram_is_65000_bytes() {
         // The answer is full: less than 60 bytes, about one record, remain.
         assert!(answer.bytes.len() + 60 > limit);
     }
+
     fixture.reload(|options| options.max_udp_size = Some(1400));
     let answer = fixture.send(&big_query("SRV").with_edns_size(65_535));
     assert!((1340..=1400).contains(&answer.bytes.len()));
@@ -202,6 +210,7 @@ fn clients_outside_local_networks_get_small_datagrams() {
         let complete = fixture.send_from(client, &big_query("SRV").over_tcp());
         assert_eq!(complete.answers().len(), 200);
     }
+
     // An explicit `max_udp_size` applies to all clients.
     fixture.reload(|options| options.max_udp_size = Some(2000));
     for client in ["127.0.0.1", "11.0.0.1"] {
@@ -215,14 +224,17 @@ fn tcp_answers_use_the_maximum_message_size() {
     let mut fixture = large_service(2500);
     assert_eq!(fixture.send(&big_query("A").over_tcp()).answers().len(), 2500);
     assert!(fixture.send(&big_query("SRV").over_tcp()).answers().len() > 1400);
+
     // Every SRV target gets its address record, even past the first 16 KiB of the message, which
     // compression pointers cannot reach.
     let answer = large_service(800).send(&big_query("SRV").over_tcp());
-    let (targets, mut addresses) = (answer.answers(), answer.additionals());
+    let srv_records = answer.answers();
+    let mut addresses = answer.additionals();
     addresses.retain(|record| record.contains(" A "));
-    assert_eq!((targets.len(), addresses.len()), (800, 800));
-    for (target, glue) in targets.iter().zip(addresses) {
-        let (target, owner) = (target.rsplit(' ').next(), glue.split(' ').next());
+    assert_eq!((srv_records.len(), addresses.len()), (800, 800));
+    for (srv_record, address) in srv_records.iter().zip(addresses) {
+        let target = srv_record.rsplit(' ').next();
+        let owner = address.split(' ').next();
         assert_eq!(target, owner);
     }
 }
@@ -232,8 +244,10 @@ fn metadata_is_dropped_before_any_answer() {
     let mut fixture = large_service(8);
     let complete = fixture.send(&big_query("SRV").with_edns_size(4096));
     assert!(has_txt(&complete) && complete.answers().len() == 8);
+
     let bytes = u16::try_from(complete.bytes.len()).unwrap();
     assert!(has_txt(&fixture.send(&big_query("SRV").with_edns_size(bytes))));
+
     let shorter = fixture.send(&big_query("SRV").with_edns_size(bytes - 1));
     assert!(!has_txt(&shorter) && shorter.answers().len() == 8);
     assert_eq!(shorter.additionals().len(), 8);
@@ -242,10 +256,10 @@ fn metadata_is_dropped_before_any_answer() {
 #[test]
 fn node_answers_respect_the_size_limit() {
     let mut fixture = Fixture::new();
-    let pairs: Vec<(String, String)> =
-        (0..30).map(|number| (format!("key{number}"), "value of some length".to_owned())).collect();
-    let pairs: Vec<(&str, &str)> = pairs.iter().map(|(k, v)| (&**k, &**v)).collect();
+    let keys: Vec<String> = (0..30).map(|number| format!("key{number}")).collect();
+    let pairs: Vec<_> = keys.iter().map(|key| (key.as_str(), "value of some length")).collect();
     fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&pairs));
+
     for expects_tc in [false, true] {
         fixture.reload(|options| options.enable_truncate = expects_tc);
         for qtype in ["TXT", "ANY"] {
@@ -277,36 +291,38 @@ fn tc_is_set_instead_of_nodata_if_no_record_fits() {
 
 #[test]
 fn answers_are_spread_evenly() {
-    // Each case is whether some instances have a warning, and the EDNS size.
-    for (warn, size) in [(false, None), (true, None), (false, Some(4096))] {
-        let mut fixture = large_service(if size.is_some() { 200 } else { 20 });
-        if warn {
-            for number in 0..7 {
-                let id = format!("big-{number}");
-                fixture.check(&format!("n{number}"), &id, Some(&id), Status::Warning);
-            }
-        }
-        let mut question = big_query("A");
-        question.edns = size;
-        let (mut counts, mut total) = (BTreeMap::<String, u32>::new(), 0_u32);
-        for _ in 0..2000 {
-            // Count how often each address is among the first three records.
-            let answer = fixture.send(&question);
-            for record in answer.message.answers.iter().take(3) {
-                *counts.entry(record.data.to_string()).or_default() += 1;
-                total += 1;
-            }
-        }
-        assert_eq!(counts.len(), if size.is_some() { 200 } else { 20 });
-        let addresses = f64::from(u32::try_from(counts.len()).unwrap());
-        let expected = f64::from(total) / addresses;
-        let distance = |count: &u32| (f64::from(*count) - expected).powi(2) / expected;
-        let chi_squared: f64 = counts.values().map(distance).sum();
-        // The bound is about six standard deviations above the mean of the chi-squared
-        // distribution.
-        let bound = addresses + 6.0 * (2.0 * addresses).sqrt();
-        assert!(chi_squared < bound, "{chi_squared} of {bound}");
+    assert_spread_evenly(&mut large_service(20), &big_query("A").without_edns(), 20);
+
+    let mut with_warnings = large_service(20);
+    for number in 0..7 {
+        let id = format!("big-{number}");
+        with_warnings.check(&format!("n{number}"), &id, Some(&id), Status::Warning);
     }
+    assert_spread_evenly(&mut with_warnings, &big_query("A").without_edns(), 20);
+
+    assert_spread_evenly(&mut large_service(200), &big_query("A").with_edns_size(4096), 200);
+}
+
+/// Asserts that each of `address_count` addresses is about equally often among the first three
+/// records of the answer to `question`.
+fn assert_spread_evenly(fixture: &mut Fixture, question: &TestQuery, address_count: usize) {
+    let mut counts = BTreeMap::<String, u32>::new();
+    for _ in 0..2000 {
+        let answer = fixture.send(question);
+        for record in answer.message.answers.iter().take(3) {
+            *counts.entry(record.data.to_string()).or_default() += 1;
+        }
+    }
+    assert_eq!(counts.len(), address_count);
+
+    let total: u32 = counts.values().sum();
+    let addresses = f64::from(u32::try_from(address_count).unwrap());
+    let expected = f64::from(total) / addresses;
+    let distance = |count: &u32| (f64::from(*count) - expected).powi(2) / expected;
+    let chi_squared: f64 = counts.values().map(distance).sum();
+    // The bound is about six standard deviations above the mean of the chi-squared distribution.
+    let bound = addresses + 6.0 * (2.0 * addresses).sqrt();
+    assert!(chi_squared < bound, "{chi_squared} of {bound}");
 }
 
 #[test]

@@ -6,8 +6,12 @@ use herald_types::{Address, Status};
 
 use super::fixture::{Fixture, new_query, tags};
 
-fn set_unreachable(fixture: &mut Fixture, node: &str, is_unreachable: bool) {
-    fixture.apply(vec![Operation::SetUnreachable(node.parse().unwrap(), is_unreachable)]);
+fn set_unreachable(fixture: &mut Fixture, node: &str) {
+    fixture.apply(vec![Operation::SetUnreachable(node.parse().unwrap(), true)]);
+}
+
+fn set_reachable(fixture: &mut Fixture, node: &str) {
+    fixture.apply(vec![Operation::SetUnreachable(node.parse().unwrap(), false)]);
 }
 
 /// Returns the number of answer records.
@@ -32,17 +36,20 @@ fn three_instances() -> Fixture {
 #[test]
 fn unreachable_instances_are_returned_only_as_a_last_resort() {
     let mut fixture = three_instances();
-    set_unreachable(&mut fixture, "n1", true);
+    set_unreachable(&mut fixture, "n1");
     assert_eq!(answer_count(&mut fixture, "web", "A"), 1);
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
     // These names match only the unreachable instance.
     assert_eq!(answer_count(&mut fixture, "n1.web", "A"), 1);
     assert_eq!(answer_count(&mut fixture, "all.n1.web", "A"), 1);
-    set_unreachable(&mut fixture, "n2", true);
-    set_unreachable(&mut fixture, "n3", true);
+
+    set_unreachable(&mut fixture, "n2");
+    set_unreachable(&mut fixture, "n3");
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 3);
-    set_unreachable(&mut fixture, "n1", false);
+
+    set_reachable(&mut fixture, "n1");
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 1);
+
     fixture.remove("n1", "web-n1");
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
 }
@@ -50,9 +57,10 @@ fn unreachable_instances_are_returned_only_as_a_last_resort() {
 #[test]
 fn unreachable_instance_is_returned_if_no_other_has_the_address_family() {
     let mut fixture = three_instances();
-    set_unreachable(&mut fixture, "n3", true);
+    set_unreachable(&mut fixture, "n3");
     assert_eq!(answer_count(&mut fixture, "web", "AAAA"), 1);
     assert_eq!(answer_count(&mut fixture, "web", "A"), 2);
+
     // Add a reachable instance whose address is a host name. Its CNAME replaces the unreachable
     // instance's AAAA record only once no reachable instance has an IP address.
     fixture.instance("n1", "web-host", |service| {
@@ -61,6 +69,7 @@ fn unreachable_instance_is_returned_if_no_other_has_the_address_family() {
     let records =
         |fixture: &mut Fixture| fixture.send(&new_query("web.service.consul", "AAAA")).answers();
     assert!(records(&mut fixture)[0].contains("AAAA"));
+
     fixture.remove("n1", "web-n1").remove("n2", "web-n2");
     assert!(records(&mut fixture)[0].contains("CNAME"));
 }
@@ -68,11 +77,12 @@ fn unreachable_instance_is_returned_if_no_other_has_the_address_family() {
 #[test]
 fn unreachable_instances_are_returned_if_only_passing_excludes_the_others() {
     let mut fixture = three_instances();
-    set_unreachable(&mut fixture, "n1", true);
+    set_unreachable(&mut fixture, "n1");
     for node in ["n2", "n3"] {
         fixture.check(node, "disk", None, Status::Warning);
     }
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
+
     fixture.reload(|options| options.only_passing = true);
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 1);
 }
@@ -83,7 +93,7 @@ fn unreachable_instance_yields_no_cname_if_a_reachable_one_has_an_ip_address() {
     fixture.remove("n3", "web-n3").instance("n2", "web-n2", |service| {
         service.address = Address::from_text("h.example");
     });
-    set_unreachable(&mut fixture, "n2", true);
+    set_unreachable(&mut fixture, "n2");
     assert_eq!(answer_count(&mut fixture, "web", "A"), 1);
     assert!(fixture.send(&new_query("web.service.consul", "AAAA")).is_nodata());
 }
