@@ -18,13 +18,16 @@ keys! {
         port: u16 = 8600,
         /// Addresses to listen on for DNS over TLS (`addresses.dns_tls` and `ports.dns_tls`).
         listen_tls: Vec<SocketAddr>
-            => derived::<Vec<_>>().shown_as("DNSTLSAddrs", |addresses| addresses.iter().map(as_tcp_url).collect()),
+            => derived::<Vec<_>>()
+                .shown_as("DNSTLSAddrs", |addresses| addresses.iter().map(as_tcp_url).collect()),
         /// The certificate for `listen_tls`. Without one, those addresses are not bound.
         tls: Option<Tls>,
         /// Number of threads that answer UDP queries; 0 selects the default. Default: one for each
         /// core that the process may use. On `0.0.0.0`, as many again answer over IPv6.
         workers: Option<NonZeroUsize>
-            => key_with("dns_config.workers", |field| field.integer(0..=1_024).map(NonZeroUsize::new)),
+            => key_with("dns_config.workers", |field| {
+                field.integer(0..=1_024).map(NonZeroUsize::new)
+            }),
         /// Raises the priority of the UDP threads by this many `nice` levels, relative to the rest
         /// of the agent, so that floods on other ports do not delay answers. A thread with more than
         /// 20,000 queries a second gives this up while it keeps pace and the agent is otherwise calm,

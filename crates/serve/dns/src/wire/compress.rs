@@ -243,8 +243,8 @@ impl Message<'_> {
         Ok(())
     }
 
-    /// Writes `node.<datacenter>.<zone>`, or a pointer to it if the message already has it. The next
-    /// three methods do the same for the other suffixes.
+    /// Writes `node.<datacenter>.<zone>`, or a pointer to it if the message already has it. The
+    /// next three methods do the same for the other suffixes.
     fn write_node_suffix(&mut self) -> Result<(), WriteError> {
         if let Some(target) = self.suffixes.node {
             return self.put(&pointer_to(target));
