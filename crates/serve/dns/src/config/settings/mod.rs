@@ -3,6 +3,8 @@
 //! A reload builds a new [`Settings`] and stores it in the `ArcSwap` that all DNS worker threads
 //! share.
 
+mod zones;
+
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,10 +15,14 @@ use herald_store::catalog::index::RoutePolicy;
 use herald_store::zone;
 use herald_types::{Datacenter, Network, Visibility};
 
+use self::zones::{
+    ADDRESS_LABELS_BYTES, catalog_zones, parents, parse_static_zones, reverse_zones,
+};
+pub(crate) use self::zones::{Zone, ZoneMatch};
 use super::options::{Options, RecursorOptions, RoutingOptions, SettingsError, TransferOptions};
 use super::ttls::ServiceTtls;
 use crate::Access;
-use crate::wire::name::{MAX_NAME_BYTES, Name, count_labels, labels, wire_from_text};
+use crate::wire::name::{MAX_NAME_BYTES, Name, count_labels};
 
 /// Maximum TTL, in seconds (RFC 2181 §8).
 pub(crate) const MAX_TTL_SECONDS: u64 = 0x7fff_ffff;
@@ -29,10 +35,6 @@ pub(crate) const MAX_UDP_BYTES: u16 = 65_000;
 const DEFAULT_EXTERNAL_UDP_BYTES: u16 = 1_232;
 /// Maximum number of answer records for a UDP client without EDNS.
 const MAX_UDP_ANSWERS: usize = 8;
-/// Length of the longest prefix that herald puts before `<datacenter>.<zone>` when it generates a
-/// name, such as an SRV target. The prefix is an IPv6 address in hex and the label `addr`, each
-/// with its length byte.
-const ADDRESS_LABELS_BYTES: usize = 33 + 5;
 
 /// The timers of the SOA record that apply unless they are configured, in seconds.
 struct DefaultTimers {
@@ -45,47 +47,6 @@ impl DefaultTimers {
     const WITHOUT_TRANSFER: Self = Self { refresh: 3_600, retry: 600, expire: 86_400 };
     /// Secondaries should catch up soon after a lost NOTIFY, and survive a long outage.
     const WITH_TRANSFER: Self = Self { refresh: 10, retry: 5, expire: 28 * 86_400 };
-}
-
-/// A zone answered from the catalog, or a reverse zone.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Zone {
-    /// Name in wire format and lower case, with the root.
-    pub(crate) wire: Box<[u8]>,
-    /// Number of labels.
-    pub(crate) label_count: usize,
-    /// `<datacenter>.<zone>`, the suffix of generated names. Empty for a reverse zone, below which
-    /// no names are generated.
-    pub(crate) name_suffix: Box<[u8]>,
-}
-
-impl Zone {
-    fn catalog(wire: Box<[u8]>, datacenter_label: &[u8]) -> Self {
-        Self { name_suffix: [datacenter_label, &wire].concat().into(), ..Self::reverse(wire) }
-    }
-
-    fn reverse(wire: Box<[u8]>) -> Self {
-        Self { label_count: count_labels(&wire), wire, name_suffix: Box::default() }
-    }
-
-    fn covers(&self, name: &Name) -> bool {
-        name.label_count()
-            .checked_sub(self.label_count)
-            .is_some_and(|label| name.suffix(label) == &*self.wire)
-    }
-}
-
-/// The zone that a name belongs to, by longest matching suffix.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum ZoneMatch<'a> {
-    /// The zone of the setting `domain` or `alt_domain`, which is answered from the catalog.
-    Catalog(&'a Zone),
-    /// Below `arpa.`. The zone is the apex that owns the SOA.
-    Reverse(&'a Zone),
-    /// A static zone, which is loaded from a file.
-    Static,
-    /// None of herald's zones.
-    External,
 }
 
 /// Validated settings, ready for use. See [`Options`] for their meaning.
@@ -365,68 +326,10 @@ impl Settings {
     }
 }
 
-/// Lists the names above `wire`, up to the root.
-fn parents(wire: &[u8]) -> impl Iterator<Item = Box<[u8]>> {
-    labels(wire).scan(wire, |rest, label| {
-        *rest = rest.get(1 + label.len()..)?;
-        Some(Box::from(*rest))
-    })
-}
-
 /// Encodes a datacenter name as a label with its length byte.
 fn encode_label(text: &str) -> Box<[u8]> {
     let length = u8::try_from(text.len()).expect("a datacenter has at most 63 bytes");
     [&[length][..], text.as_bytes()].concat().into()
-}
-
-/// Converts the zone name `text`, the value of the setting `key`, to wire format.
-fn parse_zone(key: &'static str, text: &str, max_bytes: usize) -> Result<Box<[u8]>, SettingsError> {
-    wire_from_text(text, max_bytes).map_err(|source| SettingsError::Domain { key, source })
-}
-
-fn catalog_zones(options: &Options, datacenter_label: &[u8]) -> Result<Vec<Zone>, SettingsError> {
-    // Leave space for the longest generated name, `<hex>.addr.<datacenter>.<zone>`.
-    let max_bytes = MAX_NAME_BYTES - ADDRESS_LABELS_BYTES - datacenter_label.len();
-    let parse = |key: &'static str, text: &str| {
-        let wire = parse_zone(key, text, max_bytes)?;
-        if count_labels(&wire) == 0 {
-            return Err(SettingsError::Root { key });
-        }
-        Ok(Zone::catalog(wire, datacenter_label))
-    };
-
-    let mut zones = vec![parse("domain", &options.domain)?];
-    if let Some(alt_domain) = &options.alt_domain
-        && !alt_domain.is_empty()
-    {
-        let alternative = parse("alt_domain", alt_domain)?;
-        if !zones.contains(&alternative) {
-            zones.push(alternative);
-        }
-    }
-    Ok(zones)
-}
-
-fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
-    let standard = ["in-addr.arpa.", "ip6.arpa.", "arpa."];
-    let mut zones = Vec::new();
-    // The standard zones are always appended, so that every name below `arpa.` has an SOA owner.
-    for text in texts.iter().map(String::as_str).chain(standard) {
-        let wire = parse_zone("dns_config.reverse_zones", text, MAX_NAME_BYTES)?;
-        let is_reverse_zone = text == "arpa."
-            || wire.ends_with(b"\x07in-addr\x04arpa\0")
-            || wire.ends_with(b"\x03ip6\x04arpa\0");
-        if !is_reverse_zone {
-            return Err(SettingsError::ReverseZone { zone: text.to_owned() });
-        }
-        zones.push(Zone::reverse(wire));
-    }
-    zones.sort_by_key(|zone| std::cmp::Reverse(zone.label_count));
-    Ok(zones)
-}
-
-fn parse_static_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
-    texts.iter().map(|text| parse_zone("zones", text, MAX_NAME_BYTES)).collect()
 }
 
 /// Validates the durations and limits that apply both to this agent's answers and to the

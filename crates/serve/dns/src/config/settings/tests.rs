@@ -1,5 +1,6 @@
 use super::*;
 use crate::DomainError;
+use crate::wire::name::wire_from_text;
 
 fn options() -> Options {
     Options::new("dc1".parse().unwrap(), "n1".parse().unwrap())
