@@ -2,6 +2,8 @@
 //!
 //! Servers are in two pools. The WAN pool starts first, since the LAN tags advertise its port.
 
+pub(super) mod keyring_file;
+
 use std::sync::Arc;
 
 use herald_config::{self as config, Config, Gossip, Identity};
@@ -17,8 +19,8 @@ use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store as store;
 
+use self::keyring_file::KeyringFileError;
 use super::certificates::tls_mode;
-use super::keyring_file::{self, KeyringFileError};
 use super::{VERSION, security};
 
 /// Maximum number of incoming TCP streams that a gossip pool serves concurrently.
