@@ -48,7 +48,9 @@ mod datacenters;
 mod descriptors;
 mod dns_setup;
 mod elections;
+mod error;
 mod join;
+mod layers;
 mod leave;
 pub mod logging;
 mod networks;
@@ -63,26 +65,26 @@ mod servers;
 mod start;
 mod state;
 mod takeover;
+mod version;
 
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_config::NodeIdFileError;
 use herald_dns as dns;
 use herald_gossip::membership::Membership;
 use herald_http as http;
 use herald_http::control::{LeaveFuture, ReloadFuture};
 use herald_local::{self as local, Local};
-use herald_operator::{data_dir, recovery};
 use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
+
+use self::layers::Layers;
 
 pub use banner::{GREETING, banner};
 pub use control::build_date;
+pub use error::StartError;
 pub use herald_raft::{RecoverError, StoppedServer};
 pub use join::JoinError;
 pub use leave::ExitReason;
@@ -92,117 +94,13 @@ pub use pools::keyring_file::KeyringFileError;
 pub use security::enrolment::CredentialsError;
 pub use security::{OPEN_NOTICE, join_instructions};
 pub use state::recovery_files;
+pub use version::{REVISION, VERSION};
 
-/// Version of this program.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// The commit this program was built from, taken from `HERALD_REVISION` at build time. Empty if
-/// that was unset.
-pub const REVISION: &str = match option_env!("HERALD_REVISION") {
-    Some(revision) => revision,
-    None => "",
-};
-
-/// How long the tasks that serve clients (the front layer of `Layers`) may take to finish their
-/// requests and queries in flight when the agent stops.
-const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// How long a stopping server waits for the calls that other agents have in flight.
 const RPC_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for transferring leadership to another server. It allows for a second attempt, and for
 /// the followers to learn of the successor.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the middle and back layers may each take to stop.
-const LAYER_STOP_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The agent failed to start. Nothing is left running.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// A thread could not be created.
-    #[error("cannot start a thread: {0}")]
-    Thread(#[source] io::Error),
-    /// The local services and checks could not be started.
-    #[error(transparent)]
-    Local(#[from] local::StartError),
-    /// Raft failed to start because the Raft log cannot be read.
-    #[error(transparent)]
-    Raft(#[from] raft::StartError),
-    /// The data directory is Consul's, and cannot be taken over.
-    #[error(transparent)]
-    Import(#[from] herald_import::ImportError),
-    /// A later release has written the Raft log.
-    #[error(transparent)]
-    Format(#[from] data_dir::NewerFormat),
-    /// The recovery that `peers.json` asks for failed.
-    #[error(transparent)]
-    Recovery(#[from] recovery::RecoveryError),
-    /// The services or checks in the configuration files cannot be registered.
-    #[error(transparent)]
-    Definitions(#[from] local::FilesError),
-    /// The DNS settings are inconsistent.
-    #[error(transparent)]
-    DnsSettings(#[from] dns::SettingsError),
-    /// A static zone cannot be loaded.
-    #[error(transparent)]
-    Zones(#[from] dns::ZonesError),
-    /// DNS failed to start, possibly because its port is in use.
-    #[error(transparent)]
-    Dns(#[from] dns::StartError),
-    /// The query log cannot be opened.
-    #[error(transparent)]
-    QueryLog(std::io::Error),
-    /// HTTP failed to start, possibly because its port is in use.
-    #[error(transparent)]
-    Http(#[from] http::StartError),
-    /// The RPC server failed to start, possibly because its port is in use.
-    #[error(transparent)]
-    Rpc(#[from] rpc::StartError),
-    /// A gossip pool failed to start, possibly because its port is in use.
-    #[error(transparent)]
-    Pools(#[from] PoolsError),
-    /// None of the agents listed in `start_join` was reached.
-    #[error(transparent)]
-    Join(#[from] JoinError),
-    /// The persisted tokens or the audit log cannot be opened.
-    #[error(transparent)]
-    Access(#[from] herald_acl::StartError),
-    /// The files of a closed cluster cannot be used.
-    #[error(transparent)]
-    Credentials(#[from] CredentialsError),
-    /// The node ID cannot be persisted.
-    #[error(transparent)]
-    NodeId(#[from] NodeIdFileError),
-    /// The PID file cannot be written.
-    #[error(transparent)]
-    PidFile(#[from] PidFileError),
-}
-
-impl From<tokio::task::JoinError> for StartError {
-    fn from(error: tokio::task::JoinError) -> Self {
-        Self::Thread(error.into())
-    }
-}
-
-/// The agent's tasks, by layer. Each layer depends on the layers listed after it.
-#[derive(Clone, Debug, Default)]
-struct Layers {
-    /// Tasks that serve clients.
-    front: Tasks,
-    /// Tasks that keep this node and its services in the catalog.
-    middle: Tasks,
-    /// Raft, which orders and applies writes, and gossip.
-    back: Tasks,
-}
-
-impl Layers {
-    /// Stops the layers front to back, so that work in flight still has its dependencies. Returns
-    /// whether all tasks finished in time.
-    async fn stop(&self) -> bool {
-        let front = self.front.stop(FRONT_DRAIN_TIMEOUT).await;
-        let middle = self.middle.stop(LAYER_STOP_TIMEOUT).await;
-        let back = self.back.stop(LAYER_STOP_TIMEOUT).await;
-        front && middle && back
-    }
-}
 
 /// A running agent. Dropping it without [`Agent::stop`] leaves its tasks to the runtime.
 #[derive(Debug)]
