@@ -18,7 +18,7 @@ use herald_types::Transport;
 pub(crate) const HEADER_BYTES: usize = 12;
 
 /// Maximum size of a name (RFC 1035 §2.3.4).
-const MAX_NAME_BYTES: usize = 255;
+pub(crate) const MAX_NAME_BYTES: usize = 255;
 
 /// An answer with its circumstances.
 #[derive(Clone, Copy, Debug)]

@@ -3,19 +3,19 @@
 //! A shard has two buffers. The task holds the lock of only one at a time, and only to swap it, so a
 //! worker always gets the other.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, Hasher};
+use std::hash::BuildHasher as _;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use hashbrown::{DefaultHashBuilder, HashTable};
 use parking_lot::{Mutex, MutexGuard};
 
 use herald_types::Transport;
 
-use crate::answer::{Answer, HEADER_BYTES, is_authoritative, question_name, rcode};
+use crate::answer::{Answer, HEADER_BYTES, MAX_NAME_BYTES, is_authoritative, question_name, rcode};
 use crate::{Shared, Tap};
 
 /// Maximum size of the messages and names in a buffer, and maximum number of its answers and counts. The
@@ -24,32 +24,18 @@ const MAX_BYTES: usize = 2 << 20;
 const MAX_ANSWERS: usize = 16_384;
 const MAX_COUNTS: usize = 7_168;
 
-const RECENT: usize = 256;
 /// The RCODE of a name that does not exist.
 const NXDOMAIN: u8 = 3;
 
-/// Keeps clients from choosing questions whose counts would be mixed up.
-#[derive(Debug)]
-pub(crate) struct Seed(u64);
-
-impl Default for Seed {
-    fn default() -> Self {
-        Self(rand::random())
-    }
-}
-
 /// What has been recorded since the last swap.
-#[derive(Debug, smart_default::SmartDefault)]
+#[derive(Debug, Default)]
 pub(crate) struct Buffer {
     /// The messages of `answers`, and the names of `counts`.
     bytes: Vec<u8>,
     answers: Vec<(Range<usize>, Answer<'static>)>,
-    /// By the hash of the client, the name, and whether that exists.
-    counts: HashMap<u64, Count, BuildHasherDefault<Identity>>,
-    /// Recent keys of `counts`, at the position of their top bits, each with the queries that are yet to be
-    /// added there. A lookup here costs a quarter of one in the map.
-    #[default([(0, 0); RECENT])]
-    recent: [(u64, u64); RECENT],
+    /// By [`CountKey`]. A `HashMap` would have to allocate the name in each key.
+    counts: HashTable<Count>,
+    hasher: DefaultHashBuilder,
     /// Answers that did not fit.
     pub(crate) lost: u64,
     /// Queries for existing names whose count did not fit.
@@ -65,19 +51,20 @@ pub(crate) struct Count {
     pub(crate) queries: u64,
 }
 
-/// The hasher for keys that are hashes already.
-#[derive(Default)]
-struct Identity(u64);
+/// What the queries of one [`Count`] have in common.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct CountKey<'a> {
+    /// In wire format and in lower case.
+    name: &'a [u8],
+    client: IpAddr,
+    is_missing: bool,
+}
 
-impl Hasher for Identity {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, _: &[u8]) {}
-
-    fn write_u64(&mut self, key: u64) {
-        self.0 = key;
+impl Count {
+    /// Returns the key of this count. `bytes` are those of its buffer.
+    fn key<'a>(&self, bytes: &'a [u8]) -> CountKey<'a> {
+        let name = &bytes[self.name.clone()];
+        CountKey { name, client: self.client, is_missing: self.is_missing }
     }
 }
 
@@ -88,7 +75,7 @@ impl Buffer {
 
     /// Iterates over the counts, each with its name in wire format.
     pub(crate) fn counts(&self) -> impl Iterator<Item = (&[u8], &Count)> {
-        self.counts.values().map(|it| (&self.bytes[it.name.clone()], it))
+        self.counts.iter().map(|it| (&self.bytes[it.name.clone()], it))
     }
 
     /// Stores `bytes`, if they fit. The memory is reserved at once, but used only as it is written.
@@ -130,45 +117,57 @@ impl Buffer {
         self.wake_if_filling(tap);
     }
 
-    /// Counts a query whose key is not among the recent ones, and makes it one of them.
-    #[inline(never)]
-    fn count_other(&mut self, tap: &Shared, key: u64, message: &[u8], client: &SocketAddr) {
-        match self.counts.get_mut(&key) {
-            Some(count) => count.queries += 1,
-            None => self.add_count(tap, key, message, client),
-        }
-        if self.counts.contains_key(&key) {
-            self.settle(position(key), key);
-        }
-    }
+    /// Counts the query of `client` that `message` answers.
+    fn count(&mut self, tap: &Shared, message: &[u8], client: IpAddr) {
+        // Some resolvers randomize the case of a name.
+        let name = question_name(message);
+        let mut scratch = [0; MAX_NAME_BYTES];
+        let Some(lower_case) = scratch.get_mut(..name.len()) else {
+            return;
+        };
+        lower_case.copy_from_slice(name);
+        lower_case.make_ascii_lowercase();
 
-    /// Moves the queries at a position of `recent` to their count, and gives the position to `key`.
-    fn settle(&mut self, position: usize, key: u64) {
-        let (old, queries) = std::mem::replace(&mut self.recent[position], (key, 0));
-        if let Some(count) = self.counts.get_mut(&old) {
-            count.queries += queries;
+        let key = CountKey {
+            name: lower_case,
+            client: client.to_canonical(),
+            is_missing: rcode(message) == NXDOMAIN,
+        };
+        let hash = self.hasher.hash_one(key);
+        if let Some(count) = self.counts.find_mut(hash, |count| count.key(&self.bytes) == key) {
+            count.queries += 1;
+            return;
         }
-    }
 
-    #[cold]
-    fn add_count(&mut self, tap: &Shared, key: u64, message: &[u8], client: &SocketAddr) {
-        let is_missing = rcode(message) == NXDOMAIN;
-        let (name, client) = (question_name(message), client.ip().to_canonical());
-        // A flood of missing names must leave space for the callers of services.
-        let limit = if is_missing { MAX_COUNTS / 2 } else { MAX_COUNTS };
-        match (self.counts.len() < limit).then(|| self.store(name)).flatten() {
-            Some(name) => {
-                self.counts.reserve(MAX_COUNTS - self.counts.len());
-                self.counts.insert(key, Count { name, client, is_missing, queries: 1 });
-            }
-            None => self.uncounted += u64::from(!is_missing),
+        let is_added = self.add_count(hash, key);
+        if !is_added && !key.is_missing {
+            self.uncounted += 1;
         }
         self.wake_if_filling(tap);
     }
 
+    /// Adds the count for the first query with `key`. Returns whether it fits.
+    #[cold]
+    fn add_count(&mut self, hash: u64, key: CountKey<'_>) -> bool {
+        // A flood of missing names must leave space for the callers of services.
+        let limit = if key.is_missing { MAX_COUNTS / 2 } else { MAX_COUNTS };
+        if self.counts.len() >= limit {
+            return false;
+        }
+        let Some(name) = self.store(key.name) else {
+            return false;
+        };
+
+        let rehash = |count: &Count| self.hasher.hash_one(count.key(&self.bytes));
+        // Only the first count of a buffer allocates.
+        self.counts.reserve(MAX_COUNTS - self.counts.len(), rehash);
+        let count = Count { name, client: key.client, is_missing: key.is_missing, queries: 1 };
+        self.counts.insert_unique(hash, count, rehash);
+        true
+    }
+
     /// Counts an answer that was sent at `time`, and copies it if an outlet wants it.
-    #[inline(always)]
-    #[expect(clippy::inline_always, reason = "a call would add a third to the cost of counting")]
+    #[inline]
     pub(crate) fn record(
         &mut self,
         tap: &Shared,
@@ -178,14 +177,10 @@ impl Buffer {
     ) {
         let (message, client, arrived) = sent;
         if tap.is_counting.load(Ordering::Relaxed)
-            && let Some((header, question)) = message.split_first_chunk::<HEADER_BYTES>()
-            && is_authoritative(header)
+            && message.len() >= HEADER_BYTES
+            && is_authoritative(message)
         {
-            let key = hash(tap.seed.0 ^ u64::from(rcode(header) == NXDOMAIN), client, question);
-            match &mut self.recent[position(key)] {
-                (recent, queries) if *recent == key => *queries += 1,
-                _ => self.count_other(tap, key, message, client),
-            }
+            self.count(tap, message, client.ip());
         }
         if tap.has_outlets.load(Ordering::Relaxed) {
             self.copy(tap, message, client, transport, arrived, time);
@@ -217,7 +212,6 @@ impl Shard {
             if !buffer.bytes.is_empty() {
                 std::mem::swap(&mut *buffer, spare);
                 drop(buffer);
-                (0..RECENT).for_each(|it| spare.settle(it, 0));
                 read(spare);
                 spare.bytes.clear();
                 spare.answers.clear();
@@ -274,43 +268,6 @@ impl Batch<'_> {
 
 /// An answer, its client, and when its query arrived.
 pub type Sent<'a> = (&'a [u8], &'a SocketAddr, Duration);
-
-/// Returns the position of a key among the recent ones.
-#[inline]
-fn position(key: u64) -> usize {
-    usize::from(key.to_be_bytes()[0])
-}
-
-/// Hashes a client's address and the name in a question. Names that differ only in case hash alike, since some resolvers
-/// randomize it.
-#[inline]
-#[expect(clippy::cast_possible_truncation, reason = "both halves are used")]
-fn hash(seed: u64, client: &SocketAddr, question: &[u8]) -> u64 {
-    const ONES: u64 = u64::from_ne_bytes([1; 8]);
-    const LOWER_CASE: u64 = 0x20 * ONES;
-    let mix = |state: u64, word: u64| {
-        // The multiplier is 2^64 divided by the golden ratio.
-        let product = u128::from(state ^ word) * 0x9e37_79b9_7f4a_7c15;
-        (product >> 64) as u64 ^ product as u64
-    };
-    let state = match client {
-        SocketAddr::V4(it) => mix(seed, u32::from_ne_bytes(it.ip().octets()).into()),
-        SocketAddr::V6(it) => {
-            mix(mix(!seed, it.ip().to_bits() as u64), (it.ip().to_bits() >> 64) as u64)
-        }
-    };
-    // The name ends at the first zero byte. One with such a byte in a label does not exist anyway.
-    let (mut state, (words, _)) = (state, question.as_chunks());
-    for word in words.iter().map(|it| u64::from_le_bytes(*it)) {
-        // The lowest set bit of this is the top bit of the word's first zero byte.
-        let zeros = word.wrapping_sub(ONES) & !word & (ONES << 7);
-        if zeros != 0 {
-            return mix(state, word & (zeros ^ (zeros - 1)) | LOWER_CASE);
-        }
-        state = mix(state, word | LOWER_CASE);
-    }
-    state
-}
 
 #[cfg(test)]
 mod tests {
@@ -418,6 +375,16 @@ mod tests {
             "0.0.0.1 web.service.dc2 missing 1",
         ];
         assert_eq!(drain(&producer).counts, expected);
+    }
+
+    #[test]
+    fn names_that_differ_in_their_last_byte_are_counted_apart_without_records() {
+        let producer = counting_producer();
+        for name in ["a", "b"] {
+            // The header, the name, the type and the class.
+            record(&producer, &response(MISSING, name)[..12 + 3 + 4], 1..2);
+        }
+        assert_eq!(drain(&producer).counts, ["0.0.0.1 a missing 1", "0.0.0.1 b missing 1"]);
     }
 
     #[test]

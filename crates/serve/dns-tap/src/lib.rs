@@ -44,7 +44,7 @@ use herald_types::Transport;
 
 pub use self::answer::{Filter, Line};
 pub use self::buffer::{Batch, Producer, Sent};
-use self::buffer::{Buffer, Seed, Shard};
+use self::buffer::{Buffer, Shard};
 pub use self::callers::Called;
 use self::callers::{Callers, Leader};
 pub use self::config::Config;
@@ -68,7 +68,6 @@ struct Shared {
     is_counting: AtomicBool,
     /// Spares a worker that only counts the load of `outlets`.
     has_outlets: AtomicBool,
-    seed: Seed,
     outlets: ArcSwap<Vec<Arc<Outlet>>>,
     /// One for each UDP worker.
     shards: Mutex<Vec<Arc<Shard>>>,
