@@ -7,16 +7,16 @@ use std::hash::BuildHasher as _;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 
 use herald_types::Transport;
 
-use crate::answer::{Answer, HEADER_BYTES, MAX_NAME_BYTES, is_authoritative, question_name, rcode};
-use crate::{Shared, Tap};
+use crate::Shared;
+use crate::answer::{Answer, MAX_NAME_BYTES, question_name, rcode};
 
 /// Maximum size of the messages and names in a buffer, and maximum number of its answers and counts. The
 /// task is woken at an eighth of any of these.
@@ -88,37 +88,23 @@ impl Buffer {
         })
     }
 
-    #[inline(never)]
-    fn copy(
-        &mut self,
-        tap: &Shared,
-        message: &[u8],
-        client: &SocketAddr,
-        transport: Transport,
-        arrived: Duration,
-        time: Duration,
-    ) {
-        if !tap.outlets.load().iter().any(|it| it.filter.selects(message, client.ip())) {
-            return;
-        }
-        let micros = time.saturating_sub(arrived).as_micros().try_into().unwrap_or(u32::MAX);
-        let answer = Answer { message: &[], client: *client, transport, time, micros };
+    /// Copies `answer`, or counts it as lost. Signals `wake` if the buffer is filling up.
+    pub(crate) fn copy(&mut self, answer: Answer<'_>, wake: &Notify) {
         // The last quarter of the bytes is reserved for the names of counts.
-        match (self.answers.len() < MAX_ANSWERS && self.bytes.len() < MAX_BYTES / 4 * 3)
-            .then(|| self.store(message))
-            .flatten()
-        {
-            Some(range) => {
-                self.answers.reserve_exact(MAX_ANSWERS - self.answers.len());
-                self.answers.push((range, answer));
-            }
-            None => self.lost += 1,
+        let has_space = self.answers.len() < MAX_ANSWERS && self.bytes.len() < MAX_BYTES / 4 * 3;
+        if has_space && let Some(range) = self.store(answer.message) {
+            let Answer { client, transport, time, micros, .. } = answer;
+            self.answers.reserve_exact(MAX_ANSWERS - self.answers.len());
+            self.answers.push((range, Answer { message: &[], client, transport, time, micros }));
+        } else {
+            self.lost += 1;
         }
-        self.wake_if_filling(tap);
+        self.wake_if_filling(wake);
     }
 
-    /// Counts the query of `client` that `message` answers.
-    fn count(&mut self, tap: &Shared, message: &[u8], client: IpAddr) {
+    /// Counts the query of `client` that `message` answers. Signals `wake` if a new count leaves the
+    /// buffer filling up.
+    pub(crate) fn count(&mut self, message: &[u8], client: IpAddr, wake: &Notify) {
         // Some resolvers randomize the case of a name.
         let name = question_name(message);
         let mut scratch = [0; MAX_NAME_BYTES];
@@ -143,7 +129,7 @@ impl Buffer {
         if !is_added && !key.is_missing {
             self.uncounted += 1;
         }
-        self.wake_if_filling(tap);
+        self.wake_if_filling(wake);
     }
 
     /// Adds the count for the first query with `key`. Returns whether it fits.
@@ -166,30 +152,9 @@ impl Buffer {
         true
     }
 
-    /// Counts an answer that was sent at `time`, and copies it if an outlet wants it.
-    #[inline]
-    pub(crate) fn record(
-        &mut self,
-        tap: &Shared,
-        sent: Sent<'_>,
-        transport: Transport,
-        time: Duration,
-    ) {
-        let (message, client, arrived) = sent;
-        if tap.is_counting.load(Ordering::Relaxed)
-            && message.len() >= HEADER_BYTES
-            && is_authoritative(message)
-        {
-            self.count(tap, message, client.ip());
-        }
-        if tap.has_outlets.load(Ordering::Relaxed) {
-            self.copy(tap, message, client, transport, arrived, time);
-        }
-    }
-
-    fn wake_if_filling(&self, tap: &Shared) {
+    fn wake_if_filling(&self, wake: &Notify) {
         if self.is_filling() {
-            tap.wake.notify_one();
+            wake.notify_one();
         }
     }
 
@@ -225,23 +190,23 @@ impl Shard {
 /// One thread's way into the tap.
 #[derive(Debug)]
 pub struct Producer {
-    tap: Tap,
+    shared: Arc<Shared>,
     shard: Arc<Shard>,
 }
 
 impl Producer {
-    pub(crate) fn new(tap: Tap, shard: Arc<Shard>) -> Self {
-        Self { tap, shard }
+    pub(crate) fn new(shared: Arc<Shared>, shard: Arc<Shard>) -> Self {
+        Self { shared, shard }
     }
 
     /// Starts to record some answers. Returns `None` if nobody listens.
     #[inline]
     pub fn batch(&self) -> Option<Batch<'_>> {
-        if !self.tap.is_active() {
+        if !self.shared.is_active() {
             return None;
         }
         let buffer = self.shard.0[0].try_lock().or_else(|| self.lock_any())?;
-        Some(Batch { tap: &self.tap.0, buffer })
+        Some(Batch { shared: &self.shared, buffer })
     }
 
     #[cold]
@@ -254,7 +219,7 @@ impl Producer {
 /// A buffer that is being written.
 #[derive(Debug)]
 pub struct Batch<'a> {
-    tap: &'a Shared,
+    shared: &'a Shared,
     buffer: MutexGuard<'a, Buffer>,
 }
 
@@ -262,7 +227,7 @@ impl Batch<'_> {
     /// Records an answer that was sent over UDP at `time`. Times are since the Unix epoch.
     #[inline]
     pub fn record(&mut self, sent: Sent<'_>, time: Duration) {
-        self.buffer.record(self.tap, sent, Transport::Udp, time);
+        self.shared.record(&mut self.buffer, sent, Transport::Udp, time);
     }
 }
 
@@ -274,9 +239,9 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
-    use crate::Filter;
     use crate::answer::escape_name;
     use crate::fixtures::{CLIENT, FOUND, MISSING, RECURSED, response};
+    use crate::{Filter, Tap};
 
     #[test]
     fn counts_are_exact_with_more_clients_than_recent_keys() {
@@ -347,7 +312,7 @@ mod tests {
 
     /// Returns whether the tap's task has been woken since the last call.
     fn take_wake(producer: &Producer) -> bool {
-        let notified = pin!(producer.tap.0.wake.notified());
+        let notified = pin!(producer.shared.wake.notified());
         notified.enable()
     }
 
@@ -449,7 +414,7 @@ mod tests {
     #[test]
     fn large_answers_leave_a_quarter_of_the_buffer_to_counts() {
         let producer = counting_producer();
-        let _tail = producer.tap.tail(Filter::default());
+        let _tail = Tap(Arc::clone(&producer.shared)).tail(Filter::default());
         record(&producer, &vec![0; 32 << 10], 0..49);
         record(&producer, &response(FOUND, "web"), 1..2);
         let drained = drain(&producer);

@@ -166,9 +166,8 @@ mod tests {
     use herald_testkit::Directory;
 
     use super::*;
-    use crate::fixtures::{FOUND, RECURSED, answer, response};
-    use crate::outlet::{Format, Outlet};
-    use crate::{Filter, Tap};
+    use crate::fixtures::{FOUND, RECURSED, answer, response, unfiltered};
+    use crate::outlet::Format;
 
     const READY_FRAME: &[u8] =
         b"\0\0\0\0\0\0\0\x22\0\0\0\x04\0\0\0\x01\0\0\0\x16protobuf:dnstap.Dnstap";
@@ -277,8 +276,7 @@ mod tests {
         let directory = Directory::new();
         let path = directory.0.join("dnstap");
         let listener = UnixListener::bind(&path).unwrap();
-        let format = Format::Dnstap("n1".into());
-        let (outlet, tail) = Outlet::new(Tap::default(), Filter::default(), format, 1);
+        let (outlet, tail) = unfiltered(Format::Dnstap("n1".into()));
         let reader = async {
             for name in ["web", "db"] {
                 let (mut stream, _) = listener.accept().await.unwrap();

@@ -1,11 +1,13 @@
 //! Answers for the tests, and a reader of outlets.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::answer::Answer;
-use crate::{Line, Tail, Transport};
+use crate::outlet::{Format, Outlet};
+use crate::{Filter, Line, Tail, Transport};
 
 // The flags of a response (RFC 1035 §4.1.1).
 pub(crate) const FOUND: u16 = 0x8400;
@@ -38,6 +40,12 @@ pub(crate) fn response(flags: u16, name: &str) -> Vec<u8> {
 pub(crate) fn answer(message: &[u8]) -> Answer<'_> {
     let time = Duration::from_millis(1_500);
     Answer { message, client: CLIENT, transport: Transport::Udp, time, micros: 42 }
+}
+
+/// Returns both ends of an outlet that selects all answers, and that no tap writes to.
+pub(crate) fn unfiltered(format: Format) -> (Outlet, Tail) {
+    let (outlet, queue) = Outlet::new(Filter::default(), format, 1);
+    (outlet, Tail::new(Arc::default(), queue))
 }
 
 /// Takes the chunks that are queued for `tail`.

@@ -24,7 +24,7 @@ mod dnstap;
 mod fixtures;
 mod outlet;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -42,6 +42,7 @@ use herald_store::Reader;
 use herald_types::NodeName;
 use herald_types::Transport;
 
+use self::answer::{Answer, HEADER_BYTES, is_authoritative};
 pub use self::answer::{Filter, Line};
 pub use self::buffer::{Batch, Producer, Sent};
 use self::buffer::{Buffer, Shard};
@@ -81,6 +82,84 @@ struct Shared {
     catalog: Option<Reader>,
     dropped: Counter,
     uncounted: Counter,
+}
+
+impl Shared {
+    /// Returns whether anything must see each answer.
+    #[inline]
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
+    }
+
+    /// Counts an answer that was sent at `time`, and copies it if an outlet wants it.
+    #[inline]
+    pub(crate) fn record(
+        &self,
+        buffer: &mut Buffer,
+        sent: Sent<'_>,
+        transport: Transport,
+        time: Duration,
+    ) {
+        let (message, client, arrived) = sent;
+        if self.is_counting.load(Ordering::Relaxed)
+            && message.len() >= HEADER_BYTES
+            && is_authoritative(message)
+        {
+            buffer.count(message, client.ip(), &self.wake);
+        }
+        if self.has_outlets.load(Ordering::Relaxed) && self.is_selected(message, client.ip()) {
+            let micros = time.saturating_sub(arrived).as_micros().try_into().unwrap_or(u32::MAX);
+            buffer.copy(Answer { message, client: *client, transport, time, micros }, &self.wake);
+        }
+    }
+
+    /// Returns whether any outlet selects this answer.
+    fn is_selected(&self, message: &[u8], client: IpAddr) -> bool {
+        self.outlets.load().iter().any(|outlet| outlet.filter.selects(message, client))
+    }
+
+    /// Applies `change` to the list of outlets, and updates the flags that the workers read.
+    pub(crate) fn change_outlets(&self, change: impl FnOnce(&mut Vec<Arc<Outlet>>)) {
+        let apply = || {
+            // This lock serializes the changes.
+            let _shards = self.shards.lock();
+            let mut outlets = Vec::clone(&self.outlets.load());
+            change(&mut outlets);
+            let is_active = !outlets.is_empty() || self.is_counting.load(Ordering::Relaxed);
+            self.has_outlets.store(!outlets.is_empty(), Ordering::Relaxed);
+            self.outlets.store(Arc::new(outlets));
+            self.is_active.store(is_active, Ordering::Relaxed);
+        };
+        // The tap does not see the answers that the kernel sends, so remove them from its table.
+        match self.catalog.as_ref().and_then(|catalog| catalog.dns().copies.get()) {
+            Some(copies) => copies.invalidate(None, Box::new(apply)),
+            None => apply(),
+        }
+        self.wake.notify_one();
+    }
+
+    /// Passes everything that has been recorded to the outlets and the callers. This blocks.
+    pub(crate) fn drain(&self) {
+        let mut spare = self.spare.lock();
+        let shards = self.shards.lock().clone();
+        let callers = self.callers.lock().clone();
+        for shard in shards.iter().map(Arc::as_ref).chain([&self.common]) {
+            shard.drain(&mut spare, |buffer| {
+                for outlet in self.outlets.load().iter() {
+                    outlet.send(buffer.answers(), buffer.lost, &self.dropped);
+                }
+                if let Some(callers) = &callers {
+                    callers.add(buffer.counts());
+                }
+                self.uncounted.inc_by(buffer.uncounted);
+            });
+        }
+
+        // A loss is reported even if no answer follows it.
+        for outlet in self.outlets.load().iter() {
+            outlet.send(std::iter::empty(), 0, &self.dropped);
+        }
+    }
 }
 
 impl Tap {
@@ -144,20 +223,20 @@ impl Tap {
     /// Makes the producers count callers.
     pub fn count_callers(&self) {
         self.0.is_counting.store(true, Ordering::Relaxed);
-        self.change_outlets(|_| {});
+        self.0.change_outlets(|_| {});
     }
 
     /// Returns whether anything must see each answer.
     #[inline]
     pub fn is_active(&self) -> bool {
-        self.0.is_active.load(Ordering::Relaxed)
+        self.0.is_active()
     }
 
     /// Returns the producer for a thread that must never wait.
     pub fn producer(&self) -> Producer {
         let shard = Arc::<Shard>::default();
         self.0.shards.lock().push(Arc::clone(&shard));
-        Producer::new(self.clone(), shard)
+        Producer::new(Arc::clone(&self.0), shard)
     }
 
     /// Records an answer that a task has just sent to `client`.
@@ -171,12 +250,9 @@ impl Tap {
     ) {
         if self.is_active() {
             let now = clock::since_epoch();
-            self.0.common.0[0].lock().record(
-                &self.0,
-                (answer, &client, now.saturating_sub(latency)),
-                transport,
-                now,
-            );
+            let arrived = now.saturating_sub(latency);
+            let mut buffer = self.0.common.0[0].lock();
+            self.0.record(&mut buffer, (answer, &client, arrived), transport, now);
         }
     }
 
@@ -186,29 +262,9 @@ impl Tap {
     }
 
     fn open(&self, filter: Filter, format: Format, sample: u64) -> Tail {
-        let (outlet, tail) = Outlet::new(self.clone(), filter, format, sample);
-        self.change_outlets(|all| all.push(outlet));
-        tail
-    }
-
-    fn change_outlets(&self, change: impl FnOnce(&mut Vec<Arc<Outlet>>)) {
-        let shared = &self.0;
-        let apply = || {
-            // This lock keeps two changes apart.
-            let _shards = shared.shards.lock();
-            let mut outlets = Vec::clone(&shared.outlets.load());
-            change(&mut outlets);
-            let is_active = !outlets.is_empty() || shared.is_counting.load(Ordering::Relaxed);
-            shared.has_outlets.store(!outlets.is_empty(), Ordering::Relaxed);
-            shared.outlets.store(Arc::new(outlets));
-            shared.is_active.store(is_active, Ordering::Relaxed);
-        };
-        // The answers that the kernel sends would be missing.
-        match shared.catalog.as_ref().and_then(|it| it.dns().copies.get()) {
-            Some(copies) => copies.invalidate(None, Box::new(apply)),
-            None => apply(),
-        }
-        shared.wake.notify_one();
+        let (outlet, queue) = Outlet::new(filter, format, sample);
+        self.0.change_outlets(|outlets| outlets.push(Arc::new(outlet)));
+        Tail::new(Arc::clone(&self.0), queue)
     }
 
     async fn run(self) {
@@ -226,27 +282,8 @@ impl Tap {
     /// Passes everything that has been recorded to the outlets and the callers.
     async fn drain(&self) {
         let shared = Arc::clone(&self.0);
-        let drain = move || {
-            let mut spare = shared.spare.lock();
-            let (shards, callers) = (shared.shards.lock().clone(), shared.callers.lock().clone());
-            for shard in shards.iter().map(Arc::as_ref).chain([&shared.common]) {
-                shard.drain(&mut spare, |buffer| {
-                    for outlet in shared.outlets.load().iter() {
-                        outlet.send(buffer.answers(), buffer.lost, &shared.dropped);
-                    }
-                    if let Some(callers) = &callers {
-                        callers.add(buffer.counts());
-                    }
-                    shared.uncounted.inc_by(buffer.uncounted);
-                });
-            }
-            // A loss is reported even if no answer follows it.
-            for outlet in shared.outlets.load().iter() {
-                outlet.send(std::iter::empty(), 0, &shared.dropped);
-            }
-        };
         // This fails only while the agent is stopping.
-        drop(spawn_blocking(drain).await);
+        drop(spawn_blocking(move || shared.drain()).await);
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use crate::answer::{Answer, Filter, Line};
-use crate::{Tap, dnstap};
+use crate::{Shared, dnstap};
 
 /// The size from which a chunk of formatted answers is queued, and the number of chunks in a queue.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -50,13 +50,19 @@ pub(crate) struct Outlet {
 /// The reading end of an outlet, which closes when this is dropped.
 #[derive(Debug)]
 pub struct Tail {
-    tap: Tap,
+    shared: Arc<Shared>,
     queue: mpsc::Receiver<Chunk>,
 }
 
 impl Outlet {
-    pub(crate) fn new(tap: Tap, filter: Filter, format: Format, sample: u64) -> (Arc<Self>, Tail) {
-        let (sender, queue) = mpsc::channel(MAX_CHUNKS);
+    /// Creates an outlet that writes one in `sample` of the selected answers. Also returns the reading
+    /// end of its queue.
+    pub(crate) fn new(
+        filter: Filter,
+        format: Format,
+        sample: u64,
+    ) -> (Self, mpsc::Receiver<Chunk>) {
+        let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
         let outlet = Self {
             filter,
             format,
@@ -65,7 +71,12 @@ impl Outlet {
             unreported: 0.into(),
             queue: sender,
         };
-        (Arc::new(outlet), Tail { tap, queue })
+        (outlet, receiver)
+    }
+
+    /// Returns whether the reader has closed the queue.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.queue.is_closed()
     }
 
     /// Queues those of `answers` that the outlet selects. `lost` more did not fit into their buffer.
@@ -112,6 +123,10 @@ impl Outlet {
 }
 
 impl Tail {
+    pub(crate) fn new(shared: Arc<Shared>, queue: mpsc::Receiver<Chunk>) -> Self {
+        Self { shared, queue }
+    }
+
     /// Polls for the next lines.
     pub fn poll_lines(&mut self, context: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
         self.queue.poll_recv(context).map(|it| Some(it?.bytes))
@@ -124,14 +139,14 @@ impl Tail {
 
     /// Counts answers that were taken from the queue, but could not be delivered.
     pub(crate) fn count_lost(&self, answers: u64) {
-        self.tap.0.dropped.inc_by(answers);
+        self.shared.dropped.inc_by(answers);
     }
 }
 
 impl Drop for Tail {
     fn drop(&mut self) {
         self.queue.close();
-        self.tap.change_outlets(|all| all.retain(|it| !it.queue.is_closed()));
+        self.shared.change_outlets(|outlets| outlets.retain(|outlet| !outlet.is_closed()));
     }
 }
 
@@ -166,11 +181,7 @@ mod tests {
     use herald_testkit::Directory;
 
     use super::*;
-    use crate::fixtures::{FOUND, answer, response, take_chunks, take_names};
-
-    fn unfiltered(format: Format) -> (Arc<Outlet>, Tail) {
-        Outlet::new(Tap::default(), Filter::default(), format, 1)
-    }
+    use crate::fixtures::{FOUND, answer, response, take_chunks, take_names, unfiltered};
 
     fn send(outlet: &Outlet, name: &str, dropped: &Counter) {
         outlet.send(once(answer(&response(FOUND, name))), 0, dropped);
@@ -192,7 +203,8 @@ mod tests {
     #[test]
     fn sample_is_taken_from_the_selected_answers_across_buffers() {
         let filter = Filter::parse("web*", "", "").unwrap();
-        let (outlet, mut tail) = Outlet::new(Tap::default(), filter, Format::Json, 3);
+        let (outlet, queue) = Outlet::new(filter, Format::Json, 3);
+        let mut tail = Tail::new(Arc::default(), queue);
         let dropped = Counter::default();
         for name in ["web1", "db", "web2", "web3", "db", "web4", "web5"] {
             send(&outlet, name, &dropped);
@@ -233,12 +245,12 @@ mod tests {
 
     #[test]
     fn chunk_ends_with_the_answer_that_reaches_64_kibibytes() {
-        let (outlet, mut tail) = unfiltered(Format::Dnstap("n1".into()));
+        let (outlet, mut queue) = Outlet::new(Filter::default(), Format::Dnstap("n1".into()), 1);
         let message = vec![0; 20_000];
         outlet.send(repeat_n(answer(&message), 5), 0, &Counter::default());
-        assert_eq!(tail.queue.try_recv().unwrap().answers, 4);
-        assert_eq!(tail.queue.try_recv().unwrap().answers, 1);
-        assert!(tail.queue.is_empty());
+        assert_eq!(queue.try_recv().unwrap().answers, 4);
+        assert_eq!(queue.try_recv().unwrap().answers, 1);
+        assert!(queue.is_empty());
     }
 
     #[test]
@@ -263,8 +275,10 @@ mod tests {
     #[tokio::test]
     async fn answers_that_cannot_be_written_count_as_dropped() {
         let directory = Directory::new();
-        let (outlet, tail) = unfiltered(Format::Json);
-        let dropped = tail.tap.0.dropped.clone();
+        let tap = crate::Tap::default();
+        let dropped = tap.0.dropped.clone();
+        let (outlet, queue) = Outlet::new(Filter::default(), Format::Json, 1);
+        let tail = Tail::new(tap.0, queue);
         outlet.send(repeat_n(answer(&response(FOUND, "web")), 3), 0, &dropped);
         write_until(tail, directory.0.join("missing/log"), || dropped.get() > 0).await;
         assert_eq!(dropped.get(), 3);
