@@ -20,6 +20,9 @@ pub(crate) const HEADER_BYTES: usize = 12;
 /// Maximum size of a name (RFC 1035 §2.3.4).
 pub(crate) const MAX_NAME_BYTES: usize = 255;
 
+/// An answer, its client, and when its query arrived.
+pub type Sent<'a> = (&'a [u8], &'a SocketAddr, Duration);
+
 /// An answer with its circumstances.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer<'a> {

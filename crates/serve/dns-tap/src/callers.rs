@@ -17,7 +17,7 @@ use herald_wire::callers::{MAX_REPORT_ROWS, Report, Reported, Table};
 
 use crate::answer::escape_name;
 use crate::buffer::Count;
-use crate::{Config, Tap};
+use crate::config::Config;
 
 /// What a name in the catalog's domain asks for.
 #[derive(Debug, PartialEq, Eq)]
@@ -126,7 +126,7 @@ impl Callers {
         (*round, rows)
     }
 
-    async fn report(&self, has_dropped: bool) -> Result<(), ReportError> {
+    pub(crate) async fn report(&self, has_dropped: bool) -> Result<(), ReportError> {
         let mut reported = self.reported.lock().await;
         let is_incomplete = has_dropped || self.totals.lock().1.is_full();
         // One report may fail, as during an election.
@@ -159,42 +159,14 @@ impl Callers {
     }
 }
 
-impl Tap {
-    /// Reports this agent's callers to the leader, if it counts them.
-    ///
-    /// # Errors
-    /// [`Leader::submit`] failed.
-    pub async fn report_callers(&self) -> Result<(), ReportError> {
-        let Some(callers) = self.0.callers.lock().clone() else {
-            return Ok(());
-        };
-        self.drain().await;
-        callers.report(self.0.uncounted.get() > 0).await
-    }
-}
-
-pub(crate) async fn report_periodically(tap: Tap, interval: Duration) {
-    let mut has_failed = false;
-    loop {
-        tokio::time::sleep(interval).await;
-        let reported = tap.report_callers().await;
-        // Log once per outage.
-        if let (false, Err(error)) =
-            (std::mem::replace(&mut has_failed, reported.is_err()), reported)
-        {
-            tracing::warn!("cannot report the callers of services, will retry: {error}");
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
     use std::sync::Arc;
 
     use super::*;
-    use crate::Transport;
     use crate::fixtures::{FOUND, MISSING, response};
+    use crate::{Tap, Transport};
 
     /// What the leader has received, and the ID of its table. Without one, there is no leader.
     struct Inbox {

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::answer::Answer;
+use crate::dnstap::encoder::Encoder;
 use crate::outlet::{Format, Outlet};
 use crate::{Filter, Line, Tail, Transport};
 
@@ -64,4 +65,11 @@ pub(crate) fn take_names(tail: &mut Tail) -> Vec<String> {
         serde_json::from_str::<Line>(json).map_or_else(|_| json.to_owned(), |line| line.name)
     };
     text.lines().map(name).collect()
+}
+
+/// Returns the dnstap frame of `sent`, with the identity `n1`.
+pub(crate) fn frame(sent: Answer<'_>) -> Vec<u8> {
+    let mut out = Vec::new();
+    Encoder::default().write("n1", sent, &mut out);
+    out
 }

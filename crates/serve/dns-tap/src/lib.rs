@@ -23,34 +23,34 @@ mod dnstap;
 #[cfg(test)]
 mod fixtures;
 mod outlet;
+mod producer;
+mod query_log;
+mod shared;
+mod tail;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store::Reader;
-use herald_types::NodeName;
-use herald_types::Transport;
+use herald_types::{NodeName, Transport};
 
-use self::answer::{Answer, HEADER_BYTES, is_authoritative};
-pub use self::answer::{Filter, Line};
-pub use self::buffer::{Batch, Producer, Sent};
-use self::buffer::{Buffer, Shard};
+pub use self::answer::{Filter, Line, Sent};
+use self::buffer::Shard;
 pub use self::callers::Called;
-use self::callers::{Callers, Leader};
+use self::callers::{Callers, Leader, ReportError};
 pub use self::config::Config;
-pub use self::outlet::Tail;
 use self::outlet::{Format, Outlet};
+pub use self::producer::{Batch, Producer};
+use self::shared::Shared;
+pub use self::tail::Tail;
 
 /// How long an answer may wait in a buffer that is not filling up, while an outlet is open.
 const OUTLET_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,106 +61,6 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// The tap of one agent. Clones share it. The default has no metrics, and nothing empties its buffers.
 #[derive(Clone, Debug, Default)]
 pub struct Tap(Arc<Shared>);
-
-#[derive(Debug, Default)]
-struct Shared {
-    /// Whether there is an outlet, or callers are counted.
-    is_active: AtomicBool,
-    is_counting: AtomicBool,
-    /// Spares a worker that only counts the load of `outlets`.
-    has_outlets: AtomicBool,
-    outlets: ArcSwap<Vec<Arc<Outlet>>>,
-    /// One for each UDP worker.
-    shards: Mutex<Vec<Arc<Shard>>>,
-    /// For the answers that tasks send: over TCP, and from the slow path.
-    common: Shard,
-    /// The empty buffer for the next swap. Its lock is held while buffers are drained.
-    spare: Mutex<Buffer>,
-    /// Signalled when a buffer is filling up, or the outlets have changed.
-    wake: Notify,
-    callers: Mutex<Option<Arc<Callers>>>,
-    catalog: Option<Reader>,
-    dropped: Counter,
-    uncounted: Counter,
-}
-
-impl Shared {
-    /// Returns whether anything must see each answer.
-    #[inline]
-    pub(crate) fn is_active(&self) -> bool {
-        self.is_active.load(Ordering::Relaxed)
-    }
-
-    /// Counts an answer that was sent at `time`, and copies it if an outlet wants it.
-    #[inline]
-    pub(crate) fn record(
-        &self,
-        buffer: &mut Buffer,
-        sent: Sent<'_>,
-        transport: Transport,
-        time: Duration,
-    ) {
-        let (message, client, arrived) = sent;
-        if self.is_counting.load(Ordering::Relaxed)
-            && message.len() >= HEADER_BYTES
-            && is_authoritative(message)
-        {
-            buffer.count(message, client.ip(), &self.wake);
-        }
-        if self.has_outlets.load(Ordering::Relaxed) && self.is_selected(message, client.ip()) {
-            let micros = time.saturating_sub(arrived).as_micros().try_into().unwrap_or(u32::MAX);
-            buffer.copy(Answer { message, client: *client, transport, time, micros }, &self.wake);
-        }
-    }
-
-    /// Returns whether any outlet selects this answer.
-    fn is_selected(&self, message: &[u8], client: IpAddr) -> bool {
-        self.outlets.load().iter().any(|outlet| outlet.filter.selects(message, client))
-    }
-
-    /// Applies `change` to the list of outlets, and updates the flags that the workers read.
-    pub(crate) fn change_outlets(&self, change: impl FnOnce(&mut Vec<Arc<Outlet>>)) {
-        let apply = || {
-            // This lock serializes the changes.
-            let _shards = self.shards.lock();
-            let mut outlets = Vec::clone(&self.outlets.load());
-            change(&mut outlets);
-            let is_active = !outlets.is_empty() || self.is_counting.load(Ordering::Relaxed);
-            self.has_outlets.store(!outlets.is_empty(), Ordering::Relaxed);
-            self.outlets.store(Arc::new(outlets));
-            self.is_active.store(is_active, Ordering::Relaxed);
-        };
-        // The tap does not see the answers that the kernel sends, so remove them from its table.
-        match self.catalog.as_ref().and_then(|catalog| catalog.dns().copies.get()) {
-            Some(copies) => copies.invalidate(None, Box::new(apply)),
-            None => apply(),
-        }
-        self.wake.notify_one();
-    }
-
-    /// Passes everything that has been recorded to the outlets and the callers. This blocks.
-    pub(crate) fn drain(&self) {
-        let mut spare = self.spare.lock();
-        let shards = self.shards.lock().clone();
-        let callers = self.callers.lock().clone();
-        for shard in shards.iter().map(Arc::as_ref).chain([&self.common]) {
-            shard.drain(&mut spare, |buffer| {
-                for outlet in self.outlets.load().iter() {
-                    outlet.send(buffer.answers(), buffer.lost, &self.dropped);
-                }
-                if let Some(callers) = &callers {
-                    callers.add(buffer.counts());
-                }
-                self.uncounted.inc_by(buffer.uncounted);
-            });
-        }
-
-        // A loss is reported even if no answer follows it.
-        for outlet in self.outlets.load().iter() {
-            outlet.send(std::iter::empty(), 0, &self.dropped);
-        }
-    }
-}
 
 impl Tap {
     /// Creates the tap for the answers from `catalog`, and starts the task that empties its buffers.
@@ -196,10 +96,10 @@ impl Tap {
         tasks: &Tasks,
     ) -> std::io::Result<()> {
         if let Some(path) = config.file.clone() {
-            outlet::open_log(&path).map_err(|it| {
+            query_log::open_log(&path).map_err(|it| {
                 std::io::Error::other(format!("dns_config.query_log.file {}: {it}", path.display()))
             })?;
-            tasks.spawn(outlet::write_log(
+            tasks.spawn(query_log::write_log(
                 self.open(Filter::default(), Format::Json, config.sample),
                 path,
             ));
@@ -215,7 +115,7 @@ impl Tap {
             let callers = Callers::new(config, node, Box::new(leader), Box::new(classify));
             *self.0.callers.lock() = Some(Arc::new(callers));
             self.count_callers();
-            tasks.spawn(callers::report_periodically(self.clone(), config.report_interval));
+            tasks.spawn(report_periodically(self.clone(), config.report_interval));
         }
         Ok(())
     }
@@ -224,6 +124,18 @@ impl Tap {
     pub fn count_callers(&self) {
         self.0.is_counting.store(true, Ordering::Relaxed);
         self.0.change_outlets(|_| {});
+    }
+
+    /// Reports this agent's callers to the leader, if it counts them.
+    ///
+    /// # Errors
+    /// [`Leader::submit`] failed.
+    pub async fn report_callers(&self) -> Result<(), ReportError> {
+        let Some(callers) = self.0.callers.lock().clone() else {
+            return Ok(());
+        };
+        self.drain().await;
+        callers.report(self.0.uncounted.get() > 0).await
     }
 
     /// Returns whether anything must see each answer.
@@ -287,10 +199,25 @@ impl Tap {
     }
 }
 
+async fn report_periodically(tap: Tap, interval: Duration) {
+    let mut has_failed = false;
+    loop {
+        tokio::time::sleep(interval).await;
+        let reported = tap.report_callers().await;
+        // Log once per outage.
+        if let (false, Err(error)) =
+            (std::mem::replace(&mut has_failed, reported.is_err()), reported)
+        {
+            tracing::warn!("cannot report the callers of services, will retry: {error}");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use herald_store::catalog::index::AnswerCopies;
     use herald_store::open_server;
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::fixtures::{CLIENT, FOUND, response, take_chunks, take_names};

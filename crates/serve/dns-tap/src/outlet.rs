@@ -1,19 +1,13 @@
 //! An outlet formats the answers that it selects, and queues them for its reader.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::io::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use crate::answer::{Answer, Filter, Line};
-use crate::{Shared, dnstap};
+use crate::dnstap::encoder::Encoder;
 
 /// The size from which a chunk of formatted answers is queued, and the number of chunks in a queue.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -45,13 +39,6 @@ pub(crate) struct Outlet {
     /// Lost answers that the reader has not been told of.
     unreported: AtomicU64,
     queue: mpsc::Sender<Chunk>,
-}
-
-/// The reading end of an outlet, which closes when this is dropped.
-#[derive(Debug)]
-pub struct Tail {
-    shared: Arc<Shared>,
-    queue: mpsc::Receiver<Chunk>,
 }
 
 impl Outlet {
@@ -90,7 +77,7 @@ impl Outlet {
         let mut sampled = selected
             .filter(|_| self.selected.fetch_add(1, Ordering::Relaxed).is_multiple_of(self.sample))
             .peekable();
-        let mut encoder = dnstap::Encoder::default();
+        let mut encoder = Encoder::default();
         // Nothing is formatted for a queue that is full.
         let has_loss =
             || matches!(self.format, Format::Json) && self.unreported.load(Ordering::Relaxed) > 0;
@@ -122,82 +109,17 @@ impl Outlet {
     }
 }
 
-impl Tail {
-    pub(crate) fn new(shared: Arc<Shared>, queue: mpsc::Receiver<Chunk>) -> Self {
-        Self { shared, queue }
-    }
-
-    /// Polls for the next lines.
-    pub fn poll_lines(&mut self, context: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
-        self.queue.poll_recv(context).map(|it| Some(it?.bytes))
-    }
-
-    pub(crate) async fn next(&mut self) -> Chunk {
-        // The tap keeps the sender for as long as this exists.
-        self.queue.recv().await.unwrap_or_default()
-    }
-
-    /// Counts answers that were taken from the queue, but could not be delivered.
-    pub(crate) fn count_lost(&self, answers: u64) {
-        self.shared.dropped.inc_by(answers);
-    }
-}
-
-impl Drop for Tail {
-    fn drop(&mut self) {
-        self.queue.close();
-        self.shared.change_outlets(|outlets| outlets.retain(|outlet| !outlet.is_closed()));
-    }
-}
-
-/// Opens the query log. It tells who has asked for what, so only the owner may read a new file.
-pub(crate) fn open_log(path: &Path) -> io::Result<File> {
-    OpenOptions::new().append(true).create(true).mode(0o600).open(path)
-}
-
-/// Appends the lines of `tail` to a file. It is opened for each write, so it can be rotated by renaming.
-pub(crate) async fn write_log(mut tail: Tail, path: PathBuf) {
-    let mut has_failed = false;
-    loop {
-        let (Chunk { bytes, answers }, file) = (tail.next().await, path.clone());
-        let written =
-            spawn_blocking(move || open_log(&file)?.write_all(&bytes)).await.unwrap_or(Ok(()));
-        if let Err(error) = &written {
-            tail.count_lost(answers);
-            // Log once per outage.
-            if !has_failed {
-                tracing::warn!("cannot write the query log {}: {error}", path.display());
-            }
-        }
-        has_failed = written.is_err();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::iter::{empty, once, repeat_n};
-    use std::os::unix::fs::PermissionsExt as _;
-
-    use herald_testkit::Directory;
+    use std::sync::Arc;
 
     use super::*;
+    use crate::Tail;
     use crate::fixtures::{FOUND, answer, response, take_chunks, take_names, unfiltered};
 
     fn send(outlet: &Outlet, name: &str, dropped: &Counter) {
         outlet.send(once(answer(&response(FOUND, name))), 0, dropped);
-    }
-
-    /// Runs the writer of the log at `path` until `is_done` holds.
-    async fn write_until(tail: Tail, path: PathBuf, is_done: impl Fn() -> bool) {
-        let done = async {
-            while !is_done() {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::select! {
-            () = write_log(tail, path) => panic!("the writer has ended"),
-            waited = tokio::time::timeout(std::time::Duration::from_secs(10), done) => waited.unwrap(),
-        }
     }
 
     #[test]
@@ -251,36 +173,5 @@ mod tests {
         assert_eq!(queue.try_recv().unwrap().answers, 4);
         assert_eq!(queue.try_recv().unwrap().answers, 1);
         assert!(queue.is_empty());
-    }
-
-    #[test]
-    fn new_log_is_readable_only_by_its_owner() {
-        let directory = Directory::new();
-        let file = open_log(&directory.0.join("log")).unwrap();
-        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    }
-
-    #[tokio::test]
-    async fn log_is_appended_to() {
-        let directory = Directory::new();
-        let path = directory.write("log", "earlier\n");
-        let (outlet, tail) = unfiltered(Format::Json);
-        send(&outlet, "web", &Counter::default());
-        write_until(tail, path, || directory.lines("log").len() == 2).await;
-        let lines = directory.lines("log");
-        assert_eq!(lines[0], "earlier");
-        assert_eq!(serde_json::from_str::<Line>(&lines[1]).unwrap().name, "web");
-    }
-
-    #[tokio::test]
-    async fn answers_that_cannot_be_written_count_as_dropped() {
-        let directory = Directory::new();
-        let tap = crate::Tap::default();
-        let dropped = tap.0.dropped.clone();
-        let (outlet, queue) = Outlet::new(Filter::default(), Format::Json, 1);
-        let tail = Tail::new(tap.0, queue);
-        outlet.send(repeat_n(answer(&response(FOUND, "web")), 3), 0, &dropped);
-        write_until(tail, directory.0.join("missing/log"), || dropped.get() > 0).await;
-        assert_eq!(dropped.get(), 3);
     }
 }
