@@ -17,13 +17,23 @@ use herald_types::Transport;
 /// The size of a DNS header, which the question follows.
 pub(crate) const HEADER_BYTES: usize = 12;
 
+// The offsets of the 16-bit fields in a header (RFC 1035 §4.1.1).
+const FLAGS_OFFSET: usize = 2;
+const ANSWER_COUNT_OFFSET: usize = 6;
+
+/// The flag TC in the flags of a header.
+const TRUNCATED_FLAG: u16 = 0x0200;
+
+/// The largest RCODE that fits into a header.
+const MAX_RCODE: u8 = 15;
+
 /// Maximum size of a name (RFC 1035 §2.3.4).
 pub(crate) const MAX_NAME_BYTES: usize = 255;
 
 /// An answer, its client, and when its query arrived.
 pub type Sent<'a> = (&'a [u8], &'a SocketAddr, Duration);
 
-/// An answer with its circumstances.
+/// An answer, with its client and its timing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer<'a> {
     pub(crate) message: &'a [u8],
@@ -31,38 +41,58 @@ pub(crate) struct Answer<'a> {
     pub(crate) transport: Transport,
     /// When it was sent, since the Unix epoch.
     pub(crate) time: Duration,
+    /// The time from the arrival of the query to `time`, in microseconds.
     pub(crate) micros: u32,
 }
 
 /// Returns the RCODE in the header of `message`.
 #[inline]
 pub(crate) fn rcode(message: &[u8]) -> u8 {
-    message.get(3).map_or(0, |it| it & 0x0f)
+    message.get(3).map_or(0, |flags| flags & 0x0f)
 }
 
 /// Returns whether `message` has the flag AA, as the answers from herald's own zones do.
 #[inline]
 pub(crate) fn is_authoritative(message: &[u8]) -> bool {
-    message.get(2).is_some_and(|it| it & 0x04 != 0)
+    message.get(2).is_some_and(|flags| flags & 0x04 != 0)
+}
+
+/// Returns whether `message` has the flag RA.
+pub(crate) fn is_recursion_available(message: &[u8]) -> bool {
+    message.get(3).is_some_and(|flags| flags & 0x80 != 0)
 }
 
 /// Returns the name in the question of `message` in wire format, or nothing if it has no question.
 #[inline]
 pub(crate) fn question_name(message: &[u8]) -> &[u8] {
-    let (Some([.., 1]), Some(rest)) = (message.get(4..6), message.get(HEADER_BYTES..)) else {
+    // The byte at 5 is the low byte of the number of questions.
+    if message.len() < HEADER_BYTES || message[5] != 1 {
         return &[];
-    };
+    }
+    let question = &message[HEADER_BYTES..];
     let mut end = 0;
-    while let Some(length @ 1..) = rest.get(end) {
+    while let Some(length @ 1..) = question.get(end) {
         end += 1 + usize::from(*length);
     }
-    rest.get(..=end).unwrap_or_default()
+    question.get(..=end).unwrap_or_default()
 }
 
+/// Returns the 16-bit number at `offset` in `message`, or 0 if the message is too short.
+fn read_u16(message: &[u8], offset: usize) -> u16 {
+    match message.get(offset..) {
+        Some(&[high, low, ..]) => u16::from_be_bytes([high, low]),
+        _ => 0,
+    }
+}
+
+/// Iterates over the labels of a name in wire format, up to the root or to a truncated label.
 fn labels(mut wire: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let (length, rest) = wire.split_first().filter(|(length, _)| **length > 0)?;
-        let (label, rest) = rest.split_at_checked(usize::from(*length))?;
+        let (&length, after_length) = wire.split_first()?;
+        if length == 0 {
+            return None;
+        }
+        let (label, rest) = after_length.split_at_checked(usize::from(length))?;
         wire = rest;
         Some(label)
     })
@@ -101,50 +131,83 @@ impl Filter {
     /// # Errors
     /// One of them is invalid.
     pub fn parse(name: &str, client: &str, status: &str) -> Result<Self, &'static str> {
-        let mut filter = Self::default();
         if name.len() > MAX_NAME_BYTES {
             return Err("name is longer than 255 bytes");
-        } else if !name.is_empty() {
-            filter.name = Some(WildMatch::new(&name.trim_end_matches('.').to_ascii_lowercase()));
+        }
+        let mut filter = Self::default();
+        if !name.is_empty() {
+            let pattern = name.trim_end_matches('.').to_ascii_lowercase();
+            filter.name = Some(WildMatch::new(&pattern));
         }
         if !client.is_empty() {
-            let single = |address: IpAddr| Network {
-                address,
-                prefix: if address.is_ipv4() { 32 } else { 128 },
-            };
-            let network = client.parse().map(single).ok().or_else(|| client.parse().ok());
-            filter.client = Some(
-                network.ok_or("client is neither an address nor a network such as 10.0.0.0/8")?,
-            );
+            let network = parse_network(client)
+                .ok_or("client is neither an address nor a network such as 10.0.0.0/8")?;
+            filter.client = Some(network);
         }
         if !status.is_empty() {
-            let rcode = (0..16).find(|it| status_name(*it).eq_ignore_ascii_case(status));
-            filter.rcode = Some(
-                rcode.ok_or("status is not one such as noerror, nxdomain, servfail or refused")?,
-            );
+            let rcode = parse_status(status)
+                .ok_or("status is not one such as noerror, nxdomain, servfail or refused")?;
+            filter.rcode = Some(rcode);
         }
         Ok(filter)
     }
 
     #[inline]
     pub(crate) fn selects(&self, message: &[u8], client: IpAddr) -> bool {
-        self.rcode.is_none_or(|it| it == rcode(message))
-            && self.client.is_none_or(|it| it.contains(client))
-            && self.name.as_ref().is_none_or(|it| matches_name(it, question_name(message)))
+        self.rcode.is_none_or(|wanted| wanted == rcode(message))
+            && self.client.is_none_or(|network| network.contains(client))
+            && self
+                .name
+                .as_ref()
+                .is_none_or(|pattern| matches_name(pattern, question_name(message)))
     }
+}
+
+/// Parses a network, or an address as the network of only that address.
+fn parse_network(text: &str) -> Option<Network> {
+    match text.parse::<IpAddr>() {
+        Ok(address) => Some(Network { address, prefix: if address.is_ipv4() { 32 } else { 128 } }),
+        Err(_) => text.parse().ok(),
+    }
+}
+
+/// Returns the RCODE whose name is `status`, in any case.
+fn parse_status(status: &str) -> Option<u8> {
+    (0..=MAX_RCODE).find(|rcode| status_name(*rcode).eq_ignore_ascii_case(status))
 }
 
 /// Matches the labels, joined with dots. This runs on a worker, so it does not allocate.
 fn matches_name(pattern: &WildMatch, wire: &[u8]) -> bool {
+    // Each label gets a dot before it, and the first dot is skipped.
+    let dotted = labels(wire).flat_map(|label| b".".iter().chain(label)).skip(1);
+
     let mut text = [0; MAX_NAME_BYTES];
-    let printable = |it: &u8| {
-        if it.is_ascii() { it.to_ascii_lowercase() } else { b'?' }
+    let mut length = 0;
+    for byte in dotted.take(MAX_NAME_BYTES) {
+        text[length] = if byte.is_ascii() { byte.to_ascii_lowercase() } else { b'?' };
+        length += 1;
+    }
+    str::from_utf8(&text[..length]).is_ok_and(|name| pattern.matches(name))
+}
+
+/// Returns the name of the type in the question of `message`, or nothing if it has no question.
+fn question_type(message: &[u8]) -> String {
+    let name = question_name(message);
+    if name.is_empty() {
+        return String::new();
+    }
+    match RecordType::from(read_u16(message, HEADER_BYTES + name.len())) {
+        RecordType::Unknown(number) => format!("TYPE{number}"),
+        known => known.to_string(),
+    }
+}
+
+/// Returns the extended errors of `message` (RFC 8914), each as its code and its text.
+fn extended_errors(message: &[u8]) -> Vec<(u16, String)> {
+    let Ok(decoded) = Message::from_vec(message) else {
+        return Vec::new();
     };
-    let bytes = labels(wire)
-        .flat_map(|label| std::iter::once(b'.').chain(label.iter().map(printable)))
-        .skip(1);
-    let length = text.iter_mut().zip(bytes).map(|(to, from)| *to = from).count();
-    str::from_utf8(&text[..length]).is_ok_and(|it| pattern.matches(it))
+    decoded.edns.as_ref().map(dig::extended_errors).unwrap_or_default()
 }
 
 fn status_name(rcode: u8) -> String {
@@ -183,27 +246,18 @@ pub struct Line {
 
 impl From<Answer<'_>> for Line {
     fn from(answer: Answer<'_>) -> Self {
-        let (message, name) = (answer.message, question_name(answer.message));
-        let number = |at: usize| {
-            message.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |it| u16::from_be_bytes(*it))
-        };
-        let decoded = Message::from_vec(message).ok();
-        let edns = decoded.as_ref().and_then(|it| it.edns.as_ref());
+        let message = answer.message;
         Self {
             time: Utc::new(answer.time).to_string(),
             client: answer.client.ip().to_canonical(),
             transport: answer.transport.to_string(),
-            name: escape_name(name),
-            record_type: match RecordType::from(number(HEADER_BYTES + name.len())) {
-                _ if name.is_empty() => String::new(),
-                RecordType::Unknown(number) => format!("TYPE{number}"),
-                known => known.to_string(),
-            },
+            name: escape_name(question_name(message)),
+            record_type: question_type(message),
             status: status_name(rcode(message)),
-            records: number(6),
+            records: read_u16(message, ANSWER_COUNT_OFFSET),
             bytes: message.len(),
-            truncated: number(2) & 0x0200 != 0,
-            errors: edns.map(dig::extended_errors).unwrap_or_default(),
+            truncated: read_u16(message, FLAGS_OFFSET) & TRUNCATED_FLAG != 0,
+            errors: extended_errors(message),
             microseconds: answer.micros,
         }
     }
@@ -220,10 +274,8 @@ mod tests {
 
     #[test]
     fn rcode_and_authority_are_read_from_their_own_bits() {
-        assert_eq!(
-            [[0xff, 0xff, 0xff, 0xf0], [0, 0, 0, 0x0f]].map(|header| rcode(&header)),
-            [0, 15]
-        );
+        assert_eq!(rcode(&[0xff, 0xff, 0xff, 0xf0]), 0);
+        assert_eq!(rcode(&[0, 0, 0, 0x0f]), 15);
         assert!(is_authoritative(&[0, 0, 0x04, 0]));
         assert!(!is_authoritative(&[0xff, 0xff, 0xfb, 0xff]));
         assert_eq!(rcode(&[]), 0);

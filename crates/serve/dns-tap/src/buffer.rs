@@ -27,6 +27,7 @@ const NXDOMAIN: u8 = 3;
 pub(crate) struct Buffer {
     /// The messages of `answers`, and the names of `counts`.
     bytes: Vec<u8>,
+    /// Each answer without its message, and the position of that message in `bytes`.
     answers: Vec<(Range<usize>, Answer<'static>)>,
     /// By [`CountKey`]. A `HashMap` would have to allocate the name in each key.
     counts: HashTable<Count>,
@@ -40,8 +41,10 @@ pub(crate) struct Buffer {
 /// How often one client has asked for one name.
 #[derive(Debug)]
 pub(crate) struct Count {
+    /// The position of the name in the bytes of the buffer.
     name: Range<usize>,
     pub(crate) client: IpAddr,
+    /// Whether the answer was NXDOMAIN.
     pub(crate) is_missing: bool,
     pub(crate) queries: u64,
 }
@@ -65,22 +68,27 @@ impl Count {
 
 impl Buffer {
     pub(crate) fn answers(&self) -> impl Iterator<Item = Answer<'_>> {
-        self.answers.iter().map(|(range, it)| Answer { message: &self.bytes[range.clone()], ..*it })
+        self.answers
+            .iter()
+            .map(|(range, answer)| Answer { message: &self.bytes[range.clone()], ..*answer })
     }
 
     /// Iterates over the counts, each with its name in wire format.
     pub(crate) fn counts(&self) -> impl Iterator<Item = (&[u8], &Count)> {
-        self.counts.iter().map(|it| (&self.bytes[it.name.clone()], it))
+        self.counts.iter().map(|count| (&self.bytes[count.name.clone()], count))
     }
 
-    /// Stores `bytes`, if they fit. The memory is reserved at once, but used only as it is written.
+    /// Appends `bytes` and returns their position, or `None` if they do not fit.
     fn store(&mut self, bytes: &[u8]) -> Option<Range<usize>> {
-        let range = self.bytes.len()..self.bytes.len() + bytes.len();
-        (range.end <= MAX_BYTES).then(|| {
-            self.bytes.reserve_exact(MAX_BYTES - range.start);
-            self.bytes.extend_from_slice(bytes);
-            range
-        })
+        let start = self.bytes.len();
+        let end = start + bytes.len();
+        if end > MAX_BYTES {
+            return None;
+        }
+        // Only the first call allocates. The memory becomes resident as it is written.
+        self.bytes.reserve_exact(MAX_BYTES - start);
+        self.bytes.extend_from_slice(bytes);
+        Some(start..end)
     }
 
     /// Copies `answer`, or counts it as lost. Signals `wake` if the buffer is filling up.
@@ -147,6 +155,15 @@ impl Buffer {
         true
     }
 
+    /// Empties the buffer, but keeps its memory.
+    fn clear(&mut self) {
+        self.bytes.clear();
+        self.answers.clear();
+        self.counts.clear();
+        self.lost = 0;
+        self.uncounted = 0;
+    }
+
     fn wake_if_filling(&self, wake: &Notify) {
         if self.is_filling() {
             wake.notify_one();
@@ -167,17 +184,17 @@ pub(crate) struct Shard(pub(crate) [Mutex<Buffer>; 2]);
 impl Shard {
     /// Passes each buffer that is not empty to `read`. `spare` is empty before and afterwards.
     pub(crate) fn drain(&self, spare: &mut Buffer, read: impl Fn(&Buffer)) {
-        for buffer in &self.0 {
-            let mut buffer = buffer.lock();
-            if !buffer.bytes.is_empty() {
-                std::mem::swap(&mut *buffer, spare);
-                drop(buffer);
-                read(spare);
-                spare.bytes.clear();
-                spare.answers.clear();
-                spare.counts.clear();
-                (spare.lost, spare.uncounted) = (0, 0);
+        for slot in &self.0 {
+            let mut buffer = slot.lock();
+            if buffer.bytes.is_empty() {
+                continue;
             }
+            std::mem::swap(&mut *buffer, spare);
+            // Unlock before reading, so that the producer can go on.
+            drop(buffer);
+
+            read(spare);
+            spare.clear();
         }
     }
 }

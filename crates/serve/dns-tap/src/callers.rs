@@ -44,6 +44,7 @@ pub trait Leader: Send + Sync + 'static {
 
 type Classify = Box<dyn Fn(&[u8]) -> Option<Called> + Send + Sync>;
 
+/// The queries of one client for one name.
 #[derive(Clone, Copy, Debug, Default)]
 struct Total {
     queries: u64,
@@ -53,15 +54,35 @@ struct Total {
     round: u64,
 }
 
-type Totals = Table<(String, IpAddr), Total>;
+#[derive(Debug)]
+struct Totals {
+    /// The number of buffers that have been added.
+    round: u64,
+    /// By name and client.
+    table: Table<(String, IpAddr), Total>,
+}
+
+/// The totals that have changed, up to and including `round`.
+struct Changes {
+    round: u64,
+    rows: Vec<Reported>,
+}
+
+/// What the leader has received.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The ID of the leader's table, or 0 before the first report.
+    table_id: u64,
+    /// The last round that is in that table.
+    round: u64,
+}
 
 /// The counts of this agent.
 #[derive(derive_more::Debug)]
 pub(crate) struct Callers {
-    /// The current round, and the totals by name and client.
-    totals: Mutex<(u64, Totals)>,
-    /// The ID of the leader's table, and the last round that it has.
-    reported: tokio::sync::Mutex<(u64, u64)>,
+    totals: Mutex<Totals>,
+    /// The lock is held for a whole report.
+    progress: tokio::sync::Mutex<Progress>,
     /// When counting began, in milliseconds since the Unix epoch.
     since: u64,
     report_interval: Duration,
@@ -79,10 +100,9 @@ impl Callers {
         leader: Box<dyn Leader>,
         classify: Classify,
     ) -> Self {
-        let totals = Mutex::new((0, Table::new(config.max_callers)));
         Self {
-            totals,
-            reported: tokio::sync::Mutex::default(),
+            totals: Mutex::new(Totals { round: 0, table: Table::new(config.max_callers) }),
+            progress: tokio::sync::Mutex::default(),
             since: clock::timestamp().0,
             report_interval: config.report_interval,
             leader,
@@ -93,28 +113,31 @@ impl Callers {
 
     /// Adds the counts of a buffer.
     pub(crate) fn add<'a>(&self, counts: impl Iterator<Item = (&'a [u8], &'a Count)>) {
-        let (mut totals, last_seen) = (self.totals.lock(), clock::timestamp().0);
-        let (round, table) = &mut *totals;
-        *round += 1;
+        let mut totals = self.totals.lock();
+        let last_seen = clock::timestamp().0;
+        totals.round += 1;
+        let round = totals.round;
+
         for (wire, count) in counts {
             let name = match (self.classify)(wire) {
                 Some(_) if count.is_missing => escape_name(wire),
                 Some(Called::Service(name)) => name,
-                _ => continue,
+                Some(Called::Other) | None => continue,
             };
-            let (part, key) = (table.part(count.is_missing), (name, count.client));
-            let queries = part.get(&key).map_or(0, |it| it.queries) + count.queries;
-            part.insert(key, Total { queries, last_seen, round: *round });
+            let part = totals.table.part(count.is_missing);
+            let key = (name, count.client);
+            let earlier = part.get(&key).map_or(0, |total| total.queries);
+            part.insert(key, Total { queries: earlier + count.queries, last_seen, round });
         }
     }
 
-    /// Returns the current round, and the totals that have changed after the round `after`.
-    fn changes(&self, after: u64) -> (u64, Vec<Reported>) {
+    /// Returns the totals that have changed after the round `after`.
+    fn changes(&self, after: u64) -> Changes {
         let mut totals = self.totals.lock();
-        let (round, table) = &mut *totals;
         let mut rows = Vec::new();
         for is_missing in [false, true] {
-            let changed = table.part(is_missing).iter().filter(|(_, total)| total.round > after);
+            let part = totals.table.part(is_missing);
+            let changed = part.iter().filter(|(_, total)| total.round > after);
             rows.extend(changed.map(|((name, client), total)| Reported {
                 name: name.clone(),
                 client: client.to_string(),
@@ -123,39 +146,56 @@ impl Callers {
                 last_seen: total.last_seen,
             }));
         }
-        (*round, rows)
+        Changes { round: totals.round, rows }
     }
 
+    /// Sends the totals that the leader lacks. `has_dropped` says that some queries were not counted.
     pub(crate) async fn report(&self, has_dropped: bool) -> Result<(), ReportError> {
-        let mut reported = self.reported.lock().await;
-        let is_incomplete = has_dropped || self.totals.lock().1.is_full();
-        // One report may fail, as during an election.
-        let lifetime = 1_000 * (3 * self.report_interval.as_secs() + 5);
+        let mut progress = self.progress.lock().await;
+        let is_incomplete = has_dropped || self.totals.lock().table.is_full();
         // A second pass follows if the first finds a new leader.
         for _ in 0..2 {
-            let ((round, rows), known) = (self.changes(reported.1), reported.0);
-            let mut is_known = true;
-            // An empty report tells the leader that this agent counts.
-            for rows in rows.chunks(MAX_REPORT_ROWS).chain(rows.is_empty().then_some(&[][..])) {
-                let report = Report {
-                    node: self.node.to_string(),
-                    since: self.since,
-                    lifetime,
-                    is_incomplete,
-                    rows: rows.to_vec(),
-                };
-                let table = self.leader.submit(report).await?;
-                if table != known {
-                    (*reported, is_known) = ((table, 0), false);
-                    break;
-                }
-            }
-            if is_known {
-                reported.1 = round;
+            let Changes { round, rows } = self.changes(progress.round);
+            let table_id = self.submit(&rows, is_incomplete, progress.table_id).await?;
+            if table_id == progress.table_id {
+                progress.round = round;
                 break;
             }
+            *progress = Progress { table_id, round: 0 };
         }
         Ok(())
+    }
+
+    /// Sends `rows` in as many reports as they need, and returns the ID of the leader's table. Stops as
+    /// soon as that differs from `known_table_id`.
+    async fn submit(
+        &self,
+        rows: &[Reported],
+        is_incomplete: bool,
+        known_table_id: u64,
+    ) -> Result<u64, ReportError> {
+        let mut chunks: Vec<&[Reported]> = rows.chunks(MAX_REPORT_ROWS).collect();
+        if chunks.is_empty() {
+            // An empty report shows the leader that this agent counts.
+            chunks.push(&[]);
+        }
+        // One report may fail, as during an election.
+        let lifetime_seconds = 3 * self.report_interval.as_secs() + 5;
+
+        for chunk in chunks {
+            let report = Report {
+                node: self.node.to_string(),
+                since: self.since,
+                lifetime: 1_000 * lifetime_seconds,
+                is_incomplete,
+                rows: chunk.to_vec(),
+            };
+            let table_id = self.leader.submit(report).await?;
+            if table_id != known_table_id {
+                return Ok(table_id);
+            }
+        }
+        Ok(known_table_id)
     }
 }
 

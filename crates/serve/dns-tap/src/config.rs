@@ -15,7 +15,7 @@ keys! {
         /// Writes only one answer in this many to that file.
         sample: u64 = 1 => integer("dns_config.query_log.sample", 1..=1_000_000),
         /// Absolute path of the Unix socket, or `host:port`, of a dnstap reader. Default: none.
-        socket: Option<String> => key_with("dns_config.dnstap.socket", |it| socket(it).map(Some)),
+        socket: Option<String> => key_with("dns_config.dnstap.socket", |field| socket(field).map(Some)),
         /// The identity in dnstap's messages. Default: the node's name.
         identity: Option<String> => key("dns_config.dnstap.identity"),
         /// Counts which clients ask for which services, for `herald dns callers`.
@@ -29,13 +29,17 @@ keys! {
     }
 }
 
+/// Reads the absolute path or the `host:port` of a dnstap reader.
 fn socket(field: &mut Field<'_>) -> Option<String> {
     field.non_empty()?.parse("a string", |text| {
         let is_address = text
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-        let valid = (text.starts_with('/') || is_address).then(|| text.to_owned());
-        valid.ok_or_else(|| format!("{text:?} is neither an absolute path nor host:port"))
+        if text.starts_with('/') || is_address {
+            Ok(text.to_owned())
+        } else {
+            Err(format!("{text:?} is neither an absolute path nor host:port"))
+        }
     })
 }
 

@@ -30,9 +30,12 @@ pub(crate) fn wire_name(name: &str) -> Vec<u8> {
 
 /// Returns a response to a question of the type A, with one record.
 pub(crate) fn response(flags: u16, name: &str) -> Vec<u8> {
+    // The ID, the flags, and the number of entries in each of the four sections.
     let mut message = [0, flags, 1, 1, 0, 0].map(u16::to_be_bytes).concat();
     message.extend(wire_name(name));
+    // The type A and the class IN.
     message.extend([0, 1, 0, 1]);
+    // A record that points to the question's name, with the address 192.0.2.1.
     message.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 192, 0, 2, 1]);
     message
 }
@@ -61,8 +64,9 @@ pub(crate) fn take_chunks(tail: &mut Tail) -> Vec<Vec<u8>> {
 /// Takes the queued lines. An answer is shown as its name, and any other line as it is.
 pub(crate) fn take_names(tail: &mut Tail) -> Vec<String> {
     let text = String::from_utf8(take_chunks(tail).concat()).unwrap();
-    let name = |json: &str| {
-        serde_json::from_str::<Line>(json).map_or_else(|_| json.to_owned(), |line| line.name)
+    let name = |json: &str| match serde_json::from_str::<Line>(json) {
+        Ok(line) => line.name,
+        Err(_) => json.to_owned(),
     };
     text.lines().map(name).collect()
 }

@@ -1,11 +1,11 @@
 //! Observes the answers that DNS sends: for `herald dns tail`, the query log and dnstap, and to count
 //! which clients call which services.
 //!
-//! 1. After sending a batch, a DNS worker offers each answer to its [`Producer`] (`buffer`). That copies
-//!    those that an outlet wants, and counts equal questions of one client in place.
+//! 1. After sending a batch, a DNS worker offers each answer to its [`Producer`]. That copies the answers
+//!    that an outlet wants into a `buffer`, and counts equal questions of one client there.
 //! 2. A task swaps the buffers for empty ones. It formats the copies for each `outlet`, and adds the
 //!    counts to the agent's [`callers`].
-//! 3. Each outlet has a bounded queue, from which an HTTP response, the file's writer or `dnstap` takes
+//! 3. Each outlet has a bounded queue, from which an HTTP response, the `query_log` or `dnstap` takes
 //!    them. The callers are reported to the leader, which adds them up.
 //!
 //! # Invariants
@@ -83,7 +83,7 @@ impl Tap {
     }
 
     /// Opens the configured outlets, and counts callers for `leader` if that is configured. `classify`
-    /// tells what the name of a question in wire format asks for.
+    /// returns what the name of a question in wire format refers to.
     ///
     /// # Errors
     /// The query log cannot be opened.
@@ -96,20 +96,18 @@ impl Tap {
         tasks: &Tasks,
     ) -> std::io::Result<()> {
         if let Some(path) = config.file.clone() {
-            query_log::open_log(&path).map_err(|it| {
-                std::io::Error::other(format!("dns_config.query_log.file {}: {it}", path.display()))
-            })?;
-            tasks.spawn(query_log::write_log(
-                self.open(Filter::default(), Format::Json, config.sample),
-                path,
-            ));
+            // Open the file now, so that a wrong path fails the start.
+            if let Err(error) = query_log::open_log(&path) {
+                let message = format!("dns_config.query_log.file {}: {error}", path.display());
+                return Err(std::io::Error::other(message));
+            }
+            let tail = self.open(Filter::default(), Format::Json, config.sample);
+            tasks.spawn(query_log::write_log(tail, path));
         }
         if let Some(socket) = config.socket.clone() {
             let identity = config.identity.clone().unwrap_or_else(|| node.to_string());
-            tasks.spawn(dnstap::send(
-                self.open(Filter::default(), Format::Dnstap(identity), 1),
-                socket,
-            ));
+            let tail = self.open(Filter::default(), Format::Dnstap(identity), 1);
+            tasks.spawn(dnstap::send(tail, socket));
         }
         if config.counts_callers {
             let callers = Callers::new(config, node, Box::new(leader), Box::new(classify));
@@ -123,6 +121,7 @@ impl Tap {
     /// Makes the producers count callers.
     pub fn count_callers(&self) {
         self.0.is_counting.store(true, Ordering::Relaxed);
+        // An empty change still activates the tap.
         self.0.change_outlets(|_| {});
     }
 
@@ -179,12 +178,15 @@ impl Tap {
         Tail::new(Arc::clone(&self.0), queue)
     }
 
+    /// Drains the buffers at an interval, and whenever one is filling up.
     async fn run(self) {
         loop {
-            let interval = match (self.is_active(), self.0.outlets.load().is_empty()) {
-                (false, _) => Duration::MAX,
-                (true, true) => COUNT_INTERVAL,
-                (true, false) => OUTLET_INTERVAL,
+            let interval = if !self.is_active() {
+                Duration::MAX
+            } else if self.0.outlets.load().is_empty() {
+                COUNT_INTERVAL
+            } else {
+                OUTLET_INTERVAL
             };
             drop(tokio::time::timeout(interval, self.0.wake.notified()).await);
             self.drain().await;
@@ -205,11 +207,12 @@ async fn report_periodically(tap: Tap, interval: Duration) {
         tokio::time::sleep(interval).await;
         let reported = tap.report_callers().await;
         // Log once per outage.
-        if let (false, Err(error)) =
-            (std::mem::replace(&mut has_failed, reported.is_err()), reported)
+        if let Err(error) = &reported
+            && !has_failed
         {
             tracing::warn!("cannot report the callers of services, will retry: {error}");
         }
+        has_failed = reported.is_err();
     }
 }
 
@@ -242,7 +245,8 @@ mod tests {
         let tap = Tap::default();
         let producer = tap.producer();
         assert!(producer.batch().is_none());
-        let [first, second] = [tap.tail(Filter::default()), tap.tail(Filter::default())];
+        let first = tap.tail(Filter::default());
+        let second = tap.tail(Filter::default());
         drop(first);
         assert!(producer.batch().is_some());
         drop(second);

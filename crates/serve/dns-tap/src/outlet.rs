@@ -34,9 +34,11 @@ pub(crate) struct Chunk {
 pub(crate) struct Outlet {
     pub(crate) filter: Filter,
     format: Format,
+    /// One in this many selected answers is written.
     sample: u64,
+    /// The number of answers that `filter` has selected.
     selected: AtomicU64,
-    /// Lost answers that the reader has not been told of.
+    /// Lost answers that have not been reported to the reader.
     unreported: AtomicU64,
     queue: mpsc::Sender<Chunk>,
 }
@@ -73,39 +75,62 @@ impl Outlet {
         lost: u64,
         dropped: &Counter,
     ) {
-        let selected = answers.filter(|it| self.filter.selects(it.message, it.client.ip()));
-        let mut sampled = selected
-            .filter(|_| self.selected.fetch_add(1, Ordering::Relaxed).is_multiple_of(self.sample))
-            .peekable();
+        let mut admitted = answers.filter(|answer| self.admit(answer)).peekable();
         let mut encoder = Encoder::default();
-        // Nothing is formatted for a queue that is full.
-        let has_loss =
-            || matches!(self.format, Format::Json) && self.unreported.load(Ordering::Relaxed) > 0;
-        while (sampled.peek().is_some() || has_loss())
-            && let Ok(place) = self.queue.try_reserve()
-        {
-            let mut chunk = Chunk::default();
-            // Writing to a vector cannot fail.
-            if let (Format::Json, lost @ 1..) =
-                (&self.format, self.unreported.swap(0, Ordering::Relaxed))
+        while admitted.peek().is_some() || self.has_loss_to_report() {
+            // Reserve first, so that nothing is formatted for a queue that is full.
+            let Ok(permit) = self.queue.try_reserve() else {
+                break;
+            };
+            let mut chunk = self.start_chunk();
+            while chunk.bytes.len() < CHUNK_BYTES
+                && let Some(answer) = admitted.next()
             {
-                drop(writeln!(chunk.bytes, r#"{{"Lost":{lost}}}"#));
+                self.append(answer, &mut encoder, &mut chunk);
             }
-            while let Some(answer) = sampled.next_if(|_| chunk.bytes.len() < CHUNK_BYTES) {
-                chunk.answers += 1;
-                match &self.format {
-                    Format::Json => {
-                        drop(serde_json::to_writer(&mut chunk.bytes, &Line::from(answer)));
-                        chunk.bytes.push(b'\n');
-                    }
-                    Format::Dnstap(identity) => encoder.write(identity, answer, &mut chunk.bytes),
-                }
-            }
-            place.send(chunk);
+            permit.send(chunk);
         }
-        let lost = lost + sampled.count() as u64;
-        self.unreported.fetch_add(lost, Ordering::Relaxed);
-        dropped.inc_by(lost);
+
+        // The remaining answers have found no space in the queue.
+        let total_lost = lost + admitted.count() as u64;
+        self.unreported.fetch_add(total_lost, Ordering::Relaxed);
+        dropped.inc_by(total_lost);
+    }
+
+    /// Returns whether `answer` passes the filter and the sampling, which this advances.
+    fn admit(&self, answer: &Answer<'_>) -> bool {
+        if !self.filter.selects(answer.message, answer.client.ip()) {
+            return false;
+        }
+        let number = self.selected.fetch_add(1, Ordering::Relaxed);
+        number.is_multiple_of(self.sample)
+    }
+
+    fn has_loss_to_report(&self) -> bool {
+        matches!(self.format, Format::Json) && self.unreported.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns a new chunk. In JSON, its first line reports the answers that were lost, if any.
+    fn start_chunk(&self) -> Chunk {
+        let mut chunk = Chunk::default();
+        let lost = self.unreported.swap(0, Ordering::Relaxed);
+        if lost > 0 && matches!(self.format, Format::Json) {
+            // Writing to a vector cannot fail.
+            drop(writeln!(chunk.bytes, r#"{{"Lost":{lost}}}"#));
+        }
+        chunk
+    }
+
+    fn append(&self, answer: Answer<'_>, encoder: &mut Encoder, chunk: &mut Chunk) {
+        chunk.answers += 1;
+        match &self.format {
+            Format::Json => {
+                // Writing to a vector cannot fail.
+                drop(serde_json::to_writer(&mut chunk.bytes, &Line::from(answer)));
+                chunk.bytes.push(b'\n');
+            }
+            Format::Dnstap(identity) => encoder.write(identity, answer, &mut chunk.bytes),
+        }
     }
 }
 

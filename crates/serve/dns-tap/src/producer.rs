@@ -11,7 +11,7 @@ use crate::answer::Sent;
 use crate::buffer::{Buffer, Shard};
 use crate::shared::Shared;
 
-/// One thread's way into the tap.
+/// The handle through which one thread records its answers.
 #[derive(Debug)]
 pub struct Producer {
     shared: Arc<Shared>,
@@ -19,11 +19,11 @@ pub struct Producer {
 }
 
 impl Producer {
-    pub(crate) fn new(shared: Arc<Shared>, shard: Arc<Shard>) -> Self {
-        Self { shared, shard }
+    pub(crate) fn new(shared: Arc<Shared>, own_shard: Arc<Shard>) -> Self {
+        Self { shared, shard: own_shard }
     }
 
-    /// Starts to record some answers. Returns `None` if nobody listens.
+    /// Starts to record some answers. Returns `None` if the tap is inactive, or no buffer is free.
     #[inline]
     pub fn batch(&self) -> Option<Batch<'_>> {
         if !self.shared.is_active() {
@@ -36,7 +36,7 @@ impl Producer {
     #[cold]
     fn lock_any(&self) -> Option<MutexGuard<'_, Buffer>> {
         // The task may move from one buffer to the other between two attempts.
-        [1, 0, 1].into_iter().find_map(|it| self.shard.0[it].try_lock())
+        [1, 0, 1].into_iter().find_map(|index| self.shard.0[index].try_lock())
     }
 }
 
@@ -69,23 +69,20 @@ mod tests {
     use crate::{Filter, Tap};
 
     #[test]
-    fn counts_are_exact_with_more_clients_than_recent_keys() {
-        let (tap, answer) =
-            (Tap::default(), *b"\0\0\x84\0\0\x01\0\0\0\0\0\0\x03web\x06consul\0\0\x01\0\x01");
-        tap.count_callers();
-        let producer = tap.producer();
+    fn counts_are_exact_for_many_clients() {
+        let producer = counting_producer();
+        let message = response(FOUND, "web.consul");
+        // The second pass shows that a drain leaves no counts behind.
         for _ in 0..2 {
-            for client in (0..1_000).cycle().take(3_000).flat_map(|it| [it; 2]) {
-                let client = (std::net::Ipv4Addr::from_bits(client), 53).into();
-                producer
-                    .batch()
-                    .unwrap()
-                    .record((&answer, &client, Duration::ZERO), Duration::ZERO);
+            // Each client asks twice in a row, three times over.
+            for client in (0..1_000).cycle().take(3_000) {
+                record(&producer, &message, client..client + 1);
+                record(&producer, &message, client..client + 1);
             }
 
             let counts = Mutex::new(Vec::new());
-            producer.shard.drain(&mut Buffer::default(), |it| {
-                counts.lock().extend(it.counts().map(|(_, it)| it.queries));
+            producer.shard.drain(&mut Buffer::default(), |buffer| {
+                counts.lock().extend(buffer.counts().map(|(_, count)| count.queries));
             });
             assert_eq!(counts.into_inner(), [6; 1_000]);
         }

@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 use crate::outlet::Chunk;
 use crate::tail::Tail;
 
-/// Opens the query log. It tells who has asked for what, so only the owner may read a new file.
+/// Opens the query log. It shows each client's queries, so only the owner may read a new file.
 pub(crate) fn open_log(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
@@ -19,9 +19,11 @@ pub(crate) fn open_log(path: &Path) -> io::Result<File> {
 pub(crate) async fn write_log(mut tail: Tail, path: PathBuf) {
     let mut has_failed = false;
     loop {
-        let (Chunk { bytes, answers }, file) = (tail.next().await, path.clone());
-        let written =
-            spawn_blocking(move || open_log(&file)?.write_all(&bytes)).await.unwrap_or(Ok(()));
+        let Chunk { bytes, answers } = tail.next().await;
+        let file = path.clone();
+        let write = spawn_blocking(move || open_log(&file)?.write_all(&bytes));
+        // The task itself fails only while the agent is stopping.
+        let written = write.await.unwrap_or(Ok(()));
         if let Err(error) = &written {
             tail.count_lost(answers);
             // Log once per outage.

@@ -18,12 +18,14 @@ use crate::buffer::{Buffer, Shard};
 use crate::callers::Callers;
 use crate::outlet::Outlet;
 
+/// The buffers of one agent's tap, and the readers to which their content goes.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     /// Whether there is an outlet, or callers are counted.
     pub(crate) is_active: AtomicBool,
+    /// Whether callers are counted.
     pub(crate) is_counting: AtomicBool,
-    /// Spares a worker that only counts the load of `outlets`.
+    /// Whether there is an outlet. Reading this costs a worker less than loading `outlets`.
     pub(crate) has_outlets: AtomicBool,
     pub(crate) outlets: ArcSwap<Vec<Arc<Outlet>>>,
     /// One for each UDP worker.
@@ -36,7 +38,9 @@ pub(crate) struct Shared {
     pub(crate) wake: Notify,
     pub(crate) callers: Mutex<Option<Arc<Callers>>>,
     pub(crate) catalog: Option<Reader>,
+    /// Answers that an outlet has missed.
     pub(crate) dropped: Counter,
+    /// Queries whose caller was not counted.
     pub(crate) uncounted: Counter,
 }
 
@@ -64,7 +68,8 @@ impl Shared {
             buffer.count(message, client.ip(), &self.wake);
         }
         if self.has_outlets.load(Ordering::Relaxed) && self.is_selected(message, client.ip()) {
-            let micros = time.saturating_sub(arrived).as_micros().try_into().unwrap_or(u32::MAX);
+            let latency = time.saturating_sub(arrived);
+            let micros = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX);
             buffer.copy(Answer { message, client: *client, transport, time, micros }, &self.wake);
         }
     }

@@ -1,7 +1,7 @@
 //! The reading end of an outlet.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::sync::mpsc;
 
@@ -22,9 +22,11 @@ impl Tail {
 
     /// Polls for the next lines.
     pub fn poll_lines(&mut self, context: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
-        self.queue.poll_recv(context).map(|it| Some(it?.bytes))
+        let chunk = ready!(self.queue.poll_recv(context));
+        Poll::Ready(chunk.map(|chunk| chunk.bytes))
     }
 
+    /// Waits for the next chunk.
     pub(crate) async fn next(&mut self) -> Chunk {
         // The tap keeps the sender for as long as this exists.
         self.queue.recv().await.unwrap_or_default()

@@ -6,7 +6,18 @@ use prost::Message as _;
 
 use herald_types::Transport;
 
-use crate::answer::{Answer, is_authoritative};
+use crate::answer::{Answer, is_authoritative, is_recursion_available};
+
+/// The type of a `Dnstap` that has a `message`.
+const MESSAGE: u32 = 1;
+
+// The socket families.
+const INET: u32 = 1;
+const INET6: u32 = 2;
+
+// The socket protocols.
+const UDP: u32 = 1;
+const TCP: u32 = 2;
 
 // The types of messages.
 const AUTH_RESPONSE: u32 = 2;
@@ -19,7 +30,7 @@ pub(crate) struct Encoder {
     identity: String,
     #[prost(message, required, tag = "14")]
     message: Message,
-    /// 1 means that there is a `message`.
+    /// Always [`MESSAGE`].
     #[prost(uint32, required, tag = "15")]
     kind: u32,
 }
@@ -28,10 +39,10 @@ pub(crate) struct Encoder {
 struct Message {
     #[prost(uint32, required, tag = "1")]
     kind: u32,
-    /// 1 for IPv4, and 2 for IPv6.
+    /// [`INET`] or [`INET6`].
     #[prost(uint32, required, tag = "2")]
     family: u32,
-    /// 1 for UDP, and 2 for TCP.
+    /// [`UDP`] or [`TCP`].
     #[prost(uint32, required, tag = "3")]
     protocol: u32,
     #[prost(bytes = "vec", required, tag = "4")]
@@ -50,25 +61,39 @@ impl Encoder {
     /// Appends the data frame of `answer`.
     pub(crate) fn write(&mut self, identity: &str, answer: Answer<'_>, out: &mut Vec<u8>) {
         identity.clone_into(&mut self.identity);
-        self.kind = 1;
-        let message = &mut self.message;
-        // An answer of a recursor has the flag RA, and not AA.
-        let is_recursive = !is_authoritative(answer.message)
-            && answer.message.get(3).is_some_and(|it| it & 0x80 != 0);
-        message.kind = if is_recursive { CLIENT_RESPONSE } else { AUTH_RESPONSE };
-        let client = answer.client.ip().to_canonical();
-        match client {
-            IpAddr::V4(ip) => ip.octets().as_slice().clone_into(&mut message.client_address),
-            IpAddr::V6(ip) => ip.octets().as_slice().clone_into(&mut message.client_address),
-        }
-        message.family = 1 + u32::from(client.is_ipv6());
-        message.protocol = 1 + u32::from(answer.transport == Transport::Tcp);
-        message.client_port = answer.client.port().into();
-        (message.seconds, message.nanoseconds) =
-            (answer.time.as_secs(), answer.time.subsec_nanos());
-        answer.message.clone_into(&mut message.response);
-        out.extend(u32::try_from(self.encoded_len()).unwrap_or(u32::MAX).to_be_bytes());
+        self.kind = MESSAGE;
+        self.message.fill(answer);
+
+        let length = u32::try_from(self.encoded_len()).unwrap_or(u32::MAX);
+        out.extend(length.to_be_bytes());
         self.encode(out).expect("a vector grows as needed");
+    }
+}
+
+impl Message {
+    /// Sets every field from `answer`.
+    fn fill(&mut self, answer: Answer<'_>) {
+        // An answer of a recursor has the flag RA, and not AA.
+        let is_recursive =
+            is_recursion_available(answer.message) && !is_authoritative(answer.message);
+        self.kind = if is_recursive { CLIENT_RESPONSE } else { AUTH_RESPONSE };
+
+        match answer.client.ip().to_canonical() {
+            IpAddr::V4(ip) => {
+                self.family = INET;
+                ip.octets().as_slice().clone_into(&mut self.client_address);
+            }
+            IpAddr::V6(ip) => {
+                self.family = INET6;
+                ip.octets().as_slice().clone_into(&mut self.client_address);
+            }
+        }
+        self.protocol = if answer.transport == Transport::Tcp { TCP } else { UDP };
+        self.client_port = answer.client.port().into();
+
+        self.seconds = answer.time.as_secs();
+        self.nanoseconds = answer.time.subsec_nanos();
+        answer.message.clone_into(&mut self.response);
     }
 }
 

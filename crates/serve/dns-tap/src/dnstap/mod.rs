@@ -14,7 +14,14 @@ use tokio::time::timeout;
 
 use crate::tail::Tail;
 
-const CONTENT_TYPE: &[u8; 22] = b"protobuf:dnstap.Dnstap";
+const CONTENT_TYPE_BYTES: u32 = 22;
+const CONTENT_TYPE: &[u8; CONTENT_TYPE_BYTES as usize] = b"protobuf:dnstap.Dnstap";
+
+/// A control frame starts with this, in the place of a data frame's length.
+const ESCAPE: u32 = 0;
+
+/// The type of the field of a control frame that holds the content type.
+const CONTENT_TYPE_FIELD: u32 = 1;
 
 // The types of control frames.
 const ACCEPT: u32 = 1;
@@ -63,16 +70,26 @@ async fn connect(socket: &str) -> io::Result<Box<dyn Stream>> {
     };
     // Readers drop a writer that begins with START, as a file does.
     stream.write_all(&control_frame(READY)).await?;
-    let [escape, length, kind] =
-        [stream.read_u32().await?, stream.read_u32().await?, stream.read_u32().await?];
-    if escape != 0 || kind != ACCEPT || !(4..=MAX_CONTROL_BYTES).contains(&length) {
-        return Err(io::Error::other("the reader has not accepted the stream"));
-    }
-    stream.read_exact(&mut vec![0; length as usize - 4]).await?;
+    read_accept(&mut stream).await?;
     stream.write_all(&control_frame(START)).await?;
     Ok(stream)
 }
 
+/// Reads a control frame, which must be ACCEPT.
+async fn read_accept(stream: &mut Box<dyn Stream>) -> io::Result<()> {
+    let escape = stream.read_u32().await?;
+    let length = stream.read_u32().await?;
+    let kind = stream.read_u32().await?;
+    if escape != ESCAPE || kind != ACCEPT || !(4..=MAX_CONTROL_BYTES).contains(&length) {
+        return Err(io::Error::other("the reader has not accepted the stream"));
+    }
+    // The length includes the 4 bytes of the type. The fields after it are ignored.
+    let mut fields = vec![0; length as usize - 4];
+    stream.read_exact(&mut fields).await?;
+    Ok(())
+}
+
+/// Writes the chunks of `tail` to `stream` until the connection fails.
 async fn forward(tail: &mut Tail, stream: &mut Box<dyn Stream>) -> io::Result<Infallible> {
     loop {
         let chunk = tokio::select! {
@@ -80,13 +97,21 @@ async fn forward(tail: &mut Tail, stream: &mut Box<dyn Stream>) -> io::Result<In
             // A reader sends nothing more. Noticing its end now saves the next chunk.
             _ = stream.read_u8() => return Err(io::Error::other("the reader has closed the connection")),
         };
-        stream.write_all(&chunk.bytes).await.inspect_err(|_| tail.count_lost(chunk.answers))?;
+        if let Err(error) = stream.write_all(&chunk.bytes).await {
+            tail.count_lost(chunk.answers);
+            return Err(error);
+        }
     }
 }
 
-/// Returns a control frame: a length of 0, its true length, its type, and one field with the content type.
+/// Returns a control frame with one field, the content type.
 fn control_frame(kind: u32) -> Vec<u8> {
-    [[0, 12 + 22, kind, 1, 22].map(u32::to_be_bytes).as_flattened(), CONTENT_TYPE].concat()
+    // The length covers the three words that follow it, and the content type.
+    let length = 3 * 4 + CONTENT_TYPE_BYTES;
+    let words = [ESCAPE, length, kind, CONTENT_TYPE_FIELD, CONTENT_TYPE_BYTES];
+    let mut frame = words.map(u32::to_be_bytes).concat();
+    frame.extend_from_slice(CONTENT_TYPE);
+    frame
 }
 
 #[cfg(test)]
