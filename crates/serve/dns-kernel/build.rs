@@ -10,10 +10,14 @@ fn main() {
     if var_os("CARGO_FEATURE_BPF").is_none() {
         return;
     }
-    let is_big_endian = var("CARGO_CFG_TARGET_ENDIAN").is_ok_and(|it| it == "big");
-    let object = Path::new(&var_os("OUT_DIR").expect("cargo sets this")).join("answer.o");
-    let status = Command::new(var_os("CLANG").unwrap_or_else(|| "clang".into()))
-        .args(["-target", if is_big_endian { "bpfeb" } else { "bpfel" }])
+    let is_big_endian = var("CARGO_CFG_TARGET_ENDIAN").is_ok_and(|endian| endian == "big");
+    let target = if is_big_endian { "bpfeb" } else { "bpfel" };
+    let out_dir = var_os("OUT_DIR").expect("cargo sets this");
+    let object = Path::new(&out_dir).join("answer.o");
+    let clang = var_os("CLANG").unwrap_or_else(|| "clang".into());
+
+    let status = Command::new(clang)
+        .args(["-target", target])
         .args([
             // Later instruction sets let the compiler make 32-bit writes to the stack; see `SET`.
             "-mcpu=v2",

@@ -12,6 +12,11 @@ pub(crate) const QUERY_TYPES: [u16; 3] = [1, 28, 33];
 
 const MAX_NAME_BYTES: usize = 120;
 const HEADER_BYTES: usize = 12;
+/// The type of the EDNS record (RFC 6891 §6.1.1).
+const TYPE_OPT: u8 = 41;
+
+// The offsets of the fields of `struct answers`, after the expiry at 0.
+const TYPE_INDEX_OFFSET: usize = 8;
 const LENGTHS_OFFSET: usize = 16;
 const MESSAGES_OFFSET: usize = LENGTHS_OFFSET + 2 * ORDERS;
 
@@ -31,34 +36,62 @@ pub(crate) fn listeners(
     let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
     let mut keys = Vec::new();
     for address in addresses {
-        let mut ips = vec![address.ip()];
-        if address.ip().is_unspecified() {
+        let ips = if address.ip().is_unspecified() {
+            let mut own = host_addresses();
             // `::` covers IPv4 too, unless that has an address of its own.
-            ips = host_addresses();
-            ips.retain(|ip| ip.is_ipv4() == address.is_ipv4() || !has_ipv4);
-        }
+            own.retain(|ip| ip.is_ipv4() == address.is_ipv4() || !has_ipv4);
+            own
+        } else {
+            vec![address.ip()]
+        };
         for ip in ips {
-            let mapped = match ip {
-                IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-                IpAddr::V6(ip) => ip,
-            };
             // A loopback address is not reachable through other interfaces.
-            for is_via_loopback in u32::from(ip.is_loopback())..=1 {
-                let parts = [
-                    &mapped.octets()[..],
-                    &u32::from(address.port()).to_ne_bytes(),
-                    &is_via_loopback.to_ne_bytes(),
-                ];
-                keys.push(parts.concat().try_into().expect("the parts fill a key"));
+            if !ip.is_loopback() {
+                keys.push(listener(ip, address.port(), Interface::Other));
             }
+            keys.push(listener(ip, address.port(), Interface::Loopback));
         }
     }
     keys
 }
 
+/// The kind of interface on which a query arrives, as the field `is_via_loopback` has it.
+#[derive(Clone, Copy)]
+enum Interface {
+    Other = 0,
+    Loopback = 1,
+}
+
+fn listener(ip: IpAddr, port: u16, interface: Interface) -> Listener {
+    let mapped = match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    };
+    let mut key: Listener = [0; _];
+    key[..16].copy_from_slice(&mapped.octets());
+    key[16..20].copy_from_slice(&u32::from(port).to_ne_bytes());
+    key[20..].copy_from_slice(&(interface as u32).to_ne_bytes());
+    key
+}
+
+/// Returns the name at the start of `padded`, with its root label, unless it is malformed.
+fn unpadded_name(padded: &[u8]) -> Option<&[u8]> {
+    let mut end = 0;
+    while let length @ 1..=63 = *padded.get(end)? {
+        end += 1 + usize::from(length);
+    }
+    // The program takes the first zero byte for the end of the name.
+    let first_zero = padded.iter().position(|byte| *byte == 0)?;
+    if first_zero != end {
+        return None;
+    }
+    Some(&padded[..=end])
+}
+
 /// A query that stands for all those with the same [`Question`].
 pub(crate) struct Query {
     pub(crate) message: Vec<u8>,
+    /// The offset in `message` at which the question ends.
     question_end: usize,
     /// The position of its type in [`QUERY_TYPES`].
     type_index: u32,
@@ -67,39 +100,34 @@ pub(crate) struct Query {
 impl Query {
     /// Builds the query, unless `question` is malformed or of another type.
     pub(crate) fn new(question: &Question) -> Option<Self> {
-        let (name, &[type0, type1, class0, class1, flags0, flags1, has_edns, edns_flags]) =
-            question.split_last_chunk()?;
-        let mut name_end = 0;
-        while let length @ 1..=63 = *name.get(name_end)? {
-            name_end += 1 + usize::from(length);
-        }
-        // The program takes the first zero byte for the end of the name.
-        name.iter().position(|byte| *byte == 0).filter(|at| *at == name_end)?;
-        let type_index =
-            (0..).zip(QUERY_TYPES).find(|(_, it)| it.to_be_bytes() == [type0, type1])?.0;
-        let header = [0, 0, flags0, flags1, 0, 1, 0, 0, 0, 0, 0, has_edns];
-        let mut message = [
-            &header[..],
-            // No other name in the answer to such a question points into it, so that none takes on the
-            // spelling of a client.
-            &name[..=name_end].to_ascii_uppercase(),
-            &[type0, type1, class0, class1],
-        ]
-        .concat();
+        let (padded_name, fields) = question.split_last_chunk::<8>()?;
+        let [type0, type1, class0, class1, flags0, flags1, has_edns, edns_flags] = *fields;
+        let name = unpadded_name(padded_name)?;
+        let query_type = u16::from_be_bytes([type0, type1]);
+        let position = QUERY_TYPES.iter().position(|known| *known == query_type)?;
+        let type_index = u32::try_from(position).ok()?;
+
+        // The header has the ID 0, one question, and with EDNS one additional record.
+        let mut message = vec![0, 0, flags0, flags1, 0, 1, 0, 0, 0, 0, 0, has_edns];
+        // If the question is in upper case, no other name in the answer is compressed to a pointer
+        // into it. Such a name would take on the spelling of each client.
+        message.extend(name.to_ascii_uppercase());
+        message.extend([type0, type1, class0, class1]);
         let question_end = message.len();
         if has_edns == 1 {
-            // The largest size, so that only an answer from which nothing was omitted fits the table.
-            message.extend([0, 0, 41, 0xff, 0xff, 0, 0, edns_flags, 0, 0, 0]);
+            // Offer the largest size, so that only an answer from which nothing was omitted fits the
+            // table.
+            message.extend([0, 0, TYPE_OPT, 0xff, 0xff, 0, 0, edns_flags, 0, 0, 0]);
         }
         Some(Self { message, question_end, type_index })
     }
 
     /// Returns a value without messages that expires at `expires_at` on the boot clock.
     pub(crate) fn empty_answers(&self, expires_at: Duration) -> Answers {
-        let mut answers = [0; _];
-        answers[..8]
-            .copy_from_slice(&u64::try_from(expires_at.as_nanos()).unwrap_or(0).to_ne_bytes());
-        answers[8..12].copy_from_slice(&self.type_index.to_ne_bytes());
+        let nanoseconds = u64::try_from(expires_at.as_nanos()).unwrap_or(0);
+        let mut answers: Answers = [0; _];
+        answers[..TYPE_INDEX_OFFSET].copy_from_slice(&nanoseconds.to_ne_bytes());
+        answers[TYPE_INDEX_OFFSET..][..4].copy_from_slice(&self.type_index.to_ne_bytes());
         answers
     }
 
@@ -114,9 +142,12 @@ impl Query {
             return None;
         }
         // The program leaves the query's own question in the packet.
-        let stored = [message.get(..HEADER_BYTES)?, message.get(self.question_end..)?].concat();
-        answers[MESSAGES_OFFSET + order * MAX_ANSWER_BYTES..][..stored.len()]
-            .copy_from_slice(&stored);
+        let header = message.get(..HEADER_BYTES)?;
+        let records = message.get(self.question_end..)?;
+        let stored = [header, records].concat();
+
+        let start = MESSAGES_OFFSET + order * MAX_ANSWER_BYTES;
+        answers[start..start + stored.len()].copy_from_slice(&stored);
         let length = u16::try_from(stored.len()).ok()?;
         answers[LENGTHS_OFFSET + 2 * order..][..2].copy_from_slice(&length.to_ne_bytes());
         Some(())

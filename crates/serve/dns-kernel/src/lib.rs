@@ -47,7 +47,11 @@ pub fn start(
     #[cfg(feature = "bpf")]
     let started = table::start(interfaces, dns, sources, metrics, tasks);
     #[cfg(not(feature = "bpf"))]
-    let started = Err::<(), _>((StartError::NotBuilt, dns, sources, metrics, tasks).0);
+    let started: Result<(), StartError> = {
+        // Only the program needs these.
+        drop((dns, sources, metrics, tasks));
+        Err(StartError::NotBuilt)
+    };
     match started {
         Ok(()) => {
             tracing::info!("the kernel answers frequent DNS queries on {}", interfaces.join(", "));

@@ -17,8 +17,11 @@ use crate::layout::{Answers, Listener, Question};
 /// The attached program, which is detached when this is dropped, and its maps.
 pub(crate) struct Program {
     pub(crate) attached: Ebpf,
+    /// The answers that the program sends.
     pub(crate) answers: HashMap<MapData, Question, Answers>,
+    /// The number of queries for each question since its count was reset.
     pub(crate) demand: HashMap<MapData, Question, u32>,
+    /// The addresses on which the program answers.
     pub(crate) listeners: HashMap<MapData, Listener, u32>,
     /// The number of answers sent, by position in [`crate::layout::QUERY_TYPES`].
     pub(crate) answered: PerCpuArray<MapData, u64>,
@@ -27,49 +30,59 @@ pub(crate) struct Program {
 impl Program {
     /// Loads the program and attaches it to `interfaces`.
     pub(crate) fn attach(interfaces: &[String]) -> Result<Self, StartError> {
-        let load = || -> Result<Self, Box<dyn Error>> {
-            let mut ebpf =
-                Ebpf::load(aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/answer.o")))?;
-            classifier(&mut ebpf).load()?;
-            let mut map = |name| ebpf.take_map(name).expect("the program has this map");
-            Ok(Self {
-                answers: map("answers").try_into()?,
-                demand: map("demand").try_into()?,
-                listeners: map("listeners").try_into()?,
-                answered: map("answered").try_into()?,
-                attached: ebpf,
-            })
-        };
-        let mut program = load().map_err(|error| StartError::Load(describe(&*error)))?;
+        let mut program = Self::load().map_err(|error| StartError::Load(describe(&*error)))?;
         // The kernel refuses to attach a program to the same interface twice.
         for name in BTreeSet::from_iter(interfaces) {
-            let failed = |reason| StartError::Attach(name.clone(), reason);
-            let all = getifaddrs().into_iter().flatten();
-            let named: Vec<_> = all.filter(|it| it.interface_name == *name).collect();
-            match named.iter().find_map(|it| Some(it.address?.as_link_addr()?.hatype())) {
-                Some(ARPHRD_ETHER | ARPHRD_LOOPBACK) => {}
-                None if named.is_empty() => {
-                    return Err(failed("there is no such interface".to_owned()));
-                }
-                _ => return Err(failed("it is neither Ethernet nor loopback".to_owned())),
-            }
+            check_interface(name)?;
             // Unlike the older tc filters, a tcx link ends with its process.
             let options = TcAttachOptions::TcxOrder(LinkOrder::last());
-            let attached = classifier(&mut program.attached).attach_with_options(
-                name,
-                TcAttachType::Ingress,
-                options,
-            );
-            attached
-                .map_err(|error| failed(format!("{}; this needs Linux 6.6", describe(&error))))?;
+            let classifier = classifier(&mut program.attached);
+            if let Err(error) = classifier.attach_with_options(name, TcAttachType::Ingress, options)
+            {
+                let reason = format!("{}; this needs Linux 6.6", describe(&error));
+                return Err(StartError::Attach(name.clone(), reason));
+            }
         }
         Ok(program)
     }
+
+    /// Loads the program into the kernel, and opens its maps.
+    fn load() -> Result<Self, Box<dyn Error>> {
+        let mut ebpf =
+            Ebpf::load(aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/answer.o")))?;
+        classifier(&mut ebpf).load()?;
+
+        let mut map = |name| ebpf.take_map(name).expect("the program has this map");
+        Ok(Self {
+            answers: map("answers").try_into()?,
+            demand: map("demand").try_into()?,
+            listeners: map("listeners").try_into()?,
+            answered: map("answered").try_into()?,
+            attached: ebpf,
+        })
+    }
+}
+
+/// Checks that the interface `name` exists, and is Ethernet or loopback.
+fn check_interface(name: &str) -> Result<(), StartError> {
+    // An interface has one entry for each of its addresses.
+    let all = getifaddrs().into_iter().flatten();
+    let entries: Vec<_> = all.filter(|entry| entry.interface_name == name).collect();
+    let hardware_type =
+        entries.iter().find_map(|entry| Some(entry.address?.as_link_addr()?.hatype()));
+
+    let reason = match hardware_type {
+        Some(ARPHRD_ETHER | ARPHRD_LOOPBACK) => return Ok(()),
+        None if entries.is_empty() => "there is no such interface",
+        _ => "it is neither Ethernet nor loopback",
+    };
+    Err(StartError::Attach(name.to_owned(), reason.to_owned()))
 }
 
 fn classifier(ebpf: &mut Ebpf) -> &mut SchedClassifier {
-    let program = ebpf.program_mut("answer").and_then(|it| it.try_into().ok());
-    program.expect("the object has this classifier")
+    ebpf.program_mut("answer")
+        .and_then(|program| program.try_into().ok())
+        .expect("the object has this classifier")
 }
 
 /// Returns the root cause of `error`, with the verifier's objection if there is one.

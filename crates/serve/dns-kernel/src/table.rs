@@ -58,6 +58,7 @@ struct Refresher {
     metrics: KernelMetrics,
 }
 
+/// Attaches the program to `interfaces`, and starts the thread that fills its table.
 pub(crate) fn start(
     interfaces: &[String],
     dns: &Handle,
@@ -84,16 +85,19 @@ pub(crate) fn start(
         frequent: FrequentQuestions::default(),
         metrics: KernelMetrics::new(metrics),
     };
-    let (attached, stopping) = (program.attached, tasks.stopping());
-    Ok(tasks.spawn_thread("dns-kernel", move || {
+    let attached = program.attached;
+    let stopping = tasks.stopping();
+    tasks.spawn_thread("dns-kernel", move || {
         // The program sees no query before its listeners are set. So the first answer is computed an
         // interval later, when a change that began without knowing of this table has ended.
         while !stopping.is_cancelled() {
             refresher.refresh();
             std::thread::sleep(REFRESH_INTERVAL);
         }
+        // This detaches the program.
         drop(attached);
-    })?)
+    })?;
+    Ok(())
 }
 
 impl Refresher {
@@ -116,14 +120,15 @@ impl Refresher {
     fn take_demand(&mut self) {
         self.frequent.end_interval();
         // Changing the map restarts an iteration, so read it first.
-        for (question, count) in self.demand.iter().map_while(Result::ok).collect::<Vec<_>>() {
+        let demand: Vec<_> = self.demand.iter().map_while(Result::ok).collect();
+        for (question, count) in demand {
             let is_frequent = self.frequent.record(&question, count);
-            // A frequent question keeps its place, even if a flood of random names fills the map.
-            drop(if is_frequent {
-                self.demand.insert(question, 0, 0)
+            if is_frequent {
+                // It keeps its place, even if a flood of random names fills the map.
+                drop(self.demand.insert(question, 0, 0));
             } else {
-                self.demand.remove(&question)
-            });
+                drop(self.demand.remove(&question));
+            }
         }
     }
 
@@ -135,7 +140,8 @@ impl Refresher {
         let query = Query::new(question)?;
         // This clock also advances while the machine is suspended.
         let now = Duration::from(ClockId::CLOCK_BOOTTIME.now().ok()?);
-        let (mut answers, mut names) = (query.empty_answers(now + LIFETIME), Dependencies::new());
+        let mut answers = query.empty_answers(now + LIFETIME);
+        let mut names = Dependencies::new();
         for order in 0..ORDERS {
             self.buffer[..query.message.len()].copy_from_slice(&query.message);
             let (length, used) =
@@ -154,21 +160,23 @@ impl Refresher {
     fn update_listeners(&mut self) {
         let wanted = listeners(self.dns.addresses(), host_addresses);
         let known: Vec<_> = self.listeners.keys().map_while(Result::ok).collect();
-        for gone in known.iter().filter(|it| !wanted.contains(it)) {
+        for gone in known.iter().filter(|listener| !wanted.contains(listener)) {
             drop(self.listeners.remove(gone));
         }
         // The queries to an address for which there is no space go to the socket.
-        for new in wanted.iter().filter(|it| !known.contains(it)) {
+        for new in wanted.iter().filter(|listener| !known.contains(listener)) {
             drop(self.listeners.insert(new, 0, 0));
         }
     }
 
     fn update_metrics(&mut self) {
-        for ((per_cpu, counted), query_type) in
-            self.answered.iter().zip(&mut self.counted).zip(QUERY_TYPES)
-        {
-            let total = per_cpu.map_or(*counted, |it| it.iter().sum());
-            let added = total - std::mem::replace(counted, total);
+        for (index, (per_cpu, query_type)) in self.answered.iter().zip(QUERY_TYPES).enumerate() {
+            let total: u64 = match per_cpu {
+                Ok(counts) => counts.iter().sum(),
+                Err(_) => self.counted[index],
+            };
+            let added = total - self.counted[index];
+            self.counted[index] = total;
             self.dns.record_kernel_answers(query_type, added);
             self.metrics.answers.inc_by(added);
         }
