@@ -63,9 +63,8 @@ pub enum Reply {
 impl JobLocation {
     /// Returns the prefix of all the job's keys. Empty segments are dropped, as Consul agents do.
     pub fn key_prefix(&self) -> String {
-        let parts = self.prefix.split('/').chain([self.session.as_str()]);
-        let parts = parts.filter(|part| !part.is_empty());
-        parts.flat_map(|part| [part, "/"]).collect()
+        let segments = self.prefix.split('/').chain([self.session.as_str()]);
+        segments.filter(|segment| !segment.is_empty()).flat_map(|segment| [segment, "/"]).collect()
     }
 
     /// Returns the key of the [`Job`].
@@ -81,13 +80,16 @@ impl JobLocation {
     /// Parses a reply key of this job into the node's name and the reply. Returns `None` for any
     /// other key.
     pub fn parse_reply_key<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
+        let relative = key.strip_prefix(&self.key_prefix())?;
         // Split from the right, so that a node named `out` is not mistaken for the output folder.
-        match key.strip_prefix(&self.key_prefix())?.rsplit_once('/')? {
-            (node, "ack") => Some((node, Reply::Ack)),
-            (node, "exit") => Some((node, Reply::Exit)),
-            (rest, number) => {
-                let number = u32::from_str_radix(number, 16).ok()?;
-                Some((rest.strip_suffix("/out")?, Reply::Output(number)))
+        let (folder, name) = relative.rsplit_once('/')?;
+        match name {
+            "ack" => Some((folder, Reply::Ack)),
+            "exit" => Some((folder, Reply::Exit)),
+            _ => {
+                let number = u32::from_str_radix(name, 16).ok()?;
+                let node = folder.strip_suffix("/out")?;
+                Some((node, Reply::Output(number)))
             }
         }
     }

@@ -88,7 +88,8 @@ pub fn start(
         metrics: ExecMetrics::new(metrics),
         permits: Semaphore::new(MAX_JOBS),
     });
-    let (mut executions, job_tasks) = (events.executions(), tasks.clone());
+    let mut executions = events.executions();
+    let job_tasks = tasks.clone();
     tasks.spawn(async move {
         loop {
             let worker = Arc::clone(&worker);
@@ -105,11 +106,13 @@ pub fn start(
     });
 }
 
+/// What all jobs on this agent share.
 struct Worker {
     node: NodeName,
     client: HttpClient,
     access: Arc<AccessControl>,
     metrics: ExecMetrics,
+    /// One permit for each job that may run.
     permits: Semaphore,
 }
 
@@ -143,21 +146,25 @@ impl Worker {
     /// Runs the job that an event payload names, and returns its exit code.
     async fn run(&self, payload: &[u8]) -> Result<i32, JobError> {
         let location: JobLocation = serde_json::from_slice(payload)?;
-        let entry = self.kv().get(&location.job_key(), None).await?.content;
-        // The job key is deleted with the caller's session.
-        let job: Job = serde_json::from_slice(&entry.ok_or(JobError::CallerGone)?.value)?;
+        let Some(entry) = self.kv().get(&location.job_key(), None).await?.content else {
+            // The job key is deleted with the caller's session.
+            return Err(JobError::CallerGone);
+        };
+        let job: Job = serde_json::from_slice(&entry.value)?;
+
         let ack = location.reply_key(self.node.as_str(), Reply::Ack);
         // An event can be delivered twice, but its command must not run twice.
         if self.kv().get(&ack, None).await?.content.is_some() {
             return Err(JobError::AlreadyStarted);
         }
         self.reply(&location, Reply::Ack, &[]).await?;
+
         let code = match launch(&job) {
             // `_script` keeps the script file in place until the program has exited.
             Ok((program, _script)) => {
                 // The interval comes from the caller, so bound it.
-                let interval = Duration::from_nanos(job.wait);
-                let interval = interval.clamp(FLUSH_DELAY, MAX_HEARTBEAT_INTERVAL);
+                let interval =
+                    Duration::from_nanos(job.wait).clamp(FLUSH_DELAY, MAX_HEARTBEAT_INTERVAL);
                 self.stream_output(program, &location, interval).await?
             }
             // Report a failure to start as output, so that the caller sees the reason.
@@ -181,34 +188,12 @@ impl Worker {
     ) -> Result<i32, JobError> {
         let mut bytes_left = MAX_OUTPUT_BYTES;
         for number in 0..MAX_CHUNKS {
-            let (mut chunk, mut code, mut flush_at) =
-                (Vec::new(), None, clock::now() + heartbeat_interval);
-            // Compare the clock with `flush_at` as well, because `timeout_at` never fires while the
-            // program always has output ready.
-            while code.is_none() && chunk.len() < CHUNK_BYTES && clock::now() < flush_at {
-                let Ok(event) = timeout_at(flush_at, program.next_event()).await else {
-                    break;
-                };
-                match event.map_err(JobError::Program)? {
-                    ProcessEvent::Exited(status) => code = Some(status.code().unwrap_or(SIGNALLED)),
-                    // Keep reading past the limit, or the program would block on a full pipe.
-                    ProcessEvent::Output(_) if bytes_left == 0 => {}
-                    ProcessEvent::Output(bytes) => {
-                        chunk.extend(bytes.iter().take(bytes_left));
-                        bytes_left = bytes_left.saturating_sub(bytes.len());
-                        if bytes_left == 0 {
-                            let note = format!("\n(output ends at {MAX_OUTPUT_BYTES} bytes)\n");
-                            chunk.extend(note.as_bytes());
-                        }
-                        flush_at = flush_at.min(clock::now() + FLUSH_DELAY);
-                    }
-                }
-            }
+            let chunk = read_chunk(&mut program, heartbeat_interval, &mut bytes_left).await?;
             // An empty chunk is a heartbeat, which is unnecessary once the program has exited.
-            if code.is_none() || !chunk.is_empty() {
-                self.reply(location, Reply::Output(number), &chunk).await?;
+            if chunk.exit_code.is_none() || !chunk.bytes.is_empty() {
+                self.reply(location, Reply::Output(number), &chunk.bytes).await?;
             }
-            if let Some(code) = code {
+            if let Some(code) = chunk.exit_code {
                 return Ok(code);
             }
         }
@@ -225,16 +210,62 @@ impl Worker {
         let key = location.reply_key(self.node.as_str(), reply);
         // Writing with the session's lock fails once the caller's session is gone.
         let lock = Condition::Acquire(&location.session);
-        let stored = self.kv().put(&key, value, 0, lock).await?;
-        stored.then_some(()).ok_or(JobError::CallerGone)
+        let is_stored = self.kv().put(&key, value, 0, lock).await?;
+        if is_stored { Ok(()) } else { Err(JobError::CallerGone) }
     }
+}
+
+/// A part of a program's output.
+struct Chunk {
+    bytes: Vec<u8>,
+    /// Set if the program has exited, which makes this the last chunk.
+    exit_code: Option<i32>,
+}
+
+/// Collects output until the chunk is full or due, or the program exits. `bytes_left` is how much
+/// more output the job may store, and is reduced by what is collected.
+async fn read_chunk(
+    program: &mut Subprocess,
+    heartbeat_interval: Duration,
+    bytes_left: &mut usize,
+) -> Result<Chunk, JobError> {
+    let mut bytes = Vec::new();
+    let mut flush_at = clock::now() + heartbeat_interval;
+    // Compare the clock with `flush_at` as well, because `timeout_at` never fires while the
+    // program always has output ready.
+    while bytes.len() < CHUNK_BYTES && clock::now() < flush_at {
+        let Ok(event) = timeout_at(flush_at, program.next_event()).await else {
+            break;
+        };
+        match event.map_err(JobError::Program)? {
+            ProcessEvent::Exited(status) => {
+                let code = status.code().unwrap_or(SIGNALLED);
+                return Ok(Chunk { bytes, exit_code: Some(code) });
+            }
+            // Keep reading past the limit, or the program would block on a full pipe.
+            ProcessEvent::Output(_) if *bytes_left == 0 => {}
+            ProcessEvent::Output(output) => {
+                bytes.extend(output.iter().take(*bytes_left));
+                *bytes_left = bytes_left.saturating_sub(output.len());
+                if *bytes_left == 0 {
+                    let note = format!("\n(output ends at {MAX_OUTPUT_BYTES} bytes)\n");
+                    bytes.extend(note.as_bytes());
+                }
+                flush_at = flush_at.min(clock::now() + FLUSH_DELAY);
+            }
+        }
+    }
+    Ok(Chunk { bytes, exit_code: None })
 }
 
 /// Starts a job's program. The returned script file, if any, must not be dropped until the program
 /// exits.
 fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
-    let script = job.script.as_deref().map(ScriptFile::write).transpose();
-    let script = script.map_err(|error| format!("cannot write the script: {error}"))?;
+    let script = match job.script.as_deref().map(ScriptFile::write) {
+        Some(Ok(file)) => Some(file),
+        Some(Err(error)) => return Err(format!("cannot write the script: {error}")),
+        None => None,
+    };
     let args = match (&script, &job.args) {
         // Run the file through a shell, so that it also works without a `#!` line.
         (Some(file), _) => [shell_command("\"$0\""), vec![file.0.display().to_string()]].concat(),
@@ -242,7 +273,8 @@ fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
         (None, _) => shell_command(&job.command),
     };
     tracing::info!(?args, "starting remote command");
-    Ok((Subprocess::spawn(&args, &[], None)?, script))
+    let program = Subprocess::spawn(&args, &[], None)?;
+    Ok((program, script))
 }
 
 /// A temporary file that only the agent's user can read and execute. Removed on drop.
@@ -250,11 +282,9 @@ struct ScriptFile(PathBuf);
 
 impl ScriptFile {
     fn write(base64: &str) -> std::io::Result<Self> {
-        let content = BASE64.decode(base64.as_bytes());
-        let content = content.map_err(std::io::Error::other)?;
+        let content = BASE64.decode(base64.as_bytes()).map_err(std::io::Error::other)?;
         let path = std::env::temp_dir().join(format!("herald-exec-{}", uuid::Uuid::new_v4()));
-        let mut options = File::options();
-        let mut file = options.write(true).create_new(true).mode(0o700).open(&path)?;
+        let mut file = File::options().write(true).create_new(true).mode(0o700).open(&path)?;
         // Create the guard first, so that the file is removed if the write fails.
         let script = Self(path);
         file.write_all(&content)?;

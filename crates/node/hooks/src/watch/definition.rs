@@ -31,6 +31,13 @@ pub struct WatchDefinition {
     pub(super) token: Option<TokenSecret>,
 }
 
+/// The unvalidated fields of a watch.
+struct RawWatch {
+    options: WatchOptions,
+    handler: RawHandler,
+    token: Option<TokenSecret>,
+}
+
 /// The unvalidated handler fields.
 struct RawHandler {
     kind: Option<String>,
@@ -52,14 +59,17 @@ impl WatchDefinition {
     }
 
     fn read(field: &mut Field<'_>) -> Option<Self> {
-        let (options, handler, token) =
-            field.object(|it| (read_watch_options(it), RawHandler::read(it), it.get("token")))?;
+        let raw = field.object(|fields| RawWatch {
+            options: read_watch_options(fields),
+            handler: RawHandler::read(fields),
+            token: fields.get("token"),
+        })?;
         // Validate both the subject and the handler before returning, so that both errors are
         // reported. The argument `""` is the prefix of option names in error messages; for
         // command-line flags it would be `-`.
-        let subject = field.ok_or_reject(options.validate(""));
-        let handler = field.ok_or_reject(handler.validate());
-        Some(Self { subject: subject?, handler: handler?, token })
+        let subject = field.ok_or_reject(raw.options.validate(""));
+        let handler = field.ok_or_reject(raw.handler.validate());
+        Some(Self { subject: subject?, handler: handler?, token: raw.token })
     }
 }
 
@@ -102,24 +112,38 @@ impl RawHandler {
     }
 
     fn validate(self) -> Result<Handler, String> {
-        let timeout = or_default(self.timeout, DEFAULT_SCRIPT_TIMEOUT);
-        let (has_args, has_command) = (!self.args.is_empty(), !self.command.is_empty());
-        let message = match (self.kind.as_deref().unwrap_or("script"), self.request) {
-            ("script", Some(_)) => "http_handler_config needs handler_type=http",
-            ("script", None) => match (has_args, has_command) {
-                (true, false) => return Ok(Handler::Script(self.args, timeout)),
-                (false, true) => return Ok(Handler::Script(shell_command(&self.command), timeout)),
-                (true, true) => "a watch takes args or handler, not both",
-                (false, false) => "a watch needs args, handler or handler_type=http",
-            },
-            ("http", _) if has_args || has_command || !self.timeout.is_zero() => {
-                "args, handler and timeout are not for handler_type=http"
-            }
-            ("http", Some(settings)) if !settings.http.is_empty() => return http_handler(settings),
-            ("http", _) => "handler_type=http needs http_handler_config.path",
-            (kind, _) => return Err(format!("handler_type={kind}: expected script or http")),
-        };
-        Err(message.to_owned())
+        match self.kind.as_deref() {
+            None | Some("script") => self.validate_script(),
+            Some("http") => self.validate_http(),
+            Some(kind) => Err(format!("handler_type={kind}: expected script or http")),
+        }
+    }
+
+    fn validate_script(self) -> Result<Handler, String> {
+        if self.request.is_some() {
+            return Err("http_handler_config needs handler_type=http".to_owned());
+        }
+        let has_args = !self.args.is_empty();
+        let has_command = !self.command.is_empty();
+        if has_args && has_command {
+            return Err("a watch takes args or handler, not both".to_owned());
+        }
+        if !has_args && !has_command {
+            return Err("a watch needs args, handler or handler_type=http".to_owned());
+        }
+
+        let args = if has_args { self.args } else { shell_command(&self.command) };
+        Ok(Handler::Script(args, or_default(self.timeout, DEFAULT_SCRIPT_TIMEOUT)))
+    }
+
+    fn validate_http(self) -> Result<Handler, String> {
+        if !self.args.is_empty() || !self.command.is_empty() || !self.timeout.is_zero() {
+            return Err("args, handler and timeout are not for handler_type=http".to_owned());
+        }
+        match self.request {
+            Some(settings) if !settings.http.is_empty() => http_handler(settings),
+            _ => Err("handler_type=http needs http_handler_config.path".to_owned()),
+        }
     }
 }
 
@@ -129,8 +153,8 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
     }
     let header = &mut settings.header;
     for (name, value) in DEFAULT_HEADERS {
-        let mut names = header.iter().map(|(existing, _)| existing);
-        if !names.any(|existing| existing.eq_ignore_ascii_case(name)) {
+        let is_set = header.iter().any(|(existing, _)| existing.eq_ignore_ascii_case(name));
+        if !is_set {
             header.push((name.to_owned(), vec![value.to_owned()]));
         }
     }
@@ -138,8 +162,7 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
     header.sort();
     let timeout = or_default(settings.timeout, DEFAULT_HTTP_TIMEOUT);
     let http = HttpCheck::new(settings);
-    let valid = http.validate();
-    valid.map_err(|reason| format!("http_handler_config: {reason}"))?;
+    http.validate().map_err(|reason| format!("http_handler_config: {reason}"))?;
     Ok(Handler::Request(http, timeout))
 }
 

@@ -54,11 +54,11 @@ async fn run_script(
     let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, index)], None)?;
     let exit = program.wait_with_output(input.as_bytes(), MAX_OUTPUT_BYTES);
     // On timeout the future is dropped, which kills the process group.
-    let exit = tokio::time::timeout(limit, exit).await;
-    match exit.map_err(|_| format!("killed after {limit:?}"))?? {
-        (status, output) if status.success() => Ok(output),
-        (status, output) => Err(format!("{status}; output: {output}")),
-    }
+    let Ok(result) = tokio::time::timeout(limit, exit).await else {
+        return Err(format!("killed after {limit:?}"));
+    };
+    let (status, output) = result?;
+    if status.success() { Ok(output) } else { Err(format!("{status}; output: {output}")) }
 }
 
 #[cfg(test)]

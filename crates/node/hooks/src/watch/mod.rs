@@ -45,9 +45,15 @@ metrics! {
 #[derive(Debug)]
 pub struct Watches {
     shared: Arc<Shared>,
-    /// Dropping a guard stops its watch.
-    running: Mutex<Vec<(WatchDefinition, DropGuard)>>,
+    running: Mutex<Vec<RunningWatch>>,
     tasks: Tasks,
+}
+
+#[derive(Debug)]
+struct RunningWatch {
+    definition: WatchDefinition,
+    /// Dropping this stops the watch.
+    _guard: DropGuard,
 }
 
 /// What all watches of an agent share.
@@ -91,20 +97,20 @@ impl Watches {
         // Whatever remains in `unmatched` is dropped on return, which stops those watches.
         let mut unmatched = mem::take(&mut *running);
         for definition in definitions {
-            running.push(match unmatched.iter().position(|(it, _)| it == definition) {
-                Some(at) => unmatched.swap_remove(at),
-                None => (definition.clone(), self.spawn(definition.clone())),
-            });
+            let watch = match unmatched.iter().position(|old| old.definition == *definition) {
+                Some(position) => unmatched.swap_remove(position),
+                None => self.spawn(definition),
+            };
+            running.push(watch);
         }
         set_count(&self.shared.metrics.watches, running.len());
     }
 
-    fn spawn(&self, definition: WatchDefinition) -> DropGuard {
+    fn spawn(&self, definition: &WatchDefinition) -> RunningWatch {
         let shared = Arc::clone(&self.shared);
         let cancel = self.tasks.stopping().child_token();
-        let watch = run_watch(definition, shared, cancel.clone());
-        self.tasks.spawn(watch);
-        cancel.drop_guard()
+        self.tasks.spawn(run_watch(definition.clone(), shared, cancel.clone()));
+        RunningWatch { definition: definition.clone(), _guard: cancel.drop_guard() }
     }
 }
 
@@ -112,7 +118,8 @@ impl Watches {
 /// finish, because the handler itself may have triggered the reload.
 async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: CancellationToken) {
     let WatchDefinition { subject, handler, token } = definition;
-    let (watch, watch_metrics) = (subject.to_string(), &shared.metrics);
+    let watch = subject.to_string();
+    let watch_metrics = &shared.metrics;
     let on_error = |error: &ReadError, delay: Duration| {
         // A stopping agent aborts the read; that is not a failure.
         if cancel.is_cancelled() {

@@ -13,6 +13,7 @@ use herald_http_client::{HttpClient, Method, RequestError, encode, with_query};
 
 /// The wait time of a blocking query.
 const BLOCKING_WAIT: Duration = Duration::from_secs(300);
+/// The types of watches, for error messages.
 const TYPES: &str = "key, keyprefix, services, service, nodes, checks or event";
 
 /// The type and filters of a watch, from flags or a file.
@@ -58,6 +59,13 @@ enum Resource {
     Events,
 }
 
+impl Resource {
+    /// Returns the endpoint whose path is `folder`, followed by `name` in URL encoding.
+    fn catalog(folder: &str, name: &str) -> Self {
+        Self::Catalog(format!("{folder}{}", encode(name)))
+    }
+}
+
 /// A read failed. Safe to retry.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
@@ -80,42 +88,52 @@ impl WatchOptions {
     /// # Errors
     /// An option is missing, or does not fit the type.
     pub fn validate(&self, dash: &str) -> Result<Subject, String> {
-        let kind = self.kind.as_deref();
-        let kind = kind.ok_or_else(|| format!("{dash}type is missing: {TYPES}"))?;
-        let required = |name: &str, value: &Option<String>| {
-            let value = value.clone().filter(|value| !value.is_empty());
-            value.ok_or_else(|| format!("{dash}type={kind} needs {dash}{name}"))
+        let Some(kind) = self.kind.as_deref() else {
+            return Err(format!("{dash}type is missing: {TYPES}"));
         };
-        let catalog = |path: &str, last: &str| Resource::Catalog(format!("{path}{}", encode(last)));
-        let resource = match (kind, &self.service, self.state.as_deref()) {
-            ("key", ..) => Resource::Key(strip_leading_slash(&required("key", &self.key)?)),
-            ("keyprefix", ..) => {
-                Resource::Prefix(strip_leading_slash(&required("prefix", &self.prefix)?))
+        let resource = self.resource(kind, dash)?;
+        self.reject_unused_filters(kind, dash)?;
+        Ok(Subject { resource, parameters: self.parameters() })
+    }
+
+    /// Returns what a watch of the type `kind` reads.
+    fn resource(&self, kind: &str, dash: &str) -> Result<Resource, String> {
+        let required = |name: &str, option: &Option<String>| match option {
+            Some(text) if !text.is_empty() => Ok(text.clone()),
+            _ => Err(format!("{dash}type={kind} needs {dash}{name}")),
+        };
+        match kind {
+            "key" => {
+                let key = required("key", &self.key)?;
+                Ok(Resource::Key(strip_leading_slash(&key)))
             }
-            ("services" | "nodes", ..) => catalog("/v1/catalog/", kind),
-            ("service", name, _) => catalog("/v1/health/service/", &required("service", name)?),
-            ("checks", Some(_), Some(_)) => {
-                return Err(format!(
-                    "{dash}type=checks takes {dash}service or {dash}state, not both"
-                ));
+            "keyprefix" => {
+                let prefix = required("prefix", &self.prefix)?;
+                Ok(Resource::Prefix(strip_leading_slash(&prefix)))
             }
-            ("checks", name @ Some(_), _) => {
-                catalog("/v1/health/checks/", &required("service", name)?)
+            "services" | "nodes" => Ok(Resource::catalog("/v1/catalog/", kind)),
+            "service" => {
+                let service = required("service", &self.service)?;
+                Ok(Resource::catalog("/v1/health/service/", &service))
             }
-            ("checks", _, state) => match state.unwrap_or("any") {
-                state @ ("any" | "passing" | "warning" | "critical") => {
-                    catalog("/v1/health/state/", state)
-                }
-                state => {
+            "checks" if self.service.is_some() && self.state.is_some() => {
+                Err(format!("{dash}type=checks takes {dash}service or {dash}state, not both"))
+            }
+            "checks" if self.service.is_some() => {
+                let service = required("service", &self.service)?;
+                Ok(Resource::catalog("/v1/health/checks/", &service))
+            }
+            "checks" => {
+                let state = self.state.as_deref().unwrap_or("any");
+                if !matches!(state, "any" | "passing" | "warning" | "critical") {
                     let states = "passing, warning, critical or any";
                     return Err(format!("{dash}state={state}: expected {states}"));
                 }
-            },
-            ("event", ..) => Resource::Events,
-            _ => return Err(format!("{dash}type={kind}: expected {TYPES}")),
-        };
-        self.reject_unused_filters(kind, dash)?;
-        Ok(Subject { resource, parameters: self.parameters() })
+                Ok(Resource::catalog("/v1/health/state/", state))
+            }
+            "event" => Ok(Resource::Events),
+            _ => Err(format!("{dash}type={kind}: expected {TYPES}")),
+        }
     }
 
     /// Rejects filters that the type does not support, rather than silently ignoring them.
@@ -140,14 +158,27 @@ impl WatchOptions {
         Ok(())
     }
 
+    /// Returns the query parameters of the read.
     fn parameters(&self) -> Vec<String> {
-        let pair = |name: &'static str| move |value: &String| format!("{name}={}", encode(value));
-        let mut parameters: Vec<_> = self.datacenter.iter().map(pair("dc")).collect();
-        parameters.extend(self.stale.then(|| "stale=".to_owned()));
-        parameters.extend(self.tags.iter().map(pair("tag")));
-        parameters.extend((self.passing_only == Some(true)).then(|| "passing=1".to_owned()));
-        parameters.extend(self.name.iter().map(pair("name")));
-        parameters.extend(self.filter.iter().map(pair("filter")));
+        let mut parameters = Vec::new();
+        if let Some(datacenter) = &self.datacenter {
+            parameters.push(format!("dc={}", encode(datacenter)));
+        }
+        if self.stale {
+            parameters.push("stale=".to_owned());
+        }
+        for tag in &self.tags {
+            parameters.push(format!("tag={}", encode(tag)));
+        }
+        if self.passing_only == Some(true) {
+            parameters.push("passing=1".to_owned());
+        }
+        if let Some(name) = &self.name {
+            parameters.push(format!("name={}", encode(name)));
+        }
+        if let Some(filter) = &self.filter {
+            parameters.push(format!("filter={}", encode(filter)));
+        }
         parameters
     }
 }
@@ -174,33 +205,35 @@ impl Subject {
     ) -> Result<Indexed<String>, ReadError> {
         let blocking = (index > 0).then_some(BlockingQuery { index, wait: BLOCKING_WAIT });
         let keys = || KvClient::new(client.clone(), self.parameters.clone());
-        let (index, content) = match &self.resource {
+        match &self.resource {
             Resource::Key(key) => {
-                let Indexed { index, content } = keys().get(key, blocking).await?;
-                (index, to_pretty_json(&content.map(HandlerKvEntry::from))?)
+                let response = keys().get(key, blocking).await?;
+                let entry = response.content.map(HandlerKvEntry::from);
+                Ok(Indexed { index: response.index, content: to_pretty_json(&entry)? })
             }
             Resource::Prefix(prefix) => {
-                let Indexed { index, content } = keys().list(prefix, blocking).await?;
-                let entries: Vec<_> = content.into_iter().map(HandlerKvEntry::from).collect();
+                let response = keys().list(prefix, blocking).await?;
+                let entries: Vec<_> =
+                    response.content.into_iter().map(HandlerKvEntry::from).collect();
                 // As in Consul, handlers receive `null` rather than `[]` for a prefix without keys.
-                let entries = Some(entries).filter(|it| !it.is_empty());
-                (index, to_pretty_json(&entries)?)
+                let content =
+                    if entries.is_empty() { "null".to_owned() } else { to_pretty_json(&entries)? };
+                Ok(Indexed { index: response.index, content })
             }
-            Resource::Catalog(path) => self.read_path(client, path, index).await?,
-            Resource::Events => self.read_path(client, "/v1/event/list", index).await?,
-        };
-        Ok(Indexed { index, content })
+            Resource::Catalog(path) => self.read_path(client, path, index).await,
+            Resource::Events => self.read_path(client, "/v1/event/list", index).await,
+        }
     }
 
-    /// Reads an API path, with a blocking query unless `index` is 0. Returns the response's
-    /// `X-Consul-Index` and its JSON.
+    /// Reads the JSON at an API path, with a blocking query unless `index` is 0.
     async fn read_path(
         &self,
         client: &HttpClient,
         path: &str,
         index: u64,
-    ) -> Result<(u64, String), ReadError> {
-        let (mut client, mut parameters) = (client.clone(), self.parameters.clone());
+    ) -> Result<Indexed<String>, ReadError> {
+        let mut client = client.clone();
+        let mut parameters = self.parameters.clone();
         if index > 0 {
             parameters.push(format!("index={index}&wait={}s", BLOCKING_WAIT.as_secs()));
             // Agents wait up to a sixteenth longer than requested.
@@ -210,10 +243,11 @@ impl Subject {
         // Keep the JSON as sent, so that handlers see every field in the agent's order.
         let (headers, content): (_, Box<RawValue>) =
             client.send_and_decode(Method::GET, &path, "").await?;
-        let index = headers.get("x-consul-index");
-        let index = index.and_then(|value| value.to_str().ok()?.parse().ok());
-        let index = index.ok_or(ReadError::MissingIndex)?;
-        Ok((index, content.get().to_owned()))
+        let new_index = headers
+            .get("x-consul-index")
+            .and_then(|header| header.to_str().ok()?.parse().ok())
+            .ok_or(ReadError::MissingIndex)?;
+        Ok(Indexed { index: new_index, content: content.get().to_owned() })
     }
 }
 

@@ -70,8 +70,10 @@ impl Watcher {
     /// [`ReadError`].
     pub async fn poll_once(&mut self) -> Result<Option<WatchUpdate>, ReadError> {
         let read = Box::pin(self.subject.read(&self.client, self.index));
-        let Indexed { index, content } = read.await?;
-        let content = compact_json(&content);
+        let response = read.await?;
+        let index = response.index;
+        let content = compact_json(&response.content);
+
         let is_new_index = self.last.is_none() || index != self.index;
         // A new index does not imply new content, so compare that too.
         let changed = is_new_index && self.last.as_ref() != Some(&content);
@@ -85,16 +87,18 @@ impl Watcher {
         }
         // Event handlers receive only the new events; all others receive the whole state.
         let update = match &self.last {
-            Some(last) if self.subject.is_events() => match new_events(last, &content)? {
-                // No event is new: the list changed only because the agent dropped old events.
-                none if none == "[]" => return Ok(None),
-                events => events,
-            },
+            Some(last) if self.subject.is_events() => {
+                let events = new_events(last, &content)?;
+                if events == "[]" {
+                    // The list changed only because the agent dropped old events.
+                    return Ok(None);
+                }
+                events
+            }
             _ => content.clone(),
         };
         self.last = Some(content);
-        let content = update + "\n";
-        Ok(Some(WatchUpdate { index, content }))
+        Ok(Some(WatchUpdate { index, content: update + "\n" }))
     }
 }
 
@@ -116,16 +120,23 @@ fn backoff(failures: u32) -> Duration {
 /// Strips the whitespace between JSON tokens. Handlers read by line, and a dev-mode agent
 /// pretty-prints its responses.
 fn compact_json(json: &str) -> String {
-    // `in_string` is true inside a string, and `escaped` directly after a backslash.
-    let (mut in_string, mut escaped) = (false, false);
-    json.chars()
-        .filter(|ch| {
-            let keep = in_string || !ch.is_ascii_whitespace();
-            in_string ^= *ch == '"' && !escaped;
-            escaped = *ch == '\\' && !escaped;
-            keep
-        })
-        .collect()
+    let mut compact = String::new();
+    let mut is_in_string = false;
+    // Whether the previous character is a backslash that escapes this one.
+    let mut is_escaped = false;
+    for character in json.chars() {
+        if is_in_string || !character.is_ascii_whitespace() {
+            compact.push(character);
+        }
+        if is_escaped {
+            is_escaped = false;
+        } else if character == '\\' {
+            is_escaped = true;
+        } else if character == '"' {
+            is_in_string = !is_in_string;
+        }
+    }
+    compact
 }
 
 #[cfg(test)]
