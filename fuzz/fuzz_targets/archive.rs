@@ -16,6 +16,11 @@ use herald_store::archive::{ArchiveError, Builder, Contents, read, verify_compre
 
 const MAX_STATE_BYTES: u64 = 1 << 20;
 
+const TAR_BLOCK_BYTES: usize = 512;
+// The offsets of two fields of a tar header.
+const CHECKSUM_OFFSET: usize = 148;
+const MAGIC_OFFSET: usize = 257;
+
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     match input {
         [b'g', gzip @ ..] => drop(restore(gzip)),
@@ -43,12 +48,12 @@ fn restore(archive: &[u8]) -> Option<Contents> {
 /// Recomputes the checksum of each block that has the magic number of a tar header.
 fn repair_headers(tar: &[u8]) -> Vec<u8> {
     let mut repaired = tar.to_vec();
-    for block in repaired.chunks_exact_mut(512) {
-        if block[257..].starts_with(b"ustar") {
+    for block in repaired.chunks_exact_mut(TAR_BLOCK_BYTES) {
+        if block[MAGIC_OFFSET..].starts_with(b"ustar") {
             // The sum counts its own field as spaces.
-            block[148..156].fill(b' ');
+            block[CHECKSUM_OFFSET..][..8].fill(b' ');
             let sum: u32 = block.iter().copied().map(u32::from).sum();
-            block[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
+            block[CHECKSUM_OFFSET..][..7].copy_from_slice(format!("{sum:06o}\0").as_bytes());
         }
     }
     repaired
@@ -60,6 +65,7 @@ fn compress(tar: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
+/// Builds an intact archive around `state`.
 fn pack(state: &[u8]) -> Vec<u8> {
     let meta: &[u8] = br#"{"Term": 2, "Index": 100}"#;
     let mut archive = Vec::new();

@@ -14,6 +14,10 @@ use herald_dns::{
     Transport, UpstreamResults,
 };
 
+const HEADER_BYTES: usize = 12;
+/// The flag QR, in the third byte of a header.
+const RESPONSE_FLAG: u8 = 0x80;
+
 /// What the responder reads (the catalog and the settings), in two variants: one with the default
 /// options, and one that enables the optional features.
 static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
@@ -64,19 +68,21 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         reply = responder.handle_with_upstream(&received, &mut buffer, &UpstreamResults::default());
     }
 
-    // A query has a complete 12-byte header in which the response bit is clear.
-    let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
+    let is_query = query.len() >= HEADER_BYTES && query[2] & RESPONSE_FLAG == 0;
     assert_eq!(reply != Action::Drop, is_query);
     let length = match reply {
         Action::Send(length) => length,
         Action::Alias { length: bytes, .. } => bytes.into(),
         // The query was dropped or is left for other code to answer, so the responder must not have
         // overwritten it.
-        _ => return assert!(buffer.starts_with(query)),
+        _ => {
+            assert!(buffer.starts_with(query));
+            return;
+        }
     };
     assert!(length <= max_bytes.into(), "{length} > {max_bytes}");
     assert_eq!(buffer[..2], query[..2], "the response has the query's ID");
-    assert_ne!(buffer[2] & 0x80, 0, "the response flag is set");
+    assert_ne!(buffer[2] & RESPONSE_FLAG, 0, "the response flag is set");
     let mut decoder = BinDecoder::new(&buffer[..length]);
     Message::read(&mut decoder).expect("an independent parser accepts the response");
     assert!(decoder.is_empty(), "the response has trailing bytes");

@@ -21,6 +21,9 @@ use herald_gossip::{swim, tags};
 
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)), 8301);
 
+/// The message type of memberlist's label header.
+const LABEL_MESSAGE_TYPE: u8 = 244;
+
 /// The key with which most of the encrypted test vectors (the fuzzer's seed inputs) were encrypted.
 static KEYRING: LazyLock<Arc<Keyring>> =
     LazyLock::new(|| Arc::new(Keyring::new(Key::new(&Vec::from_iter(0..16)).unwrap())));
@@ -33,33 +36,15 @@ thread_local! {
 }
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    let local_node = LocalNode {
-        // The test vectors often name `s2`. Using that name makes their messages refer to the
-        // receiving node.
-        name: "s2".into(),
-        address: ([127, 0, 0, 1], 8301).into(),
-        tags: Tags::new(),
-    };
-    let (serf, swim, saved) =
-        (serf::SerfConfig::default(), swim::SwimConfig::lan(), SavedState::default());
-    let mut pool = Serf::new(
-        serf,
-        swim,
-        local_node,
-        Arc::new(AdmitAll),
-        &saved,
-        // The random seed, then the current time.
-        1,
-        Duration::ZERO,
-    )
-    .unwrap();
+    let mut pool = new_pool();
     let mut actions = Actions::new();
     let mut deliver = |input: Input<'_>| drop(pool.handle(Duration::ZERO, input, &mut actions));
 
-    // 244 is the message type of memberlist's label header.
-    let labelled = input.first() == Some(&244);
-    CODECS
-        .with_borrow_mut(|codecs| packet(input, &mut codecs[usize::from(labelled)], &mut deliver));
+    let labelled = input.first() == Some(&LABEL_MESSAGE_TYPE);
+    CODECS.with_borrow_mut(|[plain_codec, labelled_codec]| {
+        let codec = if labelled { labelled_codec } else { plain_codec };
+        packet(input, codec, &mut deliver);
+    });
     stream(input, &settings(labelled), &mut deliver);
 
     // Run the timers and leave the pool, to check that the node can still operate with the Lamport
@@ -80,6 +65,23 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
+/// Returns a pool whose only member is the local node.
+fn new_pool() -> Serf {
+    let local_node = LocalNode {
+        // The test vectors often name `s2`. Using that name makes their messages refer to the
+        // receiving node.
+        name: "s2".into(),
+        address: ([127, 0, 0, 1], 8301).into(),
+        tags: Tags::new(),
+    };
+    let serf = serf::SerfConfig::default();
+    let swim = swim::SwimConfig::lan();
+    let saved = SavedState::default();
+    let random_seed = 1;
+    let now = Duration::ZERO;
+    Serf::new(serf, swim, local_node, Arc::new(AdmitAll), &saved, random_seed, now).unwrap()
+}
+
 /// Returns the wire settings, with the label `blue` if `labelled` is true.
 fn settings(labelled: bool) -> WireSettings {
     WireSettings {
@@ -98,8 +100,7 @@ fn packet(input: &[u8], codec: &mut PacketCodec, deliver: &mut dyn FnMut(Input<'
         last_encoded.clear();
         message.encode(&mut last_encoded);
         assert_eq!(Message::decode(&last_encoded), Ok(message));
-        let from = PEER;
-        deliver(Input::Swim(swim::Input::Packet { from, message }));
+        deliver(Input::Swim(swim::Input::Packet { from: PEER, message }));
     });
     if is_sampled(input)
         && let Ok(sent) = Message::decode(&last_encoded)
@@ -139,8 +140,12 @@ fn assemble<'a>(
     settings: &WireSettings,
 ) -> Option<Vec<u8>> {
     let mut assembler = Assembler::new(settings.clone(), Some(&KEYRING));
-    let mut parts = parts.into_iter();
-    parts.find_map(|part| Some(assembler.push(part).ok()??.to_vec()))
+    for part in parts {
+        if let Ok(Some(message)) = assembler.push(part) {
+            return Some(message.to_vec());
+        }
+    }
+    None
 }
 
 /// Selects about one input in 16 for the encryption round trip. Encrypting every input would take

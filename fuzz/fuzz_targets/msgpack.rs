@@ -10,42 +10,56 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     // The scanner finds the message boundaries and the reader then decodes each message, so they
     // must agree on where a value ends.
     let length = Reader::new(input).raw().ok().map(<[u8]>::len);
-    // Scan for one value, and feed the input one more byte at a time.
-    let mut scanner = Scanner::new(1, input.len());
-    let mut steps = (0..=input.len()).map(|end| scanner.advance(&input[..end]));
-    let scanned = steps.find_map(Result::transpose);
-    assert_eq!(scanned.and_then(Result::ok), length);
+    assert_eq!(scanned_length(input), length);
     if length.is_none() {
         return;
     }
     // The old msgpack dialect has one type for strings and binary data. The new one has two.
-    for dialect in
-        [(|out| Writer::old_dialect(out)) as fn(&mut Vec<u8>) -> Writer<'_>, |out| Writer::new(out)]
-    {
-        let reencode = |bytes: &[u8]| {
-            let mut out = Vec::new();
-            copy(Reader::new(bytes).raw().ok()?, &mut dialect(&mut out));
-            Some(out)
-        };
-        // Check that re-encoding the re-encoded value changes nothing.
-        assert_stable(reencode, input);
-    }
+    assert_stable(|bytes| reencode(bytes, |out| Writer::old_dialect(out)), input);
+    assert_stable(|bytes| reencode(bytes, |out| Writer::new(out)), input);
     // Each codec decodes one type of RPC message and encodes it again.
     for codec in CODECS {
         assert_stable(codec, input);
     }
 });
 
+/// Returns the length of the first value in `input`, as the scanner finds it if it gets one more byte
+/// at a time.
+fn scanned_length(input: &[u8]) -> Option<usize> {
+    let mut scanner = Scanner::new(1, input.len());
+    for end in 0..=input.len() {
+        match scanner.advance(&input[..end]) {
+            Ok(Some(length)) => return Some(length),
+            Ok(None) => {}
+            Err(_) => return None,
+        }
+    }
+    None
+}
+
+/// Reads the first value in `bytes`, and writes it with the writer that `new_writer` returns.
+fn reencode(bytes: &[u8], new_writer: fn(&mut Vec<u8>) -> Writer<'_>) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    copy(Reader::new(bytes).raw().ok()?, &mut new_writer(&mut out));
+    Some(out)
+}
+
 /// Copies one well-formed value through the typed methods of reader and writer.
 fn copy(value: &[u8], writer: &mut Writer<'_>) {
     let reader = || Reader::new(value);
-    let (mut array, mut map) = (reader(), reader());
+    let mut array = reader();
+    let mut map = reader();
     if let Ok(count) = array.array() {
         writer.array(count);
-        (0..count).for_each(|_| copy(array.raw().unwrap(), writer));
+        for _ in 0..count {
+            copy(array.raw().unwrap(), writer);
+        }
     } else if let Ok(count) = map.map() {
         writer.map(count);
-        (0..2 * count).for_each(|_| copy(map.raw().unwrap(), writer));
+        // Each entry has a key and a value.
+        for _ in 0..2 * count {
+            copy(map.raw().unwrap(), writer);
+        }
     } else if let Ok(text) = reader().string() {
         writer.string(text);
     } else if let Ok(bytes) = reader().bytes() {

@@ -11,6 +11,11 @@ use herald_fuzz::assert_stable;
 use herald_raft::{reencode_entry, reencode_header};
 use herald_store::{State, open_server, snapshot, stored};
 
+/// The size of the magic number and the format version, with which a snapshot and its header start.
+const PREAMBLE_BYTES: usize = 10;
+/// The offset of the length field in a command and in a chunk of a snapshot.
+const LENGTH_OFFSET: usize = 4;
+
 /// The state that commands are applied to. It has a node, a session and locks.
 static STATE: LazyLock<State> = LazyLock::new(|| {
     snapshot::read(&mut &include_bytes!("../../tests/vectors/stored/locks.snapshot")[..]).unwrap()
@@ -21,7 +26,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     // The magic number tells a snapshot header (`hrldsnap`) from a snapshot (`herald\x1aS`). Any
     // other input is tried both as a log entry and as a command.
     if input.starts_with(b"hrldsnap") {
-        repair(&mut bytes, 10);
+        repair(&mut bytes, PREAMBLE_BYTES);
         // `reencode_header` decodes its input and encodes it again. `assert_stable` checks that
         // doing so twice gives the same bytes as doing so once.
         assert_stable(reencode_header, &bytes);
@@ -29,7 +34,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         restore(&mut bytes);
     } else {
         assert_stable(reencode_entry, input);
-        repair(&mut bytes, 4);
+        repair(&mut bytes, LENGTH_OFFSET);
         apply(&bytes);
     }
 });
@@ -59,14 +64,14 @@ fn apply(bytes: &[u8]) {
 
 /// Repairs the checksums of a snapshot, and restores a state from it if it is valid.
 fn restore(bytes: &mut [u8]) {
-    // Skip the magic number and the format version, which precede the chunks.
-    let mut rest = bytes.get_mut(10..).unwrap_or_default();
-    while let Some(length) = rest.get(4..8) {
-        let length = u32::from_le_bytes(length.try_into().unwrap()) as usize;
-        let chunk;
-        // Besides its body, a chunk has 4 bytes before the length, the length, and the checksum.
-        (chunk, rest) = rest.split_at_mut(rest.len().min(length + 12));
-        repair(chunk, 4);
+    let mut rest = bytes.get_mut(PREAMBLE_BYTES..).unwrap_or_default();
+    while let Some(field) = rest.get(LENGTH_OFFSET..LENGTH_OFFSET + 4) {
+        let length = u32::from_le_bytes(field.try_into().unwrap()) as usize;
+        // The length and the checksum take 4 bytes each.
+        let chunk_bytes = rest.len().min(LENGTH_OFFSET + length + 8);
+        let (chunk, following) = rest.split_at_mut(chunk_bytes);
+        repair(chunk, LENGTH_OFFSET);
+        rest = following;
     }
     if let Ok(state) = snapshot::read(&mut &*bytes) {
         let writer = open_server().0.recover(state).unwrap().finish();

@@ -10,6 +10,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         return;
     };
     assert_eq!(input[0], 0, "a compressed message is refused");
+    // gRPC's prefix is the compression flag, and then the length in 4 bytes.
     let (prefix, message) = output.split_at(5);
     assert_eq!(prefix[1..], u32::try_from(message.len()).unwrap().to_be_bytes());
     assert_stable(reencode_request, input);

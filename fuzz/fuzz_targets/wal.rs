@@ -10,6 +10,7 @@ use herald_fuzz::consul::{DataDir, repair_meta_page};
 const LIST_BYTES: usize = 1024;
 const SEGMENT: &str = "wal/00000000000000000001-0000000000000000.wal";
 const SEGMENT_HEADER_BYTES: usize = 32;
+const FRAME_HEADER_BYTES: usize = 8;
 const COMMIT_FRAME: u8 = 3;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
@@ -35,17 +36,18 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 fn repair_commits(segment: &mut [u8]) {
     let mut write_start = 0;
     let mut offset = SEGMENT_HEADER_BYTES;
-    while offset + 8 <= segment.len() {
+    while offset + FRAME_HEADER_BYTES <= segment.len() {
+        // This is the checksum in a commit frame, and the length of the body in any other.
         let number = u32::from_le_bytes(segment[offset + 4..offset + 8].try_into().unwrap());
         if segment[offset] != COMMIT_FRAME {
-            offset += 8 + (number as usize).next_multiple_of(8);
+            offset += FRAME_HEADER_BYTES + (number as usize).next_multiple_of(8);
             continue;
         }
         if number != 0 {
             let checksum = crc32c::crc32c(&segment[write_start..offset]);
             segment[offset + 4..offset + 8].copy_from_slice(&checksum.to_le_bytes());
         }
-        offset += 8;
+        offset += FRAME_HEADER_BYTES;
         write_start = offset;
     }
 }

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 use herald_import::{ImportError, LogPosition, read_server};
 
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
 /// A directory below `fuzz/target` that only this process uses. All inputs share it.
 pub struct DataDir(PathBuf);
 
@@ -33,13 +36,14 @@ impl DataDir {
 
 /// Recomputes the checksum (FNV-1a) of the meta page at the start of a `BoltDB` file.
 pub fn repair_meta_page(file: &mut [u8]) {
+    // The page header has 16 bytes. The fields and their checksum of 8 bytes follow it.
     let Some(meta) = file.get_mut(16..80) else {
         return;
     };
     let (fields, checksum) = meta.split_at_mut(56);
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
+    let mut hash = FNV_OFFSET_BASIS;
     for &byte in fields.iter() {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
     }
     checksum.copy_from_slice(&hash.to_le_bytes());
 }

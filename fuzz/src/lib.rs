@@ -11,33 +11,45 @@ use herald_types::{Address, Check, CheckType, Meta, Node, Service, Status, Tagge
 /// A catalog with every kind of address, a node whose address is its own DNS name (a CNAME loop),
 /// and a service whose DNS answer exceeds 512 bytes.
 pub static CATALOG: LazyLock<Reader> = LazyLock::new(|| {
-    let n1 = ("n1", "10.0.0.1");
+    let n1 = Host { name: "n1", address: "10.0.0.1" };
+    let ipv6 = Host { name: "six", address: "2001:db8::1" };
+    let external = Host { name: "external", address: "www.example.com" };
+    let looping = Host { name: "loop", address: "loop.node.consul" };
     let mut operations = vec![
         register(n1, "consul", 0, ""),
         register(n1, "chain", 0, "web.service.consul"),
-        register(("six", "2001:db8::1"), "web", 0, ""),
-        register(("external", "www.example.com"), "alias", 0, ""),
-        register(("loop", "loop.node.consul"), "alias", 1, ""),
+        register(ipv6, "web", 0, ""),
+        register(external, "alias", 0, ""),
+        register(looping, "alias", 1, ""),
     ];
-    operations
-        .extend((1..40).map(|number| register(n1, "web", number, &format!("10.1.0.{number}"))));
+    for number in 1..40 {
+        operations.push(register(n1, "web", number, &format!("10.1.0.{number}")));
+    }
+
     let (mut writer, reader) = open_server();
     let outcomes = writer.apply(vec![(writer.applied().next(), Command::new(0, operations))]);
     assert!(matches!(outcomes.unwrap()[..], [Outcome::Applied { .. }]));
     reader
 });
 
-/// Builds the registration of instance `number` of the service `name`. `node` is the node's name
-/// and address, and `number` also selects the status of the check.
-fn register(node: (&str, &str), name: &str, number: usize, address: &str) -> Operation {
+/// A node of [`CATALOG`].
+#[derive(Clone, Copy)]
+struct Host {
+    name: &'static str,
+    address: &'static str,
+}
+
+/// Builds the registration of instance `number` of the service `name` on `host`. `number` also
+/// selects the status of the check.
+fn register(host: Host, name: &str, number: usize, address: &str) -> Operation {
     let id = format!("{name}-{number}");
     let meta = Meta::from_pairs([("rack".to_owned(), "7".to_owned())]);
     let wan = TaggedAddress { address: Address::from_text("192.0.2.1"), port: 80 };
     Operation::Register(Box::new(Registration {
         node: Node {
             id: None,
-            name: node.0.parse().unwrap(),
-            address: Address::from_text(node.1),
+            name: host.name.parse().unwrap(),
+            address: Address::from_text(host.address),
             tagged_addresses: [("wan".into(), wan.address.clone())].into(),
             meta: meta.clone(),
             locality: None,
