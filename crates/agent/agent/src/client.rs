@@ -26,6 +26,14 @@ use herald_types::{Datacenter, Member, MemberStatus};
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// A client agent's access to the replicated state.
+pub(super) struct ClientState {
+    pub(super) api: Api,
+    /// Reads the part of the catalog that `cache` has fetched.
+    pub(super) reader: Reader,
+    pub(super) cache: Option<AgentCache>,
+}
+
 /// Opens an API that forwards to the servers in the LAN pool, and starts the cache that feeds DNS.
 /// herald and Consul servers are treated alike.
 pub(super) fn open_api(
@@ -34,11 +42,12 @@ pub(super) fn open_api(
     freshness: &Arc<Freshness>,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> (Api, Reader, Option<AgentCache>) {
+) -> ClientState {
     let servers = Servers::new(&config.rpc_pool, metrics, tasks);
     servers.start_rebalancing(tasks);
     let (writer, reader) = open_client();
     let api = Api::for_client(config.api.clone(), servers.clone());
+
     let freshness = Arc::clone(freshness);
     // `ago` is the time since the last contact with a server. Once any server has responded,
     // `set_loaded` lets DNS answer that a name does not exist.
@@ -47,6 +56,7 @@ pub(super) fn open_api(
         freshness.set_loaded();
     };
     let cache = AgentCache::start_local(&api, writer, reader.clone(), on_contact, metrics, tasks);
+
     let cache_handle = cache.clone();
     watch_servers(&membership.lan, config, tasks, move |current| {
         servers.set_consul(current.has_consul);
@@ -59,7 +69,7 @@ pub(super) fn open_api(
             cache.servers_changed();
         }
     });
-    (api, reader, cache)
+    ClientState { api, reader, cache }
 }
 
 /// Waits until a restarted client agent knows a server again, for at most [`REJOIN_TIMEOUT`].
@@ -85,7 +95,8 @@ pub(super) fn other_servers(
     tasks: &Tasks,
 ) -> Servers {
     let servers = Servers::new(&config.rpc_pool, metrics, tasks);
-    let (servers_handle, local_address) = (servers.clone(), config.api.address);
+    let servers_handle = servers.clone();
+    let local_address = config.api.address;
     watch_servers(lan, config, tasks, move |current| {
         let mut others = current.alive.clone();
         others.retain(|address| *address != local_address);
@@ -124,7 +135,8 @@ fn watch_servers(
     tasks: &Tasks,
     on_change: impl Fn(&ServerAddresses) + Send + 'static,
 ) {
-    let (lan, datacenter) = (lan.clone(), config.identity.datacenter.clone());
+    let lan = lan.clone();
+    let datacenter = config.identity.datacenter.clone();
     let tls = config.rpc_pool.tls.clone();
     tasks.spawn(async move {
         // No call can succeed without the certificate, and those that failed would back off.
@@ -153,27 +165,32 @@ fn watch_servers(
 }
 
 fn server_addresses(members: &[Member], datacenter: &Datacenter) -> ServerAddresses {
-    let addresses = |status| {
-        let matching = members.iter().filter(|member| member.status == status);
-        let servers = matching.filter_map(Server::from_member);
-        let servers = servers.filter(|server| server.datacenter == *datacenter);
-        let mut addresses: Vec<_> = servers.map(|server| server.address).collect();
-        // Sort, so that lists can be compared. A renamed server appears twice with one address.
-        addresses.sort();
-        addresses.dedup();
-        addresses
-    };
-    let alive = addresses(MemberStatus::Alive);
-    let mut failed = addresses(MemberStatus::Failed);
+    let alive = addresses_with_status(members, datacenter, MemberStatus::Alive);
+    let mut failed = addresses_with_status(members, datacenter, MemberStatus::Failed);
     failed.retain(|address| !alive.contains(address));
-    let is_consul_server =
-        |it: &Member| it.status == MemberStatus::Alive && is_non_herald_server(&it.tags);
-    ServerAddresses {
-        alive,
-        failed,
-        alive_changed: false,
-        has_consul: members.iter().any(is_consul_server),
-    }
+    let has_consul = members
+        .iter()
+        .any(|member| member.status == MemberStatus::Alive && is_non_herald_server(&member.tags));
+    ServerAddresses { alive, failed, alive_changed: false, has_consul }
+}
+
+/// Returns the RPC addresses of the servers of `datacenter` that have `status`.
+fn addresses_with_status(
+    members: &[Member],
+    datacenter: &Datacenter,
+    status: MemberStatus,
+) -> Vec<SocketAddr> {
+    let mut addresses: Vec<_> = members
+        .iter()
+        .filter(|member| member.status == status)
+        .filter_map(Server::from_member)
+        .filter(|server| server.datacenter == *datacenter)
+        .map(|server| server.address)
+        .collect();
+    // Sort, so that lists can be compared. A renamed server appears twice with one address.
+    addresses.sort();
+    addresses.dedup();
+    addresses
 }
 
 #[cfg(test)]
@@ -184,14 +201,14 @@ mod tests {
 
     /// Builds a member with the tags of a server whose RPC port is `port`.
     fn member(port: &str, datacenter: &str, status: MemberStatus) -> Member {
-        let tags = [
+        let pairs = [
             ("role", "consul"),
             ("dc", datacenter),
             ("port", port),
             ("vsn", "2"),
             ("build", "1.8.7"),
         ];
-        let tags = tags.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let tags = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
         Member {
             name: port.to_owned(),
             address: IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -220,9 +237,8 @@ mod tests {
             client,
         ];
         let current = server_addresses(&members, &"dc1".parse().unwrap());
-        let addresses = |ports: &[u16]| {
-            let addresses = ports.iter().map(|port| (Ipv4Addr::LOCALHOST, *port).into());
-            addresses.collect::<Vec<SocketAddr>>()
+        let addresses = |ports: &[u16]| -> Vec<SocketAddr> {
+            ports.iter().map(|port| (Ipv4Addr::LOCALHOST, *port).into()).collect()
         };
         assert_eq!(current.alive, addresses(&[8300, 8302]));
         assert_eq!(current.failed, addresses(&[8303]));

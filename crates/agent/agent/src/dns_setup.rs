@@ -32,18 +32,27 @@ pub(super) struct ActiveDnsSettings {
 
 /// Validated settings that are not active yet, and the zone that the leader will publish for zone
 /// transfers once they are.
-pub(super) struct PendingDnsSettings(dns::Settings, Option<leader::ZoneConfig>);
+pub(super) struct PendingDnsSettings {
+    settings: dns::Settings,
+    zone: Option<leader::ZoneConfig>,
+}
 
 impl PendingDnsSettings {
     fn new(options: dns::Options) -> Result<Self, dns::SettingsError> {
-        let (domain, secondaries) = (options.domain.clone(), options.transfer.notify.clone());
-        // Publishing an empty zone would wipe the secondaries, so they keep the last one.
+        let domain = options.domain.clone();
+        let secondaries = options.transfer.notify.clone();
         let has_access = !matches!(options.access, dns::Access::Unavailable);
         let settings = dns::Settings::new(options)?;
-        let zone = settings.transfer_settings().filter(|_| has_access).map(|settings| {
-            leader::ZoneConfig { domain, settings: Arc::clone(settings), secondaries }
-        });
-        Ok(Self(settings, zone))
+
+        // Without access the zone would be empty. Publishing that would wipe the secondaries, so they
+        // keep the last one.
+        let zone = match settings.transfer_settings() {
+            Some(transfer) if has_access => {
+                Some(leader::ZoneConfig { domain, settings: Arc::clone(transfer), secondaries })
+            }
+            _ => None,
+        };
+        Ok(Self { settings, zone })
     }
 }
 
@@ -54,7 +63,7 @@ impl ActiveDnsSettings {
         catalog: store::Reader,
     ) -> Result<Self, dns::SettingsError> {
         let static_origins = options.static_zones.clone();
-        let PendingDnsSettings(settings, zone) = PendingDnsSettings::new(options)?;
+        let PendingDnsSettings { settings, zone } = PendingDnsSettings::new(options)?;
         Ok(Self {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             zone: watch::Sender::new(zone),
@@ -76,8 +85,10 @@ impl ActiveDnsSettings {
     }
 
     /// Activates the settings and flushes the recursor cache.
-    pub(super) fn apply(&self, PendingDnsSettings(settings, zone): PendingDnsSettings) {
+    pub(super) fn apply(&self, pending: PendingDnsSettings) {
+        let PendingDnsSettings { settings, zone } = pending;
         let activate = || self.settings.store(Arc::new(settings));
+        // The answers that the kernel holds were computed with the old settings.
         match self.catalog.dns().copies.get() {
             Some(copies) => copies.invalidate(None, Box::new(activate)),
             None => activate(),
@@ -85,6 +96,16 @@ impl ActiveDnsSettings {
         self.recursors.flush();
         self.zone.send_replace(zone);
     }
+}
+
+/// The data from which DNS answers.
+pub(super) struct DnsData {
+    pub(super) catalog: store::Reader,
+    /// The staleness of `catalog`.
+    pub(super) freshness: Arc<dns::Freshness>,
+    /// Where DNS gets what `catalog` cannot answer.
+    pub(super) upstream: dns::Upstream,
+    pub(super) datacenters: dns::Datacenters,
 }
 
 /// The handles through which other components use DNS.
@@ -96,20 +117,21 @@ pub(super) struct DnsHandles {
 
 /// Starts the DNS server and the explainer behind `herald explain`, unless DNS is disabled. The
 /// static zones are loaded first, since the settings need their origins. Queries wait until
-/// `freshness` reports that the catalog has been loaded.
+/// `data.freshness` reports that the catalog has been loaded.
 pub(super) async fn start(
     config: &Config,
-    (catalog, freshness): (store::Reader, Arc<dns::Freshness>),
-    (upstream, datacenters): (dns::Upstream, dns::Datacenters),
+    data: DnsData,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Option<DnsHandles>, StartError> {
+    let DnsData { catalog, freshness, upstream, datacenters } = data;
     let Some(listen) = &config.dns else {
         return Ok(None);
     };
     if config.acl.enabled {
         freshness.require_access();
     }
+
     let zones = match config.zones_dir.clone() {
         Some(path) => spawn_blocking(move || dns::StaticZones::load(&path)).await??,
         None => dns::StaticZones::none(),
@@ -119,13 +141,15 @@ pub(super) async fn start(
     let recursors = dns::Recursors::new(listen.slow.max_forwarded, metrics, tasks);
     let active = ActiveDnsSettings::new(options, recursors.clone(), catalog.clone())?;
     let settings = Arc::clone(&active.settings);
+
     let tap = herald_dns_tap::Tap::new(catalog.clone(), metrics, tasks);
     let primary = dns::Primary::new(catalog.clone(), metrics);
     // Only a server is a primary for zone transfers.
     if config.identity.server {
-        let (addresses, reloaded) = (listen.addresses.clone(), active.zone.subscribe());
-        primary.start_notifying(addresses, Arc::clone(&settings), reloaded, tasks);
+        let reloaded = active.zone.subscribe();
+        primary.start_notifying(listen.addresses.clone(), Arc::clone(&settings), reloaded, tasks);
     }
+
     // The slow path handles the queries that a worker cannot answer at once from the in-memory
     // catalog.
     let slow_path_sources = dns::SlowPathSources {
@@ -152,14 +176,16 @@ pub(super) async fn start(
         partial_answer_log: Some(Arc::default()),
     };
     let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
-    let (guarded, help) = (
-        explainer.clone(),
-        "Services to whose answers the guard (dns-min-healthy) adds critical instances",
-    );
-    metrics.register_gauge_fn("dns_guarded_services", help, move || {
-        u32::try_from(guarded.guarded().len()).unwrap_or(u32::MAX).into()
-    });
+    register_guarded_services(explainer.clone(), metrics);
+
     let handle = dns::start_responders(listen, slow_path_sources, sources.clone(), metrics, tasks)?;
     herald_dns_kernel::start(&listen.kernel_interfaces, &handle, sources, metrics, tasks);
     Ok(Some(DnsHandles { handle, settings: active, explainer }))
+}
+
+fn register_guarded_services(explainer: dns::Explainer, metrics: &Metrics) {
+    let help = "Services to whose answers the guard (dns-min-healthy) adds critical instances";
+    metrics.register_gauge_fn("dns_guarded_services", help, move || {
+        u32::try_from(explainer.guarded().len()).unwrap_or(u32::MAX).into()
+    });
 }

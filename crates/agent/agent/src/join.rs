@@ -36,16 +36,30 @@ pub struct JoinError {
     pub failed: Vec<(JoinTarget, JoinFailure)>,
 }
 
-/// Returns each pool with its display name and join settings.
-fn pools<'a>(
-    config: &'a Config,
-    membership: &'a Membership,
-) -> impl Iterator<Item = (&'static str, &'a Join, &'a Pool)> {
-    let wan = config.gossip.wan.as_ref().zip(membership.wan.as_ref());
-    let lan = (&config.gossip.lan, &membership.lan);
-    [("LAN", Some(lan)), ("WAN", wan)]
-        .into_iter()
-        .filter_map(|(name, pool)| pool.map(|(config, pool)| (name, &config.join, pool)))
+/// A pool that the agent can join.
+struct JoinablePool<'a> {
+    /// `LAN` or `WAN`.
+    name: &'static str,
+    join: &'a Join,
+    pool: &'a Pool,
+}
+
+/// Returns the LAN pool, and then the WAN pool if the agent has one.
+fn pools<'a>(config: &'a Config, membership: &'a Membership) -> Vec<JoinablePool<'a>> {
+    let lan = JoinablePool { name: "LAN", join: &config.gossip.lan.join, pool: &membership.lan };
+    let mut pools = vec![lan];
+    if let Some(wan_config) = &config.gossip.wan
+        && let Some(pool) = &membership.wan
+    {
+        pools.push(JoinablePool { name: "WAN", join: &wan_config.join, pool });
+    }
+    pools
+}
+
+/// Joins `targets`, and ignores the user events from before the join.
+async fn join_targets(pool: &Pool, targets: &[JoinTarget]) -> JoinOutcome {
+    let ignore_old = true;
+    pool.join(targets, ignore_old).await
 }
 
 /// Replaces each configured program or provider with the addresses that it finds. This is not part
@@ -76,12 +90,12 @@ async fn discover(configured: &[JoinTarget]) -> Vec<JoinTarget> {
 /// # Errors
 /// In one of the pools, none of the listed agents was reached.
 pub(super) async fn start_join(config: &Config, membership: &Membership) -> Result<(), JoinError> {
-    for (name, join, pool) in pools(config, membership) {
+    for JoinablePool { name, join, pool } in pools(config, membership) {
         if join.start.is_empty() {
             continue;
         }
-        // `true` means that the user events from before the join are ignored.
-        let JoinOutcome { reached, failed } = pool.join(&discover(&join.start).await, true).await;
+        let targets = discover(&join.start).await;
+        let JoinOutcome { reached, failed } = join_targets(pool, &targets).await;
         if reached == 0 {
             return Err(JoinError { pool: name, failed });
         }
@@ -99,33 +113,34 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
 /// its join secret, because it cannot take part in Raft before another server has admitted it.
 pub(super) fn spawn_retry_join(
     config: &Config,
-    (membership, raft): (&Membership, Option<&Raft>),
+    membership: &Membership,
+    raft: Option<&Raft>,
     exit: &ExitSignal,
     tasks: &Tasks,
 ) {
-    for (name, join, pool) in pools(config, membership) {
+    for JoinablePool { name, join, pool } in pools(config, membership) {
         if join.retry.is_empty() {
             continue;
         }
-        let (join, pool, exit) = (join.clone(), pool.clone(), exit.clone());
+        let join = join.clone();
+        let pool = pool.clone();
+        let exit = exit.clone();
         let waits_for_raft = name == "WAN" && !enrolment::is_pending(config);
-        let status = raft.filter(|_| waits_for_raft).map(Raft::subscribe_status);
+        let status = if waits_for_raft { raft.map(Raft::subscribe_status) } else { None };
         tasks.spawn(async move {
             if let Some(mut status) = status {
                 // The wait fails only if Raft has stopped. Try to join regardless.
                 drop(status.wait_for(|status| status.is_initialized()).await);
             }
-            match retry_join(&pool, || discover(&join.retry), join.interval, join.max_attempts)
-                .await
-            {
+            let targets = || discover(&join.retry);
+            match retry_join(&pool, targets, join.interval, join.max_attempts).await {
                 Ok(reached) => {
                     tracing::info!("joined the {name} pool through {reached} agents");
                     rejoin_when_isolated(name, &join, &pool).await;
                 }
                 Err(error) => {
-                    exit.trigger(ExitReason::Failed(format!(
-                        "cannot join the {name} pool: {error}"
-                    )));
+                    let reason = format!("cannot join the {name} pool: {error}");
+                    exit.trigger(ExitReason::Failed(reason));
                 }
             }
         });
@@ -143,15 +158,18 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
         // wakes the `select!` below.
         members_changed.mark_unchanged();
         let is_isolated = !knows_server(&pool.members(), pool.name());
-        // Log once per outage: the flag resets when a server is known again.
-        outage_logged &= is_isolated;
+        if !is_isolated {
+            // Log once per outage.
+            outage_logged = false;
+        }
         if is_isolated && next_attempt <= clock::now() {
-            let JoinOutcome { reached, failed } =
-                pool.join(&discover(&join.retry).await, true).await;
+            let targets = discover(&join.retry).await;
+            let JoinOutcome { reached, failed } = join_targets(pool, &targets).await;
             next_attempt = clock::now() + join.interval;
             if reached == 0 && !outage_logged {
                 outage_logged = true;
-                let (interval, reasons) = (join.interval, format_join_failures(&failed));
+                let interval = join.interval;
+                let reasons = format_join_failures(&failed);
                 tracing::info!(
                     "no other server is left in the {name} pool, and retry_join reached no agent; \
                      retrying every {interval:?}: {reasons}"
@@ -171,8 +189,10 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
 
 /// Returns whether a server other than `local` is alive.
 fn knows_server(members: &[Member], local: &str) -> bool {
-    let mut alive = (members.iter()).filter(|member| member.status == MemberStatus::Alive);
-    alive.any(|member| member.name != local && Role::from_tags(&member.tags) == Role::Server)
+    members
+        .iter()
+        .filter(|member| member.status == MemberStatus::Alive)
+        .any(|member| member.name != local && Role::from_tags(&member.tags) == Role::Server)
 }
 
 /// Spawns a task that joins, in the WAN pool, each server of this datacenter that is known only in
@@ -188,7 +208,7 @@ pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, 
             members_changed.mark_unchanged();
             let targets = missing_from_wan(&datacenter, &lan.members(), &wan.members());
             if !targets.is_empty() {
-                let JoinOutcome { failed, .. } = wan.join(&targets, true).await;
+                let JoinOutcome { failed, .. } = join_targets(&wan, &targets).await;
                 for (target, reason) in failed {
                     tracing::debug!("cannot join {target} in the WAN pool, will retry: {reason}");
                 }
@@ -196,7 +216,8 @@ pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, 
             // A flapping member must not turn this into a busy loop.
             tokio::time::sleep(MIN_FLOOD_INTERVAL).await;
             let wakeup = tokio::time::timeout(FLOOD_INTERVAL, members_changed.changed()).await;
-            if matches!(wakeup, Ok(Err(_))) {
+            let has_pool_stopped = matches!(wakeup, Ok(Err(_)));
+            if has_pool_stopped {
                 return;
             }
         }
@@ -207,12 +228,10 @@ pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, 
 /// in the WAN pool.
 fn missing_from_wan(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> Vec<JoinTarget> {
     let alive = |member: &&Member| member.status == MemberStatus::Alive;
-    let is_in_wan = |name: &str| {
-        let mut wan_members = wan.iter().filter(alive);
-        wan_members.any(|member| member.name == name)
-    };
-    let servers = lan.iter().filter(alive).filter_map(Server::from_member);
-    servers
+    let is_in_wan = |name: &str| wan.iter().filter(alive).any(|member| member.name == name);
+    lan.iter()
+        .filter(alive)
+        .filter_map(Server::from_member)
         .filter(|server| server.datacenter == *datacenter)
         // Members of the WAN pool are named `node.datacenter`.
         .filter(|server| !is_in_wan(&format!("{}.{datacenter}", server.name)))

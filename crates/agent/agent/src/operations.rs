@@ -16,7 +16,19 @@ use herald_raft::Raft;
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
-use herald_store::{Reader, State};
+use herald_store::Reader;
+use herald_types::Timestamp;
+
+/// The running components that the operations act on or observe.
+pub(super) struct Components<'a> {
+    pub(super) api: &'a Api,
+    pub(super) reader: &'a Reader,
+    /// `None` on a client agent.
+    pub(super) raft: Option<&'a Raft>,
+    pub(super) lan: &'a Pool,
+    /// `None` if DNS is disabled.
+    pub(super) dns: Option<dns::Handle>,
+}
 
 /// The handles that reloads and the HTTP API need.
 pub(super) struct Operations {
@@ -25,35 +37,30 @@ pub(super) struct Operations {
     pub(super) activity: Arc<Activity>,
 }
 
+/// Starts the operations. Snapshots and the disk reserve are only for servers.
 pub(super) fn start(
     config: &Config,
-    (api, reader, raft): (&Api, &Reader, Option<&Raft>),
-    (lan, dns): (&Pool, Option<dns::Handle>),
+    components: Components<'_>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Operations {
+    let Components { api, reader, raft, lan, dns } = components;
     let backups = watch::Sender::new(config.backups.clone());
-    let raft_directory = raft.and(config.raft.directory.clone());
+    let raft_directory = if raft.is_some() { config.raft.directory.clone() } else { None };
     if let Some(raft) = raft {
         let node = config.identity.node.to_string();
         backups::start(backups.subscribe(), node, api.clone(), metrics, tasks);
         let server = (api.clone(), reader.clone(), raft.clone());
         data_dir::start(config.disk, raft_directory.clone(), server, metrics, tasks);
     }
-    let (history, started) = (raft.map(|_| reader.clone()), clock::timestamp());
-    let first_change = OnceLock::new();
-    // The entries of the history are numbered consecutively. A server also receives those from before its
-    // start, which must not count.
-    let count_changes = move |state: &State| {
-        let mut recent = state.history.newest_first().take_while(|it| it.time >= started);
-        let newest = recent.next()?.id;
-        let first = *first_change.get_or_init(|| recent.last().map_or(newest, |it| it.id));
-        Some((newest + 1).saturating_sub(first))
-    };
+
+    // Only a server has a history.
+    let changes = raft.is_some().then(|| ChangeCounter::new(reader.clone()));
     let totals = move || Counts {
-        queries: dns.as_ref().map_or(0, |it| it.totals().received),
-        changes: history.as_ref().map(|it| count_changes(&it.state()).unwrap_or(0)),
+        queries: dns.as_ref().map_or(0, |handle| handle.totals().received),
+        changes: changes.as_ref().map(ChangeCounter::count),
     };
+
     let doctor = Doctor {
         api: api.clone(),
         lan: lan.clone(),
@@ -62,4 +69,31 @@ pub(super) fn start(
         running: Mutex::default(),
     };
     Operations { backups, doctor: Arc::new(doctor), activity: Activity::start(totals, tasks) }
+}
+
+/// Counts the entries that are added to the history while this server runs.
+struct ChangeCounter {
+    reader: Reader,
+    /// A server also receives the entries from before this time, which must not count.
+    started: Timestamp,
+    /// The ID of the first entry that counts.
+    first_id: OnceLock<u64>,
+}
+
+impl ChangeCounter {
+    fn new(reader: Reader) -> Self {
+        Self { reader, started: clock::timestamp(), first_id: OnceLock::new() }
+    }
+
+    fn count(&self) -> u64 {
+        let state = self.reader.state();
+        let mut recent =
+            state.history.newest_first().take_while(|entry| entry.time >= self.started);
+        let Some(newest) = recent.next() else {
+            return 0;
+        };
+        let first_id = *self.first_id.get_or_init(|| recent.last().unwrap_or(newest).id);
+        // The entries are numbered consecutively.
+        (newest.id + 1).saturating_sub(first_id)
+    }
 }

@@ -36,12 +36,14 @@ struct GossipPeers(Pool);
 impl AddressHints for GossipPeers {
     fn address(&self, id: ServerId) -> Option<SocketAddr> {
         let members = self.0.members();
-        let servers = members.iter().filter_map(tags::Server::from_member);
-        let mut matching = servers.filter(|server| server.id.map(ServerId::from) == Some(id));
+        let matching: Vec<_> = members
+            .iter()
+            .filter_map(tags::Server::from_member)
+            .filter(|server| server.id.map(ServerId::from) == Some(id))
+            .collect();
         // A renamed machine has two members with the same ID; prefer the alive one.
-        let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
-        let server = matching.clone().find(is_alive).or_else(|| matching.next());
-        server.map(|server| server.address)
+        let alive = matching.iter().find(|server| server.status == MemberStatus::Alive);
+        alive.or(matching.first()).map(|server| server.address)
     }
 }
 
@@ -52,14 +54,15 @@ pub(super) fn peers(lan: &Pool) -> Arc<dyn AddressHints> {
 
 /// Builds the local server's cluster settings.
 fn local_server(config: &Config) -> LocalServer {
-    let (identity, join) = (&config.identity, &config.gossip.lan.join);
+    let identity = &config.identity;
+    let join = &config.gossip.lan.join;
     LocalServer {
         id: config.raft.id,
         peer: config.raft.peer.clone(),
         datacenter: identity.datacenter.clone(),
         bootstrap: identity.bootstrap || identity.development,
         bootstrap_expect: identity.bootstrap_expect,
-        has_join_addresses: !(join.start.is_empty() && join.retry.is_empty()),
+        has_join_addresses: !join.start.is_empty() || !join.retry.is_empty(),
         autopilot: config.api.autopilot.clone(),
         format: None,
     }
@@ -94,7 +97,9 @@ pub(super) async fn start(
 /// knows.
 pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &Tasks) {
     let mut changed = lan.members_changed();
-    let (lan, raft, api) = (lan.clone(), raft.clone(), api.clone());
+    let lan = lan.clone();
+    let raft = raft.clone();
+    let api = api.clone();
     let update = move || {
         let kind = leader::newest_kind(api.datacenter(), &raft.status(), &lan.members());
         api.set_max_operation_kind(kind);
@@ -102,11 +107,13 @@ pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &
     // Set the newest allowed kind before returning, so that it applies to the first client write.
     update();
     tasks.spawn(async move {
-        // The Raft status changes with every write, so its servers are polled instead.
-        while !matches!(
-            tokio::time::timeout(KIND_POLL_INTERVAL, changed.changed()).await,
-            Ok(Err(_))
-        ) {
+        loop {
+            // The Raft status changes with every write, so its servers are polled instead.
+            let wakeup = tokio::time::timeout(KIND_POLL_INTERVAL, changed.changed()).await;
+            let has_pool_stopped = matches!(wakeup, Ok(Err(_)));
+            if has_pool_stopped {
+                return;
+            }
             update();
         }
     });
@@ -116,7 +123,8 @@ pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &
 /// in gossip, so other agents could not detect the failure otherwise. `tasks` must stop before
 /// Raft's own tasks, or a normal shutdown would set the tag.
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
-    let (membership, mut status) = (membership.clone(), raft.subscribe_status());
+    let membership = membership.clone();
+    let mut status = raft.subscribe_status();
     tasks.spawn(async move {
         if status.wait_for(|status| status.role == Role::Stopped).await.is_err() {
             return;
@@ -179,18 +187,21 @@ pub(super) fn raft_membership(config: &Config, raft: Option<&Raft>) -> Option<Ra
 /// Keeps `freshness`, the staleness of the state that DNS serves, up to date.
 pub(super) fn track_freshness(
     local: ServerId,
-    (raft, reader): (&Raft, &Reader),
+    raft: &Raft,
+    reader: &Reader,
     freshness: &Arc<Freshness>,
     tasks: &Tasks,
 ) {
     // Update once before returning, so that the first query sees the current state.
-    update_freshness(local, (&raft.status(), reader.phase()), freshness);
-    let (raft, freshness, mut phase) =
-        (raft.clone(), Arc::clone(freshness), reader.subscribe_phase());
+    update_freshness(local, &raft.status(), reader.phase(), freshness);
+
+    let raft = raft.clone();
+    let freshness = Arc::clone(freshness);
+    let mut phase = reader.subscribe_phase();
     tasks.spawn(async move {
         let mut status = raft.subscribe_status();
         loop {
-            update_freshness(local, (&raft.status(), *phase.borrow_and_update()), &freshness);
+            update_freshness(local, &raft.status(), *phase.borrow_and_update(), &freshness);
             tokio::select! {
                 () = tokio::time::sleep(FRESHNESS_INTERVAL) => {}
                 // Once the sender is gone, only the timer wakes this loop.
@@ -201,7 +212,7 @@ pub(super) fn track_freshness(
     });
 }
 
-fn update_freshness(local: ServerId, (status, phase): (&Status, Phase), freshness: &Freshness) {
+fn update_freshness(local: ServerId, status: &Status, phase: Phase, freshness: &Freshness) {
     if status.has_state(local) && phase != Phase::Importing {
         freshness.set_loaded();
     }
@@ -260,7 +271,7 @@ mod tests {
     async fn state_is_fresh_on_the_leader_and_stale_without_leader_contact() {
         let freshness = Freshness::new();
         let update =
-            |status: &Status, phase| update_freshness(ServerId(1), (status, phase), &freshness);
+            |status: &Status, phase| update_freshness(ServerId(1), status, phase, &freshness);
         update(&status(Role::Leader, true, 1), Phase::Importing);
         assert!(!freshness.is_loaded());
         update(&status(Role::Leader, true, 1), Phase::Ready);

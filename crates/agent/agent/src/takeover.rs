@@ -31,7 +31,7 @@ use herald_store::catalog::NodeEntry;
 use herald_store::{Reader, snapshot};
 use herald_types::{Consistency, Member, MemberStatus, NodeName, RequestContext};
 
-/// How often a server looks whether it is its turn to import.
+/// How often a server checks whether it is the one to import.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Delay after a failed import.
@@ -55,6 +55,13 @@ pub(super) struct Offer {
     own_node: Option<Arc<NodeEntry>>,
     summary: String,
     directory: Directory,
+}
+
+/// The components through which a server imports a state.
+pub(super) struct Server {
+    pub(super) api: Api,
+    pub(super) reader: Reader,
+    pub(super) raft: Raft,
 }
 
 /// Takes over the data directory if it is Consul's. This blocks.
@@ -106,25 +113,36 @@ pub(super) async fn own_node(
 
 /// Returns the servers that offer a state, each with the end of its log.
 pub(super) fn offers(members: &[Member]) -> impl Iterator<Item = (LogPosition, &Member)> {
-    let servers = members
-        .iter()
-        .filter(|it| it.status != MemberStatus::Left && Role::from_tags(&it.tags) == Role::Server);
-    servers.filter_map(|it| Some((it.tags.get(tags::IMPORT)?.parse().ok()?, it)))
+    members.iter().filter_map(|member| {
+        if member.status == MemberStatus::Left || Role::from_tags(&member.tags) != Role::Server {
+            return None;
+        }
+        let position = member.tags.get(tags::IMPORT)?.parse().ok()?;
+        Some((position, member))
+    })
+}
+
+/// Returns whether the cluster has neither a node nor an imported state.
+fn is_cluster_empty(reader: &Reader) -> bool {
+    reader.peek(|state| state.catalog.node_count() == 0 && state.cluster.imported_at().0 == 0)
 }
 
 /// Waits until the cluster has a state, and imports `offer` if it is the newest.
-async fn import(offer: &Offer, (api, reader, raft): &(Api, Reader, Raft), lan: &Pool) {
+async fn import(offer: &Offer, server: &Server, lan: &Pool) {
     let mut deadline = None;
-    while reader.peek(|it| it.catalog.node_count() == 0 && it.cluster.imported_at().0 == 0) {
+    while is_cluster_empty(&server.reader) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let members = lan.members();
-        let alive = offers(&members).filter(|(_, it)| it.status == MemberStatus::Alive);
-        let alive: Vec<_> = alive.map(|(position, it)| (position, &*it.name)).collect();
-        if raft.status().leader.is_none()
-            || alive.iter().max().is_none_or(|(_, name)| *name != lan.name())
-        {
+        let alive: Vec<_> = offers(&members)
+            .filter(|(_, member)| member.status == MemberStatus::Alive)
+            .map(|(position, member)| (position, member.name.as_str()))
+            .collect();
+        // Among equal positions, the name decides.
+        let is_newest = alive.iter().max().is_some_and(|(_, name)| *name == lan.name());
+        if server.raft.status().leader.is_none() || !is_newest {
             continue;
         }
+
         if alive.len() < offer.quorum {
             let deadline = deadline.get_or_insert_with(|| {
                 tracing::warn!(
@@ -137,7 +155,8 @@ async fn import(offer: &Offer, (api, reader, raft): &(Api, Reader, Raft), lan: &
                 continue;
             }
         }
-        match api.import(&offer.encoded, offer.needed_format).await {
+
+        match server.api.import(&offer.encoded, offer.needed_format).await {
             Ok(()) => {
                 tracing::info!("the cluster has taken over Consul's state from this server");
             }
@@ -150,24 +169,20 @@ async fn import(offer: &Offer, (api, reader, raft): &(Api, Reader, Raft), lan: &
 }
 
 /// Imports `offer` if this server turns out to have the newest state, and withdraws it in any case.
-pub(super) fn start(
-    offer: Offer,
-    server: (Api, Reader, Raft),
-    membership: Membership,
-    tasks: &Tasks,
-) {
+pub(super) fn start(offer: Offer, server: Server, membership: Membership, tasks: &Tasks) {
     tracing::info!("Consul's state on this server has {}", offer.summary);
     tasks.spawn(async move {
         import(&offer, &server, &membership.lan).await;
         // An import takes the index after Consul's last one.
-        let (_, reader, _) = server;
-        if reader.peek(|it| it.cluster.imported_at().0) <= offer.position.index {
+        let imported_at = server.reader.peek(|state| state.cluster.imported_at().0);
+if imported_at <= offer.position.index {
             tracing::warn!(
                 "Consul's state on this server was not taken over, because the cluster already had a state; to \
                  replace that, restore a snapshot of Consul"
             );
         }
-        let directory = offer.directory;
+
+let directory = offer.directory;
         // After a failure, the next start merely reads Consul's files once more.
         if let Ok(Err(error)) = spawn_blocking(move || directory.finish_import()).await {
             tracing::warn!("{error}");

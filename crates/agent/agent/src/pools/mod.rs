@@ -11,7 +11,7 @@ use herald_gossip::admission::{self, Admission};
 use herald_gossip::keyring::Keyring;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::{self, Pool, Scope};
-use herald_gossip::serf::LocalNode;
+use herald_gossip::serf::{LocalNode, Tags};
 use herald_gossip::swim::Name;
 use herald_gossip::tags;
 use herald_gossip::wire;
@@ -42,17 +42,19 @@ pub enum PoolsError {
     },
 }
 
-/// Starts the configured pools, with `import` as the tag of that name. Does blocking I/O on small files.
+/// Starts the configured pools. `import_tag` is the value of the gossip tag `import`, if this server
+/// has one. Does blocking I/O on small files.
 ///
 /// # Errors
 /// [`PoolsError`].
 pub(super) fn start(
     config: &Config,
-    (wan_rules, import): (admission::WanAdmission, Option<String>),
+    wan_rules: admission::WanAdmission,
+    import_tag: Option<String>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Membership, PoolsError> {
-    let (identity, gossip) = (&config.identity, &config.gossip);
+    let gossip = &config.gossip;
     // Load both keyrings first, so that a bad file fails before any pool has started.
     let lan_keys = load_keyring("LAN", &gossip.lan, gossip)?;
     let wan_setup = match &gossip.wan {
@@ -60,10 +62,11 @@ pub(super) fn start(
         None => None,
     };
     let start_pool = |pool: &'static str, config, admission: Arc<dyn Admission>| {
-        let started = Pool::start(config, admission, metrics, tasks);
-        started.map_err(|source| PoolsError::Pool { pool, source })
+        Pool::start(config, admission, metrics, tasks)
+            .map_err(|source| PoolsError::Pool { pool, source })
     };
-    let mut agent = agent_tags(identity, config.tls.rpc().advertises_tls());
+
+    let mut agent = agent_tags(&config.identity, config.tls.rpc().advertises_tls());
     let wan = match (wan_setup, agent.wan_tags()) {
         (Some((wan_config, keys)), Some(tags)) => {
             let node = LocalNode {
@@ -80,32 +83,42 @@ pub(super) fn start(
         // Use the bound port, which differs from the configured one if that is 0.
         server.wan_join_port = wan.as_ref().map(|pool| pool.address().port());
     }
+
     let lan_rules = admission::LanAdmission::new(&agent, gossip.lan.advertise.ip());
-    let mut lan_tags = tls_mode(config).add_to(agent.lan_tags());
-    // Other servers must see this tag before they can bootstrap with this one.
-    lan_tags.extend(import.map(|it| (tags::IMPORT.to_owned(), it)));
-    // Development mode is open on purpose, so its users need no notice.
-    if identity.server && !identity.development && security::is_open(config) {
-        lan_tags.insert(tags::OPEN.to_owned(), "1".to_owned());
-    }
     let node = LocalNode {
         name: Name::from(agent.node.as_str()),
         address: gossip.lan.advertise,
-        tags: tags::with_acls(lan_tags, config.acl.enabled),
+        tags: lan_tags(config, &agent, import_tag),
     };
     let config = pool_config(Scope::Lan, gossip, &gossip.lan, node, lan_keys);
     let lan = start_pool("LAN", config, Arc::new(lan_rules))?;
     Ok(Membership { lan, wan })
 }
 
+/// Returns all tags of this agent in the LAN pool.
+fn lan_tags(config: &Config, agent: &tags::AgentTags, import_tag: Option<String>) -> Tags {
+    let mut all = tls_mode(config).add_to(agent.lan_tags());
+    // Other servers must see this tag before they can bootstrap with this one.
+    if let Some(position) = import_tag {
+        all.insert(tags::IMPORT.to_owned(), position);
+    }
+    // Development mode is open on purpose, so its users need no notice.
+    if config.identity.server && !config.identity.development && security::is_open(config) {
+        all.insert(tags::OPEN.to_owned(), "1".to_owned());
+    }
+    tags::with_acls(all, config.acl.enabled)
+}
+
+/// Loads the keys of the pool `name`, and warns if they lack the configured key.
 fn load_keyring(
     name: &str,
     pool: &config::Pool,
     gossip: &Gossip,
 ) -> Result<Option<Keyring>, KeyringFileError> {
     let keys = keyring_file::open(pool.keyring_file.as_deref(), gossip.encrypt.as_ref())?;
-    if let (Some(keys), Some(configured)) = (&keys, &gossip.encrypt)
-        && !keys.keys().contains(configured)
+    if let Some(keyring) = &keys
+        && let Some(configured) = &gossip.encrypt
+        && !keyring.keys().contains(configured)
     {
         tracing::warn!(
             "the {name} keyring does not contain the key from encrypt; using the keyring as is"

@@ -59,11 +59,13 @@ impl<'a> Core<'a> {
         // The pool gets a clone of the rules. The stage `node` completes them, once Raft is running.
         let wan_rules = WanAdmission::new(config.identity.datacenter.clone());
         let membership =
-            start_pools(config, (wan_rules.clone(), import_tag), metrics, &layers.back).await?;
+            start_pools(config, wan_rules.clone(), import_tag, metrics, &layers.back).await?;
+
         let exit = ExitSignal::default();
         enrolment::start(config, &membership, &exit, &layers.middle);
         let is_open = security::report_open(config);
         access::warn_about_mismatch(config, &membership.lan, &layers.middle);
+
         let opened = Box::pin(state::open(config, server, &membership, metrics, layers)).await?;
         let leaver = LeaveCoordinator::new(
             membership.clone(),
@@ -80,6 +82,7 @@ impl<'a> Core<'a> {
             &layers.middle,
         );
         client::wait_for_rejoin(&membership.lan, &opened.api).await;
+
         let core = Self {
             config,
             metrics,
@@ -101,15 +104,19 @@ impl<'a> Core<'a> {
     }
 }
 
+/// Starts the gossip pools, and then loads the files that a closed cluster has issued.
 async fn start_pools(
     config: &Config,
-    rules_and_tag: (WanAdmission, Option<String>),
+    wan_rules: WanAdmission,
+    import_tag: Option<String>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Membership, StartError> {
-    let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
+    let config = config.clone();
+    let metrics = metrics.clone();
+    let tasks = tasks.clone();
     let start = move || {
-        let membership = pools::start(&config, rules_and_tag, &metrics, &tasks)?;
+        let membership = pools::start(&config, wan_rules, import_tag, &metrics, &tasks)?;
         // The join secrets contain the gossip key, which the pools have only now saved.
         enrolment::load_files(&config)?;
         Ok(membership)

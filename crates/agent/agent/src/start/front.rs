@@ -66,6 +66,7 @@ pub(super) async fn start_http(
     let http = http::start(http_config, dependencies, core.metrics, tasks).await?;
     // DNS shares these sockets, and has taken its own already.
     config.http.sockets.close_unused();
+
     // Watches and remote exec use the HTTP API through an in-process client.
     let watches = watch::start(&config.watches, http.client(), core.metrics, tasks);
     if !config.disable_remote_exec {
@@ -78,6 +79,7 @@ pub(super) async fn start_http(
             tasks,
         );
     }
+
     management.reloader.set_started(http.clone(), watches);
     management.reloader.watch_files(config, &core.layers.middle);
     Ok(http)

@@ -36,8 +36,15 @@ pub(super) fn start(
     let lan = &core.membership.lan;
     let tasks = &core.layers.middle;
     let request_limiter = Arc::new(RequestLimiter::new(config.request_limits, core.metrics));
-    let state = (&core.api, &core.reader, core.raft.as_ref());
-    let operations = operations::start(config, state, (lan, core.dns.clone()), core.metrics, tasks);
+    let components = operations::Components {
+        api: &core.api,
+        reader: &core.reader,
+        raft: core.raft.as_ref(),
+        lan,
+        dns: core.dns.clone(),
+    };
+    let operations = operations::start(config, components, core.metrics, tasks);
+
     let reload_targets = ReloadTargets {
         backups: operations.backups,
         local: local.clone(),
@@ -49,6 +56,7 @@ pub(super) fn start(
         tasks: core.layers.front.clone(),
     };
     let reloader = Arc::new(Reloader::new(config, reload_targets));
+
     let control = Arc::new(AgentControl {
         description: control::describe(config),
         bootstrap: config.identity.bootstrap,
@@ -64,6 +72,7 @@ pub(super) fn start(
         leaver: Arc::clone(&core.leaver),
         reloader: Arc::clone(&reloader),
     });
+
     networks::watch_interfaces(&reloader, tasks);
     statsd::start(&config.statsd, core.metrics, tasks);
     if core.dns.is_some() {

@@ -56,12 +56,14 @@ async fn start_components(
     layers: &Layers,
 ) -> Result<Agent, StartError> {
     let metrics = Metrics::with_naming(requested.metrics.clone());
-    // This comes first, because it tells that Consul is still running better than a port in use does.
     let identity = requested.identity.clone();
     let consul_directory = identity.consul_directory.as_ref();
     let adopts_results =
         consul_directory.is_some_and(herald_import::Directory::has_current_results);
+    // This comes before any port is bound. If Consul is still running, its error says so more clearly
+    // than that of a port in use.
     let offer = spawn_blocking(move || takeover::open(&identity)).await??;
+
     // From here on, use the adjusted configuration: it has the connection limits that the file
     // descriptors allow, and the RPC port that was bound.
     let (mut config, listener) = prepare(requested)?;
@@ -71,7 +73,8 @@ async fn start_components(
     process_metrics::register(&metrics, VERSION, REVISION);
     // Open storage before joining the pools: the data directory may be in use, or the Raft log may
     // be corrupt.
-    let (config, mut registrations, has_created_cluster) = open_directory(config).await?;
+    let OpenedDirectory { config, mut registrations, has_created_cluster } =
+        open_directory(config).await?;
 
     let import_tag = offer.as_ref().map(|offer| offer.position.to_string());
     let (core, dns_settings) = Core::start(&config, import_tag, &metrics, layers).await?;
@@ -81,8 +84,10 @@ async fn start_components(
     {
         registrations.adopt_results(&entry);
     }
-    if let Some((offer, raft)) = offer.zip(core.raft.clone()) {
-        let server = (core.api.clone(), core.reader.clone(), raft);
+    if let Some(offer) = offer
+        && let Some(raft) = core.raft.clone()
+    {
+        let server = takeover::Server { api: core.api.clone(), reader: core.reader.clone(), raft };
         takeover::start(offer, server, core.membership.clone(), &layers.middle);
     }
     let local = node::start(&core, registrations).await?;
@@ -95,6 +100,7 @@ async fn start_components(
     // HTTP starts late, so that no request finds a component missing.
     let http = front::start_http(&core, &management, &local, &events).await?;
     let rpc_drain = listener.map(|listener| front::serve_rpc(&core, listener, handlers));
+
     // Report readiness before joining, so that booting does not wait for other machines.
     activation::notify::ready();
     watchdog::start(core.raft.clone(), &layers.back);
@@ -125,33 +131,45 @@ async fn start_components(
 fn prepare(requested: &Config) -> Result<(Config, Option<rpc::Listener>), StartError> {
     let mut config = requested.clone();
     if let Some(limit) = descriptors::raise_limit() {
-        let (dns, rpc) = (config.dns.as_mut(), config.rpc.as_mut());
+        let dns = config.dns.as_mut();
+        let rpc = config.rpc.as_mut();
         let checks = &mut config.local.limits;
         descriptors::apportion(limit, &mut config.http, dns, rpc, checks);
         descriptors::cap_per_client_limits(&mut config);
         descriptors::log_reduced_limits(limit, requested, &config);
     }
-    let listener = config.rpc.clone().map(rpc::Listener::bind).transpose()?;
-    if let Some(listener) = &listener {
-        // Port 0 is resolved only by the bind, so advertise the actual port.
-        let port = listener.address().port();
-        config.identity.server_address.set_port(port);
-        config.api.address.set_port(port);
-        config.raft.peer.address.set_port(port);
-    }
-    Ok((config, listener))
+
+    let Some(rpc_config) = config.rpc.clone() else {
+        return Ok((config, None));
+    };
+    let listener = rpc::Listener::bind(rpc_config)?;
+    // Port 0 is resolved only by the bind, so advertise the actual port.
+    let port = listener.address().port();
+    config.identity.server_address.set_port(port);
+    config.api.address.set_port(port);
+    config.raft.peer.address.set_port(port);
+    Ok((config, Some(listener)))
+}
+
+/// The result of [`open_directory`].
+struct OpenedDirectory {
+    /// The configuration, with the gossip key of a closed cluster.
+    config: Config,
+    /// The persisted services and checks. This holds the lock on the directory.
+    registrations: local::Storage,
+    /// Whether this start has created the CA of a closed cluster.
+    has_created_cluster: bool,
 }
 
 /// Locks the data directory and persists the node ID there, because a server's Raft log is tied to
-/// that ID from its first start. Then prepares the files of a closed cluster. Returns the
-/// configuration with that cluster's gossip key, and whether the cluster was just created.
-async fn open_directory(mut config: Config) -> Result<(Config, local::Storage, bool), StartError> {
+/// that ID from its first start. Then prepares the files of a closed cluster.
+async fn open_directory(mut config: Config) -> Result<OpenedDirectory, StartError> {
     let open = move || {
-        let registrations = local::Storage::open(config.local.data_dir.as_deref());
-        let registrations = registrations.map_err(local::StartError::from)?;
+        let registrations = local::Storage::open(config.local.data_dir.as_deref())
+            .map_err(local::StartError::from)?;
         config.identity.persist_node_id()?;
         let has_created_cluster = enrolment::prepare(&mut config)?;
-        Ok((config, registrations, has_created_cluster))
+        Ok(OpenedDirectory { config, registrations, has_created_cluster })
     };
     // This does blocking file I/O.
     spawn_blocking(open).await?
@@ -162,7 +180,7 @@ async fn join_cluster(core: &Core<'_>) -> Result<(), StartError> {
     let config = core.config;
     let tasks = &core.layers.middle;
     // The background joins start first, so that they do not wait for a slow `start_join`.
-    join::spawn_retry_join(config, (&core.membership, core.raft.as_ref()), &core.exit, tasks);
+    join::spawn_retry_join(config, &core.membership, core.raft.as_ref(), &core.exit, tasks);
     join::spawn_flood_join(config.identity.datacenter.clone(), &core.membership, tasks);
     join::start_join(config, &core.membership).await?;
     Ok(())

@@ -1,11 +1,6 @@
 //! The second stage: starts this node's services and checks, and then lets DNS answer.
 
-use herald_api::Api;
-use herald_config::Config;
-use herald_gossip::pool::Pool;
 use herald_local::{self as local, Local, NodeCount};
-use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
 use herald_types::MemberStatus;
 
 use super::callers::ApiLeader;
@@ -22,14 +17,13 @@ pub(super) async fn start(
     let tasks = &core.layers.middle;
     // This precedes the local services, so that the first answers for them are logged and counted.
     start_tap(core)?;
-    let local =
-        start_local(config, lan, (registrations, core.api.clone()), core.metrics, tasks).await?;
+    let local = start_local(core, registrations).await?;
     if let Some(raft) = &core.raft {
         datacenters::reject_name_conflicts(&core.wan_rules, lan, raft);
         servers::announce_stop(&core.membership, raft, tasks);
         // This marks the replicated state as loaded, which lets DNS answer. It must follow the
         // start of the local services, or DNS would answer that they do not exist.
-        servers::track_freshness(config.raft.id, (raft, &core.reader), &core.freshness, tasks);
+        servers::track_freshness(config.raft.id, raft, &core.reader, &core.freshness, tasks);
     }
     Ok(local)
 }
@@ -50,22 +44,20 @@ fn start_tap(core: &Core<'_>) -> Result<(), StartError> {
 }
 
 /// Starts the local services and checks, including those defined in files.
-async fn start_local(
-    config: &Config,
-    lan: &Pool,
-    (registrations, api): (local::Storage, Api),
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> Result<Local, StartError> {
+async fn start_local(core: &Core<'_>, registrations: local::Storage) -> Result<Local, StartError> {
+    let config = core.config;
+    let lan = &core.membership.lan;
+    let tasks = &core.layers.middle;
+
     let pool = lan.clone();
     let mut local_config = config.local.clone();
     // The anti-entropy interval scales with the size of the cluster.
     local_config.sync.nodes = NodeCount::new(move || {
-        let all = pool.members();
-        let alive = all.iter().filter(|it| it.status == MemberStatus::Alive);
-        alive.count()
+        pool.members().iter().filter(|member| member.status == MemberStatus::Alive).count()
     });
-    let local = local::start_with_storage(registrations, local_config, api, metrics, tasks)?;
+    let api = core.api.clone();
+    let local = local::start_with_storage(registrations, local_config, api, core.metrics, tasks)?;
+
     // This comes first, so that no sync finds the instances of an earlier boot passing.
     let ip = config.identity.serf_lan.ip();
     let containers =
@@ -74,6 +66,7 @@ async fn start_local(
     if !config.identity.server {
         client::sync_on_server_change(config, lan, &local, tasks);
     }
+
     // Load the definitions even if there are none, because this call also completes the restore of
     // persisted registrations.
     let limits = config.local.limits.clone();

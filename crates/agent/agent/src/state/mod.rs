@@ -20,6 +20,8 @@ use herald_runtime::metrics::Metrics;
 use herald_store as store;
 
 use self::upstream::{ApiCluster, CachedNames, CachedReads};
+use super::client::ClientState;
+use super::dns_setup::DnsData;
 use super::readiness::Readiness;
 use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers};
 
@@ -69,21 +71,29 @@ pub(super) async fn open_server(
     if !config.identity.server {
         return Ok(None);
     }
+
     let freshness = Arc::new(dns::Freshness::new());
     let (writer, reader) = store::open_server();
     store::metrics::register(&reader, metrics);
     // DNS starts before the API exists; `open` fills this cell later.
     let leader = Arc::new(OnceLock::new());
     let upstream = dns::Upstream::Leader(Arc::clone(&leader), dns::PreparedQueryLimiter::default());
-    let catalog = (reader.clone(), Arc::clone(&freshness));
     let datacenters = dns::Datacenters::default();
-    let upstream = (upstream, datacenters.clone());
-    let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;
-    let mut recovery = None;
-    if let Some(directory) = &config.raft.directory {
-        data_dir::check_format(directory)?;
-        recovery = Recovery::read(recovery_files(config), directory, config.identity.node_id)?;
-    }
+    let data = DnsData {
+        catalog: reader.clone(),
+        freshness: Arc::clone(&freshness),
+        upstream,
+        datacenters: datacenters.clone(),
+    };
+    let dns = dns_setup::start(config, data, metrics, &layers.front).await?;
+
+    let recovery = match &config.raft.directory {
+        Some(directory) => {
+            data_dir::check_format(directory)?;
+            Recovery::read(recovery_files(config), directory, config.identity.node_id)?
+        }
+        None => None,
+    };
     let log = match recovery {
         Some(recovery) => Log::Recovering(recovery),
         None => Log::Open(raft::Storage::open(config.raft.clone(), &layers.back).await?.into()),
@@ -105,9 +115,11 @@ pub(super) async fn open(
     let Some(server) = server else {
         return open_client(config, membership, metrics, layers).await;
     };
-    let (lan, tasks) = (&membership.lan, &layers.middle);
+    let lan = &membership.lan;
+    let tasks = &layers.middle;
+    let reader = server.reader;
+
     let peers = servers::peers(lan);
-    let (writer, reader) = (server.writer, server.reader);
     let storage = match server.log {
         Log::Open(storage) => *storage,
         Log::Recovering(recovery) => {
@@ -115,11 +127,12 @@ pub(super) async fn open(
             raft::Storage::open(config.raft.clone(), &layers.back).await?
         }
     };
-    let raft = raft::start(storage, writer, peers, metrics, &layers.back).await?;
+    let raft = raft::start(storage, server.writer, peers, metrics, &layers.back).await?;
     servers::watch_recoveries(membership, &raft, tasks);
     let freshness = Arc::clone(&server.freshness);
     let readiness = Readiness::start(lan.clone(), reader.clone(), raft.clone(), freshness, tasks);
     leader::start_history(lan.clone(), reader.clone(), &raft, tasks);
+
     let other_servers = client::other_servers(config, lan, metrics, tasks);
     let mut api = Api::new(config.api.clone(), reader.clone(), raft.clone())
         .with_gossip(Some(membership.clone()))
@@ -170,21 +183,36 @@ async fn open_client(
 ) -> Result<StateHandles, StartError> {
     let freshness = Arc::new(dns::Freshness::new());
     let tasks = &layers.middle;
-    let (api, reader, cache) = client::open_api(config, membership, &freshness, metrics, tasks);
+    let ClientState { api, reader, cache } =
+        client::open_api(config, membership, &freshness, metrics, tasks);
+
     let failovers = Failovers::start(&api, tasks);
     let policies = dns::upstream::Failovers::Replica(failovers.policies());
     let cluster: Arc<dyn Cluster> = Arc::new(ApiCluster::new(api.clone(), Some(failovers)));
-    let upstream = cache.clone().map_or(dns::Upstream::Absent, |cache| {
-        let limiter = dns::PreparedQueryLimiter::default();
-        dns::Upstream::Servers(Arc::new(CachedNames(cache)), Arc::clone(&cluster), limiter)
-    });
-    let catalog = (reader.clone(), Arc::clone(&freshness));
+    let upstream = match &cache {
+        Some(cache) => {
+            let names = Arc::new(CachedNames(cache.clone()));
+            dns::Upstream::Servers(
+                names,
+                Arc::clone(&cluster),
+                dns::PreparedQueryLimiter::default(),
+            )
+        }
+        None => dns::Upstream::Absent,
+    };
+
     let datacenters = dns::Datacenters::default();
     datacenters.attach(cluster, reader.clone(), policies, metrics, tasks);
     let cached_reads = CachedReads { local: cache, datacenters: datacenters.clone() };
     let api = api.with_read_cache(Arc::new(cached_reads));
-    let upstream = (upstream, datacenters);
-    let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;
+
+    let data = DnsData {
+        catalog: reader.clone(),
+        freshness: Arc::clone(&freshness),
+        upstream,
+        datacenters,
+    };
+    let dns = dns_setup::start(config, data, metrics, &layers.front).await?;
     Ok(StateHandles { api, reader, raft: None, readiness: None, freshness, dns })
 }
 
