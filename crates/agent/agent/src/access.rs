@@ -11,7 +11,7 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags::{self, Role};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
-use herald_types::MemberStatus;
+use herald_types::{MemberStatus, Visibility};
 
 use super::reload::Reloader;
 
@@ -25,10 +25,10 @@ pub(super) fn start(
     tasks: &Tasks,
 ) -> Result<Arc<AccessControl>, StartError> {
     let identity = &config.identity;
-    let (names, data_dir) = ((&identity.datacenter, &identity.node), identity.state_dir());
+    let data_dir = identity.state_dir();
     AccessControl::start(
         config.acl.clone(),
-        names,
+        (&identity.datacenter, &identity.node),
         data_dir.as_deref(),
         &identity.operator_dirs(),
         metrics,
@@ -38,7 +38,8 @@ pub(super) fn start(
 
 /// Logs a warning each time that a server appears whose `acl.enabled` differs from this agent's.
 pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
-    let (is_enabled, lan) = (config.acl.enabled, lan.clone());
+    let is_enabled = config.acl.enabled;
+    let lan = lan.clone();
     let consequence = if is_enabled {
         "has ACLs disabled, and so neither checks nor resolves tokens; set acl.enabled there"
     } else {
@@ -46,18 +47,22 @@ pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
          remove members; set acl.enabled here"
     };
     tasks.spawn(async move {
-        let (mut changed, mut has_warned) = (lan.members_changed(), false);
+        let mut changed = lan.members_changed();
+        let mut has_warned = false;
         loop {
             let members = lan.members();
-            let other = members.iter().find(|it| {
-                Role::from_tags(&it.tags) == Role::Server
-                    && it.status == MemberStatus::Alive
-                    && tags::has_acls(&it.tags) != is_enabled
+            let mismatched = members.iter().find(|member| {
+                Role::from_tags(&member.tags) == Role::Server
+                    && member.status == MemberStatus::Alive
+                    && tags::has_acls(&member.tags) != is_enabled
             });
-            if let Some(server) = other.filter(|_| !has_warned) {
+            if let Some(server) = mismatched
+                && !has_warned
+            {
                 tracing::warn!("the server {} {consequence}", server.name);
             }
-            has_warned = other.is_some();
+            has_warned = mismatched.is_some();
+
             // Sleep first, so that a burst of member changes causes one scan.
             tokio::time::sleep(MIN_SCAN_INTERVAL).await;
             if changed.changed().await.is_err() {
@@ -79,15 +84,18 @@ pub(super) fn restrict_dns(
     if !api.access().config.enabled {
         return;
     }
-    let (api, reloader, freshness) = (api.clone(), Arc::clone(reloader), Arc::clone(freshness));
+
+    let api = api.clone();
+    let reloader = Arc::clone(reloader);
+    let freshness = Arc::clone(freshness);
     tasks.spawn(async move {
         while permissions.changed().await.is_ok() {
             let resolved = permissions.borrow_and_update().clone();
             let access = match resolved {
                 None => continue,
-                Some(Ok(resolved)) => {
-                    let visibility = resolved.visibility();
-                    if visibility.as_ref().is_some_and(|it| !(it.services.allows_any() && it.nodes.allows_any())) {
+                Some(Ok(granted)) => {
+                    let visibility = granted.visibility();
+                    if visibility.as_ref().is_some_and(hides_all_instances) {
                         warn_about_empty_dns(&api);
                     }
                     Access::new(visibility)
@@ -101,6 +109,11 @@ pub(super) fn restrict_dns(
             freshness.set_access_known();
         }
     });
+}
+
+/// An instance is visible only if both its service and its node are.
+fn hides_all_instances(visibility: &Visibility) -> bool {
+    !visibility.services.allows_any() || !visibility.nodes.allows_any()
 }
 
 fn warn_about_empty_dns(api: &Api) {

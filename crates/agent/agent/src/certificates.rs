@@ -1,4 +1,4 @@
-//! Looks after the agent's TLS at run time: picks up renewed files, exports when the certificates
+//! Maintains the agent's TLS at run time: loads renewed files, exports when the certificates
 //! expire, and logs the servers whose TLS settings do not fit this agent's.
 
 use std::time::Duration;
@@ -52,8 +52,8 @@ pub(super) fn tls_mode(config: &Config) -> TlsMode {
         (true, None) => Outgoing::Anonymous,
         (true, Some(_)) => Outgoing::Mutual,
     };
-    let incoming = config.identity.server.then_some(incoming);
-    TlsMode { outgoing, incoming }
+    // Only a server accepts connections.
+    TlsMode { outgoing, incoming: config.identity.server.then_some(incoming) }
 }
 
 /// Loads the files of `tls` again whenever they have changed.
@@ -61,8 +61,10 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
     let label: &str = protocol.into();
     // Export the counter from 0, so that an alert on its increase sees the first failure.
     let failures = metrics.failures.with([label]).clone();
-    // The changed files of the previous poll, and the last files that could not be loaded.
-    let (mut previous, mut failed) = (None::<FileVersions>, None);
+    // The changed files that the previous poll has seen.
+    let mut previous: Option<FileVersions> = None;
+    // The last files that could not be loaded.
+    let mut failed = None;
     loop {
         // A reload can replace the certificate too, so set this on every poll.
         if let Some(expiry) = tls.expiry() {
@@ -71,6 +73,7 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
         if let Some(expiry) = tls.authority_expiry() {
             metrics.authority_expiry.with([label]).set(expiry);
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         let changed = with_blocking_io(&tls, Tls::changed_files).await.flatten();
         // A certificate and its key are written one after the other, so wait until two polls have
@@ -80,6 +83,7 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
         if !is_settled {
             continue;
         }
+
         match with_blocking_io(&tls, Tls::read_again).await {
             Some(Ok(renewal)) => {
                 renewal.apply();
@@ -110,13 +114,7 @@ async fn log_mismatches(own: TlsMode, lan: Pool) {
     let mut changed = lan.members_changed();
     let mut logged = Vec::new();
     loop {
-        let members = lan.members();
-        let others = members.iter().filter(|it| it.name != lan.name());
-        let current: Vec<_> = others
-            .filter(|it| it.status == MemberStatus::Alive)
-            .filter_map(|it| own.mismatch(lan.name(), &it.name, TlsMode::from_tags(&it.tags)?))
-            .map(|mismatch| mismatch.to_string())
-            .collect();
+        let current = mismatches(own, &lan);
         for text in current.iter().filter(|text| !logged.contains(*text)) {
             tracing::error!("{text}");
         }
@@ -125,4 +123,19 @@ async fn log_mismatches(own: TlsMode, lan: Pool) {
             return;
         }
     }
+}
+
+/// Describes each other alive member of `lan` whose TLS settings do not fit `own`.
+fn mismatches(own: TlsMode, lan: &Pool) -> Vec<String> {
+    let mut texts = Vec::new();
+    for member in lan.members().iter() {
+        if member.name != lan.name()
+            && member.status == MemberStatus::Alive
+            && let Some(theirs) = TlsMode::from_tags(&member.tags)
+            && let Some(mismatch) = own.mismatch(lan.name(), &member.name, theirs)
+        {
+            texts.push(mismatch.to_string());
+        }
+    }
+    texts
 }

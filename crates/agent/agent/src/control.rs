@@ -63,8 +63,8 @@ impl Control for AgentControl {
     }
 
     fn members(&self, wan: bool) -> Vec<Member> {
-        let members = self.pool(wan).map(Pool::members);
-        members.map_or_else(Vec::new, |members| members.to_vec())
+        let pool = if wan { self.membership.wan.as_ref() } else { Some(&self.membership.lan) };
+        pool.map(|pool| pool.members().to_vec()).unwrap_or_default()
     }
 
     fn monitor(&self) -> &Monitor {
@@ -89,12 +89,12 @@ impl Control for AgentControl {
             ("raft", self.raft_stats()),
             ("runtime", runtime_stats()),
             ("security", self.security_stats()),
-            ("serf_lan", self.pool_stats(false)),
-            ("serf_wan", self.pool_stats(true)),
+            ("serf_lan", pool_stats(&self.membership.lan)),
+            ("serf_wan", self.membership.wan.as_ref().map(pool_stats).unwrap_or_default()),
         ];
         // Omit the groups that do not apply, such as `raft` on a client agent.
         let shown = groups.into_iter().filter(|(_, stats)| !stats.is_empty());
-        shown.map(|(name, it)| (name.to_owned(), it)).collect()
+        shown.map(|(name, stats)| (name.to_owned(), stats)).collect()
     }
 
     fn diagnose(&self, context: RequestContext) -> DiagnosisFuture {
@@ -111,33 +111,34 @@ impl Control for AgentControl {
 type StatsGroup = BTreeMap<String, String>;
 
 fn group<const N: usize>(stats: [(&str, String); N]) -> StatsGroup {
-    let mut group = StatsGroup::new();
-    group.extend(stats.map(|(key, value)| (key.to_owned(), value)));
-    group
+    stats.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 impl AgentControl {
     /// Returns the agent's role in the cluster.
     fn cluster_stats(&self) -> StatsGroup {
         let acl = if self.api.access().config.enabled { "enabled" } else { "disabled" };
-        // Both calls succeed only on a server, so the `else` branch describes a client agent.
-        let (Ok(leader), Ok(datacenters)) = (self.api.leader(), self.api.datacenters()) else {
-            let servers = self.api.known_servers().unwrap_or(0);
+        // Both calls succeed only on a server.
+        if let Ok(leader) = self.api.leader()
+            && let Ok(datacenters) = self.api.datacenters()
+        {
+            let leader_text = leader.map(|leader| leader.to_string());
+            let is_leader = self.raft.as_ref().is_some_and(|raft| raft.status().is_leader());
             return group([
                 ("acl", acl.to_owned()),
-                ("known_servers", servers.to_string()),
-                ("server", "false".to_owned()),
+                ("bootstrap", self.bootstrap.to_string()),
+                ("known_datacenters", datacenters.len().to_string()),
+                ("leader", is_leader.to_string()),
+                ("leader_addr", leader_text.unwrap_or_default()),
+                ("server", self.description.server.to_string()),
             ]);
-        };
-        let leader_text = leader.map(|leader| leader.to_string());
-        let is_leader = self.raft.as_ref().is_some_and(|it| it.status().is_leader());
+        }
+
+        let servers = self.api.known_servers().unwrap_or(0);
         group([
             ("acl", acl.to_owned()),
-            ("bootstrap", self.bootstrap.to_string()),
-            ("known_datacenters", datacenters.len().to_string()),
-            ("leader", is_leader.to_string()),
-            ("leader_addr", leader_text.unwrap_or_default()),
-            ("server", self.description.server.to_string()),
+            ("known_servers", servers.to_string()),
+            ("server", "false".to_owned()),
         ])
     }
 
@@ -174,12 +175,14 @@ impl AgentControl {
         };
         let status = raft.status();
         let voters = status.servers.iter().filter(|server| server.voter).count();
-        let contact = status.last_contact(clock::now());
-        let contact = contact.map(|time| format!("{}ms", time.as_millis()));
+        let last_contact = match status.last_contact(clock::now()) {
+            Some(age) => format!("{}ms", age.as_millis()),
+            None => "never".to_owned(),
+        };
         group([
             ("applied_index", status.applied.to_string()),
             ("commit_index", status.committed.to_string()),
-            ("last_contact", contact.unwrap_or_else(|| "never".into())),
+            ("last_contact", last_contact),
             ("last_log_index", status.last_log.to_string()),
             ("latest_configuration", format_raft_configuration(&status)),
             // As in Consul, `num_peers` counts the other voters.
@@ -188,19 +191,10 @@ impl AgentControl {
             ("term", status.term.to_string()),
         ])
     }
+}
 
-    /// Returns the WAN pool if `wan` is true, and otherwise the LAN pool. A client agent has no WAN
-    /// pool.
-    fn pool(&self, wan: bool) -> Option<&Pool> {
-        let Membership { lan, wan: wan_pool } = &self.membership;
-        if wan { wan_pool.as_ref() } else { Some(lan) }
-    }
-
-    /// Returns a gossip pool's statistics.
-    fn pool_stats(&self, wan: bool) -> StatsGroup {
-        let stats = self.pool(wan).map(Pool::stats);
-        stats.into_iter().flatten().collect()
-    }
+fn pool_stats(pool: &Pool) -> StatsGroup {
+    pool.stats().into_iter().collect()
 }
 
 /// Returns the server's Raft state, under Consul's name where it has one.
@@ -219,8 +213,7 @@ fn raft_state_name(status: &Status) -> &'static str {
 fn format_raft_configuration(status: &Status) -> String {
     let mut servers = status.servers.iter().map(|server| {
         let suffrage = if server.voter { "Voter" } else { "Nonvoter" };
-        let (id, address) = (server.id, server.peer.address);
-        format!("{{Suffrage:{suffrage} ID:{id} Address:{address}}}")
+        format!("{{Suffrage:{suffrage} ID:{} Address:{}}}", server.id, server.peer.address)
     });
     format!("[{}]", servers.join(" "))
 }

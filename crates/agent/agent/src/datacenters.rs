@@ -10,7 +10,9 @@ use herald_runtime::task::Tasks;
 
 /// Keeps a server's DNS updated with the known datacenters.
 pub(super) fn sync_to_dns(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {
-    let (datacenters, api, mut changed) = (datacenters.clone(), api.clone(), wan.members_changed());
+    let datacenters = datacenters.clone();
+    let api = api.clone();
+    let mut changed = wan.members_changed();
     let update = move || datacenters.set(api.datacenters().unwrap_or_default());
     // Update once now, since the task below reacts only to later changes.
     update();
@@ -24,7 +26,8 @@ pub(super) fn sync_to_dns(datacenters: &Datacenters, api: &Api, wan: &Pool, task
 /// Makes the WAN pool reject servers that claim this datacenter's name but are in neither the LAN
 /// pool nor the Raft configuration.
 pub(super) fn reject_name_conflicts(rules: &WanAdmission, lan: &Pool, raft: &Raft) {
-    let (lan, raft) = (lan.clone(), raft.clone());
+    let lan = lan.clone();
+    let raft = raft.clone();
     rules.set_foreign_server_predicate(move |node| {
         let status = raft.status();
         // A server that has not joined or bootstrapped a cluster yet cannot determine which servers

@@ -39,7 +39,7 @@ pub(super) fn apportion(
     checks: &mut local::Limits,
 ) {
     let eighth = limit / 8;
-    let max_http = eighth * if rpc.is_some() { 3 } else { 4 };
+    let max_http = if rpc.is_some() { 3 * eighth } else { 4 * eighth };
     http.max_connections = http.max_connections.min(max_http);
     if let Some(rpc) = rpc {
         rpc.max_connections = rpc.max_connections.min(2 * eighth);
@@ -56,37 +56,58 @@ pub(super) fn apportion(
 /// If a component's total connection limit is low, caps the connections from any one client address
 /// at three quarters of that total, even if a higher per-address limit is configured.
 pub(super) fn cap_per_client_limits(config: &mut Config) {
-    let cap = |per_client: &mut usize, total: usize| {
-        if total < LOW_CONNECTION_LIMIT {
-            *per_client = (*per_client).min(total - total / 4);
-        }
-    };
-    let http = &mut config.http;
-    let (limit, total) = (&mut http.max_connections_per_client, http.max_connections);
-    cap(&mut limit.remote, total);
+    let total = config.http.max_connections;
+    let per_client = &mut config.http.max_connections_per_client;
+    cap_if_total_is_low(&mut per_client.remote, total);
     // The default limit for loopback addresses is so high that it needs a cap even if the total is
     // not low.
-    limit.loopback = limit.loopback.min(limit.remote.max(total - total / 4));
+    let max_loopback = per_client.remote.max(three_quarters(total));
+    per_client.loopback = per_client.loopback.min(max_loopback);
+
     if let Some(dns::Config { tcp, .. }) = &mut config.dns {
-        cap(&mut tcp.max_client_connections, tcp.max_connections);
+        cap_if_total_is_low(&mut tcp.max_client_connections, tcp.max_connections);
     }
     if let Some(rpc) = &mut config.rpc {
-        cap(&mut rpc.max_conns_per_client, rpc.max_connections);
+        cap_if_total_is_low(&mut rpc.max_conns_per_client, rpc.max_connections);
+    }
+}
+
+fn cap_if_total_is_low(per_client: &mut usize, total: usize) {
+    if total < LOW_CONNECTION_LIMIT {
+        *per_client = (*per_client).min(three_quarters(total));
+    }
+}
+
+fn three_quarters(total: usize) -> usize {
+    total - total / 4
+}
+
+/// The total number of connections that each component accepts. `None` if it is disabled.
+#[derive(PartialEq, Eq)]
+struct ConnectionLimits {
+    http: usize,
+    dns: Option<usize>,
+    rpc: Option<usize>,
+}
+
+impl ConnectionLimits {
+    fn of(config: &Config) -> Self {
+        Self {
+            http: config.http.max_connections,
+            dns: config.dns.as_ref().map(|dns| dns.tcp.max_connections),
+            rpc: config.rpc.as_ref().map(|rpc| rpc.max_connections),
+        }
     }
 }
 
 /// Logs the connection limits of `effective` if the descriptor `limit` has made them lower than
 /// those of `requested`.
 pub(super) fn log_reduced_limits(limit: usize, requested: &Config, effective: &Config) {
-    let limits = |config: &Config| {
-        let dns = config.dns.as_ref().map(|dns| dns.tcp.max_connections);
-        let rpc = config.rpc.as_ref().map(|rpc| rpc.max_connections);
-        (config.http.max_connections, dns, rpc)
-    };
-    let (http, dns, rpc) = limits(effective);
-    if (http, dns, rpc) == limits(requested) {
+    let limits = ConnectionLimits::of(effective);
+    if limits == ConnectionLimits::of(requested) {
         return;
     }
+    let ConnectionLimits { http, dns, rpc } = limits;
     let rpc_text = rpc.map(|count| format!("{count} RPC connections, "));
     tracing::info!(
         "the file descriptor limit is {limit}, which is enough for {}{http} \
@@ -103,16 +124,19 @@ mod tests {
 
     #[test]
     fn low_descriptor_limit_caps_connections_and_check_runs() {
-        let (mut http, mut dns) = (http::Config::default(), dns::Config::default());
+        let mut http = http::Config::default();
+        let mut dns = dns::Config::default();
         let mut checks = local::Limits::default();
         apportion(1_024, &mut http, Some(&mut dns), None, &mut checks);
-        assert_eq!((http.max_connections, dns.tcp.max_connections), (512, 128));
+        assert_eq!(http.max_connections, 512);
+        assert_eq!(dns.tcp.max_connections, 128);
         assert_eq!(checks.max_runs, 128);
     }
 
     #[test]
     fn share_of_descriptors_is_reserved_for_rpc_on_a_server() {
-        let (mut http, mut checks) = (http::Config::default(), local::Limits::default());
+        let mut http = http::Config::default();
+        let mut checks = local::Limits::default();
         let mut rpc = rpc::Config {
             bind: ([127, 0, 0, 1], 0).into(),
             max_connections: 16_384,
@@ -128,12 +152,14 @@ mod tests {
         assert_eq!(rpc.max_connections, 16_384);
         // Of 1,024 descriptors, HTTP gets three eighths and RPC a quarter.
         apportion(1_024, &mut http, None, Some(&mut rpc), &mut checks);
-        assert_eq!((http.max_connections, rpc.max_connections), (384, 256));
+        assert_eq!(http.max_connections, 384);
+        assert_eq!(rpc.max_connections, 256);
     }
 
     #[test]
     fn high_descriptor_limit_changes_nothing() {
-        let (mut http, mut dns) = (http::Config::default(), dns::Config::default());
+        let mut http = http::Config::default();
+        let mut dns = dns::Config::default();
         let mut checks = local::Limits::default();
         apportion(1_048_576, &mut http, Some(&mut dns), None, &mut checks);
         assert_eq!(checks.max_runs, local::Limits::default().max_runs);

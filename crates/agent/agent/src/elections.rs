@@ -19,7 +19,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Announces each election that this server wins to the LAN pool.
 pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
-    let (lan, raft) = (lan.clone(), raft.clone());
+    let lan = lan.clone();
+    let raft = raft.clone();
     tasks.spawn(async move {
         let mut status = raft.subscribe_status();
         let mut announced_term = None;
@@ -42,9 +43,11 @@ pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
 /// An agent of Consul retries a failed sync only after 15 to 30 s. By then the servers would have
 /// stopped waiting, and would deny its services.
 pub(super) fn repeat_while_registering(lan: &Pool, raft: &Raft, reader: &Reader, tasks: &Tasks) {
-    let (lan, raft, mut phase) = (lan.clone(), raft.clone(), reader.subscribe_phase());
+    let lan = lan.clone();
+    let raft = raft.clone();
+    let mut phase = reader.subscribe_phase();
     tasks.spawn(async move {
-        while phase.wait_for(|it| *it == Phase::Registering).await.is_ok() {
+        while phase.wait_for(|current| *current == Phase::Registering).await.is_ok() {
             tokio::time::sleep(REPEAT_INTERVAL).await;
             if *phase.borrow() == Phase::Registering && raft.status().is_leader() {
                 fire_event(&lan).await;
@@ -55,15 +58,17 @@ pub(super) fn repeat_while_registering(lan: &Pool, raft: &Raft, reader: &Reader,
 
 async fn fire_event(lan: &Pool) {
     let payload = lan.name().as_bytes();
-    // `false` means that this event is not coalesced with others of the same name.
-    if let Err(error) = lan.fire_event(NEW_LEADER_EVENT, payload, false).await {
+    // Coalescing would merge this event with others of the same name.
+    let coalesce = false;
+    if let Err(error) = lan.fire_event(NEW_LEADER_EVENT, payload, coalesce).await {
         tracing::warn!("cannot announce the new leader: {error}");
     }
 }
 
 /// Triggers a sync of `local` with the catalog after each election.
 pub(super) fn sync_on_election(lan: &Pool, local: &Local, tasks: &Tasks) {
-    let (mut events, local) = (lan.subscribe_events(), local.clone());
+    let mut events = lan.subscribe_events();
+    let local = local.clone();
     tasks.spawn(async move {
         loop {
             match events.recv().await {

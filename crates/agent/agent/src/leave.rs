@@ -31,18 +31,20 @@ impl ExitSignal {
     /// Requests the exit. The first reason wins.
     pub(super) fn trigger(&self, reason: ExitReason) {
         self.0.send_if_modified(|current| {
-            let is_first = current.is_none();
-            current.get_or_insert(reason);
-            is_first
+            if current.is_some() {
+                return false;
+            }
+            *current = Some(reason);
+            true
         });
     }
 
     /// Waits until an exit is requested.
     pub(super) async fn wait(&self) -> ExitReason {
         let mut current = self.0.subscribe();
-        let reason = current.wait_for(Option::is_some).await;
-        let reason = reason.ok().and_then(|reason| reason.clone());
-        reason.expect("self holds the sender, and wait_for saw a reason")
+        let reason =
+            current.wait_for(Option::is_some).await.expect("self holds the sender").clone();
+        reason.expect("wait_for saw a reason")
     }
 }
 
@@ -113,6 +115,7 @@ impl LeaveCoordinator {
             let leaver = Arc::clone(self);
             self.tasks.spawn(async move { leaver.leave().await });
         }
+
         let stopping = self.tasks.stopping();
         Box::pin(async move {
             let finished = progress_updates
@@ -141,9 +144,13 @@ impl LeaveCoordinator {
             raft_membership.raft.mark_as_leaving();
             raft_membership.transfer_leadership().await;
         }
-        let wan = self.membership.wan.as_ref();
-        let pools = wan.map(|pool| ("WAN", pool)).into_iter();
-        for (name, pool) in pools.chain([("LAN", &self.membership.lan)]) {
+
+        let mut pools = Vec::new();
+        if let Some(wan) = &self.membership.wan {
+            pools.push(("WAN", wan));
+        }
+        pools.push(("LAN", &self.membership.lan));
+        for (name, pool) in pools {
             if let Err(error) = pool.leave().await {
                 let reason = format!("cannot leave the {name} pool: {error}");
                 tracing::error!("{reason}");
@@ -153,6 +160,7 @@ impl LeaveCoordinator {
             }
             tracing::info!("left the {name} pool");
         }
+
         if let Some(raft_membership) = &self.raft_membership {
             raft_membership.wait_for_removal().await;
         }
@@ -219,8 +227,7 @@ impl RaftMembership {
 }
 
 fn is_voter(id: ServerId, status: &Status) -> bool {
-    let mut servers = status.servers.iter();
-    servers.any(|server| server.id == id && server.voter)
+    status.servers.iter().any(|server| server.id == id && server.voter)
 }
 
 fn voter_count(status: &Status) -> usize {
@@ -234,14 +241,15 @@ mod tests {
     #[tokio::test]
     async fn first_exit_reason_wins() {
         let exit = ExitSignal::default();
-        let (waiting, triggering) = (exit.clone(), exit.clone());
-        let ((), reason) = tokio::join!(
-            async move {
-                triggering.trigger(ExitReason::Failed("x".to_owned()));
-                triggering.trigger(ExitReason::Left);
-            },
-            waiting.wait()
-        );
+        let waiting = exit.clone();
+        let triggering = exit.clone();
+        let trigger_twice = async move {
+            triggering.trigger(ExitReason::Failed("x".to_owned()));
+            triggering.trigger(ExitReason::Left);
+        };
+
+        let ((), reason) = tokio::join!(trigger_twice, waiting.wait());
+
         assert_eq!(reason, ExitReason::Failed("x".to_owned()));
         assert_eq!(exit.wait().await, reason);
     }

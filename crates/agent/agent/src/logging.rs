@@ -176,7 +176,7 @@ fn subscriber(
     let output_layer = tracing_subscriber::fmt::layer()
         .event_format(LineFormatter { format })
         .with_writer(gate)
-        .and_then(log.syslog.then_some(SyslogLayer(log.facility, format)))
+        .and_then(log.syslog.then_some(SyslogLayer { facility: log.facility, format }))
         .with_filter(level_filter);
     let monitor_layer = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
     let subscriber = Registry::default().with(output_layer).with(monitor_layer);
@@ -227,7 +227,10 @@ where
 }
 
 /// Sends each event to the local syslog daemon.
-struct SyslogLayer(Facility, Format);
+struct SyslogLayer {
+    facility: Facility,
+    format: Format,
+}
 
 impl<S: Subscriber> Layer<S> for SyslogLayer {
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
@@ -237,9 +240,9 @@ impl<S: Subscriber> Layer<S> for SyslogLayer {
             EventLevel::INFO => Severity::LOG_INFO,
             _ => Severity::LOG_DEBUG,
         };
-        let line = with_event(event, |event| event.to_line(self.1));
+        let line = with_event(event, |event| event.to_line(self.format));
         // Without a daemon the line is lost there, but standard output still has it.
-        let _ = syslog::syslog(Priority::new(severity, self.0), line.trim_end());
+        let _ = syslog::syslog(Priority::new(severity, self.facility), line.trim_end());
     }
 }
 
@@ -305,17 +308,21 @@ fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
 /// Returns the component name of a target: `herald_http::server` is `http`.
 fn module(target: &str) -> &str {
     let mut parts = target.split("::");
-    match (parts.next(), parts.next()) {
+    let crate_name = parts.next().unwrap_or(target);
+    if let Some(module_name) = parts.next() {
         // These crates hold several components, so use the module name there. The modules
         // `events` and `priority` also count as components of their own.
-        (Some("herald" | "herald_hooks" | "herald_runtime"), Some(part))
-        | (_, Some(part @ ("events" | "priority"))) => part,
+        let has_components = matches!(crate_name, "herald" | "herald_hooks" | "herald_runtime");
+        if has_components || matches!(module_name, "events" | "priority") {
+            return module_name;
+        }
+    }
+    match crate_name {
         // Operators know the cache as a part of the API.
-        (Some("herald_agent_cache"), _) => "api",
-        (Some("herald_dns_kernel"), _) => "kernel",
-        (Some("herald_dns_tap"), _) => "tap",
-        (Some(other), _) => other.strip_prefix("herald_").unwrap_or(other),
-        (None, _) => target,
+        "herald_agent_cache" => "api",
+        "herald_dns_kernel" => "kernel",
+        "herald_dns_tap" => "tap",
+        _ => crate_name.strip_prefix("herald_").unwrap_or(crate_name),
     }
 }
 
@@ -346,16 +353,14 @@ mod tests {
 
     #[test]
     fn verbose_events_are_enabled_only_while_monitored() {
-        let (monitor, log) = (
-            Monitor::default(),
-            Log {
-                level: Level::Error,
-                json: false,
-                file: None,
-                syslog: false,
-                facility: Facility::LOG_LOCAL0,
-            },
-        );
+        let monitor = Monitor::default();
+        let log = Log {
+            level: Level::Error,
+            json: false,
+            file: None,
+            syslog: false,
+            facility: Facility::LOG_LOCAL0,
+        };
         let (subscriber, _level_handle) = subscriber(&log, LogGate::default(), &monitor);
         // With no monitor, the agent's own level, `ERROR`, is the maximum. It also caps the
         // libraries, which could otherwise log warnings.
@@ -368,12 +373,13 @@ mod tests {
 
     #[test]
     fn targets_are_classified_by_module() {
-        assert!(
-            is_herald_target("herald")
-                && is_herald_target("herald::cli")
-                && is_herald_target("herald_http")
-        );
-        assert!(!is_herald_target("heralds") && !is_herald_target("hyper"));
+        for target in ["herald", "herald::cli", "herald_http"] {
+            assert!(is_herald_target(target), "{target}");
+        }
+        for target in ["heralds", "hyper"] {
+            assert!(!is_herald_target(target), "{target}");
+        }
+
         assert_eq!(module("herald_agent::join"), "agent");
         assert_eq!(module("herald_http::server"), "http");
         assert_eq!(module("herald_agent_cache::task"), "api");

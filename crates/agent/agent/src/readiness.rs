@@ -60,9 +60,17 @@ pub(super) struct Readiness {
 struct Progress {
     /// When the wait for agents ends, once that has begun.
     deadline: Option<Instant>,
-    /// For each agent that has begun to register, its number of instances and when that last changed.
-    agents: HashMap<String, (usize, Instant)>,
+    /// The agents that have begun to register, by name.
+    agents: HashMap<String, AgentProgress>,
+    /// The addresses of the callers that this server has tried to join.
     joined: HashSet<IpAddr>,
+}
+
+struct AgentProgress {
+    /// The number of the agent's instances in the catalog.
+    instances: usize,
+    /// When that number last changed.
+    changed_at: Instant,
 }
 
 impl Readiness {
@@ -74,7 +82,8 @@ impl Readiness {
         freshness: Arc<Freshness>,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        let progress = Mutex::new((reader.catalog().node_count() == 0).then(Progress::default));
+        let is_empty = reader.catalog().node_count() == 0;
+        let progress = Mutex::new(is_empty.then(Progress::default));
         let readiness = Arc::new(Self { lan, reader, raft, freshness, progress });
         let polled = Arc::clone(&readiness);
         readiness.update();
@@ -89,19 +98,28 @@ impl Readiness {
     /// Joins the agent at `address` if it is no member and the cluster is new.
     pub(super) async fn meet(&self, address: IpAddr) {
         let address = address.to_canonical();
-        let is_new = self.progress.lock().as_mut().is_some_and(|progress| {
-            !self.lan.members().iter().any(|it| it.address.to_canonical() == address)
-                && progress.joined.len() < MAX_JOINED
-                && progress.joined.insert(address)
-        });
-        if is_new {
-            // The caller may be no agent at all, or use another port.
-            drop(
-                tokio::time::timeout(JOIN_TIMEOUT, self.lan.join(&[address.to_string()], true))
-                    .await,
-            );
-            self.update();
+        if !self.start_join_attempt(address) {
+            return;
         }
+        let targets = [address.to_string()];
+        let ignore_old = true;
+        // The caller may be no agent at all, or use another port.
+        drop(tokio::time::timeout(JOIN_TIMEOUT, self.lan.join(&targets, ignore_old)).await);
+        self.update();
+    }
+
+    /// Returns whether `address` should be joined, and if so records the attempt.
+    fn start_join_attempt(&self, address: IpAddr) -> bool {
+        let mut guard = self.progress.lock();
+        let Some(progress) = &mut *guard else {
+            return false;
+        };
+        let is_member =
+            self.lan.members().iter().any(|member| member.address.to_canonical() == address);
+        if is_member || progress.joined.len() >= MAX_JOINED {
+            return false;
+        }
+        progress.joined.insert(address)
     }
 
     /// Sets the phase. Returns whether it can still change.
@@ -110,25 +128,35 @@ impl Readiness {
         let Some(progress) = &mut *guard else {
             return false;
         };
-        let (state, members, status, now) =
-            (self.reader.state(), self.lan.members(), self.raft.status(), clock::now());
-        let (catalog, is_empty) = (&state.catalog, state.catalog.node_count() == 0);
-        if status.has_state(self.raft.id()) && !is_empty && progress.deadline.is_none() {
+        let state = self.reader.state();
+        let members = self.lan.members();
+        let status = self.raft.status();
+        let now = clock::now();
+        let catalog = &state.catalog;
+        let is_empty = catalog.node_count() == 0;
+
+        let own_id = self.raft.id();
+        if status.has_state(own_id) && !is_empty && progress.deadline.is_none() {
             // A server that joins an existing cluster starts as a learner.
-            let is_founder = status.servers.iter().any(|it| it.id == self.raft.id() && it.voter);
-            progress.deadline = Some(if is_founder { now + MAX_REGISTERING_TIME } else { now });
+            let is_new_cluster =
+                status.servers.iter().any(|server| server.id == own_id && server.voter);
+            progress.deadline = Some(if is_new_cluster { now + MAX_REGISTERING_TIME } else { now });
         }
+
         let is_imported = state.cluster.imported_at().0 > 0;
         let has_servers =
             SERVERS_SERVICE.parse().is_ok_and(|name| catalog.service(&name).is_some());
-        let is_final = progress.deadline.is_some_and(|it| it <= now) || is_imported && has_servers;
+        let is_overdue = progress.deadline.is_some_and(|deadline| deadline <= now);
+        let is_final = is_overdue || (is_imported && has_servers);
         let phase = if is_empty && takeover::offers(&members).next().is_some() {
             Phase::Importing
-        } else if is_final || !is_imported && progress.have_all_registered(&members, catalog, now) {
+        } else if is_final || (!is_imported && progress.have_all_registered(&members, catalog, now))
+        {
             Phase::Ready
         } else {
             Phase::Registering
         };
+
         self.freshness.set_incomplete(phase != Phase::Ready);
         self.reader.set_phase(phase);
         if is_final {
@@ -139,25 +167,41 @@ impl Readiness {
 }
 
 impl Progress {
+    /// Returns whether every alive client agent has finished registering, and records their progress.
     fn have_all_registered(&mut self, members: &[Member], catalog: &Catalog, now: Instant) -> bool {
-        let agents = members.iter().filter(|it| {
-            it.status == MemberStatus::Alive && Role::from_tags(&it.tags) == Role::Client
+        let agents = members.iter().filter(|member| {
+            member.status == MemberStatus::Alive && Role::from_tags(&member.tags) == Role::Client
         });
-        // Look at every agent, so that their settle times run side by side.
-        agents.filter(|it| !self.has_registered(it, catalog, now)).count() == 0
+        // Do not stop at the first unfinished agent, so that the settle times run concurrently.
+        let mut are_all_done = true;
+        for agent in agents {
+            if !self.has_registered(agent, catalog, now) {
+                are_all_done = false;
+            }
+        }
+        are_all_done
     }
 
+    /// Returns whether the instances of `agent` have been unchanged for [`SETTLE_TIME`], and records
+    /// their number.
     fn has_registered(&mut self, agent: &Member, catalog: &Catalog, now: Instant) -> bool {
-        // The leader adds a node for each member, but only its agent adds the tagged addresses.
-        let node = agent.name.parse().ok().and_then(|name| catalog.node(&name));
-        let Some(node) = node.filter(|it| !it.node.tagged_addresses.is_empty()) else {
+        let Some(entry) = agent.name.parse().ok().and_then(|name| catalog.node(&name)) else {
             return false;
         };
-        let (count, changed) = self.agents.entry(agent.name.clone()).or_insert((0, now));
-        let is_settled = now >= *changed + SETTLE_TIME;
-        if !is_settled && std::mem::replace(count, node.instances().count()) != *count {
-            *changed = now;
+        // The leader adds a node for each member, but only its agent adds the tagged addresses.
+        if entry.node.tagged_addresses.is_empty() {
+            return false;
         }
-        is_settled
+
+        let initial = AgentProgress { instances: 0, changed_at: now };
+        let progress = self.agents.entry(agent.name.clone()).or_insert(initial);
+        if now >= progress.changed_at + SETTLE_TIME {
+            return true;
+        }
+        let instances = entry.instances().count();
+        if instances != progress.instances {
+            *progress = AgentProgress { instances, changed_at: now };
+        }
+        false
     }
 }

@@ -21,7 +21,7 @@ use herald_local::{FilesError, Local};
 use herald_operator::backups;
 use herald_runtime::rate_limit::RequestLimiter;
 use herald_runtime::task::Tasks;
-use herald_tls::TlsError;
+use herald_tls::{Renewal, TlsError};
 use herald_types::Network;
 
 use herald_config::{Config, ConfigError, RestartKeys};
@@ -56,13 +56,19 @@ pub(super) struct ReloadTargets {
     pub(super) tasks: Tasks,
 }
 
+/// The components that a reload updates, and that start after the [`Reloader`] is created.
+#[derive(Debug)]
+struct FrontTargets {
+    http: http::Handle,
+    watches: Watches,
+}
+
 /// Reloads the configuration. Only one reload runs at a time.
 #[derive(Debug)]
 pub(super) struct Reloader {
     targets: ReloadTargets,
-    /// The handles of HTTP and of the watches. These components start last, so this is unset until
-    /// they are running.
-    front: OnceLock<(http::Handle, Watches)>,
+    /// Unset until these components are running.
+    front: OnceLock<FrontTargets>,
     /// The values at startup of the settings that cannot change without a restart.
     initial_values: RestartKeys,
     /// The configuration that is currently in effect.
@@ -105,7 +111,7 @@ impl Reloader {
 
     /// Enables reloads, once HTTP is running.
     pub(super) fn set_started(&self, http: http::Handle, watches: Watches) {
-        drop(self.front.set((http, watches)));
+        drop(self.front.set(FrontTargets { http, watches }));
     }
 
     /// Reloads whenever the configuration files have changed, if `auto_reload_config` is set.
@@ -113,7 +119,8 @@ impl Reloader {
         if !config.auto_reload {
             return;
         }
-        let (reloader, flags) = (Arc::clone(self), Arc::new(config.flags.clone()));
+        let reloader = Arc::clone(self);
+        let flags = Arc::new(config.flags.clone());
         let mut loaded = config.file_versions.clone();
         tasks.spawn(async move {
             let mut previous = loaded.clone();
@@ -170,54 +177,50 @@ impl Reloader {
     async fn reload(&self) -> Result<(), ReloadFailure> {
         // Hold the lock for the whole reload, so that reloads never interleave.
         let mut running = self.running.lock().await;
-        let (http, watches) = self.front.get().ok_or(ReloadFailure::Starting)?;
+        let front = self.front.get().ok_or(ReloadFailure::Starting)?;
+
         // Re-read the files with the original flags, which still override them.
         let flags = running.flags.clone();
         let read = spawn_blocking(move || Config::load(&flags));
         let from_files = read.await.map_err(|_| ReloadFailure::Aborted)??;
-        let warnings = from_files.warnings.iter();
-        // Skip the warnings that were already logged for the running configuration.
-        for warning in warnings.filter(|warning| !running.warnings.contains(warning)) {
-            tracing::warn!("{warning}");
+        for warning in &from_files.warnings {
+            // Skip the warnings that were already logged for the running configuration.
+            if !running.warnings.contains(warning) {
+                tracing::warn!("{warning}");
+            }
         }
         // Compare with the values at startup, so that the warning repeats until a restart.
-        let changed_keys = self.initial_values.needing_restart(&from_files.restart_keys);
-        let changed_keys = changed_keys.join(", ");
+        let changed_keys = self.initial_values.needing_restart(&from_files.restart_keys).join(", ");
+
         let mut effective = running.reloaded(&from_files);
         // The new per-client connection limits must also fit the total connection limits, which the
         // file descriptor limit may have reduced at startup.
         descriptors::cap_per_client_limits(&mut effective);
         let active_dns = self.targets.dns_settings.as_ref();
-        let dns_settings = active_dns.map(|active| active.prepare(&effective.dns_options));
-        let dns_settings = dns_settings.transpose()?;
-        let in_use = running.certificates.clone();
-        let read = move || in_use.iter().map(|(_, tls)| tls.read_again()).collect();
-        let renewals = spawn_blocking(read).await;
-        let renewals: Result<Vec<_>, _> = renewals.map_err(|_| ReloadFailure::Aborted)?;
-        let renewals = renewals?;
+        let dns_settings = match active_dns {
+            Some(active) => Some(active.prepare(&effective.dns_options)?),
+            None => None,
+        };
+        let renewals = read_tls_files(&running).await?;
         let limits = effective.local.limits.clone();
         // This is the last step that can fail, and the first that changes anything.
         self.targets.local.load(&effective.definitions, limits).await?;
+
         // Nothing below can fail, so the reload applies completely from here on.
-        if let (Some(active), Some(settings)) = (active_dns, dns_settings) {
+        if let Some(active) = active_dns
+            && let Some(settings) = dns_settings
+        {
             active.apply(settings);
         }
         for renewal in renewals {
             renewal.apply();
         }
-        super::state::apply_memory_limits(&self.targets.capacity, &effective);
-        http.set_max_connections_per_client(effective.http.max_connections_per_client);
-        if let (Some(max), Some(rpc)) =
-            (&self.targets.max_rpc_connections_per_client, &effective.rpc)
-        {
-            max.store(rpc.max_conns_per_client, Ordering::Relaxed);
-        }
-        self.targets.request_limiter.set_limits(effective.request_limits);
+        self.apply_limits(&effective, &front.http);
         if let Some(log_level) = &self.targets.log_level {
             log_level.set(effective.log.level);
         }
         effective.api.access.tokens.reload(&effective.acl);
-        watches.load(&effective.watches);
+        front.watches.load(&effective.watches);
         if effective.backups != running.backups {
             self.targets.backups.send_replace(effective.backups.clone());
         }
@@ -226,12 +229,25 @@ impl Reloader {
         let locality = effective.local.node.locality.clone();
         *running = effective;
         self.targets.local.set_meta(meta, locality).await;
+
         if !changed_keys.is_empty() {
             tracing::warn!(
                 "these settings have changed since startup and require a restart: {changed_keys}"
             );
         }
         Ok(())
+    }
+
+    /// Applies the limits on memory, connections and request rates.
+    fn apply_limits(&self, config: &Config, http: &http::Handle) {
+        super::state::apply_memory_limits(&self.targets.capacity, config);
+        http.set_max_connections_per_client(config.http.max_connections_per_client);
+        if let Some(max) = &self.targets.max_rpc_connections_per_client
+            && let Some(rpc) = &config.rpc
+        {
+            max.store(rpc.max_conns_per_client, Ordering::Relaxed);
+        }
+        self.targets.request_limiter.set_limits(config.request_limits);
     }
 
     /// Updates DNS with the current networks of the host's interfaces.
@@ -261,4 +277,14 @@ impl Reloader {
             Err(error) => tracing::error!("cannot apply a change to DNS: {error}"),
         }
     }
+}
+
+/// Reads the TLS files that are in use again, without applying them.
+async fn read_tls_files(running: &Config) -> Result<Vec<Renewal>, ReloadFailure> {
+    let in_use = running.certificates.clone();
+    let read = move || -> Result<Vec<Renewal>, TlsError> {
+        in_use.iter().map(|(_, tls)| tls.read_again()).collect()
+    };
+    let renewals = spawn_blocking(read).await.map_err(|_| ReloadFailure::Aborted)??;
+    Ok(renewals)
 }

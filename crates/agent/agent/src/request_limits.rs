@@ -38,7 +38,7 @@ const WRITE_VERBS: [&str; 17] = [
     "Update",
 ];
 
-/// The error of a server that a recovery has left out. Its start makes agents try another server.
+/// The error of a server that a recovery has left out. Its prefix makes agents try another server.
 const LEFT_OUT: &str = "No cluster leader: the cluster was recovered without this server";
 
 /// An RPC service behind the rate limits.
@@ -59,11 +59,11 @@ impl<S> LimitedService<S> {
         // In this datacenter, Raft decides, because any member can claim in gossip to be a server.
         let in_raft = |raft: &Raft| {
             let status = raft.status();
-            status.servers.iter().any(|it| is_ip(it.peer.address.ip()))
+            status.servers.iter().any(|server| is_ip(server.peer.address.ip()))
         };
         let in_wan = |wan: &Pool| {
             let members = wan.members();
-            let mut present = members.iter().filter(|it| it.status != MemberStatus::Left);
+            let mut present = members.iter().filter(|member| member.status != MemberStatus::Left);
             present.any(|member| is_ip(member.address))
         };
         self.raft.as_ref().is_some_and(in_raft) || self.wan.as_ref().is_some_and(in_wan)

@@ -67,9 +67,11 @@ fn create_parent_directory(file: &Path) -> Result<(), KeyringFileError> {
     let Some(directory) = file.parent() else {
         return Ok(());
     };
-    let mut builder = fs::DirBuilder::new();
-    let created = builder.recursive(true).mode(0o700).create(directory);
-    created.map_err(|source| KeyringFileError::Directory { path: directory.to_owned(), source })
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(|source| KeyringFileError::Directory { path: directory.to_owned(), source })
 }
 
 #[cfg(test)]
