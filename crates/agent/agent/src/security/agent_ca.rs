@@ -19,7 +19,7 @@ use herald_store::{Reader, Scope};
 use herald_tls::{Protocol, Tls};
 use herald_types::{NodeName, Timestamp};
 
-use super::enrolment::{BACKOFF, CredentialsError, renewal_delay};
+use super::enrolment::{CredentialsError, MAX_BACKOFF, MIN_BACKOFF, renewal_delay};
 
 /// Interval at which a server checks whether the time of a replaced root is over.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -66,19 +66,46 @@ pub(crate) fn start_requesting(config: &Config, api: &Api, tasks: &Tasks) {
     if !config.tls.select(Protocol::Https).is_issued {
         return;
     }
-    let (Some(store), Some(https), Some(rpc)) =
-        (config.security.source.store(), &config.http.tls, &config.rpc_pool.tls)
-    else {
+    let Some(store) = config.security.source.store() else {
         return;
     };
-    let mut dns_names = vec!["localhost".to_owned()];
+    let Some(https) = &config.http.tls else {
+        return;
+    };
+    let Some(rpc) = config.rpc_pool.tls.clone() else {
+        return;
+    };
+
+    let applicant = HttpsApplicant {
+        api: api.clone(),
+        node: config.identity.node.clone(),
+        dns_names: dns_names(config),
+        addresses: addresses(config),
+        store: store.clone(),
+        https: https.clone(),
+    };
+    tasks.spawn(async move {
+        // The request is an ordinary call, which needs the certificate for RPC.
+        rpc.wait_until_issued().await;
+        keep_renewing(|| applicant.renew()).await;
+    });
+}
+
+/// Returns the DNS names for the certificate: `localhost`, and the valid ones of `auto_encrypt.dns_san`.
+fn dns_names(config: &Config) -> Vec<String> {
+    let mut names = vec!["localhost".to_owned()];
     for name in &config.tls.dns_san {
         if name.is_ascii() {
-            dns_names.push(name.clone());
+            names.push(name.clone());
         } else {
             tracing::warn!("ignored {name:?} in auto_encrypt.dns_san: it is not ASCII");
         }
     }
+    names
+}
+
+/// Returns the addresses for the certificate: loopback, and the valid ones of `auto_encrypt.ip_san`.
+fn addresses(config: &Config) -> Vec<IpAddr> {
     let mut addresses: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     for text in &config.tls.ip_san {
         if let Ok(address) = text.parse() {
@@ -87,20 +114,7 @@ pub(crate) fn start_requesting(config: &Config, api: &Api, tasks: &Tasks) {
             tracing::warn!("ignored {text:?} in auto_encrypt.ip_san: it is not an IP address");
         }
     }
-    let applicant = HttpsApplicant {
-        api: api.clone(),
-        node: config.identity.node.clone(),
-        dns_names,
-        addresses,
-        store: store.clone(),
-        https: https.clone(),
-    };
-    let rpc = rpc.clone();
-    tasks.spawn(async move {
-        // The request is an ordinary call, which needs the certificate for RPC.
-        rpc.wait_until_issued().await;
-        keep_renewing(|| applicant.renew()).await;
-    });
+    addresses
 }
 
 /// A client agent that gets its certificate for HTTPS from the servers.
@@ -139,24 +153,24 @@ async fn keep_renewing<F>(mut renew: impl FnMut() -> F)
 where
     F: Future<Output = Result<Timestamp, CredentialsError>>,
 {
-    let [first_delay, max_delay] = BACKOFF;
-    let mut delay = first_delay;
+    let mut delay = MIN_BACKOFF;
     let mut is_logged = false;
     loop {
         match renew().await {
             Ok(not_after) => {
-                delay = first_delay;
+                delay = MIN_BACKOFF;
                 is_logged = false;
-                sleep(renewal_delay((not_after.0 / 1_000).cast_signed())).await;
+                let expiry_seconds = (not_after.0 / 1_000).cast_signed();
+                sleep(renewal_delay(expiry_seconds)).await;
             }
             Err(error) => {
                 // The first attempts fail as a matter of course, while no server is known.
-                if delay == max_delay && !is_logged {
+                if delay == MAX_BACKOFF && !is_logged {
                     tracing::warn!("cannot get a certificate for HTTPS, will retry: {error}");
                     is_logged = true;
                 }
                 sleep(delay).await;
-                delay = (delay * 2).min(max_delay);
+                delay = (delay * 2).min(MAX_BACKOFF);
             }
         }
     }

@@ -29,7 +29,8 @@ use super::rotation;
 use crate::leave::{ExitReason, ExitSignal};
 
 /// The first and the longest delay before the servers are asked again.
-pub(super) const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
+pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// The shortest and the longest time after which `auto_encrypt` renews a certificate that works. The
 /// longest is far below the lifetime, so that a server's new certificate soon reaches its clients.
 const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(1);
@@ -71,11 +72,7 @@ pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
         store.trust(secret)?;
         if has_tried_before {
             // The keyrings hold the gossip key of the secret that failed, and would take precedence.
-            // If one cannot be removed, the join reports the wrong key.
-            let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
-            for file in pools.filter_map(|it| it.keyring_file.as_ref()) {
-                drop(std::fs::remove_file(file));
-            }
+            remove_keyrings(config);
         }
     } else if is_new {
         match (&config.security.ca_file, &config.security.ca_key_file) {
@@ -83,12 +80,27 @@ pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
             _ => store.create_authority()?,
         }
     }
-    let mut key = store.saved_gossip_key().or_else(|| secret.map(|it| it.gossip_key.clone()));
+
+    // The first of these keys wins: the configured one, the saved one, that of the secret, and that
+    // of the CA.
+    let mut key =
+        store.saved_gossip_key().or_else(|| secret.map(|secret| secret.gossip_key.clone()));
     if config.identity.server && store.has_joined(Role::Server) {
-        key = key.or(Some(store.root_key()?.gossip_key()));
+        let root = store.root_key()?;
+        key = key.or(Some(root.gossip_key()));
     }
-    config.gossip.encrypt = config.gossip.encrypt.take().or(key);
+    if config.gossip.encrypt.is_none() {
+        config.gossip.encrypt = key;
+    }
     Ok(is_new)
+}
+
+fn remove_keyrings(config: &Config) {
+    let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
+    for file in pools.filter_map(|pool| pool.keyring_file.as_ref()) {
+        // If one cannot be removed, the join reports the wrong key.
+        drop(std::fs::remove_file(file));
+    }
 }
 
 /// Starts to use the files that the cluster has issued so far. A server that has the CA's key first
@@ -117,13 +129,18 @@ pub(crate) fn load_files(config: &Config) -> Result<(), CredentialsError> {
 
 /// Returns whether this agent still has to present its join secret.
 pub(crate) fn is_pending(config: &Config) -> bool {
-    matches!(&config.security.source,
-        CertificateSource::ClosedCluster(store) if !store.has_joined(config.identity.role()))
+    match &config.security.source {
+        CertificateSource::ClosedCluster(store) => !store.has_joined(config.identity.role()),
+        _ => false,
+    }
 }
 
 /// Starts the task that gets the certificate. Makes the agent exit if its join secret is refused.
 pub(crate) fn start(config: &Config, membership: &Membership, exit: &ExitSignal, tasks: &Tasks) {
-    let (Some(store), Some(tls)) = (config.security.source.store(), &config.rpc_pool.tls) else {
+    let Some(store) = config.security.source.store() else {
+        return;
+    };
+    let Some(tls) = &config.rpc_pool.tls else {
         return;
     };
     let applicant = Applicant {
@@ -154,7 +171,9 @@ impl Applicant {
         if matches!(security.source, CertificateSource::AutoEncrypt(_)) {
             return self.keep_renewing().await;
         }
-        if let Some(secret) = security.secret.as_ref().filter(|_| is_pending(&self.config)) {
+        if let Some(secret) = &security.secret
+            && is_pending(&self.config)
+        {
             self.obtain(|| Credential::Proof(secret.proof.clone())).await?;
         }
         if self.config.identity.server {
@@ -167,7 +186,7 @@ impl Applicant {
     async fn keep_renewing(&self) -> Result<(), CredentialsError> {
         // Read the token for each attempt, because it may be set after the agent has started.
         let token = || self.config.api.access.tokens.get(TokenKind::Agent);
-        let mut min_age = BACKOFF[0];
+        let mut min_age = MIN_BACKOFF;
         loop {
             self.obtain(|| Credential::Token(token().as_deref().map(Into::into))).await?;
             let received = clock::now();
@@ -176,31 +195,34 @@ impl Applicant {
             if is_outdated && clock::now() < received + REPEATED_REFUSAL_AGE {
                 // One server with other CAs must not keep the others busy with signing.
                 sleep_until(received + min_age).await;
-                min_age = (min_age * 2).min(BACKOFF[1]);
+                min_age = (min_age * 2).min(MAX_BACKOFF);
             } else {
-                min_age = BACKOFF[0];
+                min_age = MIN_BACKOFF;
             }
         }
     }
 
     /// Asks the servers until one issues a certificate or refuses the join secret.
     async fn obtain(&self, credential: impl Fn() -> Credential) -> Result<(), CredentialsError> {
-        let (mut delay, mut logged) = (BACKOFF[0], Vec::new());
+        let mut delay = MIN_BACKOFF;
+        // The servers and the failures of the previous round.
         let mut known = Vec::new();
+        let mut logged = Vec::new();
         loop {
             let mut servers = self.servers();
             // Back off only while the same servers keep failing.
             delay = if servers.is_empty() || servers != known {
-                BACKOFF[0]
+                MIN_BACKOFF
             } else {
-                (delay * 2).min(BACKOFF[1])
+                (delay * 2).min(MAX_BACKOFF)
             };
             known.clone_from(&servers);
             servers.shuffle(&mut rand::rng());
+
             let mut failures = Vec::new();
             for server in servers {
                 let name = &server.name;
-                match self.ask(&server, credential()).await {
+                match self.enrol_at(&server, credential()).await {
                     Ok(()) => {
                         tracing::info!("received this agent's certificate from {name}");
                         return Ok(());
@@ -211,7 +233,8 @@ impl Applicant {
                     Err(error) => failures.push(format!("{name}: {error}")),
                 }
             }
-            for failure in failures.iter().filter(|it| !logged.contains(*it)) {
+
+            for failure in failures.iter().filter(|failure| !logged.contains(*failure)) {
                 tracing::warn!("cannot get a certificate, will retry: {failure}");
             }
             logged = failures;
@@ -219,13 +242,14 @@ impl Applicant {
         }
     }
 
-    async fn ask(
+    /// Requests a certificate from `server`, and starts to use it.
+    async fn enrol_at(
         &self,
         server: &tags::Server,
         credential: Credential,
     ) -> Result<(), CredentialsError> {
-        let (tls, node) =
-            (self.tls.for_datacenter(&server.datacenter), self.config.identity.node.as_str());
+        let tls = self.tls.for_datacenter(&server.datacenter);
+        let node = self.config.identity.node.as_str();
         enrol(server.address, &tls, node, credential, self.store.clone()).await?;
         let config = Arc::clone(&self.config);
         spawn_blocking(move || load_files(&config)).await?
@@ -235,19 +259,21 @@ impl Applicant {
     /// a new datacenter can ask no others.
     fn servers(&self) -> Vec<tags::Server> {
         let Membership { lan, wan } = &self.membership;
-        let in_pool = |pool: &Pool| {
-            let members = pool.members();
-            let servers = members.iter().filter_map(tags::Server::from_member);
-            let alive =
-                servers.filter(|it| it.status == MemberStatus::Alive && it.name != pool.name());
-            alive.collect::<Vec<_>>()
-        };
-        std::iter::once(lan).chain(wan).flat_map(in_pool).collect()
+        let mut servers = Vec::new();
+        for pool in std::iter::once(lan).chain(wan) {
+            for server in pool.members().iter().filter_map(tags::Server::from_member) {
+                if server.status == MemberStatus::Alive && server.name != pool.name() {
+                    servers.push(server);
+                }
+            }
+        }
+        servers
     }
 }
 
 /// Returns how long to keep a certificate that expires at `expiry`, in seconds since the Unix epoch.
-/// It ends with that of the server which has signed it, and thus at the same time for many agents.
+/// The delay is random, because a certificate expires with that of the server which has signed it, and
+/// thus at the same time for many agents.
 pub(super) fn renewal_delay(expiry: i64) -> Duration {
     let expiry = Duration::from_secs(expiry.try_into().unwrap_or(0));
     let remaining = expiry.saturating_sub(clock::since_epoch());
@@ -269,8 +295,10 @@ pub(crate) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn ConnectionHa
         delegation = Some(Delegation { tls, permit });
     }
     let client_name = config.certificate_name(Role::Client);
-    let issues = store.is_some() || delegation.is_some();
-    issues.then(|| Issuer { client_name, store, delegation }.into_handler())
+    if store.is_none() && delegation.is_none() {
+        return None;
+    }
+    Some(Issuer { client_name, store, delegation }.into_handler())
 }
 
 /// Lets a token have a certificate for a node if it may write that node.

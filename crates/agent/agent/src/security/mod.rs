@@ -19,15 +19,18 @@ pub const OPEN_NOTICE: &str = "This cluster is open: any machine that reaches it
 
 /// Returns whether this agent's own settings leave the cluster open.
 pub(super) fn is_open(config: &Config) -> bool {
-    let (gossip, tls) = (&config.gossip, config.tls.rpc());
+    let gossip = &config.gossip;
     let has_key =
         gossip.encrypt.is_some() || gossip.lan.keyring_file.as_deref().is_some_and(Path::exists);
-    let gossip_is_closed = has_key && gossip.verify_incoming && gossip.verify_outgoing;
+    let is_gossip_closed = has_key && gossip.verify_incoming && gossip.verify_outgoing;
+
+    let tls = config.tls.rpc();
     // Unless ACLs deny by default, `auto_encrypt.allow_tls` gives a certificate to every caller.
     let denies = config.acl.enabled && config.acl.default_policy == herald_acl::DefaultPolicy::Deny;
-    let port_is_closed =
-        !config.identity.server || (tls.verify_incoming && (denies || !tls.accepts_delegated));
-    !(gossip_is_closed && tls.verify_server_hostname && port_is_closed)
+    let admits_every_caller = !tls.verify_incoming || (tls.accepts_delegated && !denies);
+    let is_port_open = config.identity.server && admits_every_caller;
+
+    !is_gossip_closed || !tls.verify_server_hostname || is_port_open
 }
 
 /// Like [`is_open`], and logs what that means.
@@ -47,15 +50,18 @@ pub(super) fn report_open(config: &Config) -> bool {
 
 /// Returns whether an alive server among `members` reports that it is open.
 pub(super) fn has_open_server(members: &[Member]) -> bool {
-    let mut alive = members.iter().filter(|it| it.status == MemberStatus::Alive);
-    alive.any(|it| it.tags.contains_key(tags::OPEN))
+    members
+        .iter()
+        .any(|member| member.status == MemberStatus::Alive && member.tags.contains_key(tags::OPEN))
 }
 
 /// Returns the commands with which other agents join a closed cluster at `host`. The text names the
 /// files of the secrets, but contains no secret.
 pub fn join_instructions(store: &Store, host: &str) -> String {
-    let [client, server] = [Role::Client, Role::Server].map(|role| store.secret_file(role));
-    let (client, server) = (client.display(), server.display());
+    let client_file = store.secret_file(Role::Client);
+    let server_file = store.secret_file(Role::Server);
+    let client = client_file.display();
+    let server = server_file.display();
     format!(
         "To add an agent to this closed cluster, copy the file after the @ to its machine, and run one of:\n\n    \
          herald agent -join {host} -secret @{client} -data-dir DIR\n    \

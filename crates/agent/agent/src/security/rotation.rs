@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 
 use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
 use herald_gossip::tags::ROTATION;
 use herald_pki::{PkiError, Store};
 use herald_types::Member;
@@ -19,25 +20,34 @@ use herald_types::Member;
 /// Interval at which the data directory and the tags are compared.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A generation of the join secrets, and the value of the gossip tag that announces it.
+struct Announcement {
+    generation: u32,
+    tag: String,
+}
+
 /// Keeps this server's generation and its tags up to date, until the future is dropped.
 pub(super) async fn follow(store: Store, membership: &Membership) {
     let Membership { lan, wan } = membership;
     // A cluster that has never rotated needs no tag.
-    let (mut announced, mut has_failed) = (0, false);
+    let mut announced = 0;
+    let mut has_failed = false;
     loop {
         let pools = std::iter::once(lan).chain(wan);
-        let members: Vec<_> = pools.map(herald_gossip::pool::Pool::members).collect();
+        let members: Vec<_> = pools.map(Pool::members).collect();
         let store = store.clone();
         let Ok(result) = spawn_blocking(move || adopt_newest(&store, &members, announced)).await
         else {
             return;
         };
-        let is_first_failure = !std::mem::replace(&mut has_failed, result.is_err());
+
+        let is_first_failure = result.is_err() && !has_failed;
+        has_failed = result.is_err();
         match result {
-            Ok(Some((generation, announcement))) => {
+            Ok(Some(Announcement { generation, tag })) => {
                 tracing::info!("the join secrets are at generation {generation}");
                 announced = generation;
-                if let Err(error) = membership.set_tag(ROTATION, &announcement).await {
+                if let Err(error) = membership.set_tag(ROTATION, &tag).await {
                     tracing::warn!("cannot announce that generation: {error}");
                 }
             }
@@ -50,18 +60,29 @@ pub(super) async fn follow(store: Store, membership: &Membership) {
     }
 }
 
-/// Saves the newest generation that `members` announce. Returns this server's generation with its
-/// announcement, if that is newer than `announced`.
+/// Saves the newest generation that `members` announce. Returns the announcement of this server's
+/// generation, if that is newer than `announced`.
 fn adopt_newest(
     store: &Store,
     members: &[Arc<[Member]>],
     announced: u32,
-) -> Result<Option<(u32, String)>, PkiError> {
-    let (root, saved) = (store.root_key()?, store.generation()?);
-    let tags = members.iter().flat_map(|it| it.iter()).filter_map(|it| it.tags.get(ROTATION));
-    let newest = tags.filter_map(|tag| root.read_announcement(tag)).fold(saved, u32::max);
+) -> Result<Option<Announcement>, PkiError> {
+    let root = store.root_key()?;
+    let saved = store.generation()?;
+    let mut newest = saved;
+    for member in members.iter().flat_map(|pool| pool.iter()) {
+        if let Some(tag) = member.tags.get(ROTATION)
+            && let Some(generation) = root.read_announcement(tag)
+        {
+            newest = newest.max(generation);
+        }
+    }
+
     if newest > saved {
         store.advance_to(newest)?;
     }
-    Ok((newest > announced).then(|| (newest, root.announce(newest))))
+    if newest <= announced {
+        return Ok(None);
+    }
+    Ok(Some(Announcement { generation: newest, tag: root.announce(newest) }))
 }
