@@ -2,20 +2,8 @@
 
 use serde::{Deserialize, Deserializer};
 
-/// Declares structs whose fields may each be missing or `null`, as `Name { "key" field: Type, }`.
-#[macro_export]
-macro_rules! responses {
-    ($($(#[$doc:meta])* $name:ident { $($key:literal $field:ident: $kind:ty,)* })*) => {$(
-        $(#[$doc])*
-        #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
-        #[serde(default)]
-        pub(crate) struct $name {
-            $(#[serde(rename = $key, deserialize_with = "herald_http_client::response::or_default")] pub(crate) $field: $kind,)*
-        }
-    )*};
-}
-
-/// Reads a value, with its default for `null`.
+/// Reads a value, with its default for `null`. For `#[serde(deserialize_with)]`, along with
+/// `#[serde(default)]` if the field may also be missing.
 ///
 /// # Errors
 /// The value has another type.

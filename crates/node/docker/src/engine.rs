@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use serde::Deserialize;
 use serde_json::Value;
 
-use herald_http_client::responses;
+use herald_http_client::response::or_default;
 use herald_types::Status;
 
 use crate::health::Health;
@@ -24,69 +25,130 @@ const SIGRTMIN: usize = 34;
 const SIGKILL: &str = "9";
 const SIGTERM: &str = "15";
 
-responses! {
-    /// A line of `GET /events`.
-    Event {
-        "Type" kind: String,
-        "Action" action: String,
-        "Actor" actor: Actor,
-    }
-    Actor {
-        "ID" id: String,
-        "Attributes" attributes: Attributes,
-    }
-    Attributes {
-        "container" container: String,
-        "signal" signal: String,
-    }
+/// A line of `GET /events`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Event {
+    #[serde(rename = "Type", deserialize_with = "or_default")]
+    pub(crate) kind: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) action: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) actor: Actor,
+}
 
-    /// An item of `GET /containers/json`.
-    Summary {
-        "Id" id: String,
-        "State" state: String,
-    }
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Actor {
+    #[serde(rename = "ID", deserialize_with = "or_default")]
+    pub(crate) id: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) attributes: Attributes,
+}
 
-    /// The response to `GET /containers/ID/json`.
-    Container {
-        "Name" name: String,
-        "State" state: State,
-        "Config" config: ContainerConfig,
-        "HostConfig" host: HostConfig,
-        "NetworkSettings" network: NetworkSettings,
-    }
-    State {
-        "Status" status: String,
-        "StartedAt" started_at: String,
-        "Health" health: HealthCheck,
-    }
-    /// The state of the container's own `HEALTHCHECK`.
-    HealthCheck {
-        "Status" status: String,
-    }
-    ContainerConfig {
-        "Image" image: String,
-        "Labels" labels: BTreeMap<String, String>,
-        "Env" variables: Vec<String>,
-        "ExposedPorts" exposed_ports: BTreeMap<String, Value>,
-        "StopSignal" stop_signal: Value,
-        "StopTimeout" stop_timeout: i64,
-    }
-    HostConfig {
-        "NetworkMode" network_mode: String,
-    }
-    NetworkSettings {
-        "Ports" ports: BTreeMap<String, Option<Vec<Binding>>>,
-        "Networks" networks: BTreeMap<String, Network>,
-    }
-    /// Where a port is published on the host.
-    Binding {
-        "HostIp" ip: String,
-        "HostPort" port: String,
-    }
-    Network {
-        "IPAddress" ipv4: String,
-        "GlobalIPv6Address" ipv6: String,
-    }
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Attributes {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) container: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) signal: String,
+}
+
+/// An item of `GET /containers/json`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Summary {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) id: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) state: String,
+}
+
+/// The response to `GET /containers/ID/json`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Container {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) state: State,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) config: ContainerConfig,
+    #[serde(rename = "HostConfig", deserialize_with = "or_default")]
+    pub(crate) host: HostConfig,
+    #[serde(rename = "NetworkSettings", deserialize_with = "or_default")]
+    pub(crate) network: NetworkSettings,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct State {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) status: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) started_at: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) health: HealthCheck,
+}
+
+/// The state of the container's own `HEALTHCHECK`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct HealthCheck {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) status: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct ContainerConfig {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) image: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) labels: BTreeMap<String, String>,
+    #[serde(rename = "Env", deserialize_with = "or_default")]
+    pub(crate) variables: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) exposed_ports: BTreeMap<String, Value>,
+    pub(crate) stop_signal: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) stop_timeout: i64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct HostConfig {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) network_mode: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct NetworkSettings {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ports: BTreeMap<String, Option<Vec<Binding>>>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) networks: BTreeMap<String, Network>,
+}
+
+/// Where a port is published on the host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Binding {
+    #[serde(rename = "HostIp", deserialize_with = "or_default")]
+    pub(crate) ip: String,
+    #[serde(rename = "HostPort", deserialize_with = "or_default")]
+    pub(crate) port: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Network {
+    #[serde(rename = "IPAddress", deserialize_with = "or_default")]
+    pub(crate) ipv4: String,
+    #[serde(rename = "GlobalIPv6Address", deserialize_with = "or_default")]
+    pub(crate) ipv6: String,
 }
 
 /// What a container's state means for its instances.
@@ -161,6 +223,20 @@ mod tests {
     use super::*;
     use crate::fixture::container;
     use crate::health::Health::{Down, Running};
+
+    #[test]
+    fn missing_and_null_fields_read_as_their_defaults() {
+        for text in [
+            "{}",
+            r#"{"Name": null, "State": null, "Config": null, "HostConfig": null}"#,
+            r#"{"State": {"Status": null, "StartedAt": null, "Health": null}}"#,
+            r#"{"Config": {"Labels": null, "Env": null, "StopSignal": null, "StopTimeout": null}}"#,
+            r#"{"NetworkSettings": {"Ports": null, "Networks": null}}"#,
+        ] {
+            let parsed: Container = serde_json::from_str(text).unwrap();
+            assert_eq!(parsed, Container::default(), "{text}");
+        }
+    }
 
     #[test]
     fn every_state_of_docker_and_podman_has_its_phase() {

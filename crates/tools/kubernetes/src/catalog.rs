@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use herald_http_client::response::or_default;
-use herald_http_client::{HttpClient, Method, RequestError, encode, responses};
+use herald_http_client::{HttpClient, Method, RequestError, encode};
 use herald_types::{SERVICE_DRAIN, Status, source};
 
 use crate::annotations::{SOURCE, Template};
@@ -33,39 +34,64 @@ pub(crate) enum NodeState {
     Exists,
 }
 
-responses! {
-    ServiceRow {
-        "Service" name: String,
-        "Tags" tags: Vec<String>,
-        "Meta" meta: BTreeMap<String, String>,
-        "Weights" weights: WeightsRow,
-        "Address" address: String,
-        "Port" port: u16,
-        "Ports" ports: Vec<NamedPort>,
-        "Locality" locality: Option<Locality>,
-    }
-    WeightsRow {
-        "Passing" passing: u16,
-    }
-    CheckRow {
-        "CheckID" id: String,
-        "Status" status: String,
-        "Output" output: String,
-    }
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ServiceRow {
+    #[serde(rename = "Service", deserialize_with = "or_default")]
+    name: String,
+    #[serde(deserialize_with = "or_default")]
+    tags: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    meta: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_default")]
+    weights: WeightsRow,
+    #[serde(deserialize_with = "or_default")]
+    address: String,
+    #[serde(deserialize_with = "or_default")]
+    port: u16,
+    #[serde(deserialize_with = "or_default")]
+    ports: Vec<NamedPort>,
+    locality: Option<Locality>,
+}
 
-    /// The response to a transaction that was rolled back.
-    Failure {
-        "Errors" errors: Vec<FailedOperation>,
-    }
-    FailedOperation {
-        "OpIndex" index: usize,
-        "What" what: String,
-    }
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct WeightsRow {
+    #[serde(deserialize_with = "or_default")]
+    passing: u16,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct CheckRow {
+    #[serde(rename = "CheckID", deserialize_with = "or_default")]
+    id: String,
+    #[serde(deserialize_with = "or_default")]
+    status: String,
+    #[serde(deserialize_with = "or_default")]
+    output: String,
+}
+
+/// The response to a transaction that was rolled back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Failure {
+    #[serde(deserialize_with = "or_default")]
+    errors: Vec<FailedOperation>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct FailedOperation {
+    #[serde(rename = "OpIndex", deserialize_with = "or_default")]
+    index: usize,
+    #[serde(deserialize_with = "or_default")]
+    what: String,
 }
 
 /// The instances of a node. They are parsed one at a time, since all their maps together would
 /// double the memory of the sync.
-#[derive(serde::Deserialize)]
+#[derive(Deserialize)]
 struct NodeServices {
     #[serde(rename = "Services", default, deserialize_with = "or_default")]
     services: BTreeMap<String, Box<RawValue>>,

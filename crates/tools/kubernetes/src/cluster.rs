@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use herald_http_client::response::or_default;
-use herald_http_client::{HttpClient, RequestError, encode, responses};
+use herald_http_client::{HttpClient, RequestError, encode};
 use herald_runtime::clock;
 
 use crate::objects::{Key, Metadata, Node, Service, Slice};
@@ -207,17 +207,24 @@ impl Kind for Node {
     }
 }
 
-responses! {
-    /// The object of any event. Only an error has a message.
-    Versioned {
-        "metadata" metadata: Position,
-        "message" message: String,
-    }
-    /// A position in the history of a kind, and in a list with several pages.
-    Position {
-        "resourceVersion" version: String,
-        "continue" next_page: String,
-    }
+/// The object of any event. Only an error has a message.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct Versioned {
+    #[serde(deserialize_with = "or_default")]
+    metadata: Position,
+    #[serde(deserialize_with = "or_default")]
+    message: String,
+}
+
+/// A position in the history of a kind, and in a list with several pages.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct Position {
+    #[serde(rename = "resourceVersion", deserialize_with = "or_default")]
+    version: String,
+    #[serde(rename = "continue", deserialize_with = "or_default")]
+    next_page: String,
 }
 
 /// One response to a list request.

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use herald_http_client::responses;
+use serde::Deserialize;
+
+use herald_http_client::response::or_default;
 use herald_types::{Address, NameError, ServiceId, Status, source};
 
 use crate::annotations::{self, DefaultPort, SOURCE, Settings, Template};
@@ -32,18 +34,26 @@ pub(crate) struct Instance {
     pub(crate) health: Health,
 }
 
-responses! {
-    /// An entry of an instance's `Ports`.
-    NamedPort {
-        "Name" name: String,
-        "Port" port: u16,
-        "Default" is_default: bool,
-    }
-    /// Where an instance runs.
-    Locality {
-        "Region" region: String,
-        "Zone" zone: String,
-    }
+/// An entry of an instance's `Ports`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct NamedPort {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) port: u16,
+    #[serde(rename = "Default", deserialize_with = "or_default")]
+    pub(crate) is_default: bool,
+}
+
+/// Where an instance runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Locality {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) region: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) zone: String,
 }
 
 /// The result of an instance's check. A better one compares as less.

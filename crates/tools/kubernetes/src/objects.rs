@@ -5,82 +5,154 @@ use std::fmt;
 
 use serde::Deserialize;
 
-use herald_http_client::responses;
+use herald_http_client::response::or_default;
 
 /// The prefix of the annotations, which are those of consul-k8s.
 pub(crate) const PREFIX: &str = "consul.hashicorp.com/service-";
 
-responses! {
-    Metadata {
-        "namespace" namespace: String,
-        "name" name: String,
-        "labels" labels: Labels,
-        "annotations" annotations: Annotations,
-    }
-    Labels {
-        "kubernetes.io/service-name" service: String,
-        "endpointslice.kubernetes.io/managed-by" manager: String,
-        "topology.kubernetes.io/region" region: String,
-    }
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Metadata {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) namespace: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) labels: Labels,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) annotations: Annotations,
+}
 
-    Service {
-        "metadata" metadata: Metadata,
-        "spec" spec: ServiceSpec,
-        "status" status: ServiceStatus,
-    }
-    ServiceSpec {
-        "type" kind: String,
-        "ports" ports: Vec<Port>,
-        "selector" selector: BTreeMap<String, String>,
-        "externalName" external_name: String,
-        "externalIPs" external_ips: Vec<String>,
-    }
-    /// A port of a Service or of a slice.
-    Port {
-        "name" name: String,
-        "port" number: PortNumber,
-        "nodePort" node_port: PortNumber,
-    }
-    ServiceStatus {
-        "loadBalancer" balancer: Balancer,
-    }
-    Balancer {
-        "ingress" ingress: Vec<Ingress>,
-    }
-    Ingress {
-        "ip" ip: String,
-        "hostname" hostname: String,
-    }
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Labels {
+    #[serde(rename = "kubernetes.io/service-name", deserialize_with = "or_default")]
+    pub(crate) service: String,
+    #[serde(rename = "endpointslice.kubernetes.io/managed-by", deserialize_with = "or_default")]
+    pub(crate) manager: String,
+    #[serde(rename = "topology.kubernetes.io/region", deserialize_with = "or_default")]
+    pub(crate) region: String,
+}
 
-    /// An `EndpointSlice`.
-    Slice {
-        "metadata" metadata: Metadata,
-        "endpoints" endpoints: Vec<Endpoint>,
-        "ports" ports: Vec<Port>,
-    }
-    Endpoint {
-        "addresses" addresses: Vec<String>,
-        "conditions" conditions: Conditions,
-        "nodeName" node: String,
-        "zone" zone: String,
-    }
-    Conditions {
-        "ready" ready: Option<bool>,
-        "serving" serving: Option<bool>,
-        "terminating" terminating: bool,
-    }
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Service {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) metadata: Metadata,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) spec: ServiceSpec,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) status: ServiceStatus,
+}
 
-    Node {
-        "metadata" metadata: Metadata,
-        "status" status: NodeStatus,
-    }
-    NodeStatus {
-        "addresses" addresses: Vec<NodeAddress>,
-    }
-    NodeAddress {
-        "type" kind: String,
-        "address" address: String,
-    }
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ServiceSpec {
+    #[serde(rename = "type", deserialize_with = "or_default")]
+    pub(crate) kind: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ports: Vec<Port>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) selector: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) external_name: String,
+    #[serde(rename = "externalIPs", deserialize_with = "or_default")]
+    pub(crate) external_ips: Vec<String>,
+}
+
+/// A port of a Service or of a slice.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[expect(clippy::struct_field_names, reason = "a node port is a term of Kubernetes")]
+pub(crate) struct Port {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) name: String,
+    #[serde(rename = "port", deserialize_with = "or_default")]
+    pub(crate) number: PortNumber,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) node_port: PortNumber,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct ServiceStatus {
+    #[serde(rename = "loadBalancer", deserialize_with = "or_default")]
+    pub(crate) balancer: Balancer,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Balancer {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ingress: Vec<Ingress>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Ingress {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ip: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) hostname: String,
+}
+
+/// An `EndpointSlice`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Slice {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) metadata: Metadata,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) endpoints: Vec<Endpoint>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ports: Vec<Port>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Endpoint {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) addresses: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) conditions: Conditions,
+    #[serde(rename = "nodeName", deserialize_with = "or_default")]
+    pub(crate) node: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) zone: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Conditions {
+    pub(crate) ready: Option<bool>,
+    pub(crate) serving: Option<bool>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) terminating: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Node {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) metadata: Metadata,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) status: NodeStatus,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeStatus {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) addresses: Vec<NodeAddress>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeAddress {
+    #[serde(rename = "type", deserialize_with = "or_default")]
+    pub(crate) kind: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) address: String,
 }
 
 /// The annotations that start with [`PREFIX`], by the rest of their keys. The others are dropped,
@@ -140,6 +212,20 @@ impl Metadata {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_and_null_fields_read_as_their_defaults() {
+        for text in [
+            "{}",
+            r#"{"metadata": null, "spec": null, "status": null}"#,
+            r#"{"metadata": {"name": null, "labels": null, "annotations": null}}"#,
+            r#"{"spec": {"type": null, "ports": null, "selector": null, "externalIPs": null}}"#,
+            r#"{"status": {"loadBalancer": {"ingress": null}}}"#,
+        ] {
+            let service: Service = serde_json::from_str(text).unwrap();
+            assert_eq!(service, Service::default(), "{text}");
+        }
+    }
 
     #[test]
     fn port_out_of_range_reads_as_none() {
