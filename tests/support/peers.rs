@@ -6,19 +6,15 @@ use std::sync::Arc;
 
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
+use herald_runtime::stream::IoStream;
 use herald_runtime::task::Tasks;
 
-/// A plain or TLS byte stream.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
-
 /// A connection that a [`Peer`] has accepted.
-pub(crate) type Accepted = Box<dyn Stream>;
+pub(crate) type Accepted = Box<dyn IoStream>;
 
 /// A running check target. It stops when dropped.
 pub(crate) struct Peer {
@@ -132,7 +128,7 @@ pub(crate) fn redirect(location: &str) -> String {
 }
 
 /// Reads a request, including its body if it has a `Content-Length`.
-pub(crate) async fn read_request(stream: &mut dyn Stream) -> String {
+pub(crate) async fn read_request(stream: &mut dyn IoStream) -> String {
     let mut bytes = Vec::new();
     let mut text = String::new();
     let mut buffer = [0; 4096];

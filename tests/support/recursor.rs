@@ -11,9 +11,8 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UdpSocket;
 
+use herald_runtime::stream::IoStream;
 use herald_runtime::task::Tasks;
-
-use super::peers::Stream;
 
 /// The TTL of all scripted records, in seconds.
 pub(crate) const DAY: u32 = 86_400;
@@ -97,14 +96,14 @@ pub(crate) fn query(name: &str) -> Message {
 }
 
 /// Sends a message over TCP.
-pub(crate) async fn send(stream: &mut impl Stream, message: &Message) -> io::Result<()> {
+pub(crate) async fn send(stream: &mut impl IoStream, message: &Message) -> io::Result<()> {
     let bytes = message.to_vec().unwrap();
     stream.write_u16(bytes.len().try_into().unwrap()).await?;
     stream.write_all(&bytes).await
 }
 
 /// Receives a message over TCP.
-pub(crate) async fn receive(stream: &mut impl Stream) -> io::Result<Message> {
+pub(crate) async fn receive(stream: &mut impl IoStream) -> io::Result<Message> {
     let mut bytes = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut bytes).await?;
     Ok(Message::from_vec(&bytes).unwrap())

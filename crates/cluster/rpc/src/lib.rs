@@ -55,9 +55,9 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
-use tokio::io::{AsyncRead, AsyncWrite};
-
 use herald_runtime::conn_limit::quota::SharedBytes;
+
+pub use herald_runtime::stream::IoStream;
 
 pub use self::archive::{Archive, Upload};
 pub use self::dial::{dial, dial_from};
@@ -187,14 +187,9 @@ pub trait Service: Send + Sync + 'static {
     }
 }
 
-/// A plaintext or TLS connection whose protocol byte has been consumed.
-pub trait IoStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> IoStream for T {}
-
 /// Takes over the connections of a protocol that this crate does not implement, such as Raft.
 pub trait ConnectionHandler: Send + Sync + 'static {
-    /// Serves one connection until it closes.
+    /// Serves one plaintext or TLS connection until it closes. Its protocol byte has been consumed.
     fn serve(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> BoxFuture<'_, ()>;
 
     /// Returns the runtime on which connections are served, if that is not the listener's.

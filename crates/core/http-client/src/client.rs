@@ -20,7 +20,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 
 use super::address::{HttpAddress, Target};
-use super::exchange::{self, Body, IoStream, RequestLabel, format_io_error};
+use super::exchange::{self, Body, RequestLabel, format_io_error};
+use herald_runtime::stream::IoStream;
 use herald_tls::TlsClient;
 
 /// Default for the maximum size of a response body.

@@ -15,12 +15,8 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{Builder, Connection};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A connection over TCP, TLS or a Unix socket.
-pub trait IoStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> IoStream for S {}
+use herald_runtime::stream::IoStream;
 
 type Http1Connection = Connection<TokioIo<Box<dyn IoStream>>, UnsyncBoxBody<Bytes, Infallible>>;
 

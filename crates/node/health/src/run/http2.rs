@@ -5,7 +5,8 @@ use h2::client::{Builder, Connection, SendRequest};
 use hyper::body::Bytes;
 
 use herald_http_client::Target;
-use herald_http_client::exchange::{IoStream, drive};
+use herald_http_client::exchange::drive;
+use herald_runtime::stream::IoStream;
 
 use super::dial::parse_target;
 use super::tls::TlsOptions;

@@ -29,7 +29,7 @@ use arc_swap::ArcSwap;
 use tokio::net::TcpStream;
 
 use herald_http_client::Target;
-use herald_http_client::exchange::IoStream;
+use herald_runtime::stream::IoStream;
 use herald_types::{Address, Network, Status};
 
 use super::CheckResult;

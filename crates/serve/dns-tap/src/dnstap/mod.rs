@@ -8,9 +8,11 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
+
+use herald_runtime::stream::IoStream;
 
 use crate::tail::Tail;
 
@@ -38,10 +40,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
-
 /// Sends the frames of `tail` to the reader at `socket`, and connects again whenever that fails.
 pub(crate) async fn send(mut tail: Tail, socket: String) {
     let mut backoff = MIN_BACKOFF;
@@ -62,8 +60,8 @@ pub(crate) async fn send(mut tail: Tail, socket: String) {
     }
 }
 
-async fn connect(socket: &str) -> io::Result<Box<dyn Stream>> {
-    let mut stream: Box<dyn Stream> = if socket.starts_with('/') {
+async fn connect(socket: &str) -> io::Result<Box<dyn IoStream>> {
+    let mut stream: Box<dyn IoStream> = if socket.starts_with('/') {
         Box::new(UnixStream::connect(socket).await?)
     } else {
         Box::new(TcpStream::connect(socket).await?)
@@ -76,7 +74,7 @@ async fn connect(socket: &str) -> io::Result<Box<dyn Stream>> {
 }
 
 /// Reads a control frame, which must be ACCEPT.
-async fn read_accept(stream: &mut Box<dyn Stream>) -> io::Result<()> {
+async fn read_accept(stream: &mut Box<dyn IoStream>) -> io::Result<()> {
     let escape = stream.read_u32().await?;
     let length = stream.read_u32().await?;
     let kind = stream.read_u32().await?;
@@ -90,7 +88,7 @@ async fn read_accept(stream: &mut Box<dyn Stream>) -> io::Result<()> {
 }
 
 /// Writes the chunks of `tail` to `stream` until the connection fails.
-async fn forward(tail: &mut Tail, stream: &mut Box<dyn Stream>) -> io::Result<Infallible> {
+async fn forward(tail: &mut Tail, stream: &mut Box<dyn IoStream>) -> io::Result<Infallible> {
     loop {
         let chunk = tokio::select! {
             chunk = tail.next() => chunk,
@@ -139,7 +137,7 @@ mod tests {
     }
 
     /// Reads READY, and replies with a control frame that has this escape, length and type.
-    async fn reply(stream: &mut impl Stream, header: [u32; 3]) {
+    async fn reply(stream: &mut impl IoStream, header: [u32; 3]) {
         expect_bytes(stream, READY_FRAME).await;
         let mut bytes = header.map(u32::to_be_bytes).concat();
         bytes.resize(bytes.len().max(8 + header[1] as usize), 0);
