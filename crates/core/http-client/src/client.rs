@@ -13,6 +13,7 @@ use http_body_util::{Full, StreamBody};
 use hyper::body::{Bytes, Frame};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Response, StatusCode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::DuplexStream;
@@ -24,6 +25,8 @@ use super::exchange::{self, Body, RequestLabel, format_io_error};
 use herald_runtime::stream::IoStream;
 use herald_tls::TlsClient;
 
+/// All ASCII characters but the unreserved ones.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 /// Default for the maximum size of a response body.
 const MAX_BODY_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum size of the error body of a streaming request.
@@ -440,14 +443,7 @@ pub fn with_query(path: &str, parameters: &[String]) -> String {
 /// Percent-encodes everything but unreserved characters (RFC 3986 §2.3), for use in a path or query
 /// string.
 pub fn encode(text: &str) -> String {
-    text.bytes()
-        .map(|byte| match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                char::from(byte).to_string()
-            }
-            byte => format!("%{byte:02X}"),
-        })
-        .collect()
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 #[cfg(test)]
@@ -473,5 +469,7 @@ mod tests {
     #[test]
     fn names_are_encoded_for_urls() {
         assert_eq!(encode("web/a b%\u{e9}"), "web%2Fa%20b%25%C3%A9");
+        assert_eq!(encode("Az09-._~"), "Az09-._~");
+        assert_eq!(encode("+&=?#*\0"), "%2B%26%3D%3F%23%2A%00");
     }
 }

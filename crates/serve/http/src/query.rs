@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use percent_encoding::percent_decode_str;
+
 use super::error::{ApiError, ApiResult};
 pub(crate) use herald_document::{escape_truncated, quote_truncated};
 
@@ -109,30 +111,23 @@ fn decode_form(text: &str) -> ApiResult<String> {
 /// # Errors
 /// 400: `%` is not followed by two hex digits, or the result is not UTF-8.
 pub(crate) fn decode_percent(text: &str) -> ApiResult<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut input = text.bytes();
-    while let Some(byte) = input.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-        } else if let Some(decoded) = decode_escape(&mut input) {
-            bytes.push(decoded);
-        } else {
-            let message = format!("invalid URL escape in {}", quote_truncated(text));
-            return Err(ApiError::bad_request(message));
-        }
+    // `percent_decode_str` would leave a malformed escape as it is.
+    if !text.split('%').skip(1).all(starts_with_hex_pair) {
+        let message = format!("invalid URL escape in {}", quote_truncated(text));
+        return Err(ApiError::bad_request(message));
     }
 
-    // Validate only at the end, because one character may span several escapes.
-    String::from_utf8(bytes).map_err(|_| {
+    let decoded = percent_decode_str(text).decode_utf8().map_err(|_| {
         ApiError::bad_request(format!("URL part {} is not UTF-8", quote_truncated(text)))
-    })
+    })?;
+    Ok(decoded.into_owned())
 }
 
-/// Consumes the two hex digits after a `%`, and returns the byte that they encode.
-fn decode_escape(bytes: &mut impl Iterator<Item = u8>) -> Option<u8> {
-    let high = char::from(bytes.next()?).to_digit(16)?;
-    let low = char::from(bytes.next()?).to_digit(16)?;
-    u8::try_from(high * 16 + low).ok()
+fn starts_with_hex_pair(text: &str) -> bool {
+    match text.as_bytes() {
+        [high, low, ..] => high.is_ascii_hexdigit() && low.is_ascii_hexdigit(),
+        _ => false,
+    }
 }
 
 #[cfg(test)]
@@ -151,8 +146,13 @@ mod tests {
     }
 
     #[test]
+    fn escapes_are_decoded_once() {
+        assert_eq!(decode_percent("%2541%2f+").unwrap(), "%41/+");
+    }
+
+    #[test]
     fn malformed_escapes_are_rejected() {
-        for text in ["a=%", "a=%4", "a=%zz", "%ff=1"] {
+        for text in ["a=%", "a=%4", "a=%zz", "a=%%41", "a=%41%4g", "a=%é", "%ff=1"] {
             assert_eq!(Query::parse(text).unwrap_err().status().as_u16(), 400, "{text}");
         }
     }
