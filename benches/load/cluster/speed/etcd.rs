@@ -10,6 +10,7 @@ use hyper::body::Bytes;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use itertools::Itertools as _;
+use prost::Message as _;
 use tokio::net::TcpStream;
 
 use crate::bench::{Bench, require};
@@ -21,10 +22,6 @@ use crate::time::eventually;
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// The protobuf tag of `PutRequest.key`: field 1, length-delimited.
-const KEY_TAG: u8 = 0x0a;
-/// The protobuf tag of `PutRequest.value`: field 2, length-delimited.
-const VALUE_TAG: u8 = 0x12;
 
 pub(super) struct Etcd {
     members: Vec<Member>,
@@ -99,7 +96,7 @@ impl Etcd {
 
         let request = async |sender: &mut SendRequest<Full<Bytes>>, number| {
             let (key, value) = entry(number);
-            put(sender, &key, &value).await
+            put(sender, key, value).await
         };
         let cpu_before = self.cpu_time()?;
         let puts = drive(senders, during(time), request).await?;
@@ -111,14 +108,16 @@ impl Etcd {
     }
 }
 
-/// Encodes a length-delimited protobuf field. The length is always a varint of two bytes.
-fn encode_field(tag: u8, text: &str) -> Vec<u8> {
-    let header = [tag, text.len() as u8 | 0x80, (text.len() >> 7) as u8];
-    [header.as_slice(), text.as_bytes()].concat()
+#[derive(prost::Message)]
+struct PutRequest {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, tag = "2")]
+    value: String,
 }
 
-async fn put(sender: &mut SendRequest<Full<Bytes>>, key: &str, value: &str) -> Result<()> {
-    let message = [encode_field(KEY_TAG, key), encode_field(VALUE_TAG, value)].concat();
+async fn put(sender: &mut SendRequest<Full<Bytes>>, key: String, value: String) -> Result<()> {
+    let message = PutRequest { key, value }.encode_to_vec();
     // A gRPC frame is a byte that is 0 without compression, the length, and the message.
     let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     let request = Request::post("http://etcd/etcdserverpb.KV/Put")

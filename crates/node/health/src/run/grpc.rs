@@ -1,11 +1,9 @@
 //! The gRPC health protocol: one call of `grpc.health.v1.Health/Check`.
-//!
-//! The request and the response have one field each (field 1, a string and an enum), so they are
-//! encoded and decoded by hand, along with gRPC's 5-byte message prefix.
 
 use h2::client::{ResponseFuture, SendRequest};
 use hyper::body::Bytes;
 use hyper::{HeaderMap, Request, StatusCode};
+use prost::Message as _;
 
 use herald_http_client::exchange::drive;
 
@@ -35,16 +33,18 @@ const PREFIX_BYTES: usize = 5;
 /// The compression flag of a message that is not compressed.
 const UNCOMPRESSED: u8 = 0;
 
-// The protobuf wire types.
-const WIRE_VARINT: u64 = 0;
-const WIRE_FIXED_64: u64 = 1;
-const WIRE_LENGTH_DELIMITED: u64 = 2;
-const WIRE_FIXED_32: u64 = 5;
+#[derive(prost::Message)]
+struct HealthCheckRequest {
+    #[prost(string, tag = "1")]
+    service: String,
+}
 
-/// The protobuf key of `HealthCheckRequest.service`: field 1, length-delimited.
-const SERVICE_KEY: u8 = 0x0a;
-/// The field number of `HealthCheckResponse.status`.
-const STATUS_FIELD: u64 = 1;
+#[derive(prost::Message)]
+struct HealthCheckResponse {
+    /// A `ServingStatus`, as a number so that an unknown one can be reported.
+    #[prost(uint64, tag = "1")]
+    status: u64,
+}
 
 pub(super) async fn run(
     run: RunContext<'_>,
@@ -137,28 +137,12 @@ fn encode_request(service: &str) -> Result<Bytes, String> {
         return Err(format!("service name of {bytes} bytes, at most {MAX_NAME_BYTES}"));
     }
 
-    let mut message = Vec::new();
-    // Protobuf omits a field that has its default value.
-    if !service.is_empty() {
-        message.push(SERVICE_KEY);
-        write_varint(&mut message, bytes);
-        message.extend_from_slice(service.as_bytes());
-    }
-
+    let message = HealthCheckRequest { service: service.to_owned() }.encode_to_vec();
     let length = u32::try_from(message.len()).unwrap_or_default();
     let mut framed = vec![UNCOMPRESSED];
     framed.extend_from_slice(&length.to_be_bytes());
     framed.extend_from_slice(&message);
     Ok(framed.into())
-}
-
-/// Appends a varint: seven bits per byte, lowest first. The high bit says that more bytes follow.
-fn write_varint(message: &mut Vec<u8>, mut value: usize) {
-    while value > 0x7f {
-        message.push(u8::try_from(value & 0x7f).unwrap_or_default() | 0x80);
-        value >>= 7;
-    }
-    message.push(u8::try_from(value).unwrap_or_default());
 }
 
 /// Decodes `HealthCheckResponse.status`, skipping unknown fields. Returns `None` if the message is
@@ -173,44 +157,8 @@ fn decode_serving_status(bytes: &[u8]) -> Option<u64> {
         return None;
     }
 
-    // A missing field has its default value.
-    let mut status = UNKNOWN;
-    let mut rest = message;
-    while !rest.is_empty() {
-        let key = read_varint(&mut rest)?;
-        let field = key >> 3;
-        let wire_type = key & 0b111;
-        match wire_type {
-            WIRE_VARINT => {
-                let value = read_varint(&mut rest)?;
-                if field == STATUS_FIELD {
-                    status = value;
-                }
-            }
-            WIRE_FIXED_64 => rest = rest.get(8..)?,
-            WIRE_LENGTH_DELIMITED => {
-                let length = usize::try_from(read_varint(&mut rest)?).ok()?;
-                rest = rest.get(length..)?;
-            }
-            WIRE_FIXED_32 => rest = rest.get(4..)?,
-            _ => return None,
-        }
-    }
-    Some(status)
-}
-
-/// Removes a varint from the start of `rest`. Returns `None` if it is incomplete or too long.
-fn read_varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (first, tail) = rest.split_first()?;
-        *rest = tail;
-        value |= u64::from(first & 0x7f) << shift;
-        if first & 0x80 == 0 {
-            return Some(value);
-        }
-    }
-    None
+    let response = HealthCheckResponse::decode(message).ok()?;
+    Some(response.status)
 }
 
 #[cfg(test)]
