@@ -88,7 +88,7 @@ impl Tasks {
     }
 
     /// Cancels all tasks and waits up to `limit` for tasks and threads. Returns whether all
-    /// finished in time.
+    /// finished in time and no thread panicked.
     pub async fn stop(&self, limit: Duration) -> bool {
         self.stop.cancel();
         // `TaskTracker::wait` completes only once the tracker is closed.
@@ -101,8 +101,11 @@ impl Tasks {
         let (result_sender, join_result) = mpsc::sync_channel(1);
         let builder = std::thread::Builder::new().name("herald-join".to_owned());
         let joiner = builder.spawn(move || {
-            let all_joined = threads.into_iter().all(|thread| thread.join().is_ok());
-            result_sender.send(all_joined)
+            let mut none_panicked = true;
+            for thread in threads {
+                none_panicked &= thread.join().is_ok();
+            }
+            result_sender.send(none_panicked)
         });
         let wait_for_threads =
             move || joiner.is_ok() && join_result.recv_timeout(limit).unwrap_or(false);
@@ -133,6 +136,24 @@ mod tests {
             .unwrap();
 
         assert!(tasks.stop(Duration::from_secs(10)).await);
+    }
+
+    #[tokio::test]
+    async fn stop_waits_for_other_threads_after_one_has_panicked() {
+        let (release, blocked) = mpsc::sync_channel::<()>(0);
+        let tasks = Tasks::new();
+        tasks.spawn_thread("panics", || panic!("on purpose")).unwrap();
+        let slow = move || {
+            let _ = blocked.recv();
+        };
+        tasks.spawn_thread("slow", slow).unwrap();
+
+        let mut stop = std::pin::pin!(tasks.stop(Duration::from_secs(50)));
+        let early = tokio::time::timeout(Duration::from_millis(200), &mut stop).await;
+        assert!(early.is_err(), "stop returned while a thread was running");
+
+        drop(release);
+        assert!(!stop.await);
     }
 
     #[test]
