@@ -183,7 +183,7 @@ impl Signer {
 
 /// Returns the configured CAs of `tls`, each in PEM.
 pub fn configured_roots(tls: &Tls) -> Vec<String> {
-    tls.authority_certificates().iter().map(certificate_pem).collect()
+    tls.ca_certificates_der().iter().map(certificate_pem).collect()
 }
 
 /// Concatenates PEM texts, each of which may lack its final newline.

@@ -216,8 +216,8 @@ impl Tls {
         self.loaded.borrow().identity.clone()
     }
 
-    /// Returns the CAs in use, or `None` if the settings name none.
-    pub fn configured_authorities(&self) -> Option<Arc<Authorities>> {
+    /// Returns the configured CAs for verifying a peer, or `None` if the settings name none.
+    pub fn trust_store(&self) -> Option<Arc<Authorities>> {
         if !self.config.has_ca() {
             return None;
         }
@@ -233,8 +233,8 @@ impl Tls {
         trust.client_config_from(&self.config, self.identity())
     }
 
-    /// Returns the certificates of the configured CAs.
-    pub fn authority_certificates(&self) -> Vec<CertificateDer<'static>> {
+    /// Returns a copy of the certificate of each configured CA, for passing on to others.
+    pub fn ca_certificates_der(&self) -> Vec<CertificateDer<'static>> {
         self.loaded.borrow().authorities.certificates().to_vec()
     }
 

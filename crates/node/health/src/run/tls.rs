@@ -133,7 +133,7 @@ impl CheckTls {
         // match the server name.
         let trust = if options.skip_verify {
             Trust::AnyCertificate
-        } else if let Some(authorities) = agent.and_then(Tls::configured_authorities) {
+        } else if let Some(authorities) = agent.and_then(Tls::trust_store) {
             Trust::MatchingName(authorities)
         } else {
             Trust::MatchingName(self.authorities()?)
