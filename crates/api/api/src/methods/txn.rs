@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use super::kv;
 use super::redact::{can_read_instance, can_read_node};
-use super::register::{deregister_permissions, register_permissions, spare_servers};
+use super::register::{deregister_permissions, register_permissions, reject_server_changes};
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use crate::method::{Enforcement, Write};
 use crate::server::{ReadMeta, Server};
@@ -196,7 +196,7 @@ async fn run_on_leader(
 ) -> Result<Result<TxnResults, TxnFailures>, MethodError> {
     let has_writes = steps.iter().any(|step| may_change_state(step, server, context));
     let checked = authorize_steps(steps, permissions, &server.reader.state())
-        .and_then(|steps| spare_servers_in(steps, &server.reader.state()));
+        .and_then(|steps| reject_steps_that_change_servers(steps, &server.reader.state()));
     match checked {
         Ok(steps) if has_writes => commit(steps, server, context).await,
         // Gets need no permission, so anyone could fill the Raft log with them.
@@ -285,12 +285,15 @@ fn authorize_steps(
 }
 
 /// Fails each step that would change the entries of a server.
-fn spare_servers_in(steps: Vec<Step>, state: &State) -> Result<Vec<Step>, TxnFailures> {
+fn reject_steps_that_change_servers(
+    steps: Vec<Step>,
+    state: &State,
+) -> Result<Vec<Step>, TxnFailures> {
     let mut failures = Vec::new();
     for (position, step) in steps.iter().enumerate() {
         if let Step::Catalog(step) = step
             && let Some(registration) = &step.registration
-            && let Err(error) = spare_servers(registration, &state.catalog)
+            && let Err(error) = reject_server_changes(registration, &state.catalog)
         {
             failures.push((position, error.to_string()));
         }

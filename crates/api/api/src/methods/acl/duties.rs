@@ -45,7 +45,7 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
         return;
     }
     if let Some(primary) = api.access().remote_primary() {
-        server.replicas().distrust();
+        server.replicas().mark_outdated();
         tasks.spawn(replicas::monitor(server.clone(), primary.clone(), replica_metrics));
     }
 

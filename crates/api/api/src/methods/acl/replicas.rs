@@ -73,7 +73,7 @@ impl Replicas {
     }
 
     /// Treats the copies as outdated until [`monitor`] confirms them. The age of those on the disk is unknown.
-    pub(super) fn distrust(&self) {
+    pub(super) fn mark_outdated(&self) {
         self.outage.send_replace(Some(Outage::default()));
     }
 

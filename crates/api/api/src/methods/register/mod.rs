@@ -18,7 +18,7 @@ use herald_types::{
 
 pub(super) use self::consul_agents::REGISTER;
 pub use self::remove::Remove;
-pub(super) use self::servers::spare_servers;
+pub(super) use self::servers::reject_server_changes;
 use crate::method::Write;
 use crate::server::Server;
 use crate::wire::{
@@ -111,7 +111,8 @@ impl Write for Register {
             }
         }
 
-        spare_servers(&registration, &server.reader.catalog()).map_err(MethodError::invalid)?;
+        reject_server_changes(&registration, &server.reader.catalog())
+            .map_err(MethodError::invalid)?;
         warn_about_names(&registration, &server.reader.catalog());
         // Warn only for a new service, or every anti-entropy sync would log it again.
         if self.in_mesh

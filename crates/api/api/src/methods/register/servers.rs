@@ -17,7 +17,7 @@ pub(crate) struct ManagedByServers;
 ///
 /// # Errors
 /// [`ManagedByServers`].
-pub(crate) fn spare_servers(
+pub(crate) fn reject_server_changes(
     registration: &Registration,
     catalog: &Catalog,
 ) -> Result<(), ManagedByServers> {
@@ -111,7 +111,7 @@ mod tests {
         writer.apply(vec![(Index(1), command)]).unwrap();
         let state = reader.state();
         assert_eq!(state.catalog.nodes().count(), 1);
-        spare_servers(registration, &state.catalog).is_ok()
+        reject_server_changes(registration, &state.catalog).is_ok()
     }
 
     fn is_allowed(registration: &Registration) -> bool {
