@@ -137,7 +137,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
         self.verifier = Verifier::default();
         // Failures and leaves that were gossiped before this leadership may stem from a partition,
         // so verify them more strictly.
-        self.verifier.distrust(&self.members.members());
+        self.verifier.mark_absences_unreliable(&self.members.members());
 
         loop {
             // Mark the current members as seen first, so that a change during the round triggers

@@ -20,18 +20,18 @@ use crate::members::MemberSource;
 
 /// Minimum interval between two pings to one member.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive pings that a member must miss if its gossip status is distrusted; see
-/// `Verifier::distrusted`. A network that has just healed loses the first few pings.
-const DISTRUSTED_MISSES: u32 = 5;
+/// Consecutive pings that a member must miss if its gossip status is unreliable; see
+/// `Verifier::unreliable_status`. A network that has just healed loses the first few pings.
+const UNRELIABLE_STATUS_MISSES: u32 = 5;
 /// Maximum pings in flight. Each uses a socket.
 const MAX_PINGS: usize = 64;
 
 /// The state of the verifications that this server has made since it became the leader.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
-    /// Members whose failed or left status is distrusted. Either they had that status before this
+    /// Members whose failed or left status is unreliable. Either they had that status before this
     /// server became leader, or they have responded to a ping despite it.
-    distrusted: HashSet<String>,
+    unreliable_status: HashSet<String>,
     /// The pings of each member that is being verified.
     pings: HashMap<String, PingHistory>,
 }
@@ -43,10 +43,11 @@ struct PingHistory {
 }
 
 impl Verifier {
-    /// Distrusts the gossip status of those `members` that are currently absent.
-    pub(super) fn distrust(&mut self, members: &[Member]) {
+    /// Marks the gossip status of the absent `members` as unreliable, so that they must miss several
+    /// pings.
+    pub(super) fn mark_absences_unreliable(&mut self, members: &[Member]) {
         let absent = members.iter().filter(|member| is_absent(member));
-        self.distrusted.extend(absent.map(|member| member.name.clone()));
+        self.unreliable_status.extend(absent.map(|member| member.name.clone()));
     }
 
     /// Returns the members whose absence would change the catalog and is not confirmed yet.
@@ -58,7 +59,7 @@ impl Verifier {
         let absent = members.iter().filter(|member| is_absent(member));
         // Forget members that have come back.
         let names: HashSet<_> = absent.clone().map(|member| member.name.as_str()).collect();
-        self.distrusted.retain(|name| names.contains(name.as_str()));
+        self.unreliable_status.retain(|name| names.contains(name.as_str()));
         self.pings.retain(|name, _| names.contains(name.as_str()));
 
         absent.filter(|member| self.misses(member) < self.misses_needed(member, catalog)).collect()
@@ -88,7 +89,7 @@ impl Verifier {
             // Gossip was wrong about this member, so a single missed ping is no longer enough to
             // confirm its absence.
             if responded {
-                self.distrusted.insert(member.name.clone());
+                self.unreliable_status.insert(member.name.clone());
             }
         }
         !due.is_empty()
@@ -114,8 +115,8 @@ impl Verifier {
         if !has_left && entry.has_failed() {
             return 0;
         }
-        if self.distrusted.contains(&member.name) {
-            return DISTRUSTED_MISSES;
+        if self.unreliable_status.contains(&member.name) {
+            return UNRELIABLE_STATUS_MISSES;
         }
         // A leave needs no ping, because it is announced by the member itself. A node that the
         // catalog already marks as unreachable needs none either: it has missed the pings of a
