@@ -161,6 +161,44 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn header_has_the_bytes_of_its_format() {
+        let seven = 7_u128.to_le_bytes();
+        let eight = 8_u128.to_le_bytes();
+        let parts: &[&[u8]] = &[
+            // The magic number, the format and the length of the body.
+            b"hrldsnap\x02\x00\xbc\x00\x00\x00",
+            // The last log id: present, term 3, leader 7, index 9.
+            &[1, 3],
+            &seven,
+            &[9],
+            // The log id of the membership.
+            &[1, 3],
+            &seven,
+            &[5],
+            // Two sets of voters, with two servers and with one.
+            &[2, 2],
+            &seven,
+            &eight,
+            &[1],
+            &seven,
+            // Three servers, each with its name and address.
+            &[3],
+            &seven,
+            b"\x03one\x0b127.0.0.1:1",
+            &eight,
+            b"\x03two\x0b127.0.0.1:2",
+            &[0xff; 16],
+            b"\x05three\x0b127.0.0.1:3",
+            // The checksum.
+            b"\x2d\xe9\x3f\x39",
+        ];
+        let bytes = parts.concat();
+
+        assert_eq!(encode(&meta(9)), bytes);
+        assert_eq!(read(&mut bytes.as_slice()).unwrap(), meta(9));
+    }
+
+    #[test]
     fn every_truncation_and_bit_flip_is_detected() {
         let bytes = encode(&meta(9));
         for end in 0..bytes.len() {
