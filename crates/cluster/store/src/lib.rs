@@ -82,7 +82,7 @@ pub use self::import::Import;
 pub use self::phase::Phase;
 pub use self::query_instances::QueryInstances;
 pub use self::reader::Reader;
-pub use self::table::{Row, Table, Value};
+pub use self::table::{Created, Row, Table, Value};
 pub use self::watch::Watcher;
 pub use self::writer::{CorruptState, Recovery, Writer};
 

@@ -19,7 +19,7 @@ use smart_default::SmartDefault;
 use herald_types::Index;
 
 use super::change::{ApplyContext, NameScope};
-use super::stored::{Decoder, Record, Stored, StoredError};
+use super::stored::{Decoder, Encoder, Record, Stored, StoredError};
 
 /// Bytes of memory that a row uses besides its name and its value's [`Value::heap_bytes`].
 const ROW_OVERHEAD_BYTES: u64 = 192;
@@ -49,6 +49,15 @@ pub struct Row<V> {
     pub modify_index: Index,
 }
 
+/// The value of a row that also has a create index.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Created<T> {
+    /// What was last written.
+    pub content: T,
+    /// The index of the first write. Updates do not change it.
+    pub create_index: Index,
+}
+
 /// A type that a [`Table`] can hold.
 pub trait Value {
     /// Returns the bytes that the value's strings and lists occupy on the heap.
@@ -59,6 +68,24 @@ pub trait Value {
 
 impl Value for () {}
 impl Value for Duration {}
+
+impl<T: Value> Value for Created<T> {
+    fn heap_bytes(&self) -> usize {
+        self.content.heap_bytes()
+    }
+}
+
+/// The two values follow each other, without the framing of a record.
+impl<T: Stored> Stored for Created<T> {
+    fn encode(&self, out: &mut Encoder) {
+        self.content.encode(out);
+        self.create_index.encode(out);
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Ok(Self { content: T::decode(from)?, create_index: Index::decode(from)? })
+    }
+}
 
 /// Estimates the memory of a row from the size of its name and value. The estimate is the same on
 /// all servers.

@@ -93,7 +93,7 @@ pub fn bind(
     let row = ClaimsRow { values: &claims.values, lists: &claims.lists };
     let stored_rules = acl
         .all(Kind::BindingRule)
-        .filter(|stored| stored.value.0.auth_method.eq_ignore_ascii_case(&method.name));
+        .filter(|stored| stored.value.content.auth_method.eq_ignore_ascii_case(&method.name));
 
     let mut is_bound = false;
     let mut missing = Vec::new();
@@ -129,7 +129,7 @@ pub fn bind(
                     missing.push(format!("{} {quoted} does not exist", rule.bind_type));
                     continue;
                 };
-                links.push(Link::to(target.value.0.id.to_string()));
+                links.push(Link::to(target.value.content.id.to_string()));
             }
         }
         is_bound = true;

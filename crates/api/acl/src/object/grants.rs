@@ -183,7 +183,7 @@ pub(super) fn prepare_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) -> Res
 /// Adds the current names to `links`, and drops those whose target no longer exists.
 pub(super) fn name_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) {
     let with_current_name = |link: &Link| {
-        let (target, _) = &acl.find(kind, &link.id)?.value;
+        let target = &acl.find(kind, &link.id)?.value.content;
         // A policy and a role both have the two fields of a link, so either decodes as one.
         decode(&target.body).ok()
     };
@@ -204,7 +204,7 @@ impl Link {
             acl.find(kind, &self.id.to_ascii_lowercase())
         };
         if let Some(row) = row {
-            return Ok(row.value.0.id.to_string());
+            return Ok(row.value.content.id.to_string());
         }
 
         let noun = <&str>::from(kind).to_lowercase();

@@ -72,11 +72,10 @@ pub trait Object:
 
     /// Decodes a stored object.
     fn from_row(acl: &Acl, row: &ObjectRow) -> Self {
-        let (stored, created_at) = &row.value;
         // This release or an earlier one wrote the body. An empty object would grant nothing.
-        let mut object: Self = decode(&stored.body).unwrap_or_default();
+        let mut object: Self = decode(&row.value.content.body).unwrap_or_default();
         let (create_index, modify_index, _) = object.versions();
-        *create_index = created_at.0;
+        *create_index = row.value.create_index.0;
         *modify_index = row.modify_index.0;
         object.name_links(acl);
         object
@@ -174,7 +173,7 @@ fn is_name_part(part: &str) -> bool {
 /// Rejects a name that belongs to another object than the one with `id`.
 fn require_unique_name(acl: &Acl, kind: Kind, id: &str, name: &str) -> Result<(), String> {
     match acl.find_by_name(kind, &name.to_ascii_lowercase()) {
-        Some(row) if *row.value.0.id != *id => {
+        Some(row) if *row.value.content.id != *id => {
             Err(format!("A {kind:?} with Name {} already exists", quote_truncated(name)))
         }
         _ => Ok(()),

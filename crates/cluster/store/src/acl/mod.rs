@@ -13,7 +13,7 @@ use herald_types::{Index, Timestamp};
 
 use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
-use super::table::{AnyTable, Row, Table, Value};
+use super::table::{AnyTable, Created, Row, Table, Value};
 
 /// The accessor ID of the token of callers that send none.
 pub const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
@@ -28,10 +28,10 @@ const RULES_MARKER: &str = "rules";
 /// The row that exists once a management token has been created. Its index is the reset index.
 const BOOTSTRAP_MARKER: &str = "bootstrap";
 
-type Objects = Table<KIND, (Object, Index)>;
+type Objects = Table<KIND, Created<Object>>;
 
 /// An object with the Raft index at which it was created.
-pub type ObjectRow = Row<(Object, Index)>;
+pub type ObjectRow = Row<Created<Object>>;
 
 /// All objects of access control.
 #[derive(Clone, Debug, Default)]
@@ -193,7 +193,7 @@ impl Acl {
 
     /// Gives an object the index at which another cluster created it.
     pub(super) fn backdate(&mut self, kind: Kind, id: &str, created: Index) {
-        self.objects.amend(&kind.key(id), |(_, create_index)| *create_index = created);
+        self.objects.amend(&kind.key(id), |value| value.create_index = created);
     }
 
     pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
@@ -240,7 +240,7 @@ impl Acl {
             (Mode::Update, None) => return Err(AclError::Missing(kind)),
             (Mode::Create | Mode::Update, _) if is_name_taken => return Err(AclError::Taken(kind)),
             // An identical write must not wake blocking queries.
-            (_, Some((old, _))) if *old == object => return Ok(()),
+            (_, Some(old)) if old.content == object => return Ok(()),
             _ => {}
         }
 
@@ -250,16 +250,16 @@ impl Acl {
         }
 
         let mut create_index = ctx.index;
-        if let Some((old_object, old_create_index)) = old {
-            self.release_name(kind, &old_object, ctx);
-            create_index = old_create_index;
+        if let Some(old) = old {
+            self.release_name(kind, &old.content, ctx);
+            create_index = old.create_index;
         }
         if !object.name.is_empty() {
             let id = Arc::clone(&object.id);
             self.ids.put(&kind.key(&object.name), id, ctx);
         }
         let key = kind.key(&object.id);
-        self.objects.put(&key, (object, create_index), ctx);
+        self.objects.put(&key, Created { content: object, create_index }, ctx);
         if matches!(kind, Kind::Policy | Kind::Role) {
             self.mark(RULES_MARKER, ctx);
         }
@@ -267,7 +267,7 @@ impl Acl {
     }
 
     fn delete(&mut self, kind: Kind, id: &str, ctx: &mut ApplyContext<'_>) {
-        let Some(object) = self.find(kind, id).map(|row| row.value.0.clone()) else {
+        let Some(object) = self.find(kind, id).map(|row| row.value.content.clone()) else {
             return;
         };
         self.release_name(kind, &object, ctx);
@@ -287,7 +287,7 @@ impl Acl {
     fn delete_by_auth_method(&mut self, kind: Kind, method: &str, ctx: &mut ApplyContext<'_>) {
         let ids: Vec<_> = self
             .all(kind)
-            .map(|row| &row.value.0)
+            .map(|row| &row.value.content)
             .filter(|object| *object.auth_method == *method)
             .map(|object| Arc::clone(&object.id))
             .collect();
@@ -315,14 +315,13 @@ impl Acl {
 
     /// Writes a marker: a row without content, whose modify index records when something happened.
     fn mark(&mut self, marker: &str, ctx: &mut ApplyContext<'_>) {
-        self.objects.put(marker, Default::default(), ctx);
+        self.objects.put(marker, Created::default(), ctx);
     }
 }
 
-impl Value for (Object, Index) {
+impl Value for Object {
     fn heap_bytes(&self) -> usize {
-        let (object, _) = self;
-        object.id.len() + object.name.len() + object.body.len()
+        self.id.len() + self.name.len() + self.body.len()
     }
 }
 

@@ -39,7 +39,7 @@ fn overwrites_can_swap_two_names() {
     for (id, name) in [("1", "a"), ("2", "b"), ("1", "b"), ("2", "a")] {
         apply(acl, put(Kind::Role, [id, name, ""], Mode::Overwrite)).unwrap();
     }
-    let id = |name| &*acl.find_by_name(Kind::Role, name).unwrap().value.0.id;
+    let id = |name| &*acl.find_by_name(Kind::Role, name).unwrap().value.content.id;
     assert_eq!([id("a"), id("b")], ["2", "1"]);
 }
 

@@ -6,7 +6,7 @@ use super::restore::Source;
 use super::{ClusterError, Operation, RemovedInstance, SINGLE_ROW, instance_key, restore};
 use crate::catalog::{self, Deregistration};
 use crate::change::{ApplyContext, ApplyError, InvariantViolation};
-use crate::table::{Row, Table};
+use crate::table::{Created, Table};
 use crate::{Changes, LATEST_KIND, State, StoreError};
 
 pub(crate) fn apply(
@@ -32,11 +32,8 @@ pub(crate) fn apply(
             if stored.map_or(Index::ZERO, |row| row.modify_index) != expected {
                 return Err(ApplyError::rejected(ClusterError::Conflict));
             }
-            let created = match stored {
-                Some(Row { value: (_, created), .. }) => *created,
-                None => ctx.index,
-            };
-            cluster.autopilot.put(SINGLE_ROW, (settings, created), ctx);
+            let create_index = stored.map_or(ctx.index, |row| row.value.create_index);
+            cluster.autopilot.put(SINGLE_ROW, Created { content: settings, create_index }, ctx);
         }
         Operation::Remove(node, id) => remove_instance(state, &node, id, published, changes)?,
         Operation::Stage(upload, number, chunk) => cluster.stage(upload, number, chunk, ctx),

@@ -27,7 +27,7 @@ pub use self::restart::{RESTART_GRACE, Restart};
 use crate::catalog::{self, Deregistration, Registration};
 use crate::change::{ApplyContext, NameScope};
 use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
-use crate::table::{AnyTable, Row, Table, Value};
+use crate::table::{AnyTable, Created, Row, Table, Value};
 
 /// The kind of this module's operations, and the number of its first table.
 pub const KIND: u16 = 34;
@@ -59,7 +59,7 @@ type LastRestore = Table<38, u64>;
 pub struct Cluster {
     format: Table<KIND, Format>,
     /// The settings, and the index at which they were first stored.
-    autopilot: Table<35, (Autopilot, Index)>,
+    autopilot: Table<35, Created<Autopilot>>,
     /// The instances that their agents may not register again unchanged, by node and ID.
     removed: Table<36, RemovedInstance>,
     /// The chunks of the snapshot that is about to be restored, by upload and position.
@@ -165,14 +165,14 @@ impl Cluster {
     }
 
     /// Returns the stored settings of autopilot, and the index at which they were first stored.
-    pub fn autopilot(&self) -> Option<&Row<(Autopilot, Index)>> {
+    pub fn autopilot(&self) -> Option<&Row<Created<Autopilot>>> {
         self.autopilot.get(SINGLE_ROW)
     }
 
     /// Returns the stored settings of autopilot, or else `configured`.
     pub fn autopilot_or(&self, configured: &Autopilot) -> Autopilot {
         match self.autopilot() {
-            Some(Row { value: (stored, _), .. }) => stored.clone(),
+            Some(row) => row.value.content.clone(),
             None => configured.clone(),
         }
     }
@@ -195,7 +195,7 @@ impl Cluster {
 
     /// Gives the stored settings of autopilot the index at which another cluster created them.
     pub(super) fn backdate_autopilot(&mut self, created: Index) {
-        self.autopilot.amend(SINGLE_ROW, |(_, create_index)| *create_index = created);
+        self.autopilot.amend(SINGLE_ROW, |value| value.create_index = created);
     }
 
     /// Returns what to watch to see a restore.
@@ -309,7 +309,7 @@ fn instance_key(node: &NodeName, id: &ServiceId) -> String {
 }
 
 impl Value for Format {}
-impl Value for (Autopilot, Index) {}
+impl Value for Autopilot {}
 impl Value for RemovedInstance {}
 impl Value for u64 {}
 impl Value for Arc<[u8]> {}

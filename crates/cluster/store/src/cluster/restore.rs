@@ -153,7 +153,7 @@ fn shares_tokens(current: &Acl, saved: &Acl) -> bool {
     [false, true].into_iter().all(|is_local| {
         let mut tokens = saved
             .all(Kind::Token)
-            .map(|row| &row.value.0)
+            .map(|row| &row.value.content)
             // Every cluster has the anonymous token.
             .filter(|token| token.is_local == is_local && &*token.id != ANONYMOUS_ID)
             .peekable();

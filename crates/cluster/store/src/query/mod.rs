@@ -14,7 +14,7 @@ use herald_types::Index;
 use super::change::{ApplyContext, NameScope};
 use super::session::{SessionId, Sessions};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
-use super::table::{AnyTable, Row, Table, Value};
+use super::table::{AnyTable, Created, Row, Table, Value};
 
 /// The number that identifies, in the Raft log, the operations that write a query. Such a number is
 /// called a kind. This one also identifies the table of queries by ID.
@@ -31,7 +31,7 @@ pub const MAX_NAME_BYTES: usize = 512;
 #[derive(Clone, Debug, Default)]
 pub struct Queries {
     /// Queries by lowercase ID, each with its create index.
-    by_id: Table<PUT, (Query, Index)>,
+    by_id: Table<PUT, Created<Query>>,
     /// IDs by lowercase name.
     ids: Table<DELETE, Arc<str>>,
 }
@@ -55,7 +55,7 @@ pub struct Query {
 }
 
 /// A query with the Raft index at which it was created.
-pub type QueryRow = Row<(Query, Index)>;
+pub type QueryRow = Row<Created<Query>>;
 
 /// A change to the prepared queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,7 +140,7 @@ impl Queries {
             if let Some(id) = self.ids.get(prefix)
                 && let Some(row) = self.by_id.get(&id.value)
             {
-                let (query, _) = &row.value;
+                let query = &row.value.content;
                 if query.is_template || prefix.len() == name.len() {
                     return Some(row);
                 }
@@ -151,7 +151,7 @@ impl Queries {
 
     /// Gives a query the index at which another cluster created it.
     pub(super) fn backdate(&mut self, id: &str, created: Index) {
-        self.by_id.amend(id, |(_, create_index)| *create_index = created);
+        self.by_id.amend(id, |value| value.create_index = created);
     }
 
     pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
@@ -174,7 +174,7 @@ impl Queries {
             }
             Operation::Create(query, _) => (query, ctx.index),
             Operation::Update(mut query) => {
-                let (old, create_index) = &self.existing(&query.id)?.value;
+                let Created { content: old, create_index } = &self.existing(&query.id)?.value;
                 query.creator = Arc::clone(&old.creator);
                 // An identical update must not wake blocking queries.
                 if *old == query {
@@ -196,14 +196,14 @@ impl Queries {
         if let Some(name) = query.name_key() {
             self.ids.put(&name, Arc::clone(&id), ctx);
         }
-        self.by_id.put(&id, (query, create_index), ctx);
+        self.by_id.put(&id, Created { content: query, create_index }, ctx);
         Ok(())
     }
 
     /// Deletes the queries of an invalidated session. There are few queries, so this scans all of
     /// them.
     pub(super) fn remove_for_session(&mut self, session: SessionId, ctx: &mut ApplyContext<'_>) {
-        let queries = self.all().map(|row| &row.value.0);
+        let queries = self.all().map(|row| &row.value.content);
         let session_queries = queries.filter(|query| query.session == Some(session));
         let ids: Vec<_> = session_queries.map(|query| Arc::clone(&query.id)).collect();
         for id in ids {
@@ -239,7 +239,7 @@ impl Queries {
     }
 
     fn remove(&mut self, id: &str, ctx: &mut ApplyContext<'_>) {
-        if let Some(name) = self.by_id.get(id).and_then(|row| row.value.0.name_key()) {
+        if let Some(name) = self.by_id.get(id).and_then(|row| row.value.content.name_key()) {
             self.ids.remove(&name, ctx);
         }
         self.by_id.remove(id, ctx);
@@ -279,10 +279,9 @@ impl Operation {
     }
 }
 
-impl Value for (Query, Index) {
+impl Value for Query {
     fn heap_bytes(&self) -> usize {
-        let (query, _) = self;
-        query.name.len() + query.definition.len()
+        self.name.len() + self.definition.len()
     }
 }
 

@@ -53,7 +53,7 @@ fn store_with_queries() -> Writer {
 
 /// Returns the ID of the query that `name` resolves to, or an empty string.
 fn id_of<'a>(state: &'a State, name: &str) -> &'a str {
-    state.queries.find_by_name(name).map_or("", |row| &row.value.0.id)
+    state.queries.find_by_name(name).map_or("", |row| &row.value.content.id)
 }
 
 #[test]
@@ -100,8 +100,7 @@ fn update_frees_old_name_and_advances_index_only_on_change() {
     }
     let state = writer.state();
     let row = state.queries.find("4").unwrap();
-    let (_, create_index) = &row.value;
-    assert_eq!(*create_index, Index(4));
+    assert_eq!(row.value.create_index, Index(4));
     assert_eq!(row.modify_index, Index(5));
     assert_eq!(state.index_of(&Queries::scope().into()), Index(5));
     assert_eq!([id_of(&state, "db"), id_of(&state, "geo-db")], ["4", "2"]);

@@ -217,8 +217,8 @@ fn prepared_query_is_created_updated_and_deleted() {
 
     let updated = replay(&commands[..2]);
     let row = updated.state.queries.find(ID_A).unwrap();
-    assert_eq!(&*row.value.0.name, "new");
-    assert_eq!(row.value.1, Index(1));
+    assert_eq!(&*row.value.content.name, "new");
+    assert_eq!(row.value.create_index, Index(1));
     assert_eq!(replay(&commands).state.queries.count(), 0);
 }
 
@@ -244,7 +244,7 @@ fn autopilot_ignores_only_a_check_and_set_with_another_index() {
     for (is_checked, index, quorum) in [(false, 9, 5), (true, 1, 5), (true, 9, 3)] {
         let second = typed(AUTOPILOT, &json!({"CAS": is_checked, "Config": settings(5, index)}));
         let imported = replay(&[first.clone(), second]);
-        assert_eq!(imported.state.cluster.autopilot().unwrap().value.0.min_quorum, quorum);
+        assert_eq!(imported.state.cluster.autopilot().unwrap().value.content.min_quorum, quorum);
     }
 }
 

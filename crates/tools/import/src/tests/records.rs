@@ -125,5 +125,5 @@ pub(super) fn has_key(imported: &Imported, key: &str) -> bool {
 }
 
 pub(super) fn acl_ids(imported: &Imported, kind: Kind) -> Vec<String> {
-    imported.state.acl.all(kind).map(|row| row.value.0.id.to_string()).collect()
+    imported.state.acl.all(kind).map(|row| row.value.content.id.to_string()).collect()
 }

@@ -195,7 +195,7 @@ fn prepared_query_keeps_its_indexes() {
     });
     let imported = load(&[typed(QUERY, &query)]);
     let row = imported.state.queries.find(ID_A).unwrap();
-    assert_eq!([row.value.1, row.modify_index], [Index(5), Index(6)]);
+    assert_eq!([row.value.create_index, row.modify_index], [Index(5), Index(6)]);
 }
 
 #[test]
@@ -219,7 +219,8 @@ fn autopilot_keeps_every_setting() {
         upgrade_version_tag: "build".to_owned(),
     };
     let row = imported.state.cluster.autopilot().unwrap();
-    assert_eq!(row.value, (expected, Index(5)));
+    assert_eq!(row.value.content, expected);
+    assert_eq!(row.value.create_index, Index(5));
     assert_eq!(row.modify_index, Index(6));
 }
 
@@ -245,9 +246,9 @@ fn acl_objects_keep_their_indexes_although_their_method_comes_last() {
     let acl = &imported.state.acl;
     for kind in [Kind::Token, Kind::Policy, Kind::Role, Kind::BindingRule] {
         let row = acl.find(kind, ID_A).unwrap();
-        assert_eq!([row.value.1, row.modify_index], [Index(5), Index(6)], "{kind:?}");
+        assert_eq!([row.value.create_index, row.modify_index], [Index(5), Index(6)], "{kind:?}");
     }
-    assert_eq!(&*acl.find(Kind::Token, ID_A).unwrap().value.0.auth_method, "login");
+    assert_eq!(&*acl.find(Kind::Token, ID_A).unwrap().value.content.auth_method, "login");
 }
 
 #[test]

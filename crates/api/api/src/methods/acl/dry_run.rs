@@ -115,7 +115,8 @@ fn is_possible_finding(rule: &Rule) -> bool {
 
 /// Returns how many more findings may be stored for the token whose findings start with `prefix`.
 fn remaining_capacity(acl: &Acl, prefix: &str) -> usize {
-    let own_count = acl.all(Kind::Finding).filter(|row| row.value.0.id.starts_with(prefix)).count();
+    let own_count =
+        acl.all(Kind::Finding).filter(|row| row.value.content.id.starts_with(prefix)).count();
     let total_count = acl.all(Kind::Finding).count();
     let left_for_token = MAX_FINDINGS_PER_TOKEN.saturating_sub(own_count);
     left_for_token.min(MAX_FINDINGS.saturating_sub(total_count))
@@ -165,7 +166,7 @@ fn suggestions(access: &AccessControl, acl: &Acl) -> Vec<Suggestion> {
     // Findings are ordered by ID, so those of one token are adjacent.
     let by_token = acl
         .all(Kind::Finding)
-        .filter_map(|row| row.value.0.id.split_once('/'))
+        .filter_map(|row| row.value.content.id.split_once('/'))
         .chunk_by(|(accessor, _)| *accessor);
 
     let mut suggestions = Vec::new();

@@ -127,7 +127,7 @@ async fn reap_expired_tokens(server: &Server) {
 /// Returns the operations that delete up to [`MAX_DELETIONS`] expired tokens.
 fn deletions_of_expired_tokens(acl: &Acl) -> Vec<Operation> {
     acl.all(Kind::Token)
-        .map(|row| &row.value.0)
+        .map(|row| &row.value.content)
         .filter(|token| Token::has_expired(token))
         .take(MAX_DELETIONS)
         .map(|token| Operation::Delete(Kind::Token, token.id.clone()))

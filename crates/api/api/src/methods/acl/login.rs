@@ -308,7 +308,7 @@ impl Write for Logout {
         let secret = context.token.as_ref().ok_or(AccessDenied::UnknownToken)?;
         let state = server.reader.state();
         let row = state.acl.find_by_name(Kind::Token, &Digest::of(secret).to_string());
-        let stored = row.map(|row| &row.value.0);
+        let stored = row.map(|row| &row.value.content);
 
         if let Some(primary) = server.config.access.remote_primary()
             && !context.crossed_wan

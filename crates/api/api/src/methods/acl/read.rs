@@ -74,7 +74,7 @@ impl<T: Methods> Read for Get<T> {
     /// Includes all policies and roles, so that an agent which watches a token notices their changes.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
         let object = match self.find(&state.acl) {
-            Some(row) => Acl::scope(T::KIND, &row.value.0.id),
+            Some(row) => Acl::scope(T::KIND, &row.value.content.id),
             None => Acl::kind_scope(T::KIND),
         };
         vec![object, Acl::rules_scope()]
@@ -126,7 +126,7 @@ impl<T: Methods> Read for List<T> {
         let method = &self.0.auth_method;
         let rows = state.acl.all(T::KIND).filter(move |row| {
             is_live(row)
-                && (method.is_empty() || row.value.0.auth_method.eq_ignore_ascii_case(method))
+                && (method.is_empty() || row.value.content.auth_method.eq_ignore_ascii_case(method))
         });
         let objects = rows.map(|row| T::from_row(&state.acl, row));
         objects.filter(|object| object.matches(&self.0)).map(|mut object| {
@@ -200,5 +200,5 @@ impl<T: Methods, const OWN: bool> Read for ReadBatch<T, OWN> {
 
 /// Returns whether an object is anything but an expired token.
 pub(super) fn is_live(row: &ObjectRow) -> bool {
-    !Token::has_expired(&row.value.0)
+    !Token::has_expired(&row.value.content)
 }

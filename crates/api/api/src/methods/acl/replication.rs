@@ -235,7 +235,7 @@ async fn difference<T: Methods>(
     // The hash of each local copy, by ID. Those that remain after the comparison are to be deleted.
     let mut local_hashes = BTreeMap::new();
     for row in acl.all(T::KIND) {
-        let (stored, _) = &row.value;
+        let stored = &row.value.content;
         if !stored.is_local {
             let mut object = T::from_row(acl, row);
             let (_, _, hash) = object.versions();

@@ -303,7 +303,7 @@ fn not_found(kind: Kind, id: &str) -> String {
 /// Returns whether only the primary datacenter may change the object with this ID.
 pub(super) fn belongs_to_primary(acl: &Acl, kind: Kind, id: &str) -> bool {
     let row = acl.find(kind, &id.to_ascii_lowercase());
-    is_replicated(kind) && row.is_none_or(|row| !row.value.0.is_local)
+    is_replicated(kind) && row.is_none_or(|row| !row.value.content.is_local)
 }
 
 /// Checks the parts of an auth method that depend on this server: its locality and its key source.

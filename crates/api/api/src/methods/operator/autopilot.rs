@@ -60,8 +60,11 @@ impl Server {
                 modify_index: Index::ZERO,
             };
         };
-        let (settings, create_index) = row.value;
-        EffectiveSettings { settings, create_index, modify_index: row.modify_index }
+        EffectiveSettings {
+            settings: row.value.content,
+            create_index: row.value.create_index,
+            modify_index: row.modify_index,
+        }
     }
 }
 

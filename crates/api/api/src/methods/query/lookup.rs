@@ -11,7 +11,7 @@ use crate::{MethodError, Permission, Resource};
 /// Finds a query by ID, or else by name.
 pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryLookupError> {
     match state.queries.find(name) {
-        Some(row) if row.value.0.is_template => Err(QueryLookupError::TemplateById),
+        Some(row) if row.value.content.is_template => Err(QueryLookupError::TemplateById),
         Some(row) => Ok(row),
         // The empty name would match the catch-all template, the one whose own name is empty.
         None if name.is_empty() => Err(QueryLookupError::NotFound),
@@ -34,6 +34,6 @@ pub(super) fn resolve<'a>(
 
 /// Returns the permission to read a query. Anyone who knows its ID may read an unnamed query.
 pub(super) fn read_permission(row: &QueryRow) -> Option<Permission<'_>> {
-    let query = &row.value.0;
+    let query = &row.value.content;
     query.is_named().then(|| Resource::Query.read(&query.name).stored())
 }

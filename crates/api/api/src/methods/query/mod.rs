@@ -116,7 +116,7 @@ impl Write for Apply {
     /// session, requires `session` write permission on that session's node instead.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         // A row's value is a pair: the query, and the Raft index at which it was created.
-        let old_query = state.queries.find(self.id()).map(|row| &row.value.0);
+        let old_query = state.queries.find(self.id()).map(|row| &row.value.content);
         let mut required = Vec::new();
         if let Some(query) = old_query {
             required.push(write_permission(query, state).stored());
@@ -171,7 +171,8 @@ fn write_permission<'a>(query: &'a Query, state: &'a State) -> Permission<'a> {
 fn check_creator_limit(query: &Query, server: &Server) -> Result<(), MethodError> {
     let limit = server.config.limits.max_prepared_queries_per_client;
     let state = server.reader.state();
-    let count = state.queries.all().filter(|row| row.value.0.creator == query.creator).count();
+    let count =
+        state.queries.all().filter(|row| row.value.content.creator == query.creator).count();
     if count >= limit {
         return Err(MethodError::TooMany(format!(
             "failed inserting query: {} has created {limit} prepared queries, which is the limit \
@@ -216,7 +217,7 @@ impl Read for List {
         viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let rows = state.queries.all().filter(|row| {
-            let query = &row.value.0;
+            let query = &row.value.content;
             if query.is_named() {
                 viewer.allows(Resource::Query.read(&query.name))
             } else {

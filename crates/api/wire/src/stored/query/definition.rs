@@ -78,11 +78,10 @@ record! {
 impl<'a> PreparedQuery<'a> {
     /// Decodes the definition in a table row.
     pub fn from_row(row: &'a QueryRow) -> Self {
-        let (query, create_index) = &row.value;
         Self {
-            create_index: create_index.0,
+            create_index: row.value.create_index.0,
             modify_index: row.modify_index.0,
-            ..Self::from_query(query)
+            ..Self::from_query(&row.value.content)
         }
     }
 
