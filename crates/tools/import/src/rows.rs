@@ -225,8 +225,9 @@ impl Converter {
         mut object: T,
         convert: fn(&mut Self, T) -> Option<Operation>,
     ) {
-        let (created, modified, _) = object.versions();
-        let indexes = RowIndexes { created: *created, modified: *modified };
+        let versions = object.versions();
+        let indexes =
+            RowIndexes { created: *versions.create_index, modified: *versions.modify_index };
         let id = object.id().to_owned();
         if let Some(operation) = convert(self, object) {
             self.load("ACL objects", &id, indexes, operation);

@@ -8,8 +8,8 @@ use herald_types::duration;
 
 use super::auth_method::{AuthMethod, BindingRule};
 use super::token::MIN_TTL;
-use super::value::{AnyValue, ContentHash};
-use super::{Object, Slash, skip_versions, validate_name};
+use super::value::AnyValue;
+use super::{Object, Slash, VersionFields, skip_versions, validate_name};
 use crate::login::{JwtConfig, bound_name};
 
 /// Maximum length of an auth method's name, in bytes.
@@ -43,8 +43,12 @@ impl Object for AuthMethod {
         self.name = id;
     }
 
-    fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
+    fn versions(&mut self) -> VersionFields<'_> {
+        VersionFields {
+            create_index: &mut self.create_index,
+            modify_index: &mut self.modify_index,
+            hash: &mut self.hash,
+        }
     }
 
     fn prepare(&mut self, old: Option<&Self>, _: &Acl) -> Result<(), String> {
@@ -108,8 +112,12 @@ impl Object for BindingRule {
         self.id = id;
     }
 
-    fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
+    fn versions(&mut self) -> VersionFields<'_> {
+        VersionFields {
+            create_index: &mut self.create_index,
+            modify_index: &mut self.modify_index,
+            hash: &mut self.hash,
+        }
     }
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {

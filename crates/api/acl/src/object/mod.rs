@@ -29,6 +29,17 @@ pub use self::value::{AnyValue, ContentHash, Digest, Time};
 /// The start of the IDs of built-in objects.
 const RESERVED_ID_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
 
+/// The fields that identify the version of an [`Object`].
+#[derive(Debug)]
+pub struct VersionFields<'a> {
+    /// The index at which the object was created.
+    pub create_index: &'a mut u64,
+    /// The index at which it was last changed.
+    pub modify_index: &'a mut u64,
+    /// The hash of its content.
+    pub hash: &'a mut ContentHash,
+}
+
 /// A token, policy, role, auth method or binding rule.
 pub trait Object:
     Clone + Debug + Default + Encode + for<'a> Decode<'a> + Serialize + Send + Sync + 'static
@@ -47,7 +58,7 @@ pub trait Object:
     fn set_id(&mut self, id: String);
 
     /// Returns the create index, the modify index and the hash.
-    fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash);
+    fn versions(&mut self) -> VersionFields<'_>;
 
     /// Validates a write, and fills in what the server determines. `old` is the object that it
     /// replaces.
@@ -74,9 +85,9 @@ pub trait Object:
     fn from_row(acl: &Acl, row: &ObjectRow) -> Self {
         // This release or an earlier one wrote the body. An empty object would grant nothing.
         let mut object: Self = decode(&row.value.content.body).unwrap_or_default();
-        let (create_index, modify_index, _) = object.versions();
-        *create_index = row.value.create_index.0;
-        *modify_index = row.modify_index.0;
+        let versions = object.versions();
+        *versions.create_index = row.value.create_index.0;
+        *versions.modify_index = row.modify_index.0;
         object.name_links(acl);
         object
     }
@@ -90,14 +101,13 @@ pub trait Object:
     /// Updates the hash after a change, and returns the operation that stores the object.
     fn seal(&mut self, mode: Mode) -> Operation {
         // The hash covers the content alone, so the indexes and the old hash are cleared first.
-        let (create_index, modify_index, old_hash) = self.versions();
-        *create_index = 0;
-        *modify_index = 0;
-        *old_hash = ContentHash::default();
+        let versions = self.versions();
+        *versions.create_index = 0;
+        *versions.modify_index = 0;
+        *versions.hash = ContentHash::default();
         let content = encode(self);
 
-        let (_, _, hash) = self.versions();
-        *hash = ContentHash::of(&content);
+        *self.versions().hash = ContentHash::of(&content);
         self.to_operation(mode)
     }
 

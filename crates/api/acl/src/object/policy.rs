@@ -9,7 +9,9 @@ use herald_wire::record;
 
 use super::grants::{self, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy};
 use super::value::ContentHash;
-use super::{Object, Slash, is_builtin, require_unique_name, skip_versions, validate_name};
+use super::{
+    Object, Slash, VersionFields, is_builtin, require_unique_name, skip_versions, validate_name,
+};
 use crate::permission::{Access, Resource};
 use crate::rule::{self, MAX_RULES_BYTES, Rule};
 
@@ -93,8 +95,12 @@ impl Object for Policy {
         self.id = id;
     }
 
-    fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
+    fn versions(&mut self) -> VersionFields<'_> {
+        VersionFields {
+            create_index: &mut self.create_index,
+            modify_index: &mut self.modify_index,
+            hash: &mut self.hash,
+        }
     }
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {
@@ -151,8 +157,12 @@ impl Object for Role {
         self.id = id;
     }
 
-    fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
+    fn versions(&mut self) -> VersionFields<'_> {
+        VersionFields {
+            create_index: &mut self.create_index,
+            modify_index: &mut self.modify_index,
+            hash: &mut self.hash,
+        }
     }
 
     fn prepare(&mut self, _: Option<&Self>, acl: &Acl) -> Result<(), String> {

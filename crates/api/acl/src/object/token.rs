@@ -13,7 +13,7 @@ use herald_wire::record;
 use super::grants::{self, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy};
 use super::policy::{MANAGEMENT_POLICY_ID, Policy, Role};
 use super::value::{ContentHash, Digest, Time};
-use super::{Object, is_builtin, is_uuid, new_id, skip_versions};
+use super::{Object, VersionFields, is_builtin, is_uuid, new_id, skip_versions};
 
 pub use herald_store::acl::ANONYMOUS_ID;
 
@@ -273,8 +273,12 @@ impl Object for Token {
         self.accessor = id;
     }
 
-    fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
+    fn versions(&mut self) -> VersionFields<'_> {
+        VersionFields {
+            create_index: &mut self.create_index,
+            modify_index: &mut self.modify_index,
+            hash: &mut self.hash,
+        }
     }
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {

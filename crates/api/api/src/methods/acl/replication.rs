@@ -238,7 +238,7 @@ async fn difference<T: Methods>(
         let stored = &row.value.content;
         if !stored.is_local {
             let mut object = T::from_row(acl, row);
-            let (_, _, hash) = object.versions();
+            let hash = object.versions().hash;
             local_hashes.insert(&*stored.id, hash.clone());
         }
     }
@@ -247,7 +247,7 @@ async fn difference<T: Methods>(
     let mut changed_ids = Vec::new();
     for mut object in listed.objects {
         let local_hash = local_hashes.remove(&*object.id().to_ascii_lowercase());
-        let (_, _, hash) = object.versions();
+        let hash = object.versions().hash;
         if local_hash.as_ref() != Some(&*hash) {
             changed_ids.push(object.id().to_owned());
         }
