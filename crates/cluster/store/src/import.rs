@@ -18,6 +18,15 @@ pub struct Import {
     empty: State,
 }
 
+/// The indexes at which the other cluster created a row and last changed it.
+#[derive(Clone, Copy, Debug)]
+pub struct RowIndexes {
+    /// The create index.
+    pub created: Index,
+    /// The modify index.
+    pub modified: Index,
+}
+
 impl Import {
     /// Returns the state so far.
     pub fn state(&self) -> &State {
@@ -36,11 +45,8 @@ impl Import {
     ///
     /// # Errors
     /// Why a table rejected it. Nothing changed.
-    pub fn load(
-        &mut self,
-        (created, modified): (Index, Index),
-        operation: Operation,
-    ) -> Result<(), String> {
+    pub fn load(&mut self, indexes: RowIndexes, operation: Operation) -> Result<(), String> {
+        let RowIndexes { created, modified } = indexes;
         let mut changes = Changes::default();
         changes.catalog.created = Some(created);
         // Most rows belong to the catalog, which takes the create index from `changes`.

@@ -4,7 +4,7 @@
 
 use herald_acl::object::{AuthMethod, BindingRule, Object, Policy, Role, Token};
 use herald_msgpack::Reader;
-use herald_store::{Operation, acl, kv};
+use herald_store::{Operation, RowIndexes, acl, kv};
 use herald_types::Index;
 use herald_wire::stored::autopilot::AutopilotConfig;
 use herald_wire::stored::kv::KeyRecord;
@@ -33,13 +33,6 @@ record! {
     }
 }
 
-/// The indexes at which Consul created a row and last changed it.
-#[derive(Clone, Copy)]
-struct RowIndexes {
-    created: u64,
-    modified: u64,
-}
-
 /// The one row that a catalog record of a snapshot is about.
 struct CatalogRow<'a> {
     category: &'static str,
@@ -52,15 +45,23 @@ impl<'a> CatalogRow<'a> {
     fn of(record: &CatalogRecord<'a>) -> Self {
         let request = &record.request;
         if let Some(service) = &request.service {
-            let indexes =
-                RowIndexes { created: service.create_index, modified: service.modify_index };
+            let indexes = RowIndexes {
+                created: Index(service.create_index),
+                modified: Index(service.modify_index),
+            };
             return Self { category: "services", name: service.id.clone(), indexes };
         }
         if let Some(check) = &request.check {
-            let indexes = RowIndexes { created: check.create_index, modified: check.modify_index };
+            let indexes = RowIndexes {
+                created: Index(check.create_index),
+                modified: Index(check.modify_index),
+            };
             return Self { category: "checks", name: check.id.clone(), indexes };
         }
-        let indexes = RowIndexes { created: request.create_index, modified: request.modify_index };
+        let indexes = RowIndexes {
+            created: Index(request.create_index),
+            modified: Index(request.modify_index),
+        };
         Self { category: "nodes", name: request.node.clone(), indexes }
     }
 }
@@ -154,7 +155,7 @@ impl Converter {
     /// Adds the row that `operation` creates. If the store rejects it, the object `name` counts as
     /// left out in `category`.
     fn load(&mut self, category: &str, name: &str, indexes: RowIndexes, operation: Operation) {
-        let loaded = self.import.load((Index(indexes.created), Index(indexes.modified)), operation);
+        let loaded = self.import.load(indexes, operation);
         self.ok_or_leave_out(category, name, loaded);
     }
 
@@ -191,7 +192,10 @@ impl Converter {
     }
 
     fn load_session(&mut self, record: &SessionRecord<'_>) {
-        let indexes = RowIndexes { created: record.create_index, modified: record.modify_index };
+        let indexes = RowIndexes {
+            created: Index(record.create_index),
+            modified: Index(record.modify_index),
+        };
         if let Some(operation) = self.session(record) {
             self.load("sessions", &record.name, indexes, operation);
         }
@@ -199,14 +203,20 @@ impl Converter {
 
     fn load_query(&mut self, record: PreparedQuery<'_>) {
         let name = record.name.clone();
-        let indexes = RowIndexes { created: record.create_index, modified: record.modify_index };
+        let indexes = RowIndexes {
+            created: Index(record.create_index),
+            modified: Index(record.modify_index),
+        };
         if let Some(operation) = self.query(record) {
             self.load("prepared queries", &name, indexes, operation);
         }
     }
 
     fn load_autopilot(&mut self, record: &AutopilotConfig) {
-        let indexes = RowIndexes { created: record.create_index, modified: record.modify_index };
+        let indexes = RowIndexes {
+            created: Index(record.create_index),
+            modified: Index(record.modify_index),
+        };
         let operation = self.autopilot(record);
         self.load("settings", "autopilot", indexes, operation);
     }
@@ -215,7 +225,8 @@ impl Converter {
     fn load_table_index(&mut self, record: &TableIndex<'_>) {
         // Without this, anyone could bootstrap a second management token.
         if record.table == "acl-token-bootstrap" {
-            let indexes = RowIndexes { created: record.index, modified: record.index };
+            let indexes =
+                RowIndexes { created: Index(record.index), modified: Index(record.index) };
             self.load("settings", &record.table, indexes, acl::Operation::Bootstrap(None).into());
         }
     }
@@ -226,8 +237,10 @@ impl Converter {
         convert: fn(&mut Self, T) -> Option<Operation>,
     ) {
         let versions = object.versions();
-        let indexes =
-            RowIndexes { created: *versions.create_index, modified: *versions.modify_index };
+        let indexes = RowIndexes {
+            created: Index(*versions.create_index),
+            modified: Index(*versions.modify_index),
+        };
         let id = object.id().to_owned();
         if let Some(operation) = convert(self, object) {
             self.load("ACL objects", &id, indexes, operation);
