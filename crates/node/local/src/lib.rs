@@ -85,7 +85,7 @@ pub use self::error::{
     UnknownCheck, UnknownService,
 };
 pub use self::files::{FileDefinitions, FilesError, Located};
-pub use self::journal::{FileError, OpenError, Registrations, Storage, boot_id};
+pub use self::journal::{FileError, OpenError, Registrations, Storage, TtlResult, boot_id};
 use self::journal_writer::{MAX_BACKLOG_BYTES, MAX_QUEUED_CHANGES, QueuedChange};
 pub use self::node::node_entry;
 pub use self::parse::DefinitionError;

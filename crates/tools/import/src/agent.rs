@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use herald_acl::AgentTokens;
 use herald_document::{self as document, Dialect, Fields, quote_truncated};
 use herald_local::{
-    CheckDefinition, CheckKind, CheckResult, RawCheck, RawService, Registrations, ServiceDefinition,
+    CheckDefinition, CheckKind, CheckResult, RawCheck, RawService, Registrations,
+    ServiceDefinition, TtlResult,
 };
 use herald_runtime::clock;
 use herald_runtime::keyring::Keyring;
@@ -168,13 +169,13 @@ fn convert_service(file: &Value) -> Result<ServiceDefinition, Reason> {
 }
 
 /// Converts the last result of a TTL check, which expires at a time since the Unix epoch.
-fn convert_result(file: &Value) -> Result<(CheckId, CheckResult, Duration), Reason> {
-    let result = CheckResult {
+fn convert_result(file: &Value) -> Result<TtlResult, Reason> {
+    let report = CheckResult {
         status: text(&file["Status"]).parse()?,
         output: text(&file["Output"]).into(),
     };
-    let expires = Duration::from_secs(file["Expires"].as_u64().unwrap_or(0));
-    Ok((text(&file["CheckID"]).parse()?, result, expires))
+    let until = Duration::from_secs(file["Expires"].as_u64().unwrap_or(0));
+    Ok(TtlResult { id: text(&file["CheckID"]).parse()?, report, until })
 }
 
 /// Converts a check. `Check` is its row in the catalog, and `ChkType` says how to run it.

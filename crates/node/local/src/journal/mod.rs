@@ -258,8 +258,19 @@ pub struct Registrations {
     pub services: Vec<ServiceDefinition>,
     /// The checks of the services and of the node.
     pub checks: Vec<(CheckId, CheckDefinition)>,
-    /// The last results of TTL checks, each with its expiry as time since the Unix epoch.
-    pub results: Vec<(CheckId, CheckResult, Duration)>,
+    /// The last results of TTL checks.
+    pub results: Vec<TtlResult>,
+}
+
+/// The last result of a TTL check at another agent.
+#[derive(Debug)]
+pub struct TtlResult {
+    /// The check.
+    pub id: CheckId,
+    /// What was last reported.
+    pub report: CheckResult,
+    /// When the report expires, as time since the Unix epoch.
+    pub until: Duration,
 }
 
 impl Registrations {
@@ -274,7 +285,7 @@ impl Registrations {
         files.registrations.append(&lines)?;
 
         let mut state_lines = Vec::new();
-        for (id, report, until) in self.results {
+        for TtlResult { id, report, until } in self.results {
             let health = SavedHealth { report, until: Some(until) };
             state_lines.push(vec![Record::State(id, health)]);
         }

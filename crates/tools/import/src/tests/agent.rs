@@ -77,11 +77,11 @@ fn result_of_a_ttl_check_counts_until_the_machine_reboots() {
     let file = json!({"CheckID": "alive", "Status": "warning", "Output": "slow", "Expires": 1_234});
     let data = agent_with("checks/state/any", &file.to_string());
     let files = read(&data);
-    let (id, result, expires) = &files.registrations.results[0];
-    assert_eq!(id.as_str(), "alive");
-    assert_eq!(result.status, Status::Warning);
-    assert_eq!(&*result.output, "slow");
-    assert_eq!(*expires, Duration::from_secs(1_234));
+    let result = &files.registrations.results[0];
+    assert_eq!(result.id.as_str(), "alive");
+    assert_eq!(result.report.status, Status::Warning);
+    assert_eq!(&*result.report.output, "slow");
+    assert_eq!(result.until, Duration::from_secs(1_234));
 
     data.backdate("checks/state/any");
     assert!(read(&data).registrations.results.is_empty());
