@@ -1,6 +1,7 @@
 //! One agent's part of access control, and the cache of compiled tokens on a server.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 
+use herald_document::Problem;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store::acl::{Acl, Kind};
@@ -201,10 +203,8 @@ impl AccessControl {
         roles: &[Role],
         policies: &[Policy],
     ) -> Result<Permissions, AccessDenied> {
-        let unusable =
-            |reason| AccessDenied::Refused(format!("the token cannot be resolved: {reason}"));
         let effective =
-            token.effective_policies(roles, policies, &self.datacenter).map_err(unusable)?;
+            token.effective_policies(roles, policies, &self.datacenter).map_err(unresolvable)?;
         let mut granted = Vec::new();
         for policy in effective {
             let text = policy.rules.as_deref().unwrap_or_default();
@@ -214,7 +214,7 @@ impl AccessControl {
             } else {
                 format!("policy {:?}", policy.name)
             };
-            granted.extend(sourced_rules(source, text).map_err(unusable)?);
+            granted.extend(sourced_rules(source, text).map_err(unresolvable)?);
         }
 
         let mut permissions = Permissions::new(&token.accessor, granted);
@@ -307,9 +307,25 @@ impl AccessControl {
     }
 }
 
+/// The rules of a stored policy cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("{label}: {problem}")]
+struct UnparsableRules {
+    /// Where the rules come from, such as `policy "web"`.
+    label: String,
+    problem: Problem,
+}
+
+fn unresolvable(reason: impl Display) -> AccessDenied {
+    AccessDenied::Refused(format!("the token cannot be resolved: {reason}"))
+}
+
 /// Parses the rules in `text`, and labels each with `source`.
-fn sourced_rules(source: String, text: &str) -> Result<Vec<SourcedRule>, String> {
-    let parsed = rule::parse(text).map_err(|problem| format!("{source}: {problem}"))?;
+fn sourced_rules(source: String, text: &str) -> Result<Vec<SourcedRule>, UnparsableRules> {
+    let parsed = match rule::parse(text) {
+        Ok(parsed) => parsed,
+        Err(problem) => return Err(UnparsableRules { label: source, problem }),
+    };
     let source: Arc<str> = source.into();
     Ok(parsed.rules.into_iter().map(|rule| (rule, Arc::clone(&source))).collect())
 }

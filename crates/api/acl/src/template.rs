@@ -1,5 +1,9 @@
 //! Built-in rules: the templated policies, of which service and node identities are two.
 
+use itertools::Itertools as _;
+
+use herald_document::quote_truncated;
+
 /// A templated policy.
 #[derive(Debug)]
 pub struct Template {
@@ -11,6 +15,25 @@ pub struct Template {
     pub description: &'static str,
     /// The rules, in which `{{.Name}}` stands for the variable.
     pub rules: &'static str,
+}
+
+/// No template has the name that was asked for.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no templated policy is named {}, expected one of {}", quote_truncated(.name), all_names())]
+pub struct UnknownTemplate {
+    name: String,
+}
+
+/// A name cannot replace the variable of a template.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{template} has an invalid name {}. Only lowercase alphanumeric characters, '-' and '_' are \
+     allowed",
+    quote_truncated(.name)
+)]
+pub struct InvalidVariable {
+    template: &'static str,
+    name: String,
 }
 
 const VARIABLE: &str = "{{.Name}}";
@@ -87,13 +110,10 @@ impl Template {
     /// Finds a template by name.
     ///
     /// # Errors
-    /// A message that lists the known names.
-    pub fn find(name: &str) -> Result<&'static Self, String> {
-        ALL.iter().find(|template| template.name == name).ok_or_else(|| {
-            let known: Vec<_> = ALL.iter().map(|template| template.name).collect();
-            let name = herald_document::quote_truncated(name);
-            format!("no templated policy is named {name}, expected one of {}", known.join(", "))
-        })
+    /// [`UnknownTemplate`], whose message lists the known names.
+    pub fn find(name: &str) -> Result<&'static Self, UnknownTemplate> {
+        let found = ALL.iter().find(|template| template.name == name);
+        found.ok_or_else(|| UnknownTemplate { name: name.to_owned() })
     }
 
     /// Returns the template's ID.
@@ -109,18 +129,17 @@ impl Template {
     /// Returns the rules for `name`.
     ///
     /// # Errors
-    /// A message, if the template needs a name and this one is invalid.
-    pub fn render(&self, name: &str) -> Result<String, String> {
+    /// The template needs a name, and this one is invalid.
+    pub fn render(&self, name: &str) -> Result<String, InvalidVariable> {
         if self.needs_name() && !is_valid_name(name) {
-            return Err(format!(
-                "{} has an invalid name {}. Only lowercase alphanumeric characters, '-' and '_' \
-                 are allowed",
-                self.name,
-                herald_document::quote_truncated(name)
-            ));
+            return Err(InvalidVariable { template: self.name, name: name.to_owned() });
         }
         Ok(self.rules.replace(VARIABLE, name))
     }
+}
+
+fn all_names() -> String {
+    ALL.iter().map(|template| template.name).join(", ")
 }
 
 /// Returns whether `name` may replace the variable. It becomes part of the rules, so it must not

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use herald_document::{self as document, Dialect, Field, Fields, quote_truncated};
+use herald_document::{self as document, Dialect, Field, Fields, Problem, quote_truncated};
 use herald_runtime::clock;
 use herald_types::duration::{self, SignedDuration};
 
 use super::keys::{
-    self, Key, KeyCache, KeySource, Keys, MAX_AGE, MAX_KEYS, MIN_FETCH_INTERVAL, SourceKind,
+    self, Key, KeyCache, KeySource, KeySourceError, Keys, MAX_AGE, MAX_KEYS, MIN_FETCH_INTERVAL,
+    SourceKind,
 };
 use super::signature::{Algorithm, PublicKey, SignedJwt};
 use super::weak;
@@ -24,13 +25,81 @@ const DEFAULT_EXPIRATION_LEEWAY_SECONDS: f64 = 150.0;
 const DEFAULT_NOT_BEFORE_LEEWAY_SECONDS: f64 = 150.0;
 const NANOS_PER_SECOND: f64 = 1e9;
 
-/// Why a JWT is not meant for an auth method.
+/// Why the `Config` of an auth method is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum JwtConfigError {
+    /// A field is unknown or invalid.
+    #[error("Config: {}", .0.to_http_message())]
+    Field(Problem),
+    /// There is no source of keys, more than one, or too many keys.
+    #[error(
+        "Config must have exactly one of JWKSURL, OIDCDiscoveryURL and JWTValidationPubKeys (at \
+         most {MAX_KEYS})"
+    )]
+    KeySources,
+}
+
+/// Why a JWT is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum RecipientError {
+pub enum VerifyError {
+    /// Its signature cannot be verified.
+    #[error("error verifying token: {0}")]
+    Signature(SignatureError),
+    /// Its signature is valid, but its claims are not.
+    #[error("error validating claims: {0}")]
+    Claims(ClaimsError),
+}
+
+/// Why the signature of a JWT cannot be verified.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SignatureError {
+    /// The JWT is too long.
+    #[error("a JWT has at most {MAX_JWT_BYTES} bytes")]
+    TooLarge,
+    /// The text is not a JWS, or needs an extension.
+    #[error("it is not a signed JWT")]
+    Malformed,
+    /// The auth method does not accept this algorithm.
+    #[error("{} is not in JWTSupportedAlgs", quote_truncated(.0))]
+    Algorithm(String),
+    /// The keys cannot be fetched; a retry may succeed.
+    #[error(transparent)]
+    Keys(#[from] KeySourceError),
+    /// None of the auth method's keys has made the signature.
+    #[error("no known key has signed it")]
+    UnknownKey,
+}
+
+/// Why the claims of a signed JWT are invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClaimsError {
+    /// The payload is not a JSON object.
+    #[error("it is malformed")]
+    Malformed,
+    /// The JWT is from another issuer.
     #[error("its issuer (iss) is not BoundIssuer")]
     Issuer,
+    /// The JWT is meant for another audience.
     #[error("its audience (aud) is not in BoundAudiences")]
     Audience,
+    /// This claim is not a time.
+    #[error("its claim {0} is not a number")]
+    InvalidTime(&'static str),
+    /// The JWT states neither end of its validity.
+    #[error("it has none of the claims exp, nbf and iat")]
+    NoTimes,
+    /// The JWT has expired.
+    #[error("it has expired (exp)")]
+    Expired,
+    /// The start that the JWT states is in the future.
+    #[error("it is not valid yet (nbf, iat)")]
+    NotYetValid,
+    /// The JWT states no start, and the one that follows from its expiry is in the future.
+    #[error("it has neither nbf nor iat, and exp is further away than NotBeforeLeeway")]
+    DistantExpiry,
+    /// This mapped claim, or an element of it, is not a scalar.
+    #[error("its claim {0} is not a string, number or boolean")]
+    NotScalar(String),
 }
 
 /// The validated `Config` of an auth method. Leeways are in seconds.
@@ -57,28 +126,20 @@ impl JwtConfig {
     /// Validates the `Config` of an auth method.
     ///
     /// # Errors
-    /// The field that is invalid, and why.
-    pub fn new(config: &AnyValue) -> Result<Self, String> {
-        let invalid =
-            |problem: &document::Problem| format!("Config: {}", problem.to_http_message());
+    /// [`JwtConfigError`].
+    pub fn new(config: &AnyValue) -> Result<Self, JwtConfigError> {
         let text = config.0.to_string();
-        let node =
-            document::json::parse_body(text.as_bytes()).map_err(|problem| invalid(&problem))?;
+        let node = document::json::parse_body(text.as_bytes()).map_err(JwtConfigError::Field)?;
         let (validated, _) = document::read(node, Dialect::StrictBody, Self::from_fields)
-            .map_err(|problems| invalid(&problems[0]))?;
-        validated.ok_or_else(|| {
-            format!(
-                "Config must have exactly one of JWKSURL, OIDCDiscoveryURL and JWTValidationPubKeys \
-                 (at most {MAX_KEYS})"
-            )
-        })
+            .map_err(|mut problems| JwtConfigError::Field(problems.remove(0)))?;
+        validated.ok_or(JwtConfigError::KeySources)
     }
 
     /// Checks that the keys can be fetched, if they come from a URL.
     ///
     /// # Errors
-    /// The reason why they cannot.
-    pub async fn check_source(&self) -> Result<(), String> {
+    /// [`KeySourceError`].
+    pub async fn check_source(&self) -> Result<(), KeySourceError> {
         match &self.source {
             Some(source) => source.fetch().await.map(drop),
             None => Ok(()),
@@ -88,28 +149,25 @@ impl JwtConfig {
     /// Verifies a JWT, and returns its mapped claims.
     ///
     /// # Errors
-    /// The reason why the JWT is refused. It does not quote the JWT.
-    pub async fn verify(&self, jwt: &str, cache: &KeyCache) -> Result<Claims, String> {
-        let payload = self
-            .verify_signature(jwt, cache)
-            .await
-            .map_err(|reason| format!("error verifying token: {reason}"))?;
-        self.validate_claims(&payload)
-            .map_err(|reason| format!("error validating claims: {reason}"))
+    /// [`VerifyError`], which does not quote the JWT.
+    pub async fn verify(&self, jwt: &str, cache: &KeyCache) -> Result<Claims, VerifyError> {
+        let payload = self.verify_signature(jwt, cache).await.map_err(VerifyError::Signature)?;
+        self.validate_claims(&payload).map_err(VerifyError::Claims)
     }
 
     /// Returns the payload of a JWT that one of this method's keys has signed.
-    async fn verify_signature(&self, text: &str, cache: &KeyCache) -> Result<Vec<u8>, String> {
+    async fn verify_signature(
+        &self,
+        text: &str,
+        cache: &KeyCache,
+    ) -> Result<Vec<u8>, SignatureError> {
         if text.len() > MAX_JWT_BYTES {
-            return Err(format!("a JWT has at most {MAX_JWT_BYTES} bytes"));
+            return Err(SignatureError::TooLarge);
         }
-        let jwt = SignedJwt::parse(text).ok_or("it is not a signed JWT")?;
+        let jwt = SignedJwt::parse(text).ok_or(SignatureError::Malformed)?;
         let algorithm = match jwt.algorithm.parse::<Algorithm>() {
             Ok(algorithm) if self.algorithms.contains(&algorithm) => algorithm,
-            _ => {
-                let name = quote_truncated(&jwt.algorithm);
-                return Err(format!("{name} is not in JWTSupportedAlgs"));
-            }
+            _ => return Err(SignatureError::Algorithm(jwt.algorithm)),
         };
 
         let payload = match &self.source {
@@ -118,16 +176,16 @@ impl JwtConfig {
         };
         match payload {
             Some(payload) => Ok(payload.to_vec()),
-            None => Err("no known key has signed it".to_owned()),
+            None => Err(SignatureError::UnknownKey),
         }
     }
 
     /// Validates the claims in the payload of a JWT, and maps them.
-    fn validate_claims(&self, payload: &[u8]) -> Result<Claims, String> {
+    fn validate_claims(&self, payload: &[u8]) -> Result<Claims, ClaimsError> {
         let Ok(claims @ Value::Object(_)) = serde_json::from_slice::<Value>(payload) else {
-            return Err("it is malformed".to_owned());
+            return Err(ClaimsError::Malformed);
         };
-        self.validate_recipient(&claims).map_err(|error| error.to_string())?;
+        self.validate_recipient(&claims)?;
         self.validate_times(&claims, clock::since_epoch().as_secs_f64())?;
         self.map_claims(&claims)
     }
@@ -166,9 +224,9 @@ impl JwtConfig {
         Some(config)
     }
 
-    fn validate_recipient(&self, claims: &Value) -> Result<(), RecipientError> {
+    fn validate_recipient(&self, claims: &Value) -> Result<(), ClaimsError> {
         if !self.issuer.is_empty() && claims["iss"].as_str() != Some(self.issuer.as_str()) {
-            return Err(RecipientError::Issuer);
+            return Err(ClaimsError::Issuer);
         }
 
         let audiences: &[Value] = match &claims["aud"] {
@@ -184,11 +242,11 @@ impl JwtConfig {
         if names.any(|name| self.audiences.iter().any(|bound| bound == name)) {
             return Ok(());
         }
-        Err(RecipientError::Audience)
+        Err(ClaimsError::Audience)
     }
 
     /// `now` is in seconds since the Unix epoch.
-    fn validate_times(&self, claims: &Value, now: f64) -> Result<(), String> {
+    fn validate_times(&self, claims: &Value, now: f64) -> Result<(), ClaimsError> {
         let issued = time_claim(claims, "iat")?;
         let not_before = time_claim(claims, "nbf")?;
         let stated_expiry = time_claim(claims, "exp")?;
@@ -201,25 +259,23 @@ impl JwtConfig {
         let expiry = match (stated_expiry, stated_start) {
             (Some(expiry), _) => expiry,
             (None, Some(start)) => start + self.expiration_leeway,
-            (None, None) => return Err("it has none of the claims exp, nbf and iat".to_owned()),
+            (None, None) => return Err(ClaimsError::NoTimes),
         };
         let start = stated_start.unwrap_or(expiry - self.not_before_leeway);
 
         if now - self.clock_skew_leeway > expiry {
-            return Err("it has expired (exp)".to_owned());
+            return Err(ClaimsError::Expired);
         }
         if now + self.clock_skew_leeway < start {
-            let reason = if stated_start.is_some() {
-                "it is not valid yet (nbf, iat)"
-            } else {
-                "it has neither nbf nor iat, and exp is further away than NotBeforeLeeway"
-            };
-            return Err(reason.to_owned());
+            if stated_start.is_none() {
+                return Err(ClaimsError::DistantExpiry);
+            }
+            return Err(ClaimsError::NotYetValid);
         }
         Ok(())
     }
 
-    fn map_claims(&self, claims: &Value) -> Result<Claims, String> {
+    fn map_claims(&self, claims: &Value) -> Result<Claims, ClaimsError> {
         let mut mapped = Claims::default();
         for (claim, name) in &self.claim_mappings {
             if let Some(value) = find_claim(claims, claim) {
@@ -249,7 +305,7 @@ async fn verify_with_fetched_keys<'a>(
     cache: &KeyCache,
     jwt: &'a SignedJwt<'_>,
     algorithm: Algorithm,
-) -> Result<Option<&'a [u8]>, String> {
+) -> Result<Option<&'a [u8]>, KeySourceError> {
     let cached = cache.get(source, MAX_AGE).await?;
     if let Some(payload) = keys::verify(&cached, jwt, algorithm) {
         return Ok(Some(payload));
@@ -264,12 +320,12 @@ async fn verify_with_fetched_keys<'a>(
 }
 
 /// Returns the time in the claim `name`, in seconds since the Unix epoch, if the JWT has one.
-fn time_claim(claims: &Value, name: &str) -> Result<Option<f64>, String> {
+fn time_claim(claims: &Value, name: &'static str) -> Result<Option<f64>, ClaimsError> {
     let claim = &claims[name];
     if claim.is_null() {
         return Ok(None);
     }
-    let seconds = claim.as_f64().ok_or_else(|| format!("its claim {name} is not a number"))?;
+    let seconds = claim.as_f64().ok_or(ClaimsError::InvalidTime(name))?;
     Ok(Some(seconds))
 }
 
@@ -280,11 +336,11 @@ fn find_claim<'a>(claims: &'a Value, claim: &str) -> Option<&'a Value> {
 }
 
 /// Converts a scalar `value` of `claim` to text.
-fn claim_text(claim: &str, value: &Value) -> Result<String, String> {
+fn claim_text(claim: &str, value: &Value) -> Result<String, ClaimsError> {
     match value {
         Value::String(text) => Ok(text.clone()),
         Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
-        _ => Err(format!("its claim {claim} is not a string, number or boolean")),
+        _ => Err(ClaimsError::NotScalar(claim.to_owned())),
     }
 }
 
@@ -296,16 +352,21 @@ fn read_source(fields: &mut Fields<'_>, kind: SourceKind) -> Option<KeySource> {
     Some(KeySource { url, kind, ca })
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("expected a public key in PEM format")]
+struct InvalidPem;
+
 fn read_key(field: &mut Field<'_>) -> Option<Key> {
-    let public = field.parse("a string", |text| {
-        PublicKey::from_pem(text).ok_or("expected a public key in PEM format")
-    })?;
+    let public = field.parse("a string", |text| PublicKey::from_pem(text).ok_or(InvalidPem))?;
     Some(Key { id: None, public })
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("expected RS, PS or ES with 256, 384 or 512, or EdDSA")]
+struct UnknownAlgorithm;
+
 fn read_algorithm(field: &mut Field<'_>) -> Option<Algorithm> {
-    const EXPECTED: &str = "expected RS, PS or ES with 256, 384 or 512, or EdDSA";
-    field.parse("a string", |text| text.parse::<Algorithm>().map_err(|_| EXPECTED))
+    field.parse("a string", |text| text.parse::<Algorithm>().map_err(|_| UnknownAlgorithm))
 }
 
 /// Reads a duration or a number of nanoseconds, which may be quoted, and returns it in seconds.
@@ -321,10 +382,10 @@ fn read_leeway(fields: &mut Fields<'_>, name: &'static str) -> Option<f64> {
             SignedDuration::NonNegative(leeway) => leeway.as_secs_f64(),
             SignedDuration::Negative(_) => return Some(0.0),
         },
-        value => {
-            let nanos = field.ok_or_reject(value.as_f64().ok_or("expected a duration"))?;
-            nanos / NANOS_PER_SECOND
-        }
+        value => match value.as_f64() {
+            Some(nanos) => nanos / NANOS_PER_SECOND,
+            None => return field.reject("expected a duration"),
+        },
     };
     if seconds == 0.0 {
         return None;
@@ -347,6 +408,8 @@ mod tests {
     use super::*;
     use crate::fixtures::assert_error;
     use crate::login::fixtures::{Issuer, KeyServer};
+
+    const UNKNOWN_KEY: VerifyError = VerifyError::Signature(SignatureError::UnknownKey);
 
     fn config(mut settings: Value) -> JwtConfig {
         settings["JWKSURL"] = "https://issuer.example/keys".into();
@@ -374,11 +437,11 @@ mod tests {
         for (method, claims, expected) in [
             (&bound, json!({"iss": "i", "aud": "b"}), Ok(())),
             (&bound, json!({"iss": "i", "aud": ["c", "a"]}), Ok(())),
-            (&bound, json!({"iss": "i", "aud": ["c"]}), Err(RecipientError::Audience)),
-            (&bound, json!({"iss": "i"}), Err(RecipientError::Audience)),
-            (&bound, json!({"aud": "a"}), Err(RecipientError::Issuer)),
+            (&bound, json!({"iss": "i", "aud": ["c"]}), Err(ClaimsError::Audience)),
+            (&bound, json!({"iss": "i"}), Err(ClaimsError::Audience)),
+            (&bound, json!({"aud": "a"}), Err(ClaimsError::Issuer)),
             (&unbound, json!({"iss": "any"}), Ok(())),
-            (&unbound, json!({"aud": "a"}), Err(RecipientError::Audience)),
+            (&unbound, json!({"aud": "a"}), Err(ClaimsError::Audience)),
         ] {
             assert_eq!(method.validate_recipient(&claims), expected, "{claims}");
         }
@@ -544,10 +607,10 @@ mod tests {
         let issuer = Issuer::generate();
         let jwt = issuer.sign("k", &current_claims());
         server.publish(&[Issuer::generate().jwk("k")]);
-        assert_error(method.verify(&jwt, &cache).await, "no known key");
+        assert_eq!(method.verify(&jwt, &cache).await.unwrap_err(), UNKNOWN_KEY);
 
         server.publish(&[issuer.jwk("k")]);
-        assert_error(method.verify(&jwt, &cache).await, "no known key");
+        assert_eq!(method.verify(&jwt, &cache).await.unwrap_err(), UNKNOWN_KEY);
         tokio::time::advance(std::time::Duration::from_secs(1)).await;
         method.verify(&jwt, &cache).await.unwrap();
         assert_eq!(server.request_count(), 2);
@@ -567,6 +630,6 @@ mod tests {
         tokio::time::advance(std::time::Duration::from_secs(299)).await;
         method.verify(&jwt, &cache).await.unwrap();
         tokio::time::advance(std::time::Duration::from_secs(1)).await;
-        assert_error(method.verify(&jwt, &cache).await, "no known key");
+        assert_eq!(method.verify(&jwt, &cache).await.unwrap_err(), UNKNOWN_KEY);
     }
 }

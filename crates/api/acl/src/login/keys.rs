@@ -43,10 +43,24 @@ pub(super) struct Key {
     pub(super) public: PublicKey,
 }
 
+/// The keys of an auth method cannot be fetched. Nomad recognises the start of the message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("error checking {}: {cause}", .kind.url_field())]
+pub struct KeySourceError {
+    kind: SourceKind,
+    cause: FetchError,
+}
+
+/// A URL is invalid, or has a scheme other than `http` and `https`.
+#[derive(Debug, thiserror::Error)]
+#[error("expected an http or https URL")]
+pub(super) struct InvalidUrl;
+
 /// Why a document cannot be fetched. It quotes neither a body nor the query of a URL, which may be
 /// secret.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum FetchError {
+    /// The message of the HTTP or TLS client, without the query.
     #[error("{0}")]
     Request(String),
     #[error("the request timed out")]
@@ -89,45 +103,59 @@ pub(super) enum SourceKind {
 
 /// The keys that this server has fetched.
 #[derive(Debug, Default)]
-pub struct KeyCache(parking_lot::Mutex<HashMap<KeySource, Arc<Mutex<Fetched>>>>);
+pub struct KeyCache(parking_lot::Mutex<HashMap<KeySource, CacheEntry>>);
+
+/// It is `None` until the first fetch has ended.
+type CacheEntry = Arc<Mutex<Option<Fetched>>>;
 
 #[derive(Debug)]
 struct Fetched {
     /// The keys of the last successful fetch, or else the last error.
-    keys: Result<Keys, String>,
-    attempted_at: Option<Instant>,
+    keys: Result<Keys, KeySourceError>,
+    attempted_at: Instant,
+}
+
+impl Fetched {
+    fn is_due(&self, max_age: Duration) -> bool {
+        let interval = if self.keys.is_ok() { max_age } else { MIN_FETCH_INTERVAL };
+        clock::now() >= self.attempted_at + interval
+    }
 }
 
 impl KeyCache {
     /// Returns the keys of `source`. Fetches them if the last attempt was `max_age` ago or more.
-    pub(super) async fn get(&self, source: &KeySource, max_age: Duration) -> Result<Keys, String> {
+    pub(super) async fn get(
+        &self,
+        source: &KeySource,
+        max_age: Duration,
+    ) -> Result<Keys, KeySourceError> {
         let entry = self.entry(source);
         // The lock is held during the fetch, so that concurrent logins share it.
-        let mut fetched = entry.lock().await;
-        let fetch_interval = if fetched.keys.is_ok() { max_age } else { MIN_FETCH_INTERVAL };
-        let is_due = fetched.attempted_at.is_none_or(|time| clock::now() >= time + fetch_interval);
-        if is_due {
-            match source.fetch().await {
-                Err(error) if fetched.keys.is_ok() => {
-                    tracing::warn!("{error}; using the keys fetched earlier");
-                }
-                result => fetched.keys = result,
-            }
-            fetched.attempted_at = Some(clock::now());
+        let mut last = entry.lock().await;
+        if let Some(fetched) = &*last
+            && !fetched.is_due(max_age)
+        {
+            return fetched.keys.clone();
         }
-        fetched.keys.clone()
+
+        let mut keys = source.fetch().await;
+        if let Err(error) = &keys
+            && let Some(Fetched { keys: Ok(earlier), .. }) = &*last
+        {
+            tracing::warn!("{error}; using the keys fetched earlier");
+            keys = Ok(Arc::clone(earlier));
+        }
+        *last = Some(Fetched { keys: keys.clone(), attempted_at: clock::now() });
+        keys
     }
 
     /// Returns the entry of `source`. A new one has no keys, and is due for a fetch.
-    fn entry(&self, source: &KeySource) -> Arc<Mutex<Fetched>> {
+    fn entry(&self, source: &KeySource) -> CacheEntry {
         let mut entries = self.0.lock();
         if entries.len() > MAX_CACHED_SOURCES {
             entries.clear();
         }
-        let entry = entries.entry(source.clone()).or_insert_with(|| {
-            Arc::new(Mutex::new(Fetched { keys: Err(String::new()), attempted_at: None }))
-        });
-        Arc::clone(entry)
+        Arc::clone(entries.entry(source.clone()).or_default())
     }
 }
 
@@ -150,10 +178,9 @@ impl SourceKind {
 }
 
 impl KeySource {
-    /// Fetches the keys. Nomad recognises the start of the error.
-    pub(super) async fn fetch(&self) -> Result<Keys, String> {
-        let field = self.kind.url_field();
-        self.fetch_keys().await.map_err(|reason| format!("error checking {field}: {reason}"))
+    /// Fetches the keys.
+    pub(super) async fn fetch(&self) -> Result<Keys, KeySourceError> {
+        self.fetch_keys().await.map_err(|cause| KeySourceError { kind: self.kind, cause })
     }
 
     async fn fetch_keys(&self) -> Result<Keys, FetchError> {
@@ -280,10 +307,10 @@ fn redirect_target(url: &Url, location: &str) -> Result<Url, FetchError> {
     }
 }
 
-pub(super) fn parse_url(text: &str) -> Result<Url, &'static str> {
+pub(super) fn parse_url(text: &str) -> Result<Url, InvalidUrl> {
     match Url::parse(text) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(url),
-        _ => Err("expected an http or https URL"),
+        _ => Err(InvalidUrl),
     }
 }
 
@@ -460,8 +487,7 @@ mod tests {
         let numbered = |number: usize| source_at(&server.url(&format!("/{number}")));
         let cache = KeyCache::default();
         for number in 0..MAX_CACHED_SOURCES {
-            let fetched = Fetched { keys: Ok(Vec::new().into()), attempted_at: None };
-            cache.0.lock().insert(numbered(number), Arc::new(Mutex::new(fetched)));
+            cache.0.lock().insert(numbered(number), CacheEntry::default());
         }
         for expected in [MAX_CACHED_SOURCES + 1, 1] {
             assert!(cache.get(&numbered(MAX_CACHED_SOURCES), MAX_AGE).await.is_err());

@@ -13,17 +13,93 @@ mod weak;
 
 use std::collections::BTreeMap;
 
+use itertools::Itertools as _;
+
 use herald_document::quote_truncated;
 use herald_filter::ClaimsRow;
 use herald_store::acl::{Acl, Kind};
 
-pub use self::jwt::{Claims, JwtConfig};
-pub use self::keys::KeyCache;
+pub use self::jwt::{Claims, ClaimsError, JwtConfig, JwtConfigError, SignatureError, VerifyError};
+pub use self::keys::{KeyCache, KeySourceError};
 use crate::object::{
-    AuthMethod, BindingRule, Link, NodeIdentity, Object as _, ServiceIdentity, TemplateVariables,
-    TemplatedPolicy, Token,
+    AuthMethod, BindingRule, Link, NodeIdentity, Object as _, SelectorError, ServiceIdentity,
+    TemplateVariables, TemplatedPolicy, Token, TokenError,
 };
-use crate::template::{self, Template};
+use crate::template::{self, InvalidVariable, Template, UnknownTemplate};
+
+/// Why a login with a valid JWT gets no token.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    /// The selector of a binding rule does not compile.
+    #[error(transparent)]
+    Selector(#[from] SelectorError),
+    /// A matching rule has an unknown type.
+    #[error(transparent)]
+    Type(#[from] UnknownBindType),
+    /// A matching rule binds no valid name.
+    #[error("binding rule {rule}: {cause}")]
+    Name {
+        /// The ID of the rule.
+        rule: String,
+        /// What is wrong with the name.
+        cause: BindNameError,
+    },
+    /// No rule matches.
+    #[error("the login would get no permissions: no binding rule matches its claims")]
+    NoRule,
+    /// The rules that match bind only these roles and policies.
+    #[error("the login would get no permissions: {}", .0.iter().join(", "))]
+    MissingTargets(Vec<MissingTarget>),
+    /// What the rules grant does not make a valid token.
+    #[error(transparent)]
+    Token(#[from] TokenError),
+}
+
+/// A binding rule binds a role or a policy that does not exist.
+#[derive(Debug, thiserror::Error)]
+#[error("{bind_type} {} does not exist", quote_truncated(.name))]
+pub struct MissingTarget {
+    bind_type: String,
+    name: String,
+}
+
+/// A binding rule has a `BindType` that is not known.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "BindType is {}, expected service, node, role, policy or templated-policy",
+    quote_truncated(.bind_type)
+)]
+pub struct UnknownBindType {
+    bind_type: String,
+}
+
+/// Why a binding rule binds no valid name.
+#[derive(Debug, thiserror::Error)]
+pub enum BindNameError {
+    /// The rule has an unknown type.
+    #[error(transparent)]
+    Type(#[from] UnknownBindType),
+    /// A variable in this field of the rule has no end.
+    #[error("{0} has an unclosed ${{")]
+    Unclosed(&'static str),
+    /// A variable names no claim that has a single value.
+    #[error("{field} uses {}, which is not a mapped claim", quote_truncated(.variable))]
+    UnmappedClaim {
+        /// The field of the rule.
+        field: &'static str,
+        /// The text between the braces.
+        variable: String,
+    },
+    /// The name of a role or a policy is empty.
+    #[error("no BindName is set")]
+    Empty,
+    /// The rule binds a template that does not exist.
+    #[error(transparent)]
+    Template(#[from] UnknownTemplate),
+    /// The name of an identity, or the variable of a template, is invalid.
+    #[error(transparent)]
+    Variable(#[from] InvalidVariable),
+}
 
 /// What a binding rule grants.
 #[derive(Clone, Copy, strum::EnumString)]
@@ -37,13 +113,8 @@ enum BindType {
 }
 
 impl BindType {
-    fn parse(text: &str) -> Result<Self, String> {
-        text.parse().map_err(|_| {
-            let quoted = quote_truncated(text);
-            format!(
-                "BindType is {quoted}, expected service, node, role, policy or templated-policy"
-            )
-        })
+    fn parse(text: &str) -> Result<Self, UnknownBindType> {
+        text.parse().map_err(|_| UnknownBindType { bind_type: text.to_owned() })
     }
 }
 
@@ -55,7 +126,7 @@ impl BindType {
 pub(crate) fn bound_name(
     rule: &BindingRule,
     values: &BTreeMap<String, String>,
-) -> Result<String, String> {
+) -> Result<String, BindNameError> {
     let bind_type = BindType::parse(&rule.bind_type)?;
     let name = match (bind_type, &rule.bind_vars) {
         (BindType::TemplatedPolicy, Some(variables)) => {
@@ -71,7 +142,7 @@ pub(crate) fn bound_name(
         BindType::Node => &template::NODE,
         BindType::TemplatedPolicy => Template::find(&rule.bind_name)?,
         BindType::Role | BindType::Policy if name.is_empty() => {
-            return Err("no BindName is set".to_owned());
+            return Err(BindNameError::Empty);
         }
         BindType::Role | BindType::Policy => return Ok(name),
     };
@@ -82,13 +153,13 @@ pub(crate) fn bound_name(
 /// Creates the token for a login with `claims` in `datacenter`.
 ///
 /// # Errors
-/// The reason why the login gets nothing, or why a name that it would get is invalid.
+/// The login would get nothing, or a name that it would get is invalid.
 pub fn bind(
     acl: &Acl,
     method: &AuthMethod,
     claims: &Claims,
     datacenter: &str,
-) -> Result<Token, String> {
+) -> Result<Token, BindError> {
     let mut token = Token::new("token created via login");
     let row = ClaimsRow { values: &claims.values, lists: &claims.lists };
     let stored_rules = acl
@@ -106,7 +177,7 @@ pub fn bind(
         }
         let bind_type = BindType::parse(&rule.bind_type)?;
         let name = bound_name(&rule, &claims.values)
-            .map_err(|reason| format!("binding rule {}: {reason}", rule.id))?;
+            .map_err(|cause| BindError::Name { rule: rule.id.clone(), cause })?;
         match bind_type {
             BindType::Service => {
                 token.services.push(ServiceIdentity { name, datacenters: Vec::new() });
@@ -125,8 +196,7 @@ pub fn bind(
                     _ => (Kind::Policy, &mut token.policies),
                 };
                 let Some(target) = acl.find_by_name(kind, &name.to_ascii_lowercase()) else {
-                    let quoted = quote_truncated(&name);
-                    missing.push(format!("{} {quoted} does not exist", rule.bind_type));
+                    missing.push(MissingTarget { bind_type: rule.bind_type, name });
                     continue;
                 };
                 links.push(Link::to(target.value.content.id.to_string()));
@@ -137,12 +207,10 @@ pub fn bind(
 
     // A missing role or policy refuses the login only if no other rule has granted anything.
     if !is_bound {
-        let reason = if missing.is_empty() {
-            "no binding rule matches its claims".to_owned()
-        } else {
-            missing.join(", ")
-        };
-        return Err(format!("the login would get no permissions: {reason}"));
+        if missing.is_empty() {
+            return Err(BindError::NoRule);
+        }
+        return Err(BindError::MissingTargets(missing));
     }
 
     token.auth_method.clone_from(&method.name);
@@ -154,20 +222,19 @@ pub fn bind(
 
 /// Replaces each `${value.NAME}` in `pattern`, which is the value of `field` in a binding rule.
 fn interpolate(
-    field: &str,
+    field: &'static str,
     pattern: &str,
     values: &BTreeMap<String, String>,
-) -> Result<String, String> {
+) -> Result<String, BindNameError> {
     let mut name = String::new();
     let mut rest = pattern;
     while let Some((literal, after_opening)) = rest.split_once("${") {
         let Some((variable, after_closing)) = after_opening.split_once('}') else {
-            return Err(format!("{field} has an unclosed ${{"));
+            return Err(BindNameError::Unclosed(field));
         };
         let claim = variable.trim().strip_prefix("value.");
         let Some(value) = claim.and_then(|claim| values.get(claim)) else {
-            let quoted = quote_truncated(variable);
-            return Err(format!("{field} uses {quoted}, which is not a mapped claim"));
+            return Err(BindNameError::UnmappedClaim { field, variable: variable.to_owned() });
         };
         name.push_str(literal);
         name.push_str(value);

@@ -1,6 +1,6 @@
 //! Auth methods, which say whose JWTs to trust, and binding rules, which say what a login gets.
 
-use herald_filter::{Filter, RowKind};
+use herald_filter::{Filter, FilterError, RowKind};
 use herald_wire::record;
 
 use super::grants::TemplateVariables;
@@ -37,6 +37,11 @@ record! {
     }
 }
 
+/// The selector of a binding rule does not compile.
+#[derive(Debug, thiserror::Error)]
+#[error("Selector is invalid: {0}")]
+pub struct SelectorError(FilterError);
+
 impl AuthMethod {
     /// Returns whether a login creates a token that is valid in all datacenters.
     pub fn creates_global_tokens(&self) -> bool {
@@ -46,13 +51,10 @@ impl AuthMethod {
 
 impl BindingRule {
     /// Compiles the selector. Returns `None` for an empty one, which matches every login.
-    pub(crate) fn filter(&self) -> Result<Option<Filter>, String> {
+    pub(crate) fn filter(&self) -> Result<Option<Filter>, SelectorError> {
         if self.selector.is_empty() {
             return Ok(None);
         }
-        match Filter::parse(&self.selector, RowKind::Claims) {
-            Ok(filter) => Ok(Some(filter)),
-            Err(error) => Err(format!("Selector is invalid: {error}")),
-        }
+        Filter::parse(&self.selector, RowKind::Claims).map(Some).map_err(SelectorError)
     }
 }

@@ -6,17 +6,58 @@ use herald_document::{Fields, quote_truncated};
 use herald_store::acl::{self as store, Acl, Kind};
 use herald_types::duration;
 
-use super::auth_method::{AuthMethod, BindingRule};
+use super::auth_method::{AuthMethod, BindingRule, SelectorError};
 use super::token::MIN_TTL;
 use super::value::AnyValue;
-use super::{Object, Slash, VersionFields, skip_versions, validate_name};
-use crate::login::{JwtConfig, bound_name};
+use super::{NameError, Object, Slash, VersionFields, skip_versions, validate_name};
+use crate::login::{BindNameError, JwtConfig, JwtConfigError, bound_name};
 
 /// Maximum length of an auth method's name, in bytes.
 const MAX_NAME_BYTES: usize = 128;
 
+/// Why an auth method cannot be written.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthMethodError {
+    /// The name is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// This type is not supported.
+    #[error("Type is {}, but only jwt is supported", quote_truncated(.0))]
+    Type(String),
+    /// Its tokens would expire too soon.
+    #[error("MaxTokenTTL cannot be less than {}", duration::format(MIN_TTL))]
+    ShortTtl,
+    /// The locality of its tokens is unknown.
+    #[error("TokenLocality should be local or global")]
+    Locality,
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Config(#[from] JwtConfigError),
+}
+
+/// Why a binding rule cannot be written.
+#[derive(Debug, thiserror::Error)]
+pub enum BindingRuleError {
+    /// An update would move the rule to another auth method.
+    #[error("the AuthMethod of a binding rule cannot be changed")]
+    MethodChanged,
+    /// No auth method has this name.
+    #[error("cannot find auth method with name {}", quote_truncated(.0))]
+    UnknownMethod(String),
+    /// The selector does not compile.
+    #[error(transparent)]
+    Selector(#[from] SelectorError),
+    /// The configuration of its auth method is invalid.
+    #[error(transparent)]
+    MethodConfig(#[from] JwtConfigError),
+    /// The rule cannot bind a valid name.
+    #[error(transparent)]
+    BindName(#[from] BindNameError),
+}
+
 impl Object for AuthMethod {
     const KIND: Kind = Kind::AuthMethod;
+    type PrepareError = AuthMethodError;
 
     fn from_fields(fields: &mut Fields<'_>) -> Self {
         skip_versions(fields);
@@ -51,7 +92,7 @@ impl Object for AuthMethod {
         }
     }
 
-    fn prepare(&mut self, old: Option<&Self>, _: &Acl) -> Result<(), String> {
+    fn prepare(&mut self, old: Option<&Self>, _: &Acl) -> Result<(), AuthMethodError> {
         validate_name(&self.name, MAX_NAME_BYTES, Slash::Forbidden)?;
         if self.method_type.is_empty()
             && let Some(old) = old
@@ -63,16 +104,15 @@ impl Object for AuthMethod {
         }
 
         if self.method_type != "jwt" {
-            let quoted = quote_truncated(&self.method_type);
-            return Err(format!("Type is {quoted}, but only jwt is supported"));
+            return Err(AuthMethodError::Type(self.method_type.clone()));
         }
         // Zero means that tokens do not expire. A negative TTL counts as too short.
         let ttl = Duration::from_nanos(self.max_token_ttl.try_into().unwrap_or(0));
         if self.max_token_ttl != 0 && ttl < MIN_TTL {
-            return Err(format!("MaxTokenTTL cannot be less than {}", duration::format(MIN_TTL)));
+            return Err(AuthMethodError::ShortTtl);
         }
         if !matches!(&*self.locality, "" | "local" | "global") {
-            return Err("TokenLocality should be local or global".to_owned());
+            return Err(AuthMethodError::Locality);
         }
         JwtConfig::new(&self.config)?;
         Ok(())
@@ -89,6 +129,7 @@ impl Object for AuthMethod {
 
 impl Object for BindingRule {
     const KIND: Kind = Kind::BindingRule;
+    type PrepareError = BindingRuleError;
 
     fn from_fields(fields: &mut Fields<'_>) -> Self {
         skip_versions(fields);
@@ -120,17 +161,16 @@ impl Object for BindingRule {
         }
     }
 
-    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {
+    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), BindingRuleError> {
         if let Some(old) = old {
             if self.auth_method.is_empty() {
                 self.auth_method.clone_from(&old.auth_method);
             } else if self.auth_method != old.auth_method {
-                return Err("the AuthMethod of a binding rule cannot be changed".to_owned());
+                return Err(BindingRuleError::MethodChanged);
             }
         }
         let Some(method) = AuthMethod::find(acl, &self.auth_method) else {
-            let quoted = quote_truncated(&self.auth_method);
-            return Err(format!("cannot find auth method with name {quoted}"));
+            return Err(BindingRuleError::UnknownMethod(self.auth_method.clone()));
         };
 
         // Compiling the selector validates it.

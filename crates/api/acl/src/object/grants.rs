@@ -6,10 +6,10 @@ use itertools::{Itertools as _, chain};
 
 use herald_document::{from_field, quote_truncated};
 use herald_store::acl::{Acl, Kind};
-use herald_types::Datacenter;
+use herald_types::{Datacenter, DatacenterError};
 use herald_wire::{decode, record};
 
-use crate::template::{self, Template};
+use crate::template::{self, InvalidVariable, Template, UnknownTemplate};
 
 record! {
     /// A link to a policy or a role. A request needs only one of the two fields.
@@ -66,6 +66,45 @@ from_field! {
     TemplateVariables => |field| field.object(|fields| Self { name: fields.get("Name") }),
 }
 
+/// Why an identity or a templated policy is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdentityError {
+    /// The template does not exist.
+    #[error(transparent)]
+    Template(#[from] UnknownTemplate),
+    /// The name of the service or node, or the template's variable, is invalid.
+    #[error(transparent)]
+    Name(#[from] InvalidVariable),
+    /// The name of a datacenter is invalid.
+    #[error(transparent)]
+    Datacenter(#[from] DatacenterError),
+}
+
+/// The target of a link does not exist.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LinkError {
+    /// No object has the link's ID.
+    #[error("No such ACL {} with ID {}", noun(*kind), quote_truncated(.id))]
+    UnknownId {
+        /// Whether the link is to a policy or a role.
+        kind: Kind,
+        /// The ID in the link.
+        id: String,
+    },
+    /// The link has no ID, and no object has its name.
+    #[error("No such ACL {} with name {}", noun(*kind), quote_truncated(.name))]
+    UnknownName {
+        /// Whether the link is to a policy or a role.
+        kind: Kind,
+        /// The name in the link.
+        name: String,
+    },
+}
+
+fn noun(kind: Kind) -> String {
+    <&str>::from(kind).to_lowercase()
+}
+
 /// A template with its variable, and the datacenters in which it applies.
 pub(super) struct Instance<'a> {
     pub(super) template: &'static Template,
@@ -103,7 +142,7 @@ pub(super) fn prepare_identities(
     services: &mut Vec<ServiceIdentity>,
     nodes: &mut Vec<NodeIdentity>,
     templated: &mut Vec<TemplatedPolicy>,
-) -> Result<(), String> {
+) -> Result<(), IdentityError> {
     for policy in &mut *templated {
         policy.id = Template::find(&policy.template)?.id();
     }
@@ -161,9 +200,9 @@ fn merge_datacenters(datacenters: &mut Vec<String>, more: &[String]) {
     datacenters.dedup();
 }
 
-pub(super) fn validate_datacenters(names: &[String]) -> Result<(), String> {
+pub(super) fn validate_datacenters(names: &[String]) -> Result<(), DatacenterError> {
     for name in names {
-        name.parse::<Datacenter>().map_err(|error| error.to_string())?;
+        name.parse::<Datacenter>()?;
     }
     Ok(())
 }
@@ -174,7 +213,7 @@ pub(super) fn applies_in(datacenters: &[String], datacenter: &str) -> bool {
 }
 
 /// Replaces links by name with links by ID, and removes duplicates.
-pub(super) fn prepare_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) -> Result<(), String> {
+pub(super) fn prepare_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) -> Result<(), LinkError> {
     let ids: Vec<_> = links.iter().map(|link| link.resolve(kind, acl)).try_collect()?;
     *links = ids.into_iter().unique().map(Link::to).collect();
     Ok(())
@@ -197,7 +236,7 @@ impl Link {
     }
 
     /// Returns the ID of the object of `kind` that this link leads to.
-    pub(super) fn resolve(&self, kind: Kind, acl: &Acl) -> Result<String, String> {
+    pub(super) fn resolve(&self, kind: Kind, acl: &Acl) -> Result<String, LinkError> {
         let row = if self.id.is_empty() {
             acl.find_by_name(kind, &self.name.to_ascii_lowercase())
         } else {
@@ -207,11 +246,10 @@ impl Link {
             return Ok(row.value.content.id.to_string());
         }
 
-        let noun = <&str>::from(kind).to_lowercase();
         if self.id.is_empty() {
-            Err(format!("No such ACL {noun} with name {}", quote_truncated(&self.name)))
+            Err(LinkError::UnknownName { kind, name: self.name.clone() })
         } else {
-            Err(format!("No such ACL {noun} with ID {}", quote_truncated(&self.id)))
+            Err(LinkError::UnknownId { kind, id: self.id.clone() })
         }
     }
 }

@@ -11,6 +11,7 @@ mod policy;
 mod token;
 mod value;
 
+use std::error::Error;
 use std::fmt::Debug;
 
 use serde::Serialize;
@@ -19,15 +20,47 @@ use herald_document::{Fields, quote_truncated};
 use herald_store::acl::{self as store, Acl, Kind, Mode, ObjectRow, Operation};
 use herald_wire::{Decode, Encode, decode, encode};
 
-pub use self::auth_method::{AuthMethod, BindingRule};
+pub use self::auth_method::{AuthMethod, BindingRule, SelectorError};
+pub use self::auth_validation::{AuthMethodError, BindingRuleError};
 pub use self::builtins::missing_builtins;
-pub use self::grants::{Link, NodeIdentity, ServiceIdentity, TemplateVariables, TemplatedPolicy};
-pub use self::policy::{MANAGEMENT_POLICY_ID, Policy, Role};
-pub use self::token::{ANONYMOUS_ID, ANONYMOUS_SECRET, HIDDEN_SECRET, Token};
+pub use self::grants::{
+    IdentityError, Link, LinkError, NodeIdentity, ServiceIdentity, TemplateVariables,
+    TemplatedPolicy,
+};
+pub use self::policy::{MANAGEMENT_POLICY_ID, Policy, PolicyError, Role, RoleError};
+pub use self::token::{
+    ANONYMOUS_ID, ANONYMOUS_SECRET, EffectivePoliciesError, HIDDEN_SECRET, Token, TokenError,
+};
 pub use self::value::{AnyValue, ContentHash, Digest, Time};
 
 /// The start of the IDs of built-in objects.
 const RESERVED_ID_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
+
+/// Why a policy, a role or an auth method cannot have a name.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameError {
+    /// The name is empty.
+    #[error("no Name is set")]
+    Empty,
+    /// The name has more than this many bytes.
+    #[error("invalid Name. Length must not exceed {0} characters")]
+    TooLong(usize),
+    /// The name has a character that is not allowed.
+    #[error("invalid Name. Only alphanumeric characters, '-' and '_' are allowed")]
+    Character,
+    /// The name may have one slash, but has more, a misplaced one, or a character that is not
+    /// allowed.
+    #[error("invalid Name. Only alphanumeric characters, a single '/', '-' and '_' are allowed")]
+    CharacterOrSlash,
+    /// Another object of the same kind has the name.
+    #[error("A {kind:?} with Name {} already exists", quote_truncated(.name))]
+    Taken {
+        /// The kind of both objects.
+        kind: Kind,
+        /// The name, as it was requested.
+        name: String,
+    },
+}
 
 /// The fields that identify the version of an [`Object`].
 #[derive(Debug)]
@@ -47,6 +80,9 @@ pub trait Object:
     /// The kind under which it is stored.
     const KIND: Kind;
 
+    /// Why a write is invalid.
+    type PrepareError: Error + Send + Sync;
+
     /// Reads the object from a request body.
     fn from_fields(fields: &mut Fields<'_>) -> Self;
 
@@ -64,8 +100,8 @@ pub trait Object:
     /// replaces.
     ///
     /// # Errors
-    /// The reason why the write is invalid.
-    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String>;
+    /// The write is invalid.
+    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), Self::PrepareError>;
 
     /// Returns what the store must know of the object, except for its ID and body.
     fn keys(&self) -> store::Object;
@@ -152,12 +188,12 @@ enum Slash {
 }
 
 /// Validates a name of at most `max_bytes`.
-fn validate_name(name: &str, max_bytes: usize, slash: Slash) -> Result<(), String> {
+fn validate_name(name: &str, max_bytes: usize, slash: Slash) -> Result<(), NameError> {
     if name.is_empty() {
-        return Err("no Name is set".to_owned());
+        return Err(NameError::Empty);
     }
     if name.len() > max_bytes {
-        return Err(format!("invalid Name. Length must not exceed {max_bytes} characters"));
+        return Err(NameError::TooLong(max_bytes));
     }
 
     let is_valid = match (slash, name.split_once('/')) {
@@ -167,11 +203,10 @@ fn validate_name(name: &str, max_bytes: usize, slash: Slash) -> Result<(), Strin
     if is_valid {
         return Ok(());
     }
-    let punctuation = match slash {
-        Slash::Forbidden => "'-' and '_'",
-        Slash::AllowedOnce => "a single '/', '-' and '_'",
-    };
-    Err(format!("invalid Name. Only alphanumeric characters, {punctuation} are allowed"))
+    match slash {
+        Slash::Forbidden => Err(NameError::Character),
+        Slash::AllowedOnce => Err(NameError::CharacterOrSlash),
+    }
 }
 
 /// Returns whether `part` is a valid name without a slash.
@@ -181,10 +216,10 @@ fn is_name_part(part: &str) -> bool {
 }
 
 /// Rejects a name that belongs to another object than the one with `id`.
-fn require_unique_name(acl: &Acl, kind: Kind, id: &str, name: &str) -> Result<(), String> {
+fn require_unique_name(acl: &Acl, kind: Kind, id: &str, name: &str) -> Result<(), NameError> {
     match acl.find_by_name(kind, &name.to_ascii_lowercase()) {
         Some(row) if *row.value.content.id != *id => {
-            Err(format!("A {kind:?} with Name {} already exists", quote_truncated(name)))
+            Err(NameError::Taken { kind, name: name.to_owned() })
         }
         _ => Ok(()),
     }
@@ -193,27 +228,33 @@ fn require_unique_name(acl: &Acl, kind: Kind, id: &str, name: &str) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{Objects, assert_error, policy};
+    use crate::fixtures::{Objects, policy};
 
     #[test]
     fn name_is_limited_in_length_and_characters() {
         for name in ["a", "A-1_b", "a/b"] {
             validate_name(name, 5, Slash::AllowedOnce).unwrap();
         }
-        assert_error(validate_name("", 5, Slash::AllowedOnce), "no Name is set");
-        assert_error(
-            validate_name("abcdef", 5, Slash::AllowedOnce),
-            "must not exceed 5 characters",
-        );
-        assert_error(
-            validate_name("a/b", 5, Slash::Forbidden),
-            "characters, '-' and '_' are allowed",
-        );
+        assert_eq!(validate_name("", 5, Slash::AllowedOnce), Err(NameError::Empty));
+        assert_eq!(validate_name("abcdef", 5, Slash::AllowedOnce), Err(NameError::TooLong(5)));
+        assert_eq!(validate_name("a/b", 5, Slash::Forbidden), Err(NameError::Character));
         for name in ["a b", "ä", "/a", "a/", "a/b/c"] {
-            assert_error(
+            assert_eq!(
                 validate_name(name, 5, Slash::AllowedOnce),
-                "characters, a single '/', '-' and '_'",
+                Err(NameError::CharacterOrSlash)
             );
+        }
+    }
+
+    #[test]
+    fn name_error_says_what_is_allowed() {
+        for (error, expected) in [
+            (NameError::Empty, "no Name is set"),
+            (NameError::TooLong(5), "must not exceed 5 characters"),
+            (NameError::Character, "characters, '-' and '_' are allowed"),
+            (NameError::CharacterOrSlash, "characters, a single '/', '-' and '_'"),
+        ] {
+            assert!(error.to_string().contains(expected), "{error}");
         }
     }
 

@@ -3,14 +3,18 @@
 use itertools::Itertools as _;
 use strum::VariantArray as _;
 
-use herald_document::Fields;
+use herald_document::{Fields, Problem};
 use herald_store::acl::{self as store, Acl, Kind};
+use herald_types::DatacenterError;
 use herald_wire::record;
 
-use super::grants::{self, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy};
+use super::grants::{
+    self, IdentityError, Link, LinkError, NodeIdentity, ServiceIdentity, TemplatedPolicy,
+};
 use super::value::ContentHash;
 use super::{
-    Object, Slash, VersionFields, is_builtin, require_unique_name, skip_versions, validate_name,
+    NameError, Object, Slash, VersionFields, is_builtin, require_unique_name, skip_versions,
+    validate_name,
 };
 use crate::permission::{Access, Resource};
 use crate::rule::{self, MAX_RULES_BYTES, Rule};
@@ -51,6 +55,43 @@ record! {
     }
 }
 
+/// Why a policy cannot be written.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PolicyError {
+    /// The name is invalid or taken.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// The name is one that only a built-in policy may have.
+    #[error("invalid Name. Names that start with builtin/ are reserved")]
+    ReservedName,
+    /// The name of a datacenter is invalid.
+    #[error(transparent)]
+    Datacenter(#[from] DatacenterError),
+    /// The write would change what a built-in policy grants.
+    #[error("Changing the Rules or Datacenters of a built-in policy is not permitted")]
+    BuiltinChanged,
+    /// The rules have this many bytes, which is too many.
+    #[error("Rules has {0} bytes, at most {MAX_RULES_BYTES} are allowed")]
+    RulesTooLarge(usize),
+    /// The rules cannot be parsed, or name an unknown resource.
+    #[error("Failed to parse ACL rules: {0}")]
+    Rules(Problem),
+}
+
+/// Why a role cannot be written.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RoleError {
+    /// The name is invalid or taken.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// A linked policy does not exist.
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    /// An identity or a templated policy is invalid.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+}
+
 impl Policy {
     /// Returns the two policies that always exist.
     pub(super) fn builtins() -> [Self; 2] {
@@ -74,6 +115,7 @@ impl Policy {
 
 impl Object for Policy {
     const KIND: Kind = Kind::Policy;
+    type PrepareError = PolicyError;
 
     fn from_fields(fields: &mut Fields<'_>) -> Self {
         skip_versions(fields);
@@ -103,11 +145,11 @@ impl Object for Policy {
         }
     }
 
-    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {
+    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), PolicyError> {
         validate_name(&self.name, MAX_POLICY_NAME_BYTES, Slash::AllowedOnce)?;
         let has_new_name = old.is_none_or(|old| old.name != self.name);
         if has_new_name && self.name.starts_with("builtin/") {
-            return Err("invalid Name. Names that start with builtin/ are reserved".to_owned());
+            return Err(PolicyError::ReservedName);
         }
         require_unique_name(acl, Self::KIND, &self.id, &self.name)?;
         grants::validate_datacenters(&self.datacenters)?;
@@ -117,8 +159,7 @@ impl Object for Policy {
             && let Some(old) = old
             && (old.rules.as_deref() != Some(text) || !self.datacenters.is_empty())
         {
-            let reason = "Changing the Rules or Datacenters of a built-in policy is not permitted";
-            return Err(reason.to_owned());
+            return Err(PolicyError::BuiltinChanged);
         }
         validate_rules(&self.name, text)
     }
@@ -134,6 +175,7 @@ impl Object for Policy {
 
 impl Object for Role {
     const KIND: Kind = Kind::Role;
+    type PrepareError = RoleError;
 
     fn from_fields(fields: &mut Fields<'_>) -> Self {
         skip_versions(fields);
@@ -165,11 +207,12 @@ impl Object for Role {
         }
     }
 
-    fn prepare(&mut self, _: Option<&Self>, acl: &Acl) -> Result<(), String> {
+    fn prepare(&mut self, _: Option<&Self>, acl: &Acl) -> Result<(), RoleError> {
         validate_name(&self.name, MAX_ROLE_NAME_BYTES, Slash::Forbidden)?;
         require_unique_name(acl, Self::KIND, &self.id, &self.name)?;
         grants::prepare_links(&mut self.policies, Kind::Policy, acl)?;
-        grants::prepare_identities(&mut self.services, &mut self.nodes, &mut self.templated)
+        grants::prepare_identities(&mut self.services, &mut self.nodes, &mut self.templated)?;
+        Ok(())
     }
 
     fn keys(&self) -> store::Object {
@@ -190,16 +233,15 @@ fn rules_for_everything(access: Access) -> String {
 }
 
 /// Validates the rules of the policy named `policy`, and warns of those that have no effect.
-fn validate_rules(policy: &str, text: &str) -> Result<(), String> {
+fn validate_rules(policy: &str, text: &str) -> Result<(), PolicyError> {
     let bytes = text.len();
     if bytes > MAX_RULES_BYTES {
-        return Err(format!("Rules has {bytes} bytes, at most {MAX_RULES_BYTES} are allowed"));
+        return Err(PolicyError::RulesTooLarge(bytes));
     }
 
-    let failed = |problem| format!("Failed to parse ACL rules: {problem}");
-    let parsed = rule::parse(text).map_err(failed)?;
+    let parsed = rule::parse(text).map_err(PolicyError::Rules)?;
     if let Some(problem) = parsed.unknown.into_iter().next() {
-        return Err(failed(problem));
+        return Err(PolicyError::Rules(problem));
     }
     if !parsed.ignored.is_empty() {
         let ignored = parsed.ignored.iter().unique().join(", ");
@@ -282,8 +324,10 @@ mod tests {
         assert_eq!(old.name, "builtin/global-read-only");
         update(old.clone()).unwrap();
         update(Policy { name: "readers".to_owned(), ..old.clone() }).unwrap();
-        assert_error(update(Policy { name: "builtin/x".to_owned(), ..old.clone() }), "reserved");
-        assert_error(update(Policy { rules: None, ..old.clone() }), "not permitted");
+        let reserved = Policy { name: "builtin/x".to_owned(), ..old.clone() };
+        assert_eq!(update(reserved), Err(PolicyError::ReservedName));
+        let emptied = Policy { rules: None, ..old.clone() };
+        assert_eq!(update(emptied), Err(PolicyError::BuiltinChanged));
         let limited = Policy { datacenters: vec!["dc1".to_owned()], ..old.clone() };
         assert_error(update(limited), "not permitted");
     }

@@ -10,10 +10,13 @@ use herald_store::acl::{self as store, Acl, Kind};
 use herald_types::{Timestamp, duration};
 use herald_wire::record;
 
-use super::grants::{self, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy};
+use super::grants::{
+    self, IdentityError, Link, LinkError, NodeIdentity, ServiceIdentity, TemplatedPolicy,
+};
 use super::policy::{MANAGEMENT_POLICY_ID, Policy, Role};
 use super::value::{ContentHash, Digest, Time};
 use super::{Object, VersionFields, is_builtin, is_uuid, new_id, skip_versions};
+use crate::template::InvalidVariable;
 
 pub use herald_store::acl::ANONYMOUS_ID;
 
@@ -60,6 +63,68 @@ record! {
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
     }
+}
+
+/// Why a token cannot be written. No message quotes a secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    /// The token has rules of its own, as in Consul's old ACL system.
+    #[error("Rules cannot be specified for this token: link it to a policy")]
+    LegacyRules,
+    /// This field of a new token is not a UUID, or is that of a built-in object.
+    #[error("{0} is not a valid UUID, or is reserved")]
+    InvalidId(&'static str),
+    /// This field of a new token is the accessor ID or the secret of another.
+    #[error("{0} is already in use")]
+    IdInUse(&'static str),
+    /// The secret of a new token is its accessor ID, which is public.
+    #[error("SecretID must differ from AccessorID")]
+    SecretIsAccessor,
+    /// A new token claims to come from a login.
+    #[error("AuthMethod field is disallowed outside of login")]
+    AuthMethodSet,
+    /// A new token has both a TTL and an expiry.
+    #[error("Token Expiration TTL and Expiration Time cannot both be set")]
+    TtlAndExpiry,
+    /// A new token would expire after this time, which is too short.
+    #[error(
+        "ExpirationTime cannot be less than {} in the future (was {})",
+        duration::format(MIN_TTL),
+        duration::format(*.0)
+    )]
+    ShortLifetime(Duration),
+    /// An update has another secret.
+    #[error("Changing a token's SecretID is not permitted")]
+    SecretChanged,
+    /// An update would make the token with this accessor ID local or global.
+    #[error("cannot toggle local mode of {0}")]
+    LocalityChanged(String),
+    /// An update would move the expiry of the token with this accessor ID.
+    #[error("Cannot change expiration time of {0}")]
+    ExpiryChanged(String),
+    /// An update would give the token with this accessor ID another auth method.
+    #[error("Cannot change AuthMethod of {0}")]
+    AuthMethodChanged(String),
+    /// A local token has a service identity that is limited to some datacenters.
+    #[error("a service identity of a local token cannot list Datacenters")]
+    LocalWithDatacenters,
+    /// A linked policy or role does not exist.
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    /// An identity or a templated policy is invalid.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+}
+
+/// Why the policies that apply to a stored token cannot be determined.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EffectivePoliciesError {
+    /// The token is one of Consul's legacy tokens.
+    #[error("it has legacy Rules: link it to a policy in the primary datacenter")]
+    LegacyRules,
+    /// An identity has an invalid name.
+    #[error(transparent)]
+    Identity(#[from] InvalidVariable),
 }
 
 impl Token {
@@ -110,12 +175,10 @@ impl Token {
         roles: &[Role],
         policies: &[Policy],
         datacenter: &str,
-    ) -> Result<Vec<Policy>, String> {
+    ) -> Result<Vec<Policy>, EffectivePoliciesError> {
         // Ignoring the rules could drop a `deny`.
         if !self.legacy_rules.is_empty() {
-            return Err(
-                "it has legacy Rules: link it to a policy in the primary datacenter".to_owned()
-            );
+            return Err(EffectivePoliciesError::LegacyRules);
         }
 
         let mut effective = Vec::new();
@@ -151,13 +214,14 @@ impl Token {
     }
 
     /// Validates the token's links and identities.
-    pub(crate) fn prepare_grants(&mut self, acl: &Acl) -> Result<(), String> {
+    pub(crate) fn prepare_grants(&mut self, acl: &Acl) -> Result<(), TokenError> {
         grants::prepare_links(&mut self.policies, Kind::Policy, acl)?;
         grants::prepare_links(&mut self.roles, Kind::Role, acl)?;
         if self.is_local && self.services.iter().any(|service| !service.datacenters.is_empty()) {
-            return Err("a service identity of a local token cannot list Datacenters".to_owned());
+            return Err(TokenError::LocalWithDatacenters);
         }
-        grants::prepare_identities(&mut self.services, &mut self.nodes, &mut self.templated)
+        grants::prepare_identities(&mut self.services, &mut self.nodes, &mut self.templated)?;
+        Ok(())
     }
 
     /// Makes the token expire `ttl` nanoseconds after its creation, unless that is zero or the
@@ -173,20 +237,20 @@ impl Token {
     }
 
     /// Validates a token that does not exist yet, and fills in its secret and its times.
-    fn prepare_new(&mut self, acl: &Acl) -> Result<(), String> {
+    fn prepare_new(&mut self, acl: &Acl) -> Result<(), TokenError> {
         if self.secret.is_empty() {
             self.secret = new_id();
         }
         validate_new_id(acl, "AccessorID", &self.accessor)?;
         validate_new_id(acl, "SecretID", &self.secret)?;
         if self.secret.eq_ignore_ascii_case(&self.accessor) {
-            return Err("SecretID must differ from AccessorID".to_owned());
+            return Err(TokenError::SecretIsAccessor);
         }
         if !self.auth_method.is_empty() {
-            return Err("AuthMethod field is disallowed outside of login".to_owned());
+            return Err(TokenError::AuthMethodSet);
         }
         if self.ttl != 0 && self.expires.is_some() {
-            return Err("Token Expiration TTL and Expiration Time cannot both be set".to_owned());
+            return Err(TokenError::TtlAndExpiry);
         }
 
         self.created = Time::from(clock::timestamp());
@@ -195,38 +259,34 @@ impl Token {
     }
 
     /// Rejects an expiry that is less than [`MIN_TTL`] after the token's creation.
-    fn validate_lifetime(&self) -> Result<(), String> {
+    fn validate_lifetime(&self) -> Result<(), TokenError> {
         let Some(expiry) = self.expires else {
             return Ok(());
         };
         let lifetime_millis = expiry.timestamp().0.saturating_sub(self.created.timestamp().0);
         let lifetime = Duration::from_millis(lifetime_millis);
         if lifetime < MIN_TTL {
-            return Err(format!(
-                "ExpirationTime cannot be less than {} in the future (was {})",
-                duration::format(MIN_TTL),
-                duration::format(lifetime)
-            ));
+            return Err(TokenError::ShortLifetime(lifetime));
         }
         Ok(())
     }
 
     /// Rejects an update of the fields that cannot change, and copies them from `old`.
-    fn prepare_update(&mut self, old: &Self) -> Result<(), String> {
+    fn prepare_update(&mut self, old: &Self) -> Result<(), TokenError> {
         let id = &self.accessor;
         let old_expiry = old.expires.unwrap_or_default();
         let moves_expiry = self.expires.is_some_and(|expiry| !expiry.is_same_instant(old_expiry));
         if !self.secret.is_empty() && self.secret != old.secret {
-            return Err("Changing a token's SecretID is not permitted".to_owned());
+            return Err(TokenError::SecretChanged);
         }
         if self.is_local != old.is_local {
-            return Err(format!("cannot toggle local mode of {id}"));
+            return Err(TokenError::LocalityChanged(id.clone()));
         }
         if self.ttl != 0 || moves_expiry {
-            return Err(format!("Cannot change expiration time of {id}"));
+            return Err(TokenError::ExpiryChanged(id.clone()));
         }
         if !self.auth_method.is_empty() && self.auth_method != old.auth_method {
-            return Err(format!("Cannot change AuthMethod of {id}"));
+            return Err(TokenError::AuthMethodChanged(id.clone()));
         }
 
         self.secret.clone_from(&old.secret);
@@ -239,6 +299,7 @@ impl Token {
 
 impl Object for Token {
     const KIND: Kind = Kind::Token;
+    type PrepareError = TokenError;
 
     fn from_fields(fields: &mut Fields<'_>) -> Self {
         skip_versions(fields);
@@ -281,9 +342,9 @@ impl Object for Token {
         }
     }
 
-    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {
+    fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), TokenError> {
         if !self.legacy_rules.is_empty() {
-            return Err("Rules cannot be specified for this token: link it to a policy".to_owned());
+            return Err(TokenError::LegacyRules);
         }
         // Go's zero time counts as absent.
         if self.expires == Some(Time::default()) {
@@ -321,15 +382,15 @@ impl Object for Token {
 }
 
 /// Validates `id`, which a new token has in `field`: its accessor ID or its secret.
-fn validate_new_id(acl: &Acl, field: &str, id: &str) -> Result<(), String> {
+fn validate_new_id(acl: &Acl, field: &'static str, id: &str) -> Result<(), TokenError> {
     if !is_uuid(id) || is_builtin(id) {
-        return Err(format!("{field} is not a valid UUID, or is reserved"));
+        return Err(TokenError::InvalidId(field));
     }
     // An accessor ID is public, so it must never work as a secret.
     let is_accessor = acl.find(Kind::Token, &id.to_ascii_lowercase()).is_some();
     let is_secret = acl.find_by_name(Kind::Token, &Digest::of(id).to_string()).is_some();
     if is_accessor || is_secret {
-        return Err(format!("{field} is already in use"));
+        return Err(TokenError::IdInUse(field));
     }
     Ok(())
 }
@@ -423,7 +484,8 @@ mod tests {
         objects.put(other.clone());
         for id in [other.accessor, other.secret] {
             let mut as_accessor = Token { accessor: id.clone(), ..blank() };
-            assert_error(as_accessor.prepare(None, &objects.acl), "AccessorID is already in use");
+            let result = as_accessor.prepare(None, &objects.acl);
+            assert_eq!(result, Err(TokenError::IdInUse("AccessorID")));
             let mut as_secret = Token { secret: id, ..blank() };
             assert_error(as_secret.prepare(None, &objects.acl), "SecretID is already in use");
         }

@@ -1,6 +1,7 @@
 //! Methods that create a token for a caller without one, and the logout that deletes it.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -198,13 +199,14 @@ impl Write for Login {
             .reader
             .peek(|state| AuthMethod::find(&state.acl, &self.auth_method))
             .ok_or(AccessDenied::UnknownToken)?;
-        let verified = async {
-            let keys = server.unreplicated_state::<KeyCache>();
-            let claims = JwtConfig::new(&method.config)?.verify(&self.bearer_token, &keys).await?;
-            let datacenter = server.config.datacenter.as_str();
-            server.reader.peek(|state| bind(&state.acl, &method, &claims, datacenter))
-        };
-        let mut token = verified.await.map_err(AccessDenied::Refused)?;
+        let config = JwtConfig::new(&method.config).map_err(refused)?;
+        let keys = server.unreplicated_state::<KeyCache>();
+        let claims = config.verify(&self.bearer_token, &keys).await.map_err(refused)?;
+        let datacenter = server.config.datacenter.as_str();
+        let mut token = server
+            .reader
+            .peek(|state| bind(&state.acl, &method, &claims, datacenter))
+            .map_err(refused)?;
 
         let prefix = accessor_prefix(&self.bearer_token);
         token.accessor.replace_range(..prefix.len(), &prefix);
@@ -218,6 +220,10 @@ impl Write for Login {
         }
         store(server, context, token, Mode::Create, Vec::new()).await
     }
+}
+
+fn refused(reason: impl Display) -> AccessDenied {
+    AccessDenied::Refused(reason.to_string())
 }
 
 /// Returns how the accessor IDs of all tokens for this JWT begin, which makes them easy to count.

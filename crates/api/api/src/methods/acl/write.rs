@@ -93,8 +93,7 @@ impl<T: Methods> Write for Set<T> {
         let prepared = object.prepare(old.as_ref(), &server.reader.state().acl);
         prepared.map_err(|reason| invalid(T::KIND, reason))?;
         if let Some(method) = (&object as &dyn Any).downcast_ref() {
-            let checked = check_auth_method(method, server).await;
-            checked.map_err(|reason| invalid(T::KIND, reason))?;
+            check_auth_method(method, server).await?;
         }
 
         let mode = if old.is_some() { Mode::Update } else { Mode::Create };
@@ -307,9 +306,11 @@ pub(super) fn belongs_to_primary(acl: &Acl, kind: Kind, id: &str) -> bool {
 }
 
 /// Checks the parts of an auth method that depend on this server: its locality and its key source.
-async fn check_auth_method(method: &AuthMethod, server: &Server) -> Result<(), String> {
+async fn check_auth_method(method: &AuthMethod, server: &Server) -> Result<(), MethodError> {
+    let kind = Kind::AuthMethod;
     if method.creates_global_tokens() && server.config.access.remote_primary().is_some() {
-        return Err("TokenLocality can be global only in the primary datacenter".to_owned());
+        return Err(invalid(kind, "TokenLocality can be global only in the primary datacenter"));
     }
-    JwtConfig::new(&method.config)?.check_source().await
+    let config = JwtConfig::new(&method.config).map_err(|error| invalid(kind, error))?;
+    config.check_source().await.map_err(|error| invalid(kind, error))
 }

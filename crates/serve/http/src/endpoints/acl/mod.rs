@@ -280,7 +280,8 @@ async fn templates(LocalCall(call): LocalCall) -> ApiResult<Response> {
 /// 400: there is no such template.
 async fn template(LocalCall(call): LocalCall) -> ApiResult<Response> {
     call.authorize(&[Resource::Acl.read("")]).await?;
-    let template = Template::find(&call.tail).map_err(ApiError::bad_request)?;
+    let template =
+        Template::find(&call.tail).map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(Json(describe(template)).into_response())
 }
 
@@ -296,8 +297,11 @@ async fn preview(
     ApiJson(variables): ApiJson<TemplateVariables>,
 ) -> ApiResult<Json<Policy>> {
     call.authorize(&[Resource::Acl.read("")]).await?;
-    let template = Template::find(&call.tail).map_err(ApiError::bad_request)?;
-    let rules = template.render(&variables.name).map_err(ApiError::bad_request)?;
+    let template =
+        Template::find(&call.tail).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let rules = template
+        .render(&variables.name)
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(Json(Policy {
         name: template.name.to_owned(),
         description: template.description.to_owned(),

@@ -136,7 +136,7 @@ async fn token(mut get: Get) -> ApiResult<Response> {
     let datacenter = get.context.datacenter.as_ref().unwrap_or(api.datacenter());
     let policies = token
         .effective_policies(&roles, &linked_policies, datacenter.as_str())
-        .map_err(ApiError::internal)?;
+        .map_err(|error| ApiError::internal(error.to_string()))?;
     expanded["ExpandedPolicies"] = json!(policies);
     expanded["ExpandedRoles"] = json!(roles);
     expanded["AgentACLDefaultPolicy"] = api.access().config.default_policy.to_string().into();
