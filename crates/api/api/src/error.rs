@@ -11,7 +11,9 @@ use herald_store::{StoreError, UnknownKind, catalog, cluster};
 use super::TableFullError;
 use super::encode_limiter::EncodeLimitError;
 use super::wire::DecodeError;
-use super::wire::stored::InvalidRecord;
+use super::wire::stored::kv::InvalidKeyRecord;
+use super::wire::stored::query::InvalidQuery;
+use super::wire::stored::session::InvalidSession;
 use crate::encoding::EncodeError;
 
 /// Consul's error for an ACL method while ACLs are disabled.
@@ -152,8 +154,20 @@ impl RemoteError {
     }
 }
 
-impl From<InvalidRecord> for MethodError {
-    fn from(error: InvalidRecord) -> Self {
+impl From<InvalidKeyRecord> for MethodError {
+    fn from(error: InvalidKeyRecord) -> Self {
+        Self::invalid(error)
+    }
+}
+
+impl From<InvalidQuery> for MethodError {
+    fn from(error: InvalidQuery) -> Self {
+        Self::invalid(error)
+    }
+}
+
+impl From<InvalidSession> for MethodError {
+    fn from(error: InvalidSession) -> Self {
         Self::invalid(error)
     }
 }

@@ -103,7 +103,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                 Ok(_) => {
                     failures.push((position, "a read-only transaction cannot write".to_owned()));
                 }
-                Err(reason) => failures.push((position, reason)),
+                Err(error) => failures.push((position, error.to_string())),
             }
         }
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use herald_store as store;
-use herald_store::kv::{Entry, Operation, Verb};
+use herald_store::kv::{Entry, KvError, Operation, Verb};
 use herald_types::Index;
 
-use super::{InvalidRecord, key};
+use super::key::{self, KeyError};
 use crate::{Blob, Text, record, text_or_empty};
 
 /// Length to which a session ID is truncated; longer than any valid ID.
@@ -23,6 +23,17 @@ record! {
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
     }
+}
+
+/// Why a record does not make a valid operation on a key.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidKeyRecord {
+    /// The key is invalid.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// The verb needs a session, and the record names none.
+    #[error(transparent)]
+    Session(KvError),
 }
 
 impl<'a> KeyRecord<'a> {
@@ -44,18 +55,18 @@ impl<'a> KeyRecord<'a> {
     ///
     /// # Errors
     /// The key is invalid, or the verb needs a session.
-    pub fn to_operation(&self, verb: Verb) -> Result<Operation, InvalidRecord> {
+    pub fn to_operation(&self, verb: Verb) -> Result<Operation, InvalidKeyRecord> {
         let operation = self.to_step(verb)?;
-        operation.require_session().map_err(InvalidRecord::new)?;
+        operation.require_session().map_err(InvalidKeyRecord::Session)?;
         Ok(operation)
     }
 
     /// Like [`Self::to_operation`], for a step of a transaction. There, the store reports a missing
     /// session, together with the failures of the other steps.
-    pub(super) fn to_step(&self, verb: Verb) -> Result<Operation, InvalidRecord> {
+    pub(super) fn to_step(&self, verb: Verb) -> Result<Operation, KeyError> {
         // These verbs take a prefix, which may be empty.
         if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
-            key::validate(&self.key).map_err(InvalidRecord::new)?;
+            key::validate(&self.key)?;
         }
         let value: Arc<[u8]> =
             if verb.sets_value() { Arc::from(&*self.value.0) } else { Arc::default() };

@@ -3,11 +3,8 @@
 //! and the import of Consul's state validate them with the same code.
 
 pub mod autopilot;
-mod error;
 pub mod key;
 pub mod kv;
 pub mod query;
 pub mod session;
 pub mod txn;
-
-pub use self::error::InvalidRecord;

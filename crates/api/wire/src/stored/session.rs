@@ -6,10 +6,9 @@ use itertools::Itertools as _;
 
 use herald_store::Row;
 use herald_store::session::{Behavior, Session, SessionId};
-use herald_types::CheckId;
-use herald_types::duration::{self, SignedDuration};
+use herald_types::duration::{self, DurationError, SignedDuration};
+use herald_types::{CheckId, NameError};
 
-use crate::stored::InvalidRecord;
 use crate::{QueryMeta, QueryOptions, Text, nanoseconds, non_empty, record};
 
 /// Maximum TTL of a session. The same limit applies to its lock-delay.
@@ -67,6 +66,32 @@ record! {
     }
 }
 
+/// Why a session cannot be created from a record.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidSession {
+    /// The record names no node.
+    #[error("Must provide Node")]
+    MissingNode,
+    /// This behavior is unknown.
+    #[error("Invalid Behavior setting '{0}'")]
+    Behavior(String),
+    /// The name and the TTL are too long together.
+    #[error("Invalid session: Name and TTL may have at most {MAX_TEXT_BYTES} bytes")]
+    TooLarge,
+    /// The lock-delay is negative or too long.
+    #[error("Invalid LockDelay: it must be from 0s to {}", duration::format(MAX_SESSION_TTL))]
+    LockDelay,
+    /// This TTL is negative.
+    #[error("Session TTL '{0}' invalid: it is negative")]
+    NegativeTtl(String),
+    /// This TTL is not a duration.
+    #[error("Session TTL '{0}' invalid: {1}")]
+    MalformedTtl(String, DurationError),
+    /// The name of the node or the ID of a check is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
+}
+
 impl<'a> SessionRequest<'a> {
     /// Creates a request for the session `id`.
     pub fn new(id: &'a str) -> Self {
@@ -111,27 +136,23 @@ impl<'a> SessionRecord<'a> {
     ///
     /// # Errors
     /// A field is missing or out of range.
-    pub fn validate(&self) -> Result<Session, InvalidRecord> {
+    pub fn validate(&self) -> Result<Session, InvalidSession> {
         if self.node.is_empty() {
-            return Err(InvalidRecord::new("Must provide Node"));
+            return Err(InvalidSession::MissingNode);
         }
         let behavior = match &*self.behavior {
             "" => Behavior::default(),
-            text => text
-                .parse()
-                .map_err(|_| InvalidRecord(format!("Invalid Behavior setting '{text}'")))?,
+            text => text.parse().map_err(|_| InvalidSession::Behavior(text.to_owned()))?,
         };
         if self.name.len() + self.ttl.len() > MAX_TEXT_BYTES {
-            return Err(InvalidRecord(format!(
-                "Invalid session: Name and TTL may have at most {MAX_TEXT_BYTES} bytes"
-            )));
+            return Err(InvalidSession::TooLarge);
         }
         let lock_delay = parse_lock_delay(self.lock_delay)?;
 
         let services = self.service_checks.iter().flatten();
         Ok(Session {
             id: SessionId::random(),
-            node: self.node.parse().map_err(InvalidRecord::new)?,
+            node: self.node.parse()?,
             name: (*self.name).into(),
             lock_delay,
             behavior,
@@ -156,31 +177,29 @@ fn list_or_nil<T>(list: Vec<T>, was_sent_empty: bool) -> Option<Vec<T>> {
 
 /// Converts a lock-delay from nanoseconds. No request can end a lock-delay early, so its duration
 /// is limited. Otherwise a typo could block a key for years.
-fn parse_lock_delay(nanoseconds: i64) -> Result<Duration, InvalidRecord> {
+fn parse_lock_delay(nanoseconds: i64) -> Result<Duration, InvalidSession> {
     if let Ok(delay) = u64::try_from(nanoseconds).map(Duration::from_nanos)
         && delay <= MAX_SESSION_TTL
     {
         return Ok(delay);
     }
-    let max = duration::format(MAX_SESSION_TTL);
-    Err(InvalidRecord(format!("Invalid LockDelay: it must be from 0s to {max}")))
+    Err(InvalidSession::LockDelay)
 }
 
 /// Parses a TTL. An empty one is zero.
-fn parse_ttl(text: &str) -> Result<Duration, InvalidRecord> {
+fn parse_ttl(text: &str) -> Result<Duration, InvalidSession> {
     if text.is_empty() {
         return Ok(Duration::ZERO);
     }
-    let reason = match duration::parse(text) {
-        Ok(SignedDuration::NonNegative(ttl)) => return Ok(ttl),
-        Ok(SignedDuration::Negative(_)) => "it is negative".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    Err(InvalidRecord(format!("Session TTL '{text}' invalid: {reason}")))
+    match duration::parse(text) {
+        Ok(SignedDuration::NonNegative(ttl)) => Ok(ttl),
+        Ok(SignedDuration::Negative(_)) => Err(InvalidSession::NegativeTtl(text.to_owned())),
+        Err(error) => Err(InvalidSession::MalformedTtl(text.to_owned(), error)),
+    }
 }
 
 fn parse_check_ids<'a>(
     texts: impl Iterator<Item = &'a Text<'a>>,
-) -> Result<Vec<CheckId>, InvalidRecord> {
-    texts.unique().map(|text| text.parse::<CheckId>().map_err(InvalidRecord::new)).collect()
+) -> Result<Vec<CheckId>, NameError> {
+    texts.unique().map(|text| text.parse::<CheckId>()).collect()
 }

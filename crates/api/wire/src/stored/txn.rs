@@ -9,9 +9,11 @@ use herald_store::kv::Verb;
 use herald_store::txn::{CatalogStep, Step, StepResult};
 use herald_types::{Datacenter, Index};
 
+use super::key::KeyError;
 use super::kv::KeyRecord;
 use crate::{
-    DeregisterRequest, HealthCheck, Node, NodeService, QueryOptions, RegisterRequest, Text, record,
+    DeregisterRequest, HealthCheck, Node, NodeService, QueryOptions, RegisterError,
+    RegisterRequest, Text, record,
 };
 
 // In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
@@ -123,6 +125,31 @@ fn parse_operation(fields: &mut Fields<'_>) -> TxnOperation<'static> {
     }
 }
 
+/// Why an operation of a transaction is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidOperation {
+    /// It has no target, or several.
+    #[error("an operation must have one of KV, Node, Service and Check")]
+    Target,
+    /// The verb does not exist for this kind of target.
+    #[error("unknown {kind} verb {verb:?}")]
+    UnknownVerb {
+        /// `KV`, `Node`, `Service` or `Check`.
+        kind: &'static str,
+        /// The verb in the request.
+        verb: String,
+    },
+    /// The `service` or the `check` has neither an ID nor a name.
+    #[error("Must provide {0} ID")]
+    MissingId(&'static str),
+    /// The key is invalid.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// The node, service or check is invalid.
+    #[error(transparent)]
+    Catalog(#[from] RegisterError),
+}
+
 impl TxnOperation<'_> {
     /// Returns whether the operation may change state.
     pub fn writes(&self) -> bool {
@@ -138,26 +165,26 @@ impl TxnOperation<'_> {
     /// Converts the operation to a step.
     ///
     /// # Errors
-    /// Why it is invalid.
-    pub fn validate(self) -> Result<Step, String> {
+    /// [`InvalidOperation`].
+    pub fn validate(self) -> Result<Step, InvalidOperation> {
         match (self.key, self.node, self.service, self.check) {
             (Some(operation), None, None, None) => key_step(&operation),
             (None, Some(operation), None, None) => node_step(*operation),
             (None, None, Some(operation), None) => service_step(*operation),
             (None, None, None, Some(operation)) => check_step(*operation),
-            _ => Err("an operation must have one of KV, Node, Service and Check".to_owned()),
+            _ => Err(InvalidOperation::Target),
         }
     }
 }
 
-fn key_step(operation: &KeyOperation<'_>) -> Result<Step, String> {
+fn key_step(operation: &KeyOperation<'_>) -> Result<Step, InvalidOperation> {
     let Ok(verb) = operation.verb.parse::<Verb>() else {
-        return Err(format!("unknown KV verb {:?}", operation.verb));
+        return Err(InvalidOperation::UnknownVerb { kind: "KV", verb: operation.verb.to_string() });
     };
-    operation.entry.to_step(verb).map(Step::Key).map_err(|error| error.to_string())
+    Ok(Step::Key(operation.entry.to_step(verb)?))
 }
 
-fn node_step(operation: NodeOperation<'_>) -> Result<Step, String> {
+fn node_step(operation: NodeOperation<'_>) -> Result<Step, InvalidOperation> {
     let node = operation.node;
     let verb = parse_catalog_verb("Node", &operation.verb)?;
 
@@ -175,7 +202,7 @@ fn node_step(operation: NodeOperation<'_>) -> Result<Step, String> {
     catalog_step(verb, index, target, content)
 }
 
-fn service_step(operation: ServiceOperation<'_>) -> Result<Step, String> {
+fn service_step(operation: ServiceOperation<'_>) -> Result<Step, InvalidOperation> {
     let service = operation.service;
     let service_id = id_or_name(&service.id, &service.service, "service")?;
     let verb = parse_catalog_verb("Service", &operation.verb)?;
@@ -196,7 +223,7 @@ fn service_step(operation: ServiceOperation<'_>) -> Result<Step, String> {
     catalog_step(verb, index, target, content)
 }
 
-fn check_step(operation: CheckOperation<'_>) -> Result<Step, String> {
+fn check_step(operation: CheckOperation<'_>) -> Result<Step, InvalidOperation> {
     let check = operation.check;
     let check_id = id_or_name(&check.id, &check.name, "check")?;
     let verb = parse_catalog_verb("Check", &operation.verb)?;
@@ -215,11 +242,11 @@ fn check_step(operation: CheckOperation<'_>) -> Result<Step, String> {
 }
 
 /// Parses the verb of an operation on a node, service or check. `kind` says which, for the error.
-fn parse_catalog_verb(kind: &str, text: &str) -> Result<Verb, String> {
+fn parse_catalog_verb(kind: &'static str, text: &str) -> Result<Verb, InvalidOperation> {
     match text.parse::<Verb>() {
         // The lock and tree verbs apply only to keys.
         Ok(verb @ (Verb::Get | Verb::Set | Verb::Cas | Verb::Delete | Verb::DeleteCas)) => Ok(verb),
-        _ => Err(format!("unknown {kind} verb {text:?}")),
+        _ => Err(InvalidOperation::UnknownVerb { kind, verb: text.to_owned() }),
     }
 }
 
@@ -230,13 +257,13 @@ fn catalog_step(
     index: Index,
     target: DeregisterRequest<'_>,
     content: RegisterRequest<'_>,
-) -> Result<Step, String> {
-    let (_, entry) = target.validate().map_err(|error| error.to_string())?;
+) -> Result<Step, InvalidOperation> {
+    let (_, entry) = target.validate()?;
     let mut step = CatalogStep { verb, entry, index, registration: None };
 
     // A get or a delete needs only the target, so its content is not validated.
     if verb.sets_value() {
-        let (_, registration) = content.validate().map_err(|error| error.to_string())?;
+        let (_, registration) = content.validate()?;
         step.registration = Some(registration);
     }
     Ok(Step::Catalog(Box::new(step)))
@@ -244,10 +271,14 @@ fn catalog_step(
 
 /// Returns the ID of a service or check, defaulting to its name. Fails if both are empty, because
 /// the operation would then target the node.
-fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
+fn id_or_name<'a>(
+    id: &Text<'a>,
+    name: &Text<'a>,
+    kind: &'static str,
+) -> Result<Text<'a>, InvalidOperation> {
     let text = if id.is_empty() { name } else { id };
     if text.is_empty() {
-        return Err(format!("Must provide {kind} ID"));
+        return Err(InvalidOperation::MissingId(kind));
     }
     Ok(text.clone())
 }

@@ -227,7 +227,7 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     // Never forward again: the originating datacenter controls the failover.
     api.require_local(&context)?;
     let permissions = api.query_permissions(&context, Some(&request.query)).await?;
-    request.query.validate_size().map_err(MethodError::from)?;
+    request.query.validate_size().map_err(MethodError::invalid)?;
 
     context.index = None;
     let read = api.server()?.blocking_query(&context, &[]).await;

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use herald_document::{Fields, from_field};
 use herald_store::query::{MAX_NAME_BYTES, PreparedQueryError, Query, QueryRow};
-use herald_types::Meta;
-use herald_types::duration::{self, SignedDuration};
+use herald_types::duration::{self, DurationError, SignedDuration};
+use herald_types::{Meta, MetaError};
 
-use crate::stored::InvalidRecord;
 use crate::{Map, Text, decode, discard_common_fields, encode, parse_non_empty, record};
 
 /// Maximum size of a definition, in bytes of msgpack. Every server holds all definitions in memory.
@@ -75,6 +74,62 @@ record! {
     }
 }
 
+/// Why the definition of a prepared query is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DefinitionError {
+    /// The name or the whole definition is too large.
+    #[error("Invalid prepared query: {part} has {bytes} bytes, at most {limit} are allowed")]
+    TooLarge {
+        /// What is too large.
+        part: &'static str,
+        /// Its size.
+        bytes: usize,
+        /// Its maximum size.
+        limit: usize,
+    },
+    /// The query has neither a name nor a session, and is no template.
+    #[error("Invalid prepared query: Must be bound to a session")]
+    Unbound,
+    /// The token is [`HIDDEN_TOKEN`].
+    #[error(
+        "Invalid prepared query: Bad Token '{HIDDEN_TOKEN}': it is only the placeholder for a \
+         redacted token"
+    )]
+    HiddenToken,
+    /// The query names no service.
+    #[error("Invalid prepared query: Must provide a Service name to query")]
+    MissingService,
+    /// The query names a sameness group.
+    #[error("Invalid prepared query: sameness-groups are an enterprise-only feature")]
+    SamenessGroup,
+    /// This number of datacenters to fail over to is negative.
+    #[error("Invalid prepared query: Bad NearestN '{0}', must be >= 0")]
+    NegativeNearest(i64),
+    /// The failover has both targets and datacenters.
+    #[error("Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")]
+    MixedFailover,
+    /// The node metadata to match is invalid.
+    #[error("Invalid prepared query: {0}")]
+    NodeMeta(MetaError),
+    /// The TTL for DNS is invalid.
+    #[error("Invalid prepared query: {0}")]
+    Ttl(TtlError),
+    /// The session is not a UUID.
+    #[error(transparent)]
+    Session(PreparedQueryError),
+}
+
+/// Why a query's TTL for DNS is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TtlError {
+    /// This TTL is negative.
+    #[error("DNS TTL '{0}', must be >=0")]
+    Negative(String),
+    /// This TTL is not a duration.
+    #[error("Bad DNS TTL '{0}': {1}")]
+    Malformed(String, DurationError),
+}
+
 impl<'a> PreparedQuery<'a> {
     /// Decodes the definition in a table row.
     pub fn from_row(row: &'a QueryRow) -> Self {
@@ -111,8 +166,7 @@ impl<'a> PreparedQuery<'a> {
     }
 
     /// Validates everything but the template, and returns the stored form.
-    pub(super) fn into_query(mut self) -> Result<Query, InvalidRecord> {
-        let invalid = |reason| InvalidRecord(format!("Invalid prepared query: {reason}"));
+    pub(super) fn into_query(mut self) -> Result<Query, DefinitionError> {
         // The ID and the create and modify indexes are stored beside the definition, so clear them
         // before encoding it.
         let id = std::mem::take(&mut self.id).to_ascii_lowercase();
@@ -120,9 +174,9 @@ impl<'a> PreparedQuery<'a> {
         self.modify_index = 0;
         let definition = encode(&self);
 
-        self.validate(definition.len()).map_err(invalid)?;
+        self.validate(definition.len())?;
         let session = parse_non_empty(&self.session).map_err(|_| {
-            InvalidRecord::new(PreparedQueryError::Session(self.session.to_string()))
+            DefinitionError::Session(PreparedQueryError::Session(self.session.to_string()))
         })?;
         Ok(Query {
             id: id.into(),
@@ -138,12 +192,11 @@ impl<'a> PreparedQuery<'a> {
     ///
     /// # Errors
     /// The encoded definition has more than 64 KiB.
-    pub fn validate_size(&self) -> Result<(), InvalidRecord> {
+    pub fn validate_size(&self) -> Result<(), DefinitionError> {
         let bytes = encode(self).len();
         if bytes > MAX_REMOTE_DEFINITION_BYTES {
-            return Err(InvalidRecord(format!(
-                "Invalid prepared query: it has {bytes} bytes, at most {MAX_REMOTE_DEFINITION_BYTES} are allowed"
-            )));
+            let limit = MAX_REMOTE_DEFINITION_BYTES;
+            return Err(DefinitionError::TooLarge { part: "it", bytes, limit });
         }
         Ok(())
     }
@@ -154,47 +207,46 @@ impl<'a> PreparedQuery<'a> {
     }
 
     /// Validates everything but the template.
-    fn validate(&self, encoded_bytes: usize) -> Result<(), String> {
-        for (field, bytes, limit) in [
+    fn validate(&self, encoded_bytes: usize) -> Result<(), DefinitionError> {
+        for (part, bytes, limit) in [
             ("Name", self.name.len(), MAX_NAME_BYTES),
             ("the definition", encoded_bytes, MAX_DEFINITION_BYTES),
         ] {
             if bytes > limit {
-                return Err(format!("{field} has {bytes} bytes, at most {limit} are allowed"));
+                return Err(DefinitionError::TooLarge { part, bytes, limit });
             }
         }
         // An anonymous query must be bound to a session, so that it is deleted eventually.
         if self.name.is_empty() && self.session.is_empty() && !self.is_template() {
-            return Err("Must be bound to a session".to_owned());
+            return Err(DefinitionError::Unbound);
         }
         // A client has written back a redacted definition; storing it would lose the real token.
         if self.token == HIDDEN_TOKEN {
-            return Err(format!(
-                "Bad Token '{HIDDEN_TOKEN}': it is only the placeholder for a redacted token"
-            ));
+            return Err(DefinitionError::HiddenToken);
         }
         self.service.validate()?;
-        self.dns.ttl().map(drop)
+        self.dns.ttl().map_err(DefinitionError::Ttl)?;
+        Ok(())
     }
 }
 
 impl ServiceQuery<'_> {
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), DefinitionError> {
         if self.service.is_empty() {
-            return Err("Must provide a Service name to query".to_owned());
+            return Err(DefinitionError::MissingService);
         }
         if !self.sameness_group.is_empty() {
-            return Err("sameness-groups are an enterprise-only feature".to_owned());
+            return Err(DefinitionError::SamenessGroup);
         }
 
         let failover = &self.failover;
         if failover.nearest < 0 {
-            return Err(format!("Bad NearestN '{}', must be >= 0", failover.nearest));
+            return Err(DefinitionError::NegativeNearest(failover.nearest));
         }
         let has_targets = failover.targets.as_ref().is_some_and(|targets| !targets.is_empty());
         let has_datacenters = failover.datacenters.as_ref().is_some_and(|names| !names.is_empty());
         if has_targets && (failover.nearest != 0 || has_datacenters) {
-            return Err("Targets cannot be populated with NearestN or Datacenters".to_owned());
+            return Err(DefinitionError::MixedFailover);
         }
 
         // Users may not set metadata keys that start with `consul-`, but agents set them, so a
@@ -205,7 +257,7 @@ impl ServiceQuery<'_> {
             .flat_map(|map| &map.0)
             .filter(|(key, _)| !key.starts_with("consul-"))
             .map(|(key, value)| (key.to_string(), value.to_string()));
-        Meta::validated(user_meta).map_err(|error| error.to_string())?;
+        Meta::validated(user_meta).map_err(DefinitionError::NodeMeta)?;
         Ok(())
     }
 }
@@ -231,15 +283,15 @@ impl QueryDns<'_> {
     ///
     /// # Errors
     /// The TTL is negative or not a duration.
-    pub fn ttl(&self) -> Result<Option<Duration>, String> {
+    pub fn ttl(&self) -> Result<Option<Duration>, TtlError> {
         let text = &*self.ttl;
         if text.is_empty() {
             return Ok(None);
         }
         match duration::parse(text) {
             Ok(SignedDuration::NonNegative(ttl)) => Ok(Some(ttl)),
-            Ok(SignedDuration::Negative(_)) => Err(format!("DNS TTL '{text}', must be >=0")),
-            Err(error) => Err(format!("Bad DNS TTL '{text}': {error}")),
+            Ok(SignedDuration::Negative(_)) => Err(TtlError::Negative(text.to_owned())),
+            Err(error) => Err(TtlError::Malformed(text.to_owned(), error)),
         }
     }
 }
