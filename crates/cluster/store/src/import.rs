@@ -8,7 +8,7 @@ use herald_types::Index;
 use super::change::ApplyContext;
 use super::command::Outcome;
 use super::writer::apply_all;
-use super::{Changes, Operation, State, acl, cluster, kv, query};
+use super::{Changes, Operation, State, StoreError, acl, cluster, kv, query};
 
 /// A state under construction.
 #[derive(Debug, Default)]
@@ -27,6 +27,17 @@ pub struct RowIndexes {
     pub modified: Index,
 }
 
+/// Why a command or a row of the other cluster was not added.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImportRejection {
+    /// A table rejected it. Nothing changed.
+    #[error(transparent)]
+    Refused(StoreError),
+    /// This invariant of the state did not hold.
+    #[error("{0}")]
+    Invariant(&'static str),
+}
+
 impl Import {
     /// Returns the state so far.
     pub fn state(&self) -> &State {
@@ -36,16 +47,24 @@ impl Import {
     /// Applies a command that the other cluster committed at `index`.
     ///
     /// # Errors
-    /// Why a table rejected it. Nothing changed.
-    pub fn apply(&mut self, index: Index, operations: Vec<Operation>) -> Result<(), String> {
+    /// [`ImportRejection`].
+    pub fn apply(
+        &mut self,
+        index: Index,
+        operations: Vec<Operation>,
+    ) -> Result<(), ImportRejection> {
         self.apply_with(index, operations, Changes::default())
     }
 
     /// Adds the row that `operation` creates, with its create index and its modify index.
     ///
     /// # Errors
-    /// Why a table rejected it. Nothing changed.
-    pub fn load(&mut self, indexes: RowIndexes, operation: Operation) -> Result<(), String> {
+    /// [`ImportRejection`].
+    pub fn load(
+        &mut self,
+        indexes: RowIndexes,
+        operation: Operation,
+    ) -> Result<(), ImportRejection> {
         let RowIndexes { created, modified } = indexes;
         let mut changes = Changes::default();
         changes.catalog.created = Some(created);
@@ -93,7 +112,7 @@ impl Import {
         index: Index,
         operations: Vec<Operation>,
         mut changes: Changes,
-    ) -> Result<(), String> {
+    ) -> Result<(), ImportRejection> {
         // To a table, index 0 means that it has never been used.
         self.state.applied = index.max(Index(1));
         let outcome = apply_all(&mut self.state, operations, &self.empty, &mut changes);
@@ -104,8 +123,8 @@ impl Import {
         }
         match outcome {
             Ok(Outcome::Applied { .. }) => Ok(()),
-            Ok(Outcome::Refused(error)) => Err(error.to_string()),
-            Err(violation) => Err(violation.0.to_owned()),
+            Ok(Outcome::Refused(error)) => Err(ImportRejection::Refused(error)),
+            Err(violation) => Err(ImportRejection::Invariant(violation.0)),
         }
     }
 }

@@ -78,7 +78,7 @@ use herald_types::{Index, NodeName, Timestamp};
 pub use self::catalog::{open_client, open_server};
 pub use self::change::NameScope;
 pub use self::command::{Command, Outcome, UnknownKind};
-pub use self::import::{Import, RowIndexes};
+pub use self::import::{Import, ImportRejection, RowIndexes};
 pub use self::phase::Phase;
 pub use self::query_instances::QueryInstances;
 pub use self::reader::Reader;

@@ -20,7 +20,7 @@ use herald_acl::Access;
 use herald_raft::LOCAL_APPLY_TIMEOUT;
 use herald_store::catalog::Deregistration;
 use herald_store::kv::{Entry, Verb};
-use herald_store::txn::{Step, StepResult, TxnFailures, TxnResults};
+use herald_store::txn::{ConditionError, Step, StepResult, TxnFailures, TxnResults};
 use herald_store::{self as store, Operation, Reply, State};
 use herald_types::{Consistency, Datacenter, RequestContext};
 
@@ -260,7 +260,8 @@ fn authorize_steps(
             // failures of other steps, unlike a hidden one.
             let sees_all = permissions.reads_all(&[Resource::Node, Resource::Service]);
             if !sees_all && !is_visible(&step.entry, &state, permissions) {
-                failures.push((position, step.missing_reason()));
+                let missing = ConditionError::Missing(step.entry.clone());
+                failures.push((position, missing.to_string()));
             }
             continue;
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use herald_types::Index;
 
-use super::{Step, StepResult, TxnFailures, TxnResults, describe};
+use super::{ConditionError, Step, StepResult, TxnFailures, TxnResults};
 use crate::catalog::{self, Deregistration, NodeEntry};
 use crate::change::ApplyError;
 use crate::kv::{self, Verb};
@@ -46,8 +46,8 @@ pub(crate) fn apply(
         let applied = match operation_of(&step, state) {
             Ok(Some(operation)) => state.apply(operation, published, changes),
             Ok(None) => Ok(None),
-            Err(reason) => {
-                failures.push((position, reason));
+            Err(error) => {
+                failures.push((position, error.to_string()));
                 continue;
             }
         };
@@ -69,10 +69,10 @@ pub(crate) fn apply(
 
 /// Checks a step's condition and returns the operation to apply, if any. KV operations check their
 /// own conditions.
-fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String> {
+fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, ConditionError> {
     let step = match step {
         Step::Key(operation) => {
-            operation.require_session().map_err(|error| error.to_string())?;
+            operation.require_session()?;
             return Ok(Some(operation.clone().into()));
         }
         Step::Catalog(step) => step,
@@ -80,21 +80,20 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
 
     let node = state.catalog.node(step.entry.node());
     let current_index = node.and_then(|node| modify_index(&step.entry, node));
-    let what = || describe(&step.entry);
     let operation = match (step.verb, &step.registration) {
         (Verb::Get, _) if current_index.is_none() => {
-            return Err(step.missing_reason());
+            return Err(ConditionError::Missing(step.entry.clone()));
         }
         // A missing entry has modify index 0, so `cas` with 0 creates it.
         (Verb::Cas, _) if current_index.unwrap_or_default() != step.index => {
-            return Err(format!("failed to set {}, index is stale", what()));
+            return Err(ConditionError::StaleSet(step.entry.clone()));
         }
         (Verb::DeleteCas, _) if current_index != Some(step.index) => {
-            return Err(format!("failed to delete {}, index is stale", what()));
+            return Err(ConditionError::StaleDelete(step.entry.clone()));
         }
         // The step would otherwise create the missing node, without an address.
         (_, Some(registration)) if registration.skip_node_update && node.is_none() => {
-            return Err(crate::session::SessionError::MissingNode.to_string());
+            return Err(ConditionError::MissingNode);
         }
         (_, Some(registration)) => registration.clone().into(),
         (Verb::Delete | Verb::DeleteCas, None) => {

@@ -15,7 +15,8 @@ use herald_types::Index;
 
 use super::Row;
 use super::catalog::{Deregistration, NodeEntry, Registration};
-use super::kv::{self, Entries, Entry, Verb};
+use super::kv::{self, Entries, Entry, KvError, Verb};
+use super::session::SessionError;
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 
 pub(super) use self::execute::apply;
@@ -79,6 +80,26 @@ impl Eq for TxnResults {}
 #[error("{} operations of the transaction failed", .0.len())]
 pub struct TxnFailures(pub Vec<(usize, String)>);
 
+/// The condition of a step does not hold.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConditionError {
+    /// A `lock` or an `unlock` names no session.
+    #[error(transparent)]
+    Key(#[from] KvError),
+    /// The entry of a `get` does not exist.
+    #[error("{} doesn't exist", describe(.0))]
+    Missing(Deregistration),
+    /// A `cas` of this entry had a stale index.
+    #[error("failed to set {}, index is stale", describe(.0))]
+    StaleSet(Deregistration),
+    /// A `delete-cas` of this entry had a stale index.
+    #[error("failed to delete {}, index is stale", describe(.0))]
+    StaleDelete(Deregistration),
+    /// The node of a service or a check does not exist.
+    #[error("{}", SessionError::MissingNode)]
+    MissingNode,
+}
+
 impl Step {
     /// Returns the step's verb.
     pub fn verb(&self) -> Verb {
@@ -86,13 +107,6 @@ impl Step {
             Self::Key(operation) => operation.verb,
             Self::Catalog(step) => step.verb,
         }
-    }
-}
-
-impl CatalogStep {
-    /// Returns why a `get` fails if its entry does not exist.
-    pub fn missing_reason(&self) -> String {
-        format!("{} doesn't exist", describe(&self.entry))
     }
 }
 
