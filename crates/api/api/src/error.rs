@@ -18,6 +18,8 @@ use crate::encoding::EncodeError;
 
 /// Consul's error for an ACL method while ACLs are disabled.
 pub(crate) const ACL_DISABLED: &str = "ACL support disabled";
+/// Consul's error for a service with both fields. Its RPC has no error codes.
+const PORT_WITH_PORTS: &str = "Cannot set both Port and Ports";
 
 /// The failure of a method. No state changed unless a variant says otherwise. The messages match
 /// Consul's.
@@ -241,6 +243,11 @@ impl MethodError {
     /// Returns whether the called server does not implement the method.
     pub(super) fn is_unknown_method(&self) -> bool {
         self.failure_message().is_some_and(|message| message.starts_with("rpc: can't find "))
+    }
+
+    /// Returns whether a Consul server has refused a service that has both `Port` and `Ports`.
+    pub(super) fn is_port_with_ports(&self) -> bool {
+        self.to_string().contains(PORT_WITH_PORTS)
     }
 
     /// Returns the message of a [`RemoteError::Failed`], without the prefixes of forwarding hops.

@@ -230,12 +230,15 @@ pub trait Write: Sized + Send + Sync + 'static {
         String::new()
     }
 
-    /// Returns, for the audit log, the ID of what was created, or the error that the reply reports.
-    ///
-    /// # Errors
-    /// The write was rolled back.
-    fn outcome(_: &Self::Reply) -> Result<&str, String> {
-        Ok("")
+    /// Returns, for the audit log, the ID of what was created, or an empty string.
+    #[expect(clippy::unnecessary_literal_bound, reason = "implementations borrow from the reply")]
+    fn created_id(_: &Self::Reply) -> &str {
+        ""
+    }
+
+    /// Returns, for the audit log, the message with which the reply reports a rollback.
+    fn rollback_reason(_: &Self::Reply) -> Option<String> {
+        None
     }
 
     /// Performs the write, usually with `Server::commit`. Random IDs and timestamps are generated

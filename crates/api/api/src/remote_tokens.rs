@@ -43,8 +43,19 @@ pub(super) enum ResolveError {
     /// The servers refuse the token.
     #[from]
     Denied(AccessDenied),
-    /// The servers do not respond, for this reason.
-    Down(String),
+    /// The servers do not respond.
+    Down(Outage),
+}
+
+/// How an agent has noticed that the servers do not respond.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Outage {
+    /// The watch of the token is failing.
+    #[error("no server responds")]
+    Watch,
+    /// The token is not watched, and cannot be fetched.
+    #[error(transparent)]
+    Fetch(MethodError),
 }
 
 /// The tokens that an agent watches.
@@ -109,7 +120,7 @@ impl TokenWatches {
             Err(ResolveError::Down(_)) if access.config.down_policy == DownPolicy::Allow => {
                 Ok(Arc::clone(&access.unrestricted))
             }
-            Err(ResolveError::Down(reason)) => Err(unresolved(&reason)),
+            Err(ResolveError::Down(outage)) => Err(unresolved(&outage.to_string())),
         }
     }
 
@@ -125,7 +136,7 @@ impl TokenWatches {
                 return Err(AccessDenied::UnknownToken.into());
             }
             if status.is_down && access.config.down_policy != DownPolicy::ExtendCache {
-                return Err(ResolveError::Down("no server responds".to_owned()));
+                return Err(ResolveError::Down(Outage::Watch));
             }
             return Ok(status.permissions);
         }
@@ -139,7 +150,7 @@ impl TokenWatches {
             }
             // The servers are up, and any caller can exhaust the limit.
             Err(error) if error.is_rate_limited() => Err(unresolved(&error.to_string()).into()),
-            Err(error) => Err(ResolveError::Down(error.to_string())),
+            Err(error) => Err(ResolveError::Down(Outage::Fetch(error))),
         }
     }
 

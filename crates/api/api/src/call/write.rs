@@ -33,11 +33,16 @@ struct AuditEntry {
 }
 
 impl AuditEntry {
-    /// Writes the entry. `outcome` is the ID of what was created, or the error.
-    async fn write(self, server: &Server, context: &RequestContext, outcome: Result<&str, String>) {
-        let subject = format!("{} {}", self.subject, outcome.as_deref().unwrap_or_default());
+    /// Writes the entry. `created_id` is empty unless the write has created something.
+    async fn write(
+        self,
+        server: &Server,
+        context: &RequestContext,
+        created_id: &str,
+        error: Option<String>,
+    ) {
+        let subject = format!("{} {created_id}", self.subject);
         let operation = (self.method, subject.trim());
-        let error = outcome.err();
         server.audit(context, operation, &self.permissions, error.as_deref()).await;
     }
 }
@@ -63,11 +68,12 @@ impl Api {
             };
             let result = method.run(server, &context).await;
             if let Some(audit) = audit {
-                let outcome = match &result {
-                    Ok(reply) => M::outcome(reply),
-                    Err(error) => Err(error.to_string()),
+                let created_id = result.as_ref().map_or("", M::created_id);
+                let error = match &result {
+                    Ok(reply) => M::rollback_reason(reply),
+                    Err(error) => Some(error.to_string()),
                 };
-                Box::pin(audit.write(server, &context, outcome)).await;
+                Box::pin(audit.write(server, &context, created_id, error)).await;
             }
             result
         })
@@ -139,7 +145,7 @@ impl Api {
             }
             Err(error) => {
                 if let Some(audit) = audit {
-                    audit.write(server, context, Err(error.to_string())).await;
+                    audit.write(server, context, "", Some(error.to_string())).await;
                 }
                 Err(error)
             }

@@ -124,13 +124,10 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         steps.flat_map(|step| step_permissions(step, state)).collect()
     }
 
-    fn outcome(reply: &Encoded) -> Result<&str, String> {
-        if let Ok(decoded) = reply.decode::<TxnReply<'_>>()
-            && let Some(first_error) = decoded.errors.into_iter().flatten().next()
-        {
-            return Err(first_error.reason);
-        }
-        Ok("")
+    fn rollback_reason(reply: &Encoded) -> Option<String> {
+        let decoded = reply.decode::<TxnReply<'_>>().ok()?;
+        let first_error = decoded.errors?.into_iter().next()?;
+        Some(first_error.reason)
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {

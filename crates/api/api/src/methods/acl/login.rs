@@ -75,8 +75,8 @@ impl Write for Bootstrap {
         true
     }
 
-    fn outcome(token: &Token) -> Result<&str, String> {
-        Ok(&token.accessor)
+    fn created_id(token: &Token) -> &str {
+        &token.accessor
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
@@ -189,8 +189,8 @@ impl Write for Login {
         self.auth_method.clone()
     }
 
-    fn outcome(token: &Token) -> Result<&str, String> {
-        Ok(&token.accessor)
+    fn created_id(token: &Token) -> &str {
+        &token.accessor
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {

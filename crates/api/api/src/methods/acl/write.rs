@@ -66,8 +66,8 @@ impl<T: Methods> Write for Set<T> {
         belongs_to_primary(&state.acl, T::KIND, id)
     }
 
-    fn outcome(object: &T) -> Result<&str, String> {
-        Ok(object.id())
+    fn created_id(object: &T) -> &str {
+        object.id()
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<T, MethodError> {
@@ -155,8 +155,8 @@ impl Write for CloneToken {
         belongs_to_primary(&state.acl, Kind::Token, &self.accessor)
     }
 
-    fn outcome(token: &Token) -> Result<&str, String> {
-        Ok(&token.accessor)
+    fn created_id(token: &Token) -> &str {
+        &token.accessor
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {

@@ -31,8 +31,6 @@ use crate::{MethodError, Permission, Resource};
 const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Polling interval during that wait.
 const NAME_CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Consul's error for a service with both fields. Its RPC has no error codes.
-const PORT_WITH_PORTS: &str = "Cannot set both Port and Ports";
 
 /// Adds or replaces a node, optionally with a service and checks.
 #[derive(Debug)]
@@ -68,7 +66,7 @@ impl Write for Register {
 
     /// Consul's servers before 1.22 ignore `Ports` and need `Port`. Later ones refuse the two together.
     fn encode_alternative(&self, error: &MethodError) -> Option<Vec<u8>> {
-        if !error.to_string().contains(PORT_WITH_PORTS) {
+        if !error.is_port_with_ports() {
             return None;
         }
         let mut request = RegisterRequest::new(&self.registration);

@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use herald_msgpack::{Reader, Writer};
+use herald_rpc::ServiceError;
 use herald_store::catalog::Operation;
 
 use crate::methods::fixture::{Fixture, Tree, from_msgpack, recorded_calls};
@@ -17,12 +18,12 @@ pub(super) async fn call(
     fixture: &Fixture,
     method: &str,
     mut request: Value,
-) -> Result<Value, String> {
+) -> Result<Value, ServiceError> {
     request["Datacenter"] = fixture.service.api.datacenter().as_str().into();
     let mut body = Vec::new();
     wire::json::write(&request, &mut Writer::old_dialect(&mut body));
     let response = fixture.call(method, &body).await;
-    response.map(|bytes| value(&bytes)).map_err(|error| error.to_string())
+    response.map(|bytes| value(&bytes))
 }
 
 /// Converts msgpack to JSON.
@@ -160,7 +161,7 @@ async fn readers_see_a_query_but_only_management_sees_its_token() {
         let outcome = visible_token("none").await;
         match without_permission {
             Ok(expected) => assert_eq!(outcome, Ok(expected), "{method}"),
-            Err(reason) => assert!(outcome.unwrap_err().ends_with(reason), "{method}"),
+            Err(reason) => assert!(outcome.unwrap_err().to_string().ends_with(reason), "{method}"),
         }
         for token in ["query:read", "query:write"] {
             assert_eq!(visible_token(token).await, Ok(Some("<hidden>".into())), "{method}");
@@ -178,7 +179,7 @@ async fn only_writers_can_change_a_query() {
         let query = json!({"ID": id, "Name": name, "Service": {"Service": "web"}});
         let apply = |token| json!({"Op": verb, "Query": query, "Token": token});
         let denied = call(&fixture, "PreparedQuery.Apply", apply("query:read")).await;
-        assert!(denied.unwrap_err().contains("'query:write'"), "{verb}");
+        assert!(denied.unwrap_err().to_string().contains("'query:write'"), "{verb}");
         call(&fixture, "PreparedQuery.Apply", apply("query:write")).await.unwrap();
     }
 }
@@ -191,7 +192,7 @@ async fn query_token_replaces_the_callers_token() {
     // This token may read neither the query nor its service.
     let request = json!({"QueryIDOrName": "q", "Token": "node:read"});
     let hidden = call(&fixture, "PreparedQuery.Execute", request).await;
-    assert!(hidden.unwrap_err().ends_with("Query not found"));
+    assert!(hidden.unwrap_err().to_string().ends_with("Query not found"));
     assert!(nodes(&fixture, "service:read").await.is_empty());
 
     let (fixture, _) = with_query_and_acl("node:read service:read").await;

@@ -85,5 +85,5 @@ async fn secondary_datacenter_gets_empty_lists_and_its_queries_block() {
     // Replication uses stale reads. Any other read comes from a user, who gets an error instead of
     // an empty list.
     let user_call = call(&fixture, "ACL.TokenList", json!({})).await;
-    assert_eq!(user_call.unwrap_err(), "ACL support disabled");
+    assert_eq!(user_call.unwrap_err().to_string(), "ACL support disabled");
 }
