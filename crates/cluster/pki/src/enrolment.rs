@@ -120,6 +120,9 @@ pub async fn enrol(
     spawn_blocking(save).await.map_err(io::Error::from)?
 }
 
+/// The error of a [`Permit`]. Its message is sent to the agent.
+pub type Refusal = Box<dyn std::error::Error + Send + Sync>;
+
 /// Decides whether the holder of an ACL token may have a certificate.
 pub trait Permit: Send + Sync + 'static {
     /// Returns why `token` may not act as `node`, if it may not.
@@ -127,7 +130,7 @@ pub trait Permit: Send + Sync + 'static {
         &'a self,
         token: Option<&'a str>,
         node: &'a NodeName,
-    ) -> BoxFuture<'a, Result<(), String>>;
+    ) -> BoxFuture<'a, Result<(), Refusal>>;
 }
 
 /// The signing identity and the authorization that a server needs for `auto_encrypt`.
@@ -246,7 +249,7 @@ impl Handler {
             && let Some(delegation) = &self.issuer.delegation
             && let Err(reason) = delegation.permit.check(token.as_deref(), &node).await
         {
-            return Response::Failed(reason);
+            return Response::Failed(reason.to_string());
         }
 
         let _signing = self.signing_lock.lock().await;
@@ -342,7 +345,7 @@ mod tests {
             &'a self,
             token: Option<&'a str>,
             node: &'a NodeName,
-        ) -> BoxFuture<'a, Result<(), String>> {
+        ) -> BoxFuture<'a, Result<(), Refusal>> {
             let verdict = if token == Some(node.as_str()) { Ok(()) } else { Err("denied".into()) };
             Box::pin(std::future::ready(verdict))
         }

@@ -17,7 +17,7 @@ use herald_config::{CertificateSource, Config};
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
-use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, enrol};
+use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, Refusal, enrol};
 use herald_pki::{PkiError, Role, Store};
 use herald_rpc::{BoxFuture, ConnectionHandler};
 use herald_runtime::clock;
@@ -309,12 +309,12 @@ impl Permit for NodeWrite {
         &'a self,
         token: Option<&'a str>,
         node: &'a NodeName,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), Refusal>> {
         Box::pin(async move {
             let context = RequestContext::with_token(token.map(Into::into));
             let needed = [Resource::Node.write(node.as_str())];
             let permissions = self.0.authorize_change(&context, &needed).await;
-            permissions.map(drop).map_err(|error| error.to_string())
+            permissions.map(drop).map_err(Refusal::from)
         })
     }
 }
