@@ -1,8 +1,12 @@
 //! Errors from starting Raft, writing, reading and changing the membership.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+use crate::log_store::remedy;
+use crate::types::{MAX_SERVERS, ServerId};
 
 /// Failure to start Raft.
 #[derive(Debug, thiserror::Error)]
@@ -13,7 +17,35 @@ pub enum StartError {
     /// The log cannot be opened or read. The message names the file and, if it is corrupt, the
     /// remedy.
     #[error("{0}")]
-    Log(String),
+    Log(Box<dyn std::error::Error + Send + Sync>),
+    /// The log is another server's.
+    #[error(
+        "the log in {} belongs to server {owner}, but this one is {id}: start it with its id \
+         (node-id), or move the directory away: the server then starts empty",
+        .directory.display()
+    )]
+    ForeignLog {
+        /// Where the log is.
+        directory: PathBuf,
+        /// The server that wrote the log.
+        owner: ServerId,
+        /// This server.
+        id: ServerId,
+    },
+    /// The log starts after the latest snapshot ends.
+    #[error(
+        "the log in {} starts after its newest readable snapshot ends, so the entries between them \
+         are lost; {}",
+        .directory.display(),
+        remedy(.directory)
+    )]
+    Gap {
+        /// Where the log is.
+        directory: PathBuf,
+    },
+    /// The agent stopped first.
+    #[error("the log was not opened: the agent is shutting down")]
+    ShuttingDown,
 }
 
 /// Failure to change the cluster's membership. Safe to retry.
@@ -25,7 +57,28 @@ pub enum ChangeError {
     /// Another change is in progress.
     #[error("another membership change is in progress")]
     InProgress,
-    /// The change failed for another reason.
+    /// A server that has a log cannot bootstrap a cluster.
+    #[error("this server already has a log, so it belongs to a cluster")]
+    AlreadyInitialized,
+    /// A server can only bootstrap a cluster that it is a voter of.
+    #[error("this server is not among the servers that bootstrap the cluster")]
+    NotAmongVoters,
+    /// The cluster would have too many servers.
+    #[error("a cluster has at most {MAX_SERVERS} servers")]
+    TooManyServers,
+    /// The only server of a new cluster has not elected itself in time.
+    #[error("this server is not the leader yet")]
+    NotElected,
+    /// A learner that is to be promoted has not been admitted in time.
+    #[error("a learner has not acknowledged any entry")]
+    NotAdmitted,
+    /// The change was not committed within this time, but may still be.
+    #[error("not committed within {0:?}")]
+    Timeout(Duration),
+    /// Raft's thread did not complete the change.
+    #[error("this server is shutting down, or is stuck")]
+    Stopped,
+    /// openraft has refused the change, or it or the disk has failed, with this message.
     #[error("{0}")]
     Failed(String),
 }

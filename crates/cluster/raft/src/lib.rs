@@ -313,7 +313,7 @@ impl Raft {
     /// Bootstraps the cluster with `servers` as voters. Fails if this server already has a log.
     ///
     /// # Errors
-    /// [`ChangeError::Failed`].
+    /// [`ChangeError`].
     pub async fn bootstrap(&self, servers: BTreeMap<ServerId, Peer>) -> Result<(), ChangeError> {
         let node = Arc::clone(&self.node);
         let bootstrap = async move { node.bootstrap(servers).await };

@@ -19,10 +19,34 @@ use super::types::{
 };
 use super::{FreshnessError, Identity, ProposeError};
 
-/// A failure of the Raft node that handles a request: it has stopped, or its storage failed.
+/// Why the Raft node did not handle a request. The message is sent to the server that made it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct NodeFailure(pub(super) String);
+pub(super) enum NodeFailure {
+    /// A server with an incomplete log takes no part in an election. The log counts as incomplete
+    /// from a start without a log until the server has caught up, because the server may have lost
+    /// entries that it once acknowledged.
+    #[error("this server has not caught up with the committed log")]
+    NotCaughtUp,
+    #[error("a leadership transfer was claimed by a server that is not a voter")]
+    TransferByNonVoter,
+    #[error("this server is in another cluster")]
+    OtherCluster,
+    #[error("the disk of this server is full")]
+    DiskFull,
+    #[error("the entries contradict the committed log")]
+    ConflictingEntries,
+    #[error("this server has not been admitted yet")]
+    NotAdmitted,
+    #[error("the snapshot has no last log id")]
+    SnapshotWithoutLogId,
+    #[error("the snapshot is newer than its sender")]
+    SnapshotTooNew,
+    #[error("the snapshot contradicts the committed log")]
+    ConflictingSnapshot,
+    /// openraft has stopped, or the storage has failed, with this message.
+    #[error("{0}")]
+    Internal(String),
+}
 
 /// A server's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

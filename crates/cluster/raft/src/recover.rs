@@ -46,7 +46,7 @@ pub enum RecoverError {
     Running(PathBuf),
     /// The log cannot be opened.
     #[error("{0}")]
-    Open(String),
+    Open(Box<dyn std::error::Error + Send + Sync>),
     /// The log does not list its own server as a member.
     #[error("this server never received its cluster's membership, so it cannot be recovered")]
     NoMembership,
@@ -95,7 +95,7 @@ impl StoppedServer {
 
         let open_error = |error| match error {
             OpenError::InUse { .. } => RecoverError::Running(directory.to_owned()),
-            error => RecoverError::Open(error.to_string()),
+            error => RecoverError::Open(Box::new(error)),
         };
         let tasks = Tasks::new();
         let log = LogStore::open(Some(directory), &tasks).map_err(open_error)?;
@@ -249,6 +249,6 @@ async fn read_membership(log: &LogStore, directory: &Path) -> Result<Vec<Server>
 
 fn latest_snapshot(directory: &Path) -> Result<Option<SnapshotMeta>, RecoverError> {
     let (snapshots, _) = SnapshotStore::open(Some(directory))
-        .map_err(|error| RecoverError::Open(error.to_string()))?;
+        .map_err(|error| RecoverError::Open(Box::new(error)))?;
     Ok(snapshots.latest().map(|(meta, _)| meta))
 }

@@ -216,8 +216,8 @@ impl Connection {
     ) -> Result<T, RPCError<Types>> {
         match self.call(handle).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(NodeFailure(message))) => {
-                Err(RPCError::Unreachable(Unreachable::from_string(message)))
+            Ok(Err(failure)) => {
+                Err(RPCError::Unreachable(Unreachable::from_string(failure.to_string())))
             }
             Err(CallFailure::RequestLost | CallFailure::ResponseLost) => {
                 Err(RPCError::Network(NetworkError::from_string("a message was lost")))
@@ -288,7 +288,7 @@ impl RaftNetworkV2<Types> for Connection {
         let network = self.network.clone();
         let transfer = self.raft_call(async move |node| {
             let copied = copy_snapshot(&node, vote.leader_id.node_id, &snapshot.snapshot);
-            let image = copied.map_err(|error| NodeFailure(error.to_string()))?;
+            let image = copied.map_err(|error| NodeFailure::Internal(error.to_string()))?;
             let response = node.install_snapshot(vote, snapshot.meta, image).await?;
             network.state().snapshots += 1;
             Ok(response)
@@ -348,7 +348,7 @@ impl PeerClient for Connection {
     ) -> Result<(), PeerError> {
         let connection = self.with_target(id);
         let admitted = connection.peer_call(async |node| node.admit(admission).await).await?;
-        admitted.map_err(|failure| PeerError::Unknown(failure.0))
+        admitted.map_err(|failure| PeerError::Unknown(failure.to_string()))
     }
 
     async fn check_in(&self, leader: ServerId, _: SocketAddr) -> Result<(), PeerError> {

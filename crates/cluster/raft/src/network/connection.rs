@@ -197,7 +197,7 @@ impl Connection {
         let mut in_flight: InFlightRequest = Box::pin(async move {
             let mut body = dispatch(&*service, from, request)
                 .await
-                .unwrap_or_else(|NodeFailure(reason)| Response::Failed(reason));
+                .unwrap_or_else(|failure| Response::Failed(failure.to_string()));
             // A server without a cluster joins the sender's cluster only once it has accepted the
             // sender's entries, and before it acknowledges them.
             if let Some(cluster) = joining
@@ -205,8 +205,8 @@ impl Connection {
                 && service.is_initialized()
             {
                 let joined = service.join_cluster(cluster).await;
-                if let Err(NodeFailure(reason)) = joined {
-                    body = Response::Failed(reason);
+                if let Err(failure) = joined {
+                    body = Response::Failed(failure.to_string());
                 }
             }
             FinishedRequest { request_bytes: bytes, response: Envelope { number, body } }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
 
 use super::message::{ByteString, Envelope, Request, Response};
-use crate::peer::PeerService;
+use crate::peer::{NodeFailure, PeerService};
 use crate::snapshots::{PartialSnapshot, SnapshotImage};
 use crate::types::{ServerId, SnapshotMeta, Vote};
 
@@ -21,7 +21,29 @@ use crate::types::{ServerId, SnapshotMeta, Vote};
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Any failure to receive a snapshot. Its message is returned to the server that sent the snapshot.
-type ReceiveError = Box<dyn std::error::Error + Send + Sync>;
+#[derive(Debug, thiserror::Error)]
+enum ReceiveError {
+    #[error("not a snapshot message")]
+    UnexpectedRequest,
+    #[error("snapshot chunk without a transfer in progress")]
+    StrayChunk,
+    #[error("snapshot end without a transfer in progress")]
+    StrayEnd,
+    #[error(
+        "received {} bytes with checksum {:08x}, expected {} with {:08x}",
+        .actual.bytes,
+        .actual.checksum,
+        .expected.bytes,
+        .expected.checksum
+    )]
+    Mismatch { actual: Digest, expected: Digest },
+    #[error(transparent)]
+    Write(#[from] io::Error),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+    #[error(transparent)]
+    Node(#[from] NodeFailure),
+}
 
 /// Receives the snapshots sent on one connection.
 pub(super) struct SnapshotReceiver {
@@ -53,7 +75,7 @@ impl SnapshotReceiver {
                     let expected = Digest { bytes, checksum };
                     self.finish(partial.take(), vote, meta, expected).await
                 }
-                _ => Err("not a snapshot message".into()),
+                _ => Err(ReceiveError::UnexpectedRequest),
             };
             let response = match result {
                 Ok(response) => response,
@@ -61,7 +83,7 @@ impl SnapshotReceiver {
                     // After any failure the sender starts over, so the partial snapshot is useless.
                     partial = None;
                     if is_in_transfer {
-                        self.service.report_rejection(&*error);
+                        self.service.report_rejection(&error);
                     }
                     Response::Failed(error.to_string())
                 }
@@ -105,14 +127,10 @@ impl SnapshotReceiver {
         meta: SnapshotMeta,
         expected: Digest,
     ) -> Result<Response, ReceiveError> {
-        let partial = partial.ok_or("snapshot end without a transfer in progress")?;
+        let partial = partial.ok_or(ReceiveError::StrayEnd)?;
         let actual = partial.digest;
         if actual != expected {
-            let error = format!(
-                "received {} bytes with checksum {:08x}, expected {} with {:08x}",
-                actual.bytes, actual.checksum, expected.bytes, expected.checksum
-            );
-            return Err(error.into());
+            return Err(ReceiveError::Mismatch { actual, expected });
         }
 
         let image: SnapshotImage = spawn_blocking(move || partial.incoming.finish()).await??;
@@ -135,7 +153,7 @@ struct Transfer {
 }
 
 /// The size and the CRC-32C of a snapshot.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Digest {
     bytes: u64,
     checksum: u32,
@@ -146,7 +164,7 @@ async fn append_chunk(
     bytes: ByteString,
 ) -> Result<Response, ReceiveError> {
     // The transfer is moved to the blocking thread, and put back only if the write succeeds.
-    let mut transfer = partial.take().ok_or("snapshot chunk without a transfer in progress")?;
+    let mut transfer = partial.take().ok_or(ReceiveError::StrayChunk)?;
     let write = move || {
         let ByteString(bytes) = bytes;
         transfer.incoming.write_all(&bytes)?;

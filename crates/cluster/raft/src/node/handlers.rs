@@ -26,13 +26,8 @@ use crate::types::{
 };
 use crate::{FreshnessError, ProposeError, proposer};
 
-/// Why a server with an incomplete log refuses to take part in an election. The log counts as
-/// incomplete from a start without a log until the server has caught up, because the server may
-/// have lost entries that it once acknowledged.
-const NOT_CAUGHT_UP: &str = "this server has not caught up with the committed log";
-
 fn node_failure(error: impl std::fmt::Display) -> NodeFailure {
-    NodeFailure(error.to_string())
+    NodeFailure::Internal(error.to_string())
 }
 
 #[async_trait]
@@ -72,7 +67,7 @@ impl PeerService for Node {
     ) -> Result<VoteResponse, NodeFailure> {
         self.ensure_disk_space()?;
         if !self.core.vote_guard.may_vote(&request) {
-            return Err(node_failure(NOT_CAUGHT_UP));
+            return Err(NodeFailure::NotCaughtUp);
         }
         let raft = &self.core.openraft;
         // In a leadership transfer, servers grant their vote even while they still hear from a
@@ -80,8 +75,7 @@ impl PeerService for Node {
         if request.leadership_transfer_from.is_some()
             && !self.core.is_voter(request.vote.leader_id.node_id)
         {
-            let reason = "a leadership transfer was claimed by a server that is not a voter";
-            return Err(node_failure(reason));
+            return Err(NodeFailure::TransferByNonVoter);
         }
 
         if pre_vote {
@@ -150,7 +144,7 @@ impl PeerService for Node {
     ) -> Result<TransferResponse, NodeFailure> {
         // A transfer starts an election, in which a server with an incomplete log must not stand.
         if !self.core.vote_guard.is_complete() {
-            return Err(node_failure(NOT_CAUGHT_UP));
+            return Err(NodeFailure::NotCaughtUp);
         }
         self.core.openraft.handle_transfer_leader(request).await.map_err(node_failure)
     }
@@ -192,7 +186,7 @@ impl PeerService for Node {
     async fn join_cluster(&self, cluster: u128) -> Result<(), NodeFailure> {
         match self.log.cluster_id() {
             Some(ours) if ours == cluster => Ok(()),
-            Some(_) => Err(node_failure("this server is in another cluster")),
+            Some(_) => Err(NodeFailure::OtherCluster),
             None => self.set_cluster_id(cluster).await.map_err(node_failure),
         }
     }
@@ -252,7 +246,7 @@ impl Node {
     /// the local disk.
     fn ensure_disk_space(&self) -> Result<(), NodeFailure> {
         if self.core.is_disk_full() {
-            return Err(node_failure("the disk of this server is full"));
+            return Err(NodeFailure::DiskFull);
         }
         Ok(())
     }
@@ -276,7 +270,7 @@ impl Node {
         if ids.all(|id| is_consistent(id, &committed)) {
             return Ok(());
         }
-        Err(node_failure("the entries contradict the committed log"))
+        Err(NodeFailure::ConflictingEntries)
     }
 
     /// Rejects a snapshot that no leader could have, or that cannot be read, since either would
@@ -291,17 +285,17 @@ impl Node {
         // its heartbeats that it must admit this server.
         let has_committed = true;
         if self.core.vote_guard.check_leader(vote, has_committed).is_err() {
-            return Err(node_failure("this server has not been admitted yet"));
+            return Err(NodeFailure::NotAdmitted);
         }
         let Some(last) = meta.last_log_id else {
-            return Err(node_failure("the snapshot has no last log id"));
+            return Err(NodeFailure::SnapshotWithoutLogId);
         };
         if last.leader_id > vote.leader_id {
-            return Err(node_failure("the snapshot is newer than its sender"));
+            return Err(NodeFailure::SnapshotTooNew);
         }
         let committed = self.core.local_committed();
         if committed.is_some_and(|committed| !is_consistent(&last, &committed)) {
-            return Err(node_failure("the snapshot contradicts the committed log"));
+            return Err(NodeFailure::ConflictingSnapshot);
         }
 
         let snapshots = self.snapshots.clone();

@@ -57,15 +57,13 @@ impl Node {
         let _guard = self.membership_lock.try_lock().map_err(|_| ChangeError::InProgress)?;
         let raft = &self.core.openraft;
         if raft.is_initialized().await.map_err(change_failed)? {
-            let message = "this server already has a log, so it belongs to a cluster";
-            return Err(change_failed(message));
+            return Err(ChangeError::AlreadyInitialized);
         }
         if !servers.contains_key(&self.core.id) {
-            let message = "this server is not among the servers that bootstrap the cluster";
-            return Err(change_failed(message));
+            return Err(ChangeError::NotAmongVoters);
         }
         if servers.len() > MAX_SERVERS {
-            return Err(too_many_servers());
+            return Err(ChangeError::TooManyServers);
         }
 
         let is_single = servers.len() == 1;
@@ -86,7 +84,7 @@ impl Node {
             let elected = status.wait_for(|status| status.is_leader());
             timeout(CHANGE_TIMEOUT, elected)
                 .await
-                .map_err(|_| change_failed("this server is not the leader yet"))?
+                .map_err(|_| ChangeError::NotElected)?
                 .map_err(change_failed)?;
         }
         Ok(())
@@ -117,7 +115,7 @@ impl Node {
         work: impl Future<Output = Result<T, ChangeError>> + Send + 'static,
     ) -> Result<T, ChangeError> {
         let done = self.run_on_raft_thread(work).await;
-        done.unwrap_or_else(|| Err(change_failed("this server is shutting down, or is stuck")))
+        done.unwrap_or(Err(ChangeError::Stopped))
     }
 
     /// Runs `work` on openraft's thread, using its clock. Returns `None` if that thread has exited,
@@ -185,7 +183,7 @@ impl Core {
         };
         let wait = self.openraft.wait(Some(CHANGE_TIMEOUT));
         if wait.metrics(are_admitted, "the learners are admitted").await.is_err() {
-            return Err(change_failed("a learner has not acknowledged any entry"));
+            return Err(ChangeError::NotAdmitted);
         }
         Ok(())
     }
@@ -193,7 +191,7 @@ impl Core {
     async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
         let members = match change {
             MembershipChange::AddLearner(id, _) if !self.can_add(id) => {
-                return Err(too_many_servers());
+                return Err(ChangeError::TooManyServers);
             }
             MembershipChange::AddLearner(id, peer) => ChangeMembers::AddNodes([(id, peer)].into()),
             MembershipChange::Promote(ids) => {
@@ -241,7 +239,7 @@ impl Core {
         match timeout(CHANGE_TIMEOUT, change).await {
             Ok(Ok(response)) => Ok(response.log_id),
             Ok(Err(error)) => Err(to_change_error(error)),
-            Err(_) => Err(change_failed(format!("not committed within {CHANGE_TIMEOUT:?}"))),
+            Err(_) => Err(ChangeError::Timeout(CHANGE_TIMEOUT)),
         }
     }
 
@@ -317,10 +315,6 @@ impl Core {
         let (_, successor) = candidates.into_iter().max()?;
         Some(successor)
     }
-}
-
-fn too_many_servers() -> ChangeError {
-    change_failed(format!("a cluster has at most {MAX_SERVERS} servers"))
 }
 
 fn change_failed(error: impl std::fmt::Display) -> ChangeError {

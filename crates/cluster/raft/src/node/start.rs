@@ -94,8 +94,7 @@ pub(crate) async fn start(
         })
         .map_err(StartError::Thread)?;
 
-    let gone = |_| StartError::Log("the log was not opened: the agent is shutting down".to_owned());
-    started.await.map_err(gone)?
+    started.await.map_err(|_| StartError::ShuttingDown)?
 }
 
 /// Reports the result of the start, then shuts openraft down once the agent stops or the node is

@@ -1,5 +1,6 @@
 //! Opens a server's log and latest snapshot, before it contacts other servers.
 
+use std::error::Error;
 use std::io;
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use tokio::task::spawn_blocking;
 use herald_runtime::clock;
 use herald_runtime::task::Tasks;
 
-use crate::log_store::{DirLock, LogStore, remedy};
+use crate::log_store::{DirLock, LogStore};
 use crate::snapshots::{LoadedSnapshot, SnapshotStore};
 use crate::types::{Entry, LogId, ServerId};
 use crate::{Config, StartError};
@@ -42,7 +43,7 @@ impl Storage {
         // If the log starts after the snapshot ends, the entries in between would be missing from
         // the state.
         if state.last_purged_log_id > snapshot_end {
-            return Err(StartError::Log(gap_message(&config)));
+            return Err(StartError::Gap { directory: directory(&config).to_owned() });
         }
         Ok(Self { config, log, snapshots, loaded })
     }
@@ -81,12 +82,11 @@ async fn open_log_and_snapshots(config: &Config, tasks: &Tasks) -> Result<Opened
 /// Records this server as the log's owner, or fails if the log is another server's.
 async fn claim_ownership(log: &LogStore, config: &Config) -> Result<(), StartError> {
     match log.owner() {
-        Some(owner) if owner != config.id => Err(StartError::Log(format!(
-            "the log in {} belongs to server {owner}, but this one is {}: start it with its id \
-             (node-id), or move the directory away: the server then starts empty",
-            directory(config).display(),
-            config.id,
-        ))),
+        Some(owner) if owner != config.id => Err(StartError::ForeignLog {
+            directory: directory(config).to_owned(),
+            owner,
+            id: config.id,
+        }),
         Some(_) => Ok(()),
         None => log.set_owner(config.id).await.map_err(log_error),
     }
@@ -110,19 +110,8 @@ async fn restore_first_entry(log: &mut LogStore, id: ServerId) -> io::Result<()>
     log.append_durably(blank).await
 }
 
-pub(super) fn log_error(error: impl std::fmt::Display) -> StartError {
-    StartError::Log(error.to_string())
-}
-
-/// Returns the error message for a log that starts after the latest snapshot ends.
-fn gap_message(config: &Config) -> String {
-    let directory = directory(config);
-    format!(
-        "the log in {} starts after its newest readable snapshot ends, so the entries between \
-         them are lost; {}",
-        directory.display(),
-        remedy(directory)
-    )
+pub(super) fn log_error(error: impl Error + Send + Sync + 'static) -> StartError {
+    StartError::Log(Box::new(error))
 }
 
 /// Returns the log's directory for use in messages, or "memory" for an in-memory log.

@@ -53,7 +53,7 @@ pub(super) enum SnapshotError {
     Header(#[from] header::HeaderError),
     /// The state is corrupt, or from a newer release.
     #[error("{0}")]
-    Catalog(String),
+    Catalog(store::snapshot::SnapshotError),
     /// The snapshot does not match the metadata that came with it.
     #[error("the snapshot's log position or membership does not match its metadata")]
     Mismatch,
@@ -97,8 +97,7 @@ impl SnapshotImage {
     pub(super) fn verify(&self) -> Result<(), SnapshotError> {
         let mut input = io::BufReader::new(self.open()?);
         header::read(&mut input)?;
-        store::snapshot::verify(&mut input)
-            .map_err(|error| SnapshotError::Catalog(error.to_string()))
+        store::snapshot::verify(&mut input).map_err(SnapshotError::Catalog)
     }
 
     /// Reads the header and the state. Blocks on the disk.
@@ -108,8 +107,7 @@ impl SnapshotImage {
     pub(super) fn read(&self) -> Result<(SnapshotMeta, State), SnapshotError> {
         let mut input = io::BufReader::with_capacity(BUFFER_BYTES, self.open()?);
         let meta = header::read(&mut input)?;
-        let state = store::snapshot::read(&mut input)
-            .map_err(|error| SnapshotError::Catalog(error.to_string()))?;
+        let state = store::snapshot::read(&mut input).map_err(SnapshotError::Catalog)?;
         Ok((meta, state))
     }
 }

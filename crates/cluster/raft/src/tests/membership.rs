@@ -140,7 +140,7 @@ async fn cluster_can_be_bootstrapped_only_once() {
         assert!(server.status().is_initialized());
         let servers = BTreeMap::from([(server.id(), server.config.peer.clone())]);
         let bootstrapped = server.raft.bootstrap(servers).await;
-        assert!(matches!(bootstrapped, Err(ChangeError::Failed(_))));
+        assert_eq!(bootstrapped, Err(ChangeError::AlreadyInitialized));
     }
     cluster.stop().await;
 }

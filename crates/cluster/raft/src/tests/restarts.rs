@@ -91,11 +91,11 @@ async fn missing_snapshot_fails_the_start_with_advice_for_the_operator() {
     std::fs::remove_dir_all(path).unwrap();
 
     let started = TestServer::start(config, &SimulatedNetwork::new(seed())).await;
-    let Err(StartError::Log(text)) = started else {
+    let Err(error @ StartError::Gap { .. }) = started else {
         panic!("it must not start");
     };
     // The error tells the operator what to do.
-    assert!(text.contains("move"), "{text}");
+    assert!(error.to_string().contains("move"), "{error}");
 }
 
 /// A leader can stop before it has stored its last entries, even though its followers have stored

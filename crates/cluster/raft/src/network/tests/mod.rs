@@ -164,7 +164,7 @@ impl PeerService for MockNode {
         if *request.to_node_id() == FOLLOWER {
             Ok(Ok(()))
         } else {
-            Err(NodeFailure("not me".to_owned()))
+            Err(NodeFailure::Internal("not me".to_owned()))
         }
     }
 
