@@ -116,7 +116,7 @@ fn damaged_registration_is_left_out_without_quoting_its_token() {
             assert_eq!(agent.registrations.checks.len(), 2);
             assert_eq!(agent.skipped.len(), 1, "{folder}: {content}");
             assert_eq!(agent.skipped[0].path, path);
-            assert!(!agent.skipped[0].reason.contains("secret"));
+            assert!(!agent.skipped[0].reason.to_string().contains("secret"));
             assert!(!consul.own().exists());
             consul.take_over(false).unwrap();
         }

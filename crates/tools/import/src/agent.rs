@@ -10,14 +10,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use herald_acl::AgentTokens;
-use herald_document::{self as document, Dialect, Fields, quote_truncated};
+use herald_document::{self as document, Dialect, Fields, Problem, quote_truncated};
 use herald_local::{
-    CheckDefinition, CheckKind, CheckResult, RawCheck, RawService, Registrations,
+    CheckDefinition, CheckKind, CheckResult, DefinitionError, RawCheck, RawService, Registrations,
     ServiceDefinition, TtlResult,
 };
 use herald_runtime::clock;
 use herald_runtime::keyring::Keyring;
-use herald_types::{CheckId, NodeId, Status, TokenSecret};
+use herald_types::{CheckId, NameError, NodeId, Status, StatusError, TokenSecret};
 
 use crate::error::{ImportError, InFile as _};
 use crate::server::list;
@@ -77,8 +77,7 @@ fn read_copies(
             Keyring::load(&path).in_file(&path)?;
         }
         if name == NODE_ID_FILE && !is_node_id(&content) {
-            let reason = "it is not a UUID, so the node gets a new ID unless node_id is set";
-            skipped.push(ImportError::new(path, reason));
+            skipped.push(ImportError::new(path, FileError::NodeId));
         } else if name == TOKENS_FILE
             && let Err(error) = AgentTokens::check_file(&path)
         {
@@ -115,12 +114,41 @@ pub(crate) fn is_from_this_boot(path: &Path) -> bool {
 }
 
 /// Why a file is left out.
-type Reason = Box<dyn std::error::Error>;
+#[derive(Debug, thiserror::Error)]
+enum FileError {
+    #[error("it is not a UUID, so the node gets a new ID unless node_id is set")]
+    NodeId,
+    #[error("it is empty")]
+    Empty,
+    #[error("it is not valid JSON at line {line}")]
+    Syntax { line: usize },
+    #[error("{}: {cause}", quote_truncated(.id))]
+    Named { id: String, cause: ContentError },
+    #[error(transparent)]
+    Unnamed(ContentError),
+}
+
+/// Why the service, check or result in a file cannot be converted.
+#[derive(Debug, thiserror::Error)]
+enum ContentError {
+    #[error("it has no service")]
+    NoService,
+    #[error("the check has no definition")]
+    NoDefinition,
+    #[error(transparent)]
+    Field(#[from] Problem),
+    #[error(transparent)]
+    Definition(#[from] DefinitionError),
+    #[error(transparent)]
+    Id(#[from] NameError),
+    #[error(transparent)]
+    Status(#[from] StatusError),
+}
 
 /// Converts the files at `paths`, and adds those that herald cannot use to `skipped`.
 fn read_all<T>(
     paths: &[PathBuf],
-    convert: fn(&Value) -> Result<T, Reason>,
+    convert: fn(&Value) -> Result<T, ContentError>,
     skipped: &mut Vec<ImportError>,
 ) -> Result<Vec<T>, ImportError> {
     let mut converted = Vec::new();
@@ -140,28 +168,31 @@ fn read_all<T>(
     Ok(converted)
 }
 
-fn convert_file<T>(bytes: &[u8], convert: fn(&Value) -> Result<T, Reason>) -> Result<T, Reason> {
+fn convert_file<T>(
+    bytes: &[u8],
+    convert: fn(&Value) -> Result<T, ContentError>,
+) -> Result<T, FileError> {
     if bytes.is_empty() {
-        return Err("it is empty".into());
+        return Err(FileError::Empty);
     }
     // The parser's message for a wrong type could quote a token.
-    let file: Value = serde_json::from_slice(bytes)
-        .map_err(|error| format!("it is not valid JSON at line {}", error.line()))?;
+    let file: Value =
+        serde_json::from_slice(bytes).map_err(|error| FileError::Syntax { line: error.line() })?;
 
     // The name of the file does not identify its content, so an error names the ID inside.
     let id = ["/Service/ID", "/Check/CheckID", "/CheckID"]
         .into_iter()
         .find_map(|pointer| file.pointer(pointer)?.as_str());
-    convert(&file).map_err(|reason| match id {
-        Some(id) => format!("{}: {reason}", quote_truncated(id)).into(),
-        None => reason,
+    convert(&file).map_err(|cause| match id {
+        Some(id) => FileError::Named { id: id.to_owned(), cause },
+        None => FileError::Unnamed(cause),
     })
 }
 
-fn convert_service(file: &Value) -> Result<ServiceDefinition, Reason> {
+fn convert_service(file: &Value) -> Result<ServiceDefinition, ContentError> {
     let mut service = file["Service"].clone();
     // A registration calls the same field `Name`.
-    let name = service.get("Service").cloned().ok_or("it has no service")?;
+    let name = service.get("Service").cloned().ok_or(ContentError::NoService)?;
     service["Name"] = name;
     let mut definition = parse(&service, RawService::from_fields)?.validate()?;
     definition.token = token(file);
@@ -169,7 +200,7 @@ fn convert_service(file: &Value) -> Result<ServiceDefinition, Reason> {
 }
 
 /// Converts the last result of a TTL check, which expires at a time since the Unix epoch.
-fn convert_result(file: &Value) -> Result<TtlResult, Reason> {
+fn convert_result(file: &Value) -> Result<TtlResult, ContentError> {
     let report = CheckResult {
         status: text(&file["Status"]).parse()?,
         output: text(&file["Output"]).into(),
@@ -179,7 +210,7 @@ fn convert_result(file: &Value) -> Result<TtlResult, Reason> {
 }
 
 /// Converts a check. `Check` is its row in the catalog, and `ChkType` says how to run it.
-fn convert_check(file: &Value) -> Result<(CheckId, CheckDefinition), Reason> {
+fn convert_check(file: &Value) -> Result<(CheckId, CheckDefinition), ContentError> {
     let row = &file["Check"];
     let id: CheckId = text(&row["CheckID"]).parse()?;
     let mut definition = match &file["ChkType"] {
@@ -195,7 +226,7 @@ fn convert_check(file: &Value) -> Result<(CheckId, CheckDefinition), Reason> {
             status: Some(Status::Critical),
             ..CheckDefinition::new(CheckKind::Maintenance)
         },
-        _ => return Err("the check has no definition".into()),
+        _ => return Err(ContentError::NoDefinition),
     };
 
     definition.name = text(&row["Name"]).into();
@@ -211,7 +242,7 @@ fn is_maintenance(id: &CheckId) -> bool {
 }
 
 /// Reads `value` as the agent API would read a request.
-fn parse<T>(value: &Value, reader: fn(&mut Fields<'_>) -> T) -> Result<T, Reason> {
+fn parse<T>(value: &Value, reader: fn(&mut Fields<'_>) -> T) -> Result<T, ContentError> {
     let node = document::json::parse(value.to_string().as_bytes(), usize::MAX)?;
     let (parsed, _) = document::read(node, Dialect::LenientBody, reader)
         .map_err(|mut problems| problems.remove(0))?;

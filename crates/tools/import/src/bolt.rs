@@ -8,6 +8,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
@@ -57,7 +58,32 @@ const LEAF_VALUE_BYTES: Range<usize> = 12..16;
 const BUCKET_ROOT: Range<usize> = 0..8;
 
 /// Receives the keys and values of a bucket in order.
-type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), String> + 'a;
+type Visitor<'a, E> = dyn FnMut(&[u8], &[u8]) -> Result<(), E> + 'a;
+
+/// A file cannot be read, or is damaged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BoltError {
+    #[error(transparent)]
+    Metadata(io::Error),
+    #[error("it is not a BoltDB file, or its header is damaged")]
+    Header,
+    #[error("it is truncated: {pages} pages do not fit into {file_bytes} bytes")]
+    Truncated { pages: u64, file_bytes: u64 },
+    #[error("it has no bucket {0:?}")]
+    NoBucket(String),
+    #[error("its tree is more than {MAX_DEPTH} pages deep")]
+    TooDeep,
+    #[error("page {0} is damaged")]
+    WrongPageNumber(u64),
+    #[error("page {0} is out of range, or is used twice")]
+    InvalidPointer(u64),
+    #[error("page {0}: {1}")]
+    Read(u64, io::Error),
+    #[error("a page has the unknown type {0}")]
+    PageType(u64),
+    #[error("an element points outside its page")]
+    OutsidePage,
+}
 
 /// An open file.
 pub(crate) struct Bolt<'a> {
@@ -104,16 +130,14 @@ impl Meta {
 
 impl<'a> Bolt<'a> {
     /// Finds the last complete transaction, which one of the first two pages describes.
-    pub(crate) fn open(file: &'a File) -> Result<Self, String> {
-        let file_bytes = file.metadata().map_err(|error| error.to_string())?.len();
+    pub(crate) fn open(file: &'a File) -> Result<Self, BoltError> {
+        let file_bytes = file.metadata().map_err(BoltError::Metadata)?.len();
         let newest = META_OFFSETS.into_iter().filter_map(|offset| Meta::read(file, offset)).max();
         let Some(Meta { page_bytes, root, pages, .. }) = newest else {
-            return Err("it is not a BoltDB file, or its header is damaged".to_owned());
+            return Err(BoltError::Header);
         };
         if pages > file_bytes / page_bytes {
-            return Err(format!(
-                "it is truncated: {pages} pages do not fit into {file_bytes} bytes"
-            ));
+            return Err(BoltError::Truncated { pages, file_bytes });
         }
         Ok(Self {
             file,
@@ -126,15 +150,19 @@ impl<'a> Bolt<'a> {
     }
 
     /// Passes the contents of the top-level bucket `name` to `visit`.
-    pub(crate) fn read_bucket(mut self, name: &str, visit: &mut Visitor<'_>) -> Result<(), String> {
+    pub(crate) fn read_bucket<E: From<BoltError>>(
+        mut self,
+        name: &str,
+        visit: &mut Visitor<'_, E>,
+    ) -> Result<(), E> {
         let mut bucket = None;
-        self.walk(self.root, 0, &mut |key, value| {
+        self.walk::<BoltError>(self.root, 0, &mut |key, value| {
             if key == name.as_bytes() {
                 bucket = Some(value.to_vec());
             }
             Ok(())
         })?;
-        let bucket = bucket.ok_or_else(|| format!("it has no bucket {name:?}"))?;
+        let bucket = bucket.ok_or_else(|| BoltError::NoBucket(name.to_owned()))?;
 
         let root = number(&bucket, BUCKET_ROOT)?;
         if root == 0 {
@@ -148,7 +176,7 @@ impl<'a> Bolt<'a> {
 
     /// Reads the last page of each level from `page` down. A running Consul replaces these with each
     /// entry that it appends, and would have reused them by the end of the walk.
-    fn read_last_pages(&mut self, mut page: u64) -> Result<(), String> {
+    fn read_last_pages(&mut self, mut page: u64) -> Result<(), BoltError> {
         for _ in 0..MAX_DEPTH {
             let bytes = self.read_page(page)?;
             let count = to_usize(number(&bytes, PAGE_ELEMENT_COUNT)?);
@@ -165,9 +193,14 @@ impl<'a> Bolt<'a> {
     }
 
     /// Passes the keys and values in the subtree at `page` to `visit`.
-    fn walk(&mut self, page: u64, depth: usize, visit: &mut Visitor<'_>) -> Result<(), String> {
+    fn walk<E: From<BoltError>>(
+        &mut self,
+        page: u64,
+        depth: usize,
+        visit: &mut Visitor<'_, E>,
+    ) -> Result<(), E> {
         if depth > MAX_DEPTH {
-            return Err(format!("its tree is more than {MAX_DEPTH} pages deep"));
+            return Err(BoltError::TooDeep.into());
         }
         let bytes = match self.read_ahead.remove(&page) {
             Some(bytes) => bytes,
@@ -177,11 +210,11 @@ impl<'a> Bolt<'a> {
     }
 
     /// Reads a page together with those that it overflows into.
-    fn read_page(&mut self, page: u64) -> Result<Vec<u8>, String> {
+    fn read_page(&mut self, page: u64) -> Result<Vec<u8>, BoltError> {
         let mut bytes = Vec::new();
         self.append_page(page, &mut bytes)?;
         if number(&bytes, PAGE_NUMBER)? != page {
-            return Err(format!("page {page} is damaged"));
+            return Err(BoltError::WrongPageNumber(page));
         }
         for overflow in 1..=number(&bytes, PAGE_OVERFLOW_COUNT)? {
             self.append_page(page + overflow, &mut bytes)?;
@@ -189,24 +222,24 @@ impl<'a> Bolt<'a> {
         Ok(bytes)
     }
 
-    fn append_page(&mut self, page: u64, bytes: &mut Vec<u8>) -> Result<(), String> {
+    fn append_page(&mut self, page: u64, bytes: &mut Vec<u8>) -> Result<(), BoltError> {
         if page >= self.pages || !self.visited.insert(page) {
-            return Err(format!("page {page} is out of range, or is used twice"));
+            return Err(BoltError::InvalidPointer(page));
         }
         let start = bytes.len();
         bytes.resize(start + to_usize(self.page_bytes), 0);
         self.file
             .read_exact_at(&mut bytes[start..], page * self.page_bytes)
-            .map_err(|error| format!("page {page}: {error}"))
+            .map_err(|error| BoltError::Read(page, error))
     }
 
     /// Like `walk`, for a page whose content has been read.
-    fn walk_page(
+    fn walk_page<E: From<BoltError>>(
         &mut self,
         page: &[u8],
         depth: usize,
-        visit: &mut Visitor<'_>,
-    ) -> Result<(), String> {
+        visit: &mut Visitor<'_, E>,
+    ) -> Result<(), E> {
         let flags = number(page, PAGE_FLAGS)?;
         let count = to_usize(number(page, PAGE_ELEMENT_COUNT)?);
         for position in 0..count {
@@ -225,7 +258,7 @@ impl<'a> Bolt<'a> {
                     let value = slice(element, key_offset + key_bytes, value_bytes)?;
                     visit(key, value)?;
                 }
-                _ => return Err(format!("a page has the unknown type {flags}")),
+                _ => return Err(BoltError::PageType(flags).into()),
             }
         }
         Ok(())
@@ -238,13 +271,13 @@ fn element_at(page: &[u8], position: usize) -> &[u8] {
     page.get(start..).unwrap_or_default()
 }
 
-fn slice(page: &[u8], start: usize, length: usize) -> Result<&[u8], String> {
+fn slice(page: &[u8], start: usize, length: usize) -> Result<&[u8], BoltError> {
     let bytes = page.get(start..start.saturating_add(length));
-    bytes.ok_or_else(|| "an element points outside its page".to_owned())
+    bytes.ok_or(BoltError::OutsidePage)
 }
 
 /// Reads the little-endian integer in `field`, which has at most 8 bytes.
-fn number(bytes: &[u8], field: Range<usize>) -> Result<u64, String> {
+fn number(bytes: &[u8], field: Range<usize>) -> Result<u64, BoltError> {
     let digits = slice(bytes, field.start, field.len())?;
     let mut padded = [0; 8];
     padded[..digits.len()].copy_from_slice(digits);

@@ -38,6 +38,21 @@ record! {
     }
 }
 
+/// Why an entry of the log cannot be applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EntryError {
+    #[error(transparent)]
+    Configuration(DecodeError),
+    #[error(transparent)]
+    PartHeader(prost::DecodeError),
+    #[error("the command is empty")]
+    Empty,
+    #[error("the command of type {command_type} is damaged: {cause}")]
+    Damaged { command_type: u8, cause: DecodeError },
+    #[error("commands of type {0} are unknown: restore a snapshot of this cluster instead")]
+    UnknownType(u8),
+}
+
 /// The extension of an entry that holds one part of a large command.
 #[derive(prost::Message)]
 struct PartHeader {
@@ -51,10 +66,10 @@ struct PartHeader {
 
 impl Converter {
     /// Applies the next entry of the log.
-    pub(crate) fn replay(&mut self, entry: &LogEntry<'_>) -> Result<(), String> {
+    pub(crate) fn replay(&mut self, entry: &LogEntry<'_>) -> Result<(), EntryError> {
         if entry.entry_type == CONFIGURATION_ENTRY {
             let servers: Vec<RaftServer> =
-                field(&entry.data.0, "Servers").map_err(|error| error.to_string())?;
+                field(&entry.data.0, "Servers").map_err(EntryError::Configuration)?;
             self.voters = servers.iter().filter(|server| server.suffrage == VOTER).count();
         }
 
@@ -70,8 +85,8 @@ impl Converter {
     }
 
     /// Stores one part of a large command, and applies the command once it has all its parts.
-    fn replay_part(&mut self, entry: &LogEntry<'_>) -> Result<(), String> {
-        let header = PartHeader::decode(&*entry.extensions.0).map_err(|error| error.to_string())?;
+    fn replay_part(&mut self, entry: &LogEntry<'_>) -> Result<(), EntryError> {
+        let header = PartHeader::decode(&*entry.extensions.0).map_err(EntryError::PartHeader)?;
         let key = (entry.term, header.command);
         let received = self.parts.entry(key).or_default();
         received.insert(header.position, entry.data.0.to_vec());
@@ -84,14 +99,14 @@ impl Converter {
         self.replay_command(entry.index, &command)
     }
 
-    fn replay_command(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
-        let (&type_byte, body) = data.split_first().ok_or("the command is empty")?;
+    fn replay_command(&mut self, index: u64, data: &[u8]) -> Result<(), EntryError> {
+        let (&type_byte, body) = data.split_first().ok_or(EntryError::Empty)?;
         let command_type = type_byte & !message_type::MAY_IGNORE;
         let may_ignore = type_byte & message_type::MAY_IGNORE != 0;
 
         let converted = self
             .convert(index, command_type, body)
-            .map_err(|error| format!("the command of type {command_type} is damaged: {error}"))?;
+            .map_err(|cause| EntryError::Damaged { command_type, cause })?;
         if let Some(operations) = converted {
             // A rejection is no error: Consul has refused the command too.
             drop(self.import.apply(Index(index), operations));
@@ -100,10 +115,7 @@ impl Converter {
 
         // An unknown command may have changed rows that herald takes over.
         if type_name(command_type).is_none() && !may_ignore {
-            return Err(format!(
-                "commands of type {command_type} are unknown: restore a snapshot of this cluster \
-                 instead"
-            ));
+            return Err(EntryError::UnknownType(command_type));
         }
         self.left_out.add_type(command_type);
         Ok(())

@@ -30,6 +30,23 @@ const PENDING_FILE: &str = "import-pending";
 /// How often a rehearsal reads files that a running Consul may change meanwhile.
 const REHEARSAL_ATTEMPTS: usize = 3;
 
+/// Why an intact directory must not be taken over.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error("Consul is running on it, as process {process}: stop Consul first")]
+    Running { process: u32 },
+    #[error(
+        "Consul has run since herald took over. To take over Consul's current state, remove {own}; \
+         to go on with herald's, remove {own}/{STAMP_FILE}"
+    )]
+    Diverged { own: PathBuf },
+    #[error(
+        "it asks Consul for a recovery, which herald would carry out on its own log: let Consul \
+         recover first, or remove the file"
+    )]
+    PendingRecovery,
+}
+
 /// Everything that a takeover reads.
 pub struct Takeover {
     /// Consul's state, if this is a server that has one and still needs it.
@@ -126,9 +143,7 @@ impl Directory {
         let members = self.0.join(MEMBERS_FILE);
         // A client agent takes no lock, but it keeps this file open.
         if let Some(process) = opened_by(&members) {
-            let reason =
-                format!("Consul is running on it, as process {process}: stop Consul first");
-            return Err(ImportError::new(members, reason));
+            return Err(ImportError::new(members, Obstacle::Running { process }));
         }
 
         let takeover = self.read(log.as_ref(), is_server)?;
@@ -162,12 +177,7 @@ impl Directory {
             && let Some(current) = self.stamp()
             && recorded != current
         {
-            let own = own.display();
-            let reason = format!(
-                "Consul has run since herald took over. To take over Consul's current state, \
-                 remove {own}; to go on with herald's, remove {own}/{STAMP_FILE}"
-            );
-            return Err(ImportError::new(&self.0, reason));
+            return Err(ImportError::new(&self.0, Obstacle::Diverged { own }));
         }
         Ok(())
     }
@@ -180,9 +190,7 @@ impl Directory {
 
         let peers = self.0.join(PEERS_FILE);
         if is_new && is_server && peers.exists() {
-            let reason = "it asks Consul for a recovery, which herald would carry out on its own log: \
-                          let Consul recover first, or remove the file";
-            return Err(ImportError::new(peers, reason));
+            return Err(ImportError::new(peers, Obstacle::PendingRecovery));
         }
 
         let needs_state = is_server && (is_new || own.join(PENDING_FILE).exists());

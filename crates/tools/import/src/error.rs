@@ -1,6 +1,6 @@
 //! The error of this crate.
 
-use std::fmt::Display;
+use std::error::Error;
 use std::path::PathBuf;
 
 /// A file cannot be read, is damaged or unknown, or is in use. Nothing was changed.
@@ -10,12 +10,15 @@ pub struct ImportError {
     /// The file or directory.
     pub path: PathBuf,
     /// What is wrong with it.
-    pub reason: String,
+    pub reason: Box<dyn Error + Send + Sync>,
 }
 
 impl ImportError {
-    pub(crate) fn new(path: impl Into<PathBuf>, reason: impl Display) -> Self {
-        Self { path: path.into(), reason: reason.to_string() }
+    pub(crate) fn new(
+        path: impl Into<PathBuf>,
+        reason: impl Error + Send + Sync + 'static,
+    ) -> Self {
+        Self { path: path.into(), reason: Box::new(reason) }
     }
 }
 
@@ -24,7 +27,7 @@ pub(crate) trait InFile<T> {
     fn in_file(self, path: &std::path::Path) -> Result<T, ImportError>;
 }
 
-impl<T, E: Display> InFile<T> for Result<T, E> {
+impl<T, E: Error + Send + Sync + 'static> InFile<T> for Result<T, E> {
     fn in_file(self, path: &std::path::Path) -> Result<T, ImportError> {
         self.map_err(|reason| ImportError::new(path, reason))
     }

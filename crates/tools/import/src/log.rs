@@ -1,11 +1,12 @@
 //! Finds a server's Raft log, and reads it in either of Consul's two formats.
 
+use std::error::Error;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
-use herald_wire::Decode as _;
+use herald_wire::{Decode as _, DecodeError};
 
-use crate::bolt::Bolt;
+use crate::bolt::{Bolt, BoltError};
 use crate::entry::{LogEntry, unlimited};
 use crate::error::{ImportError, InFile as _};
 use crate::wal;
@@ -18,6 +19,27 @@ pub(crate) const WAL_DIRECTORY: &str = "raft/wal";
 enum Format {
     Bolt,
     Wal,
+}
+
+/// Consul has locked the log.
+#[derive(Debug, thiserror::Error)]
+#[error("Consul is running on it: stop Consul first")]
+struct Locked;
+
+/// Why a log in the format `boltdb` was not read to its end.
+#[derive(Debug, thiserror::Error)]
+enum BoltLogError {
+    #[error(transparent)]
+    File(#[from] BoltError),
+    #[error("a key of the log is not an index")]
+    Key,
+    #[error("entry {index} is damaged: {cause}")]
+    Damaged { index: u64, cause: DecodeError },
+    #[error("entry {index} has the index {found}")]
+    Misplaced { index: u64, found: u64 },
+    /// The caller has refused an entry.
+    #[error(transparent)]
+    Visit(ImportError),
 }
 
 /// An open log.
@@ -59,11 +81,11 @@ impl Log {
         if self.try_lock()? {
             return Ok(());
         }
-        Err(self.error("Consul is running on it: stop Consul first"))
+        Err(self.error(Locked))
     }
 
     /// Returns an error that names the log.
-    pub(crate) fn error(&self, reason: impl std::fmt::Display) -> ImportError {
+    pub(crate) fn error(&self, reason: impl Error + Send + Sync + 'static) -> ImportError {
         ImportError::new(&self.path, reason)
     }
 
@@ -88,19 +110,22 @@ impl Log {
         mut visit: impl FnMut(&LogEntry<'_>) -> Result<(), ImportError>,
     ) -> Result<(), ImportError> {
         let bolt = Bolt::open(&self.file).in_file(&self.path)?;
-        let result = bolt.read_bucket("logs", &mut |key, value| {
-            let key = <[u8; 8]>::try_from(key).map_err(|_| "a key of the log is not an index")?;
+        let result = bolt.read_bucket::<BoltLogError>("logs", &mut |key, value| {
+            let key = <[u8; 8]>::try_from(key).map_err(|_| BoltLogError::Key)?;
             let index = u64::from_be_bytes(key);
             if index <= after {
                 return Ok(());
             }
             let entry = LogEntry::read(&mut unlimited(value))
-                .map_err(|error| format!("entry {index} is damaged: {error}"))?;
+                .map_err(|cause| BoltLogError::Damaged { index, cause })?;
             if entry.index != index {
-                return Err(format!("entry {index} has the index {}", entry.index));
+                return Err(BoltLogError::Misplaced { index, found: entry.index });
             }
-            visit(&entry).map_err(|error| error.reason)
+            visit(&entry).map_err(BoltLogError::Visit)
         });
-        result.in_file(&self.path)
+        match result {
+            Err(BoltLogError::Visit(error)) => Err(error),
+            other => other.in_file(&self.path),
+        }
     }
 }

@@ -33,6 +33,17 @@ record! {
     }
 }
 
+/// Why a snapshot cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SnapshotError {
+    #[error("it is not a snapshot of Consul or of herald")]
+    Header,
+    #[error("the byte at offset {offset} is not a type of record")]
+    RecordType { offset: usize },
+    #[error("the record of type {record_type} at offset {offset} is damaged: {cause}")]
+    Damaged { record_type: u8, offset: usize, cause: DecodeError },
+}
+
 /// The one row that a catalog record of a snapshot is about.
 struct CatalogRow<'a> {
     category: &'static str,
@@ -84,10 +95,10 @@ impl Deferred {
 
 impl Converter {
     /// Loads the contents of `state.bin`. An error has the offset of the damaged record.
-    pub(crate) fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), String> {
+    pub(crate) fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let mut reader = unlimited(bytes);
         if !reader.raw().is_ok_and(is_snapshot_header) {
-            return Err("it is not a snapshot of Consul or of herald".to_owned());
+            return Err(SnapshotError::Header);
         }
 
         let mut deferred =
@@ -95,11 +106,10 @@ impl Converter {
         while let Ok(&[record_type]) = reader.take(1) {
             let offset = bytes.len() - reader.remaining().len() - 1;
             if record_type >= message_type::MAY_IGNORE {
-                return Err(format!("the byte at offset {offset} is not a type of record"));
+                return Err(SnapshotError::RecordType { offset });
             }
-            self.load_record(record_type, &mut reader, &mut deferred).map_err(|error| {
-                format!("the record of type {record_type} at offset {offset} is damaged: {error}")
-            })?;
+            self.load_record(record_type, &mut reader, &mut deferred)
+                .map_err(|cause| SnapshotError::Damaged { record_type, offset, cause })?;
         }
 
         for method in deferred.methods.into_values() {

@@ -10,6 +10,7 @@ use data_encoding::BASE64;
 use serde::Deserialize;
 
 use crate::auth_methods;
+use crate::commands::EntryError;
 use crate::converter::{Converter, Imported};
 use crate::entry::{LogPosition, VOTER};
 use crate::error::{ImportError, InFile as _};
@@ -18,6 +19,20 @@ use crate::log::Log;
 /// The checksum of snapshots, which Go calls ECMA.
 pub(crate) static CRC: crc::Crc<u64, crc::Table<16>> =
     crc::Crc::<u64, crc::Table<16>>::new(&crc::CRC_64_XZ);
+
+/// Why the log cannot be replayed.
+#[derive(Debug, thiserror::Error)]
+enum ReplayError {
+    #[error("the entry after {after} is missing, and no snapshot holds it")]
+    Gap { after: u64 },
+    #[error("entry {index}: {cause}")]
+    Entry { index: u64, cause: EntryError },
+}
+
+/// The state in a snapshot is damaged.
+#[derive(Debug, thiserror::Error)]
+#[error("it does not match its checksum")]
+struct ChecksumMismatch;
 
 /// A snapshot's `meta.json`.
 #[derive(Deserialize)]
@@ -81,13 +96,10 @@ pub(crate) fn read_state(data_dir: &Path, log: &Log) -> Result<Option<Imported>,
     let replayed = log.read(snapshot_index, snapshot_index, |entry| {
         let index = entry.index;
         if index - 1 != position.index {
-            return Err(log.error(format!(
-                "the entry after {} is missing, and no snapshot holds it",
-                position.index
-            )));
+            return Err(log.error(ReplayError::Gap { after: position.index }));
         }
         position = LogPosition { term: entry.term, index };
-        converter.replay(entry).map_err(|reason| log.error(format!("entry {index}: {reason}")))
+        converter.replay(entry).map_err(|cause| log.error(ReplayError::Entry { index, cause }))
     });
 
     if let Some(DamagedSnapshot { index, error }) = damaged {
@@ -168,7 +180,7 @@ fn read_snapshot(directory: &Path) -> Result<Snapshot, ImportError> {
     let state = fs::read(&state_path).in_file(&state_path)?;
     let checksum = BASE64.encode(&CRC.checksum(&state).to_be_bytes());
     if checksum != meta.checksum {
-        return Err(ImportError::new(state_path, "it does not match its checksum"));
+        return Err(ImportError::new(state_path, ChecksumMismatch));
     }
     Ok(Snapshot { meta, state })
 }

@@ -24,7 +24,7 @@ use serde::Deserialize;
 use herald_wire::Blob;
 
 use super::entry::LogEntry;
-use crate::bolt::Bolt;
+use crate::bolt::{Bolt, BoltError};
 use crate::error::{ImportError, InFile as _};
 
 /// The magic number, three zeros and the version.
@@ -74,6 +74,8 @@ enum SegmentError {
     Entry(u64),
     #[error("it is truncated or damaged: entry {missing} is missing, and the last must be {last}")]
     Incomplete { missing: u64, last: u64 },
+    #[error("a segment other than the last is not sealed")]
+    Unsealed,
 }
 
 /// Passes the entries of a log with an index above `after` to `visit`, in order. `list` is the open
@@ -92,9 +94,12 @@ pub(crate) fn read(
 
         let name = format!("{:020}-{:016x}.wal", segment.base_index, segment.id);
         let path = list_path.with_file_name(name);
-        let content = fs::read(&path);
-        let entries = match &content {
-            Ok(bytes) => segment.entries(bytes).in_file(&path),
+        let content;
+        let entries = match fs::read(&path) {
+            Ok(bytes) => {
+                content = bytes;
+                segment.entries(&content).in_file(&path)
+            }
             // Consul lists a new segment before it creates the file.
             Err(error) if error.kind() == ErrorKind::NotFound && !segment.is_sealed() => continue,
             Err(error) => Err(ImportError::new(&path, error)),
@@ -123,7 +128,7 @@ pub(crate) fn read(
 fn read_list(file: &File, path: &Path) -> Result<Vec<Segment>, ImportError> {
     let mut json = None;
     let bolt = Bolt::open(file).in_file(path)?;
-    let found = bolt.read_bucket("wal-meta", &mut |key, value| {
+    let found = bolt.read_bucket::<BoltError>("wal-meta", &mut |key, value| {
         if key == b"m" {
             json = Some(value.to_vec());
         }
@@ -139,8 +144,7 @@ fn read_list(file: &File, path: &Path) -> Result<Vec<Segment>, ImportError> {
     if let Some((_last, earlier)) = segments.split_last()
         && !earlier.iter().all(Segment::is_sealed)
     {
-        let reason = "a segment other than the last is not sealed";
-        return Err(ImportError::new(path, reason));
+        return Err(ImportError::new(path, SegmentError::Unsealed));
     }
     Ok(segments)
 }

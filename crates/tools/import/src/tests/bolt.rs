@@ -11,7 +11,7 @@ use super::files::{
     DataDir, Meta, PAGE_BYTES, Pair, bolt_file, bolt_file_with, branch, bucket, inline_bucket,
     leaf, page_header,
 };
-use crate::bolt::Bolt;
+use crate::bolt::{Bolt, BoltError};
 
 const NO_HEADER: &str = "it is not a BoltDB file, or its header is damaged";
 
@@ -21,7 +21,7 @@ fn read(bytes: &[u8]) -> Result<Vec<Pair>, Box<dyn Error>> {
     data.write("db", bytes);
     let file = File::open(data.path("db"))?;
     let mut found = Vec::new();
-    Bolt::open(&file)?.read_bucket("logs", &mut |key, value| {
+    Bolt::open(&file)?.read_bucket::<BoltError>("logs", &mut |key, value| {
         found.push((key.to_vec(), value.to_vec()));
         Ok(())
     })?;
@@ -209,7 +209,7 @@ fn last_pages_may_be_reused_during_the_walk() {
     let file = File::open(data.path("db")).unwrap();
     let mut keys = Vec::new();
 
-    let result = Bolt::open(&file).unwrap().read_bucket("logs", &mut |key, _| {
+    let result = Bolt::open(&file).unwrap().read_bucket::<BoltError>("logs", &mut |key, _| {
         data.write("db", vec![0_u8; bytes.len()]);
         keys.push(key[0]);
         Ok(())
