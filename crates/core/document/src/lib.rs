@@ -6,6 +6,7 @@
 //! - `fields` takes values out of a tree and records each error as a [`Problem`] in a `report`.
 //! - `dialect` lists the kinds of documents, which differ in what they accept.
 //! - `values` reads the common types.
+//! - `tolerant` deserializes the JSON of other programs, without a tree.
 //! - `keys` lets each component declare configuration keys on its own settings struct.
 //! - `shape` and `page` are compiled only for tests, where they help generate the reference
 //!   documentation.
@@ -20,6 +21,7 @@ pub mod keys;
 pub mod merge;
 mod problem;
 mod report;
+pub mod tolerant;
 mod tree;
 mod values;
 

@@ -6,17 +6,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use url::{Position, Url};
 
+use herald_document::tolerant;
 use herald_http_client::{HttpAddress, HttpClient, HttpResponse, Method, Target};
 use herald_runtime::clock;
 use herald_tls::{TlsClient, TlsSettings};
 
-use super::signature::{Algorithm, PublicKey, SignedJwt};
+use super::signature::{Algorithm, Jwk, PublicKey, SignedJwt};
 
 /// Timeout for fetching one document, with all its redirects.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,6 +43,22 @@ pub(super) type Keys = Arc<[Key]>;
 pub(super) struct Key {
     pub(super) id: Option<String>,
     pub(super) public: PublicKey,
+}
+
+/// A JWKS (RFC 7517 §5).
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct KeySet {
+    #[serde(deserialize_with = "tolerant::objects")]
+    keys: Vec<Jwk>,
+}
+
+/// The document with which an OIDC issuer describes itself.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct IssuerMetadata {
+    #[serde(deserialize_with = "tolerant::or_default")]
+    jwks_uri: String,
 }
 
 /// The keys of an auth method cannot be fetched. Nomad recognises the start of the message.
@@ -189,10 +207,10 @@ impl KeySource {
             SourceKind::Discovery => self.discover_jwks_url().await?,
         };
         let document = self.fetch_document(&url).await?;
-        let published = document["keys"].as_array().ok_or(FetchError::NoKey)?;
+        let published: KeySet = tolerant::from_object(&document);
 
         // A set may also hold keys of other types, which no JWT here can use.
-        let keys: Keys = published.iter().filter_map(parse_jwk).take(MAX_KEYS).collect();
+        let keys: Keys = published.keys.into_iter().filter_map(parse_jwk).take(MAX_KEYS).collect();
         if keys.is_empty() {
             return Err(FetchError::NoKey);
         }
@@ -205,8 +223,8 @@ impl KeySource {
         let mut url = self.url.clone();
         url.set_path(&format!("{issuer_path}/.well-known/openid-configuration"));
 
-        let metadata = self.fetch_document(&url).await?;
-        jwks_url(&self.url, &metadata)
+        let document = self.fetch_document(&url).await?;
+        jwks_url(&self.url, &tolerant::from_object(&document))
     }
 
     async fn fetch_document(&self, url: &Url) -> Result<Value, FetchError> {
@@ -268,10 +286,10 @@ impl KeySource {
 }
 
 /// Parses one key of a JWKS. Returns `None` if no JWT here can use it.
-fn parse_jwk(jwk: &Value) -> Option<Key> {
-    let public = PublicKey::from_jwk(jwk)?;
-    let id = jwk["kid"].as_str().filter(|id| !id.is_empty());
-    Some(Key { id: id.map(str::to_owned), public })
+fn parse_jwk(jwk: Jwk) -> Option<Key> {
+    let public = PublicKey::from_jwk(&jwk)?;
+    let id = if jwk.id.is_empty() { None } else { Some(jwk.id) };
+    Some(Key { id, public })
 }
 
 /// Returns the payload of `jwt` if one of `keys` has signed it with `algorithm`.
@@ -286,9 +304,8 @@ pub(super) fn verify<'a>(
 }
 
 /// Returns the URL of the JWKS that the `metadata` of `issuer` names.
-fn jwks_url(issuer: &Url, metadata: &Value) -> Result<Url, FetchError> {
-    let jwks_uri = metadata["jwks_uri"].as_str().ok_or(FetchError::NoKeySet)?;
-    let url = parse_url(jwks_uri).map_err(|_| FetchError::NoKeySet)?;
+fn jwks_url(issuer: &Url, metadata: &IssuerMetadata) -> Result<Url, FetchError> {
+    let url = parse_url(&metadata.jwks_uri).map_err(|_| FetchError::NoKeySet)?;
     // Anyone on the path could replace keys that are fetched over http.
     if issuer.scheme() == "https" && url.scheme() == "http" {
         return Err(FetchError::InsecureKeySet);
@@ -383,7 +400,7 @@ mod tests {
     #[test]
     fn discovery_never_leaves_https() {
         let discover = |issuer: &str, jwks_uri: &str| {
-            jwks_url(&parse_url(issuer).unwrap(), &serde_json::json!({"jwks_uri": jwks_uri}))
+            jwks_url(&parse_url(issuer).unwrap(), &IssuerMetadata { jwks_uri: jwks_uri.to_owned() })
         };
         assert!(discover("https://a.example", "https://b.example/keys").is_ok());
         assert!(discover("http://a.example", "http://a.example/keys").is_ok());

@@ -10,11 +10,15 @@ use ring::digest::{SHA512, digest};
 use ring::signature::{
     self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
 };
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use x509_parser::oid_registry::{
     OID_KEY_TYPE_EC_PUBLIC_KEY, OID_PKCS1_RSAENCRYPTION, OID_SIG_ED25519,
 };
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
+
+use herald_document::tolerant;
 
 /// The first byte of a point that has both X and Y (SEC 1 §2.3.3).
 const UNCOMPRESSED_POINT: u8 = 4;
@@ -51,6 +55,38 @@ pub(super) enum PublicKey {
     Ed25519(Vec<u8>),
 }
 
+/// A JSON Web Key (RFC 7517 §4). Its numbers are in base64url.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Jwk {
+    #[serde(rename = "kid", deserialize_with = "tolerant::or_default")]
+    pub(super) id: String,
+    #[serde(rename = "kty", deserialize_with = "tolerant::or_default")]
+    key_type: String,
+    #[serde(rename = "crv", deserialize_with = "tolerant::or_default")]
+    curve: String,
+    #[serde(rename = "n", deserialize_with = "tolerant::or_default")]
+    modulus: Option<String>,
+    #[serde(rename = "e", deserialize_with = "tolerant::or_default")]
+    exponent: Option<String>,
+    #[serde(deserialize_with = "tolerant::or_default")]
+    x: Option<String>,
+    #[serde(deserialize_with = "tolerant::or_default")]
+    y: Option<String>,
+}
+
+/// The header of a JWS (RFC 7515 §4.1).
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Header {
+    #[serde(rename = "alg", deserialize_with = "tolerant::or_default")]
+    algorithm: Option<String>,
+    #[serde(rename = "kid", deserialize_with = "tolerant::or_default")]
+    key_id: String,
+    #[serde(rename = "crit")]
+    critical: Option<IgnoredAny>,
+}
+
 /// A JWT whose signature is not verified yet.
 pub(super) struct SignedJwt<'a> {
     /// The header's `alg`.
@@ -68,15 +104,15 @@ impl<'a> SignedJwt<'a> {
     pub(super) fn parse(text: &'a str) -> Option<Self> {
         let (message, signature) = text.rsplit_once('.')?;
         let (header, payload) = message.split_once('.')?;
-        let header: Value = serde_json::from_slice(&decode(header)?).ok()?;
+        let json: Value = serde_json::from_slice(&decode(header)?).ok()?;
+        let Header { algorithm, key_id, critical } = tolerant::from_object(&json);
         // An extension that is listed as critical must be understood (RFC 7515 §4.1.11).
-        if !header["crit"].is_null() {
+        if critical.is_some() {
             return None;
         }
-        let key_id = header["kid"].as_str().filter(|id| !id.is_empty());
         Some(Self {
-            algorithm: header["alg"].as_str()?.to_owned(),
-            key_id: key_id.map(str::to_owned),
+            algorithm: algorithm?,
+            key_id: if key_id.is_empty() { None } else { Some(key_id) },
             message,
             payload: decode(payload)?,
             signature: decode(signature)?,
@@ -129,19 +165,18 @@ impl PublicKey {
     }
 
     /// Parses a JWK (RFC 7518 §6, RFC 8037 §2). Returns `None` for a key of another type.
-    pub(super) fn from_jwk(jwk: &Value) -> Option<Self> {
-        let bytes = |name: &str| decode(jwk[name].as_str()?);
-        // Some issuers pad the numbers with zeros, which ring rejects.
-        let number = |name: &str| -> Option<Vec<u8>> {
-            Some(bytes(name)?.into_iter().skip_while(|byte| *byte == 0).collect())
-        };
-        match jwk["kty"].as_str()? {
-            "RSA" => Some(Self::Rsa { modulus: number("n")?, exponent: number("e")? }),
+    pub(super) fn from_jwk(jwk: &Jwk) -> Option<Self> {
+        match &*jwk.key_type {
+            "RSA" => Some(Self::Rsa {
+                modulus: decode_number(jwk.modulus.as_deref()?)?,
+                exponent: decode_number(jwk.exponent.as_deref()?)?,
+            }),
             "EC" => {
-                let point = [vec![UNCOMPRESSED_POINT], bytes("x")?, bytes("y")?].concat();
-                Some(Self::Ecdsa(point))
+                let x = decode(jwk.x.as_deref()?)?;
+                let y = decode(jwk.y.as_deref()?)?;
+                Some(Self::Ecdsa([vec![UNCOMPRESSED_POINT], x, y].concat()))
             }
-            "OKP" if jwk["crv"] == "Ed25519" => Some(Self::Ed25519(bytes("x")?)),
+            "OKP" if jwk.curve == "Ed25519" => Some(Self::Ed25519(decode(jwk.x.as_deref()?)?)),
             _ => None,
         }
     }
@@ -181,6 +216,11 @@ fn decode(text: &str) -> Option<Vec<u8>> {
     BASE64URL_NOPAD.decode(text.trim_end_matches('=').as_bytes()).ok()
 }
 
+/// Decodes a big-endian number. Some issuers pad it with zeros, which ring rejects.
+fn decode_number(text: &str) -> Option<Vec<u8>> {
+    Some(decode(text)?.into_iter().skip_while(|byte| *byte == 0).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use p521::ecdsa::signature::hazmat::PrehashSigner as _;
@@ -195,6 +235,10 @@ mod tests {
         BASE64URL_NOPAD.encode(bytes)
     }
 
+    fn from_jwk(jwk: &Value) -> Option<PublicKey> {
+        PublicKey::from_jwk(&tolerant::from_object(jwk))
+    }
+
     fn message(header: &Value) -> String {
         format!("{}.{}", encode(header.to_string().as_bytes()), encode(b"{}"))
     }
@@ -203,7 +247,7 @@ mod tests {
     fn assert_verifies(name: &str, point: &[u8], sign: impl Fn(&[u8]) -> Vec<u8>) {
         let (x, y) = point[1..].split_at(point.len() / 2);
         let jwk = json!({"kty": "EC", "x": encode(x), "y": encode(y)});
-        let key = PublicKey::from_jwk(&jwk).unwrap();
+        let key = from_jwk(&jwk).unwrap();
         let original = message(&json!({"alg": name}));
         let signed = encode(&sign(original.as_bytes()));
         let is_valid = |text: &str, algorithm: Algorithm| {
@@ -251,12 +295,15 @@ mod tests {
         for name in ["none", "HS256", "es256"] {
             assert!(name.parse::<Algorithm>().is_err(), "{name}");
         }
-        assert!(PublicKey::from_jwk(&json!({"kty": "oct", "k": "AAAA"})).is_none());
+        assert!(from_jwk(&json!({"kty": "oct", "k": "AAAA"})).is_none());
         let parses =
             |header: Value| SignedJwt::parse(&format!("{}.AAAA", message(&header))).is_some();
         assert!(parses(json!({"alg": "RS256"})));
         assert!(!parses(json!({"alg": "RS256", "crit": ["b64"]})));
         assert!(!parses(json!([])));
+        assert!(!parses(json!(["RS256"])));
+        assert!(!parses(json!({"alg": 256})));
+        assert!(parses(json!({"alg": "RS256", "kid": 7, "crit": null})));
     }
 
     #[test]
@@ -264,7 +311,7 @@ mod tests {
         let issuer = Issuer::generate();
         let text = issuer.sign("k", &json!({}));
         let jwt = SignedJwt::parse(&text).unwrap();
-        for key in [PublicKey::from_pem(&issuer.pem()), PublicKey::from_jwk(&issuer.jwk("k"))] {
+        for key in [PublicKey::from_pem(&issuer.pem()), from_jwk(&issuer.jwk("k"))] {
             assert_eq!(jwt.verify(Algorithm::EdDsa, &key.unwrap()), Some(&b"{}"[..]));
         }
         let other = PublicKey::from_pem(&Issuer::generate().pem()).unwrap();
@@ -292,7 +339,7 @@ mod tests {
         let pem = public_key_pem(&[BEFORE_MODULUS, &modulus[..], &[2, 1, 3]].concat());
         let with_zero = [&[0][..], &modulus[..]].concat();
         let jwk = json!({"kty": "RSA", "n": encode(&with_zero), "e": encode(&[0, 3])});
-        for key in [PublicKey::from_pem(&pem).unwrap(), PublicKey::from_jwk(&jwk).unwrap()] {
+        for key in [PublicKey::from_pem(&pem).unwrap(), from_jwk(&jwk).unwrap()] {
             assert!(key.verifies(Algorithm::Rs256, message, &signed));
             assert!(!key.verifies(Algorithm::Rs256, b"abd", &signed));
             for algorithm in [Algorithm::Rs384, Algorithm::Ps256, Algorithm::Es256] {
@@ -318,7 +365,7 @@ mod tests {
             json!({"kty": "EC", "x": "AAAA"}),
             json!({"kty": "RSA", "n": "!", "e": "AQAB"}),
         ] {
-            assert!(PublicKey::from_jwk(&jwk).is_none(), "{jwk}");
+            assert!(from_jwk(&jwk).is_none(), "{jwk}");
         }
     }
 
