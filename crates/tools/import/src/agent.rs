@@ -7,10 +7,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
 
 use herald_acl::AgentTokens;
-use herald_document::{self as document, Dialect, Fields, Problem, quote_truncated};
+use herald_document::{self as document, Dialect, Fields, Problem, quote_truncated, tolerant};
 use herald_local::{
     CheckDefinition, CheckKind, CheckResult, DefinitionError, RawCheck, RawService, Registrations,
     ServiceDefinition, TtlResult,
@@ -40,6 +42,59 @@ pub struct AgentFiles {
     pub skipped: Vec<ImportError>,
     /// The contents of the files to copy, by name.
     pub(crate) copies: Vec<(&'static str, Vec<u8>)>,
+}
+
+/// A file in `services`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ServiceFile {
+    /// The service, with nearly the fields of a registration.
+    #[serde(deserialize_with = "tolerant::or_default")]
+    service: Map<String, Value>,
+    #[serde(deserialize_with = "tolerant::or_default")]
+    token: String,
+}
+
+/// A file in `checks`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct CheckFile {
+    #[serde(rename = "Check", deserialize_with = "tolerant::object")]
+    row: CheckRow,
+    /// How to run the check, with the fields of a registration.
+    #[serde(rename = "ChkType", deserialize_with = "tolerant::or_default")]
+    settings: Option<Map<String, Value>>,
+    #[serde(deserialize_with = "tolerant::or_default")]
+    token: String,
+}
+
+/// A check's row in the catalog.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct CheckRow {
+    #[serde(rename = "CheckID", deserialize_with = "tolerant::or_default")]
+    id: String,
+    #[serde(deserialize_with = "tolerant::or_default")]
+    name: String,
+    #[serde(deserialize_with = "tolerant::or_default")]
+    notes: String,
+    #[serde(rename = "ServiceID", deserialize_with = "tolerant::or_default")]
+    service_id: String,
+}
+
+/// A file in `checks/state`: the last result of a TTL check.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ResultFile {
+    #[serde(rename = "CheckID", deserialize_with = "tolerant::or_default")]
+    id: String,
+    #[serde(deserialize_with = "tolerant::or_default")]
+    status: String,
+    #[serde(deserialize_with = "tolerant::or_default")]
+    output: String,
+    /// In seconds since the Unix epoch.
+    #[serde(deserialize_with = "tolerant::or_default")]
+    expires: u64,
 }
 
 /// Reads an agent's files. A file that cannot be read at all is an error: with the wrong user,
@@ -146,9 +201,9 @@ enum ContentError {
 }
 
 /// Converts the files at `paths`, and adds those that herald cannot use to `skipped`.
-fn read_all<T>(
+fn read_all<F: DeserializeOwned + Default, T>(
     paths: &[PathBuf],
-    convert: fn(&Value) -> Result<T, ContentError>,
+    convert: fn(F) -> Result<T, ContentError>,
     skipped: &mut Vec<ImportError>,
 ) -> Result<Vec<T>, ImportError> {
     let mut converted = Vec::new();
@@ -168,9 +223,9 @@ fn read_all<T>(
     Ok(converted)
 }
 
-fn convert_file<T>(
+fn convert_file<F: DeserializeOwned + Default, T>(
     bytes: &[u8],
-    convert: fn(&Value) -> Result<T, ContentError>,
+    convert: fn(F) -> Result<T, ContentError>,
 ) -> Result<T, FileError> {
     if bytes.is_empty() {
         return Err(FileError::Empty);
@@ -183,56 +238,49 @@ fn convert_file<T>(
     let id = ["/Service/ID", "/Check/CheckID", "/CheckID"]
         .into_iter()
         .find_map(|pointer| file.pointer(pointer)?.as_str());
-    convert(&file).map_err(|cause| match id {
+    convert(tolerant::from_object(&file)).map_err(|cause| match id {
         Some(id) => FileError::Named { id: id.to_owned(), cause },
         None => FileError::Unnamed(cause),
     })
 }
 
-fn convert_service(file: &Value) -> Result<ServiceDefinition, ContentError> {
-    let mut service = file["Service"].clone();
+fn convert_service(file: ServiceFile) -> Result<ServiceDefinition, ContentError> {
+    let mut service = file.service;
     // A registration calls the same field `Name`.
     let name = service.get("Service").cloned().ok_or(ContentError::NoService)?;
-    service["Name"] = name;
-    let mut definition = parse(&service, RawService::from_fields)?.validate()?;
-    definition.token = token(file);
+    service.insert("Name".to_owned(), name);
+    let mut definition = parse(&service.into(), RawService::from_fields)?.validate()?;
+    definition.token = token(file.token);
     Ok(definition)
 }
 
-/// Converts the last result of a TTL check, which expires at a time since the Unix epoch.
-fn convert_result(file: &Value) -> Result<TtlResult, ContentError> {
-    let report = CheckResult {
-        status: text(&file["Status"]).parse()?,
-        output: text(&file["Output"]).into(),
-    };
-    let until = Duration::from_secs(file["Expires"].as_u64().unwrap_or(0));
-    Ok(TtlResult { id: text(&file["CheckID"]).parse()?, report, until })
+fn convert_result(file: ResultFile) -> Result<TtlResult, ContentError> {
+    let report = CheckResult { status: file.status.parse()?, output: file.output.into() };
+    Ok(TtlResult { id: file.id.parse()?, report, until: Duration::from_secs(file.expires) })
 }
 
-/// Converts a check. `Check` is its row in the catalog, and `ChkType` says how to run it.
-fn convert_check(file: &Value) -> Result<(CheckId, CheckDefinition), ContentError> {
-    let row = &file["Check"];
-    let id: CheckId = text(&row["CheckID"]).parse()?;
-    let mut definition = match &file["ChkType"] {
-        Value::Object(saved) => {
-            let mut settings = saved.clone();
+fn convert_check(file: CheckFile) -> Result<(CheckId, CheckDefinition), ContentError> {
+    let row = file.row;
+    let id: CheckId = row.id.parse()?;
+    let mut definition = match file.settings {
+        Some(mut settings) => {
             // The saved status is the initial one of the registration, not the current one.
             settings.insert("Status".to_owned(), json!(""));
             // This name is a placeholder. The row has the real one.
             settings.insert("Name".to_owned(), json!("unnamed"));
             parse(&settings.into(), RawCheck::from_fields)?.validate()?
         }
-        _ if is_maintenance(&id) => CheckDefinition {
+        None if is_maintenance(&id) => CheckDefinition {
             status: Some(Status::Critical),
             ..CheckDefinition::new(CheckKind::Maintenance)
         },
-        _ => return Err(ContentError::NoDefinition),
+        None => return Err(ContentError::NoDefinition),
     };
 
-    definition.name = text(&row["Name"]).into();
-    definition.notes = text(&row["Notes"]).into();
-    definition.service_id = herald_wire::parse_non_empty(text(&row["ServiceID"]))?;
-    definition.token = token(file);
+    definition.name = row.name.into();
+    definition.notes = row.notes.into();
+    definition.service_id = herald_wire::parse_non_empty(&row.service_id)?;
+    definition.token = token(file.token);
     Ok((id, definition))
 }
 
@@ -249,13 +297,6 @@ fn parse<T>(value: &Value, reader: fn(&mut Fields<'_>) -> T) -> Result<T, Conten
     Ok(parsed)
 }
 
-fn token(file: &Value) -> Option<TokenSecret> {
-    match text(&file["Token"]) {
-        "" => None,
-        secret => Some(secret.to_owned().into()),
-    }
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
+fn token(secret: String) -> Option<TokenSecret> {
+    if secret.is_empty() { None } else { Some(secret.into()) }
 }

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use data_encoding::BASE64;
 use serde::Deserialize;
 
+use herald_document::tolerant;
+
 use crate::auth_methods;
 use crate::commands::EntryError;
 use crate::converter::{Converter, Imported};
@@ -41,8 +43,24 @@ struct SnapshotMeta {
     position: LogPosition,
     #[serde(rename = "CRC")]
     checksum: String,
-    #[serde(rename = "Configuration", default)]
-    configuration: serde_json::Value,
+    #[serde(rename = "Configuration", default, deserialize_with = "tolerant::object")]
+    configuration: Configuration,
+}
+
+/// The Raft configuration at the end of a snapshot.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Configuration {
+    #[serde(deserialize_with = "tolerant::objects")]
+    servers: Vec<Server>,
+}
+
+/// A member of a [`Configuration`].
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Server {
+    #[serde(deserialize_with = "tolerant::or_default")]
+    suffrage: Option<u8>,
 }
 
 /// The name of a snapshot's directory: `TERM-INDEX-TIME`. A newer one compares as greater.
@@ -164,10 +182,7 @@ impl SnapshotName {
 
 impl SnapshotMeta {
     fn voter_count(&self) -> usize {
-        let Some(servers) = self.configuration["Servers"].as_array() else {
-            return 0;
-        };
-        servers.iter().filter(|server| server["Suffrage"] == VOTER).count()
+        self.configuration.servers.iter().filter(|server| server.suffrage == Some(VOTER)).count()
     }
 }
 

@@ -63,6 +63,20 @@ fn check_is_named_by_its_row_and_forgets_its_initial_status() {
 }
 
 #[test]
+fn field_of_another_type_counts_as_missing() {
+    let file = json!({
+        "Check": {"CheckID": "alive", "Name": "Alive", "Notes": 7, "ServiceID": null},
+        "ChkType": {"TTL": 30_000_000_000_u64},
+        "Token": ["secret"],
+    });
+    let files = read_json("checks/any", &file);
+    let (_, definition) = &files.registrations.checks[0];
+    assert_eq!([&*definition.name, &*definition.notes], ["Alive", ""]);
+    assert_eq!(definition.service_id, None);
+    assert_eq!(definition.token.as_deref(), None);
+}
+
+#[test]
 fn maintenance_needs_no_definition_and_stays_critical() {
     for id in ["_node_maintenance", "_service_maintenance:web"] {
         let files = read_json("checks/any", &json!({"Check": {"CheckID": id}, "ChkType": null}));
