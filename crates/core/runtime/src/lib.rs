@@ -10,6 +10,7 @@
 //! - `negative_cache`: a bounded set of keys that are known not to exist.
 //! - `private_file`: atomic writes of files that hold secrets.
 //! - `rate_limit`: limits on the rate of requests and answers per client.
+//! - `retry`: backoff after a failure, and logging of the first failure and the recovery.
 //! - `stream`: a byte stream of any transport.
 //! - `task`: spawning, cancelling and joining tasks and threads.
 //! - `udp`: UDP sockets that talk to one peer.
@@ -24,6 +25,7 @@ pub mod metrics;
 pub mod negative_cache;
 pub mod private_file;
 pub mod rate_limit;
+pub mod retry;
 pub mod stream;
 pub mod task;
 pub mod udp;
