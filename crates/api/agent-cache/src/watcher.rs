@@ -9,6 +9,7 @@ use rand::RngExt;
 use tokio::sync::watch;
 
 use herald_api::MIN_READ_INTERVAL;
+use herald_runtime::retry::Backoff;
 use herald_types::{Consistency, Index};
 
 use super::config::{Config, MAX_BLOCKING_QUERIES};
@@ -48,8 +49,7 @@ fn wait_time(entries: usize) -> Duration {
 /// Returns the exponential backoff after consecutive `failures`, with jitter.
 fn backoff(config: &Config, failures: u32, is_heartbeat: bool) -> Duration {
     let max = if is_heartbeat { config.max_heartbeat_backoff } else { config.max_backoff };
-    let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
-    jittered(MIN_BACKOFF.saturating_mul(factor).min(max))
+    jittered(Backoff::new(MIN_BACKOFF, max).delay_after(failures))
 }
 
 /// The task that keeps one entry up to date.

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::Reservation;
 use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::retry::FailureLog;
 use herald_runtime::task::Tasks;
 use herald_types::TokenSecret;
 
@@ -89,9 +90,9 @@ pub(super) struct JournalWriter {
     shared: Arc<Shared>,
     files: Arc<Mutex<JournalFiles>>,
     metrics: JournalMetrics,
-    /// Whether the last deferred write failed, in which case the failure has already been logged. A
-    /// deferred write persists changes that are already in effect, such as check results.
-    is_failing: bool,
+    /// Tracks the failures of deferred writes. A deferred write persists changes that are already in
+    /// effect, such as check results.
+    failure_log: FailureLog,
 }
 
 impl JournalWriter {
@@ -107,7 +108,7 @@ impl JournalWriter {
             shared,
             files: Arc::new(Mutex::new(files)),
             metrics: JournalMetrics::new(metrics),
-            is_failing: false,
+            failure_log: FailureLog::default(),
         };
         tasks.spawn_draining(writer.run(queue, tasks.stopping()));
         sender
@@ -131,7 +132,7 @@ impl JournalWriter {
                 () = self.shared.report_wake.notified() => {
                     let states_written = self.write_states().await;
                     self.record_outcome(states_written);
-                    if self.is_failing {
+                    if self.failure_log.is_failing() {
                         write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
                     }
                 }
@@ -141,7 +142,7 @@ impl JournalWriter {
                 }
                 () = super::sleep_until(write_at) => {
                     self.flush_deferred().await;
-                    write_at = if self.is_failing { Some(clock::now() + FLUSH_DELAY) } else { None };
+                    write_at = self.failure_log.is_failing().then(|| clock::now() + FLUSH_DELAY);
                 }
                 () = stopping.cancelled() => break,
             }
@@ -213,7 +214,7 @@ impl JournalWriter {
         Ok(())
     }
 
-    /// Writes the deferred changes. Afterwards, `is_failing` says whether a retry is needed.
+    /// Writes the deferred changes. Afterwards, `failure_log` says whether a retry is needed.
     async fn flush_deferred(&mut self) {
         let registrations = self.shared.core().take_registrations();
         let mut registrations_written = Ok(());
@@ -247,17 +248,13 @@ impl JournalWriter {
     fn record_outcome(&mut self, written: Result<(), WriteError>) {
         match written {
             Ok(()) => {
-                if self.is_failing {
-                    tracing::info!("check states are persisted again");
-                }
-                self.is_failing = false;
+                self.failure_log.succeeded(|| tracing::info!("check states are persisted again"));
             }
             Err(error) => {
                 self.metrics.failures.inc();
-                if !self.is_failing {
+                self.failure_log.failed(|| {
                     tracing::error!("cannot persist check states, will retry: {error}");
-                }
-                self.is_failing = true;
+                });
             }
         }
     }

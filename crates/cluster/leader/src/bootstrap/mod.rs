@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use herald_raft::{Peer, Raft, ServerId, Status};
 use herald_runtime::clock;
+use herald_runtime::retry::FailureLog;
 use herald_types::{Member, MemberStatus};
 
 use super::members::{GossipServer, changed, other_servers};
@@ -179,7 +180,7 @@ pub(super) async fn run(local: LocalServer, members: impl MemberSource, raft: Ra
         members,
         raft,
         discovery_deadline: clock::now() + DISCOVERY_TIME,
-        last_logged: String::new(),
+        failure_log: FailureLog::default(),
     };
     driver.run().await;
 }
@@ -191,8 +192,8 @@ struct Driver<M> {
     raft: Raft,
     /// The time until which other servers may still appear.
     discovery_deadline: Instant,
-    /// The last message logged, to avoid repeating it.
-    last_logged: String,
+    /// Logs why there is no cluster yet, whenever the reason changes.
+    failure_log: FailureLog,
 }
 
 impl<M: MemberSource> Driver<M> {
@@ -221,12 +222,14 @@ impl<M: MemberSource> Driver<M> {
                 Decision::Misconfigured(conflict) => {
                     // Any decision other than `Bootstrap` restarts the settle time.
                     settling_servers = None;
-                    self.log_once(conflict, |text| tracing::error!("cannot bootstrap: {text}"));
+                    self.failure_log.failed_with(&conflict, || {
+                        tracing::error!("cannot bootstrap: {conflict}");
+                    });
                     POLL_INTERVAL
                 }
                 Decision::Wait(text) => {
                     settling_servers = None;
-                    self.log_once(text, |text| {
+                    self.failure_log.failed_with(&text, || {
                         tracing::info!("no cluster yet, waiting for {text}");
                     });
                     POLL_INTERVAL
@@ -271,17 +274,9 @@ impl<M: MemberSource> Driver<M> {
         let names = servers.values().map(|peer| &peer.name).join(", ");
         match self.raft.bootstrap(servers).await {
             Ok(()) => tracing::info!("bootstrapped a cluster of {names}"),
-            Err(error) => self.log_once(error.to_string(), |text| {
-                tracing::error!("cannot bootstrap a cluster of {names}: {text}");
+            Err(error) => self.failure_log.failed_with(&error, || {
+                tracing::error!("cannot bootstrap a cluster of {names}: {error}");
             }),
-        }
-    }
-
-    /// Logs `text` unless it repeats the last message.
-    fn log_once(&mut self, text: String, log: impl FnOnce(&str)) {
-        if text != self.last_logged {
-            log(&text);
-            self.last_logged = text;
         }
     }
 }

@@ -32,6 +32,7 @@ use tokio::time::Instant;
 use herald_gossip::tags;
 use herald_raft::{ProposeError, Raft};
 use herald_runtime::clock;
+use herald_runtime::retry::Backoff;
 use herald_store::StoreError;
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation};
 use herald_store::cluster::Cluster;
@@ -133,7 +134,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
         // Do not reap (remove) the nodes of former members right away: this server may have just
         // started, and may not know all members yet.
         let reap_from = clock::now() + self.config.interval;
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, self.config.interval);
         self.verifier = Verifier::default();
         // Failures and leaves that were gossiped before this leadership may stem from a partition,
         // so verify them more strictly.
@@ -147,12 +148,11 @@ impl<M: MemberSource> Duty for Reconciler<M> {
             let reap = clock::now() >= reap_from;
             let (min_delay, max_delay) = match self.reconcile(reap).await {
                 Ok(removed_a_node) => {
-                    backoff = MIN_BACKOFF;
+                    backoff.reset();
                     (MIN_ROUND_INTERVAL, self.round_interval(removed_a_node))
                 }
                 Err(error) => {
-                    let delay = backoff;
-                    backoff = (backoff * 2).min(self.config.interval);
+                    let delay = backoff.next_delay();
                     tracing::warn!(
                         "cannot reconcile the catalog with the members, retrying in {delay:?}: {error}"
                     );

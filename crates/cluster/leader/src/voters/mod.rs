@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use herald_raft::{MembershipChange, Raft};
 use herald_runtime::clock;
+use herald_runtime::retry::Backoff;
 use herald_store::Reader;
 
 use self::observations::{ContactHistory, ProbeCache};
@@ -35,8 +36,8 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between two changes.
 const MIN_CHANGE_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum backoff after a failed change. The backoff starts at [`MIN_CHANGE_INTERVAL`].
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// The delays after failed changes.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Timeout for committing a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of rejections (membership changes that gossip calls for but that the leader
@@ -64,7 +65,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
         let mut history = ContactHistory::default();
         let mut probes = ProbeCache::default();
         let mut rejections = RejectionLog::default();
-        let mut backoff = MIN_CHANGE_INTERVAL;
+        let mut backoff = BACKOFF;
         loop {
             changes.borrow_and_update();
             let status = raft.status();
@@ -96,10 +97,12 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             let plan = plan(&local, &gossip, servers, &observations, &probe_results);
             rejections.log(plan.rejected, now);
             if let Some(Decision { change, reason }) = plan.decision {
-                let committed = apply_change(raft, change, &reason).await;
-                backoff =
-                    if committed { MIN_CHANGE_INTERVAL } else { (backoff * 2).min(MAX_BACKOFF) };
-                tokio::time::sleep(backoff).await;
+                if apply_change(raft, change, &reason).await {
+                    backoff.reset();
+                    tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
+                } else {
+                    tokio::time::sleep(backoff.next_delay()).await;
+                }
                 // Plan again from the new membership, so that only one change is in flight.
                 continue;
             }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use herald_raft::{Contact, Identity, Raft, ServerId};
 use herald_runtime::clock;
+use herald_runtime::retry::Backoff;
 use herald_types::Index;
 
 use super::plan::{Endpoint, Observation, ProbeResult, ProbeResults};
@@ -169,8 +170,8 @@ impl ProbeCache {
         let (result, valid_for) = if let Some(identity) = identity {
             (ProbeResult::Identity(identity), RESPONSE_TTL)
         } else {
-            let backoff = MIN_PROBE_BACKOFF * 2_u32.saturating_pow(failures.min(10));
-            (ProbeResult::NoResponse(failures + 1), backoff.min(MAX_PROBE_BACKOFF))
+            let backoff = Backoff::new(MIN_PROBE_BACKOFF, MAX_PROBE_BACKOFF);
+            (ProbeResult::NoResponse(failures + 1), backoff.delay_after(failures + 1))
         };
         let expires_at = now + valid_for;
         self.0.insert(endpoint, CachedProbe { result, expires_at });

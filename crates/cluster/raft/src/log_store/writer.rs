@@ -26,6 +26,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 
 use herald_runtime::clock;
+use herald_runtime::retry::FailureLog;
 
 use super::disk::Disk;
 use super::metadata::{LogChange, MetadataUpdate};
@@ -319,30 +320,28 @@ impl Shared {
 
     /// Writes a batch, waiting for space if the disk is full.
     fn write_batch(&self, disk: &Disk, queue: &Queue) -> io::Result<()> {
-        let mut was_disk_full = false;
+        let mut failure_log = FailureLog::default();
         loop {
             let error = match self.timed(|| disk.write(&queue.changes)) {
                 Ok(()) => {
-                    if was_disk_full {
+                    failure_log.succeeded(|| {
                         tracing::info!("disk space is available again: the log accepts writes");
                         self.status.send_replace(LogStatus::Open);
-                    }
+                    });
                     return Ok(());
                 }
                 Err(error) if is_disk_full(&error) => error,
                 Err(error) => return Err(error),
             };
 
-            // Log once per outage, not on every retry.
-            if !was_disk_full {
+            failure_log.failed(|| {
                 tracing::error!(
                     "{error}: this server stores no more writes until disk space is freed; at least {} \
                      MiB must be free",
                     required_space(queue) >> 20
                 );
                 self.status.send_replace(LogStatus::DiskFull);
-            }
-            was_disk_full = true;
+            });
             self.wait_for_space(disk, required_space(queue), error)?;
         }
     }

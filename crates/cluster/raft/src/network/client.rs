@@ -11,7 +11,7 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use herald_runtime::clock;
+use herald_runtime::{clock, retry};
 use herald_types::Index;
 
 use super::failure::{
@@ -43,11 +43,10 @@ const RESPONSE_TIMED_OUT: &str = "the server is connected, but did not respond i
 /// rounds this up to between 1 and 2 ms.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
-/// Initial delays between attempts to reach a server. They are short, so that a returning server is
+/// The delays between attempts to reach a server. They are short, so that a returning server is
 /// contacted soon.
-const BACKOFF_MS: [u64; 3] = [50, 100, 200];
-/// The delay between all later attempts.
-const MAX_BACKOFF: Duration = Duration::from_millis(300);
+const BACKOFF: retry::Backoff =
+    retry::Backoff::new(Duration::from_millis(50), Duration::from_millis(300));
 
 /// openraft's client for one server.
 pub(crate) struct Client {
@@ -204,8 +203,8 @@ impl RaftNetworkV2<Types> for Client {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let delays = BACKOFF_MS.map(Duration::from_millis).into_iter();
-        Some(Backoff::new(delays.chain(std::iter::repeat(MAX_BACKOFF))))
+        let mut backoff = BACKOFF;
+        Some(Backoff::new(std::iter::repeat_with(move || backoff.next_delay())))
     }
 }
 

@@ -33,6 +33,7 @@ use thread::{ApplyThread, CommittedEntry};
 use tokio::task::spawn_blocking;
 
 use herald_runtime::clock;
+use herald_runtime::retry::Backoff;
 use herald_runtime::task::Tasks;
 use herald_store::{State, Writer};
 use herald_types::Index;
@@ -49,13 +50,11 @@ pub(super) use recovery::recover;
 
 /// Maximum entries applied and published together.
 const MAX_BATCH_LENGTH: usize = 512;
-/// Initial delay before a failed snapshot operation is retried. It doubles with each attempt.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum delay between retries.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Maximum delay between retries while the disk is full. It is longer, because each attempt uses
-/// disk space that the log needs.
-const MAX_DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// The delays before a failed snapshot operation is retried.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
+/// The delays while the disk is full. They grow longer, because each attempt uses disk space that the
+/// log needs.
+const DISK_FULL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 /// The store, as openraft's state machine.
 #[derive(Debug)]
@@ -310,7 +309,8 @@ async fn retry<T: Send + 'static>(
     work: impl Fn() -> io::Result<T> + Send + Sync + 'static,
 ) -> io::Result<T> {
     let work = Arc::new(work);
-    let mut delay = MIN_RETRY_DELAY;
+    let mut backoff = BACKOFF;
+    let mut disk_full_backoff = DISK_FULL_BACKOFF;
     loop {
         let work = Arc::clone(&work);
         let error = match spawn_blocking(move || work()).await? {
@@ -323,10 +323,12 @@ async fn retry<T: Send + 'static>(
 
         progress.metrics.snapshot_failures.inc();
         progress.problems.report(Problem::SnapshotFailed(error.to_string()));
+        let delay = if is_disk_full(&error) {
+            disk_full_backoff.next_delay()
+        } else {
+            backoff.next_delay()
+        };
         tokio::time::sleep(delay).await;
-        let max_delay =
-            if is_disk_full(&error) { MAX_DISK_FULL_RETRY_DELAY } else { MAX_RETRY_DELAY };
-        delay = max_delay.min(delay * 2);
     }
 }
 

@@ -1,12 +1,11 @@
 //! Entries (this node, its services and its checks) that the catalog rejected because it is full.
 //! They are retried with backoff while other entries keep syncing.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
 use herald_api::MethodError;
 use herald_runtime::clock;
+use herald_runtime::retry::{Backoff, FailureLog};
 use herald_store::catalog::Operation;
 
 use super::schedule;
@@ -19,11 +18,9 @@ pub(super) struct DeferredEntries {
     entries: DirtyEntries,
     /// The error of the first rejection.
     first_error: Option<MethodError>,
-    /// Whether the lack of capacity has been logged.
-    is_logged: bool,
+    failure_log: FailureLog,
     retry_at: Option<Instant>,
-    /// The delay before the next retry.
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 /// A change in the catalog's capacity that should be logged.
@@ -41,9 +38,9 @@ impl DeferredEntries {
         Self {
             entries: DirtyEntries::new(usize::MAX),
             first_error: None,
-            is_logged: false,
+            failure_log: FailureLog::default(),
             retry_at: None,
-            backoff: config.min_backoff,
+            backoff: Backoff::new(config.min_backoff, config.max_backoff),
         }
     }
 
@@ -85,24 +82,21 @@ impl DeferredEntries {
         if self.entries.node {
             count += 1;
         }
+        let mut event = None;
         if count == 0 {
-            let was_logged = self.is_logged;
+            self.failure_log.succeeded(|| event = Some(CapacityEvent::Recovered));
             *self = Self::new(config);
-            return was_logged.then_some(CapacityEvent::Recovered);
+            return event;
         }
 
         // Back off once per retry, not for each unrelated round in between.
         if self.retry_at.is_none() {
-            self.retry_at = Some(clock::now() + schedule::with_jitter(self.backoff));
-            self.backoff = (self.backoff * 2).min(config.max_backoff);
+            self.retry_at = Some(clock::now() + schedule::with_jitter(self.backoff.next_delay()));
         }
 
-        if self.is_logged {
-            return None;
-        }
         let first_error = self.first_error.clone()?;
-        self.is_logged = true;
-        Some(CapacityEvent::Full { count, first_error })
+        self.failure_log.failed(|| event = Some(CapacityEvent::Full { count, first_error }));
+        event
     }
 }
 

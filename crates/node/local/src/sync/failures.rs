@@ -21,21 +21,3 @@ pub(super) fn is_expected_at_startup(error: &MethodError, age: Duration) -> bool
         _ => age < BOOTSTRAP_GRACE && error.to_string().ends_with("No cluster leader"),
     }
 }
-
-/// Suppresses repeated log lines for the same failure.
-#[derive(Debug, Default)]
-pub(super) struct LastFailure(Option<MethodError>);
-
-impl LastFailure {
-    /// Records a failed round. Returns whether to log it: it is the first failure, or has a new
-    /// cause.
-    pub(super) fn record_failure(&mut self, error: &MethodError) -> bool {
-        let previous_error = self.0.replace(error.clone());
-        previous_error.as_ref() != Some(error)
-    }
-
-    /// Records a successful round. Returns whether to log it, because the previous round failed.
-    pub(super) fn record_success(&mut self) -> bool {
-        self.0.take().is_some()
-    }
-}

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use deferred::{DeferredEntries, log_capacity_event};
-use failures::{LastFailure, is_expected_at_startup};
+use failures::is_expected_at_startup;
 use outcome::{Rejections, WriteOutcome};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -37,6 +37,7 @@ use refusals::{RefusalReport, RefusalRetry};
 use herald_api::{Api, MethodError, TokenKind};
 use herald_runtime::clock;
 use herald_runtime::metrics::{metrics, set_count};
+use herald_runtime::retry::{Backoff, FailureLog};
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{Consistency, RequestContext, TokenSecret};
 
@@ -90,8 +91,8 @@ impl Syncer {
     pub(super) async fn run(self) {
         let started_at = clock::now();
         let mut full_sync_at = started_at;
-        let mut backoff = self.config.min_backoff;
-        let mut last_failure = LastFailure::default();
+        let mut backoff = Backoff::new(self.config.min_backoff, self.config.max_backoff);
+        let mut failure_log = FailureLog::default();
         let mut has_synced = false;
         let mut deferred = DeferredEntries::new(&self.config);
         let mut refusals = RefusalRetry::default();
@@ -120,23 +121,23 @@ impl Syncer {
                 Ok(()) => {
                     has_synced = true;
                     log_capacity_event(deferred.finish_round(&self.config));
-                    if last_failure.record_success() {
-                        tracing::info!("syncing to the catalog succeeded again");
-                    }
+                    failure_log
+                        .succeeded(|| tracing::info!("syncing to the catalog succeeded again"));
                     if is_full_sync {
                         full_sync_at = clock::now() + self.full_sync_delay();
                     }
-                    backoff = self.config.min_backoff;
+                    backoff.reset();
                 }
                 Err(error) => {
                     self.metrics.failures.inc();
                     let age = clock::now().saturating_duration_since(started_at);
                     let is_expected = !has_synced && is_expected_at_startup(&error, age);
-                    if !is_expected && last_failure.record_failure(&error) {
-                        tracing::warn!("syncing to the catalog failed, will retry: {error}");
+                    if !is_expected {
+                        failure_log.failed_with(&error, || {
+                            tracing::warn!("syncing to the catalog failed, will retry: {error}");
+                        });
                     }
-                    self.back_off(backoff).await;
-                    backoff = (backoff * 2).min(self.config.max_backoff);
+                    self.back_off(backoff.next_delay()).await;
                     // Retry without waiting for another change.
                     self.shared.sync_wake.notify_one();
                 }

@@ -11,14 +11,16 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use herald_api::{Api, MethodError};
+use herald_runtime::retry::Backoff;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{CheckId, ServiceId, TokenSecret};
 
 use super::schedule;
 use crate::pending::DirtyEntries;
 
-/// The delay before the first retry. It doubles with each further one.
-const MIN_BACKOFF: Duration = Duration::from_secs(1);
+/// The delays between retries. Their maximum depends on the size of the cluster, so it is applied to
+/// each delay.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::MAX);
 /// Maximum number of refused entries that one log line names.
 const MAX_LOGGED_ENTRIES: usize = 8;
 
@@ -79,12 +81,10 @@ pub(super) struct RefusalReport {
 }
 
 /// Decides when to retry refused entries.
-#[derive(Default)]
 pub(super) struct RefusalRetry {
     /// The entries of the last warning.
     logged: Vec<String>,
-    /// The last delay, or zero while nothing is refused.
-    backoff: Duration,
+    backoff: Backoff,
     /// Completes when the next retry is due.
     retry: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
@@ -101,8 +101,7 @@ impl RefusalRetry {
         if self.retry.is_some() {
             return;
         }
-        self.backoff = (self.backoff * 2).max(MIN_BACKOFF).min(max_backoff);
-        let delay = schedule::with_jitter(self.backoff);
+        let delay = schedule::with_jitter(self.backoff.next_delay().min(max_backoff));
         let api = api.clone();
         let retry = async move {
             tokio::select! {
@@ -128,6 +127,12 @@ impl RefusalRetry {
             None => std::future::pending().await,
         }
         self.retry = None;
+    }
+}
+
+impl Default for RefusalRetry {
+    fn default() -> Self {
+        Self { logged: Vec::new(), backoff: BACKOFF, retry: None }
     }
 }
 

@@ -546,22 +546,6 @@ fn only_permanent_errors_count_as_rejections() {
 }
 
 #[test]
-fn repeated_failure_is_logged_once() {
-    let mut last_failure = LastFailure::default();
-    let no_servers = || MethodError::NoServers;
-    let no_path = MethodError::NoPathToDatacenter;
-
-    assert!(!last_failure.record_success());
-    assert!(last_failure.record_failure(&no_servers()));
-    assert!(!last_failure.record_failure(&no_servers()));
-    assert!(last_failure.record_failure(&no_path));
-    assert!(!last_failure.record_failure(&no_path));
-    assert!(last_failure.record_success());
-    assert!(!last_failure.record_success());
-    assert!(last_failure.record_failure(&no_path));
-}
-
-#[test]
 fn service_and_its_checks_form_one_registration() {
     let mut core = crate::core::Core::new(Limits::default(), true, "n1".parse().unwrap(), 7);
     let definition = ServiceDefinition {
