@@ -22,6 +22,8 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
+use herald_runtime::retry::FailureLog;
+
 use super::serf::{LamportTime, SavedMember, SavedState, SnapshotRecord};
 use super::swim::Name;
 
@@ -329,7 +331,7 @@ impl Snapshot {
         mut snapshot_file: SnapshotFile,
         stopping: CancellationToken,
     ) {
-        let mut is_failing = false;
+        let mut failure_log = FailureLog::default();
         loop {
             let is_last_write = tokio::select! {
                 () = stopping.cancelled() => true,
@@ -346,15 +348,14 @@ impl Snapshot {
                 return; // The runtime is shutting down.
             };
 
+            let path = returned_file.path.display();
             match result {
-                Ok(()) => is_failing = false,
-                // A full disk fails every write, so log only the first of consecutive failures.
-                Err(error) if !is_failing => {
-                    is_failing = true;
-                    let path = returned_file.path.display();
-                    tracing::error!("cannot write the snapshot {path}: {error}");
+                Ok(()) => {
+                    failure_log.succeeded(|| tracing::info!("writing the snapshot {path} again"));
                 }
-                Err(_) => {}
+                Err(error) => failure_log.failed(|| {
+                    tracing::error!("cannot write the snapshot {path}: {error}");
+                }),
             }
 
             if is_last_write {

@@ -17,6 +17,7 @@ use tokio::task::spawn_blocking;
 
 use herald_document::{Field, keys};
 use herald_runtime::metrics::{Family, Kind, Metrics};
+use herald_runtime::retry::FailureLog;
 use herald_runtime::task::Tasks;
 
 keys! {
@@ -53,8 +54,7 @@ struct Sink {
     tags: Option<Vec<String>>,
     /// The values of counters and histograms at the last transmission, by name and labels.
     totals: HashMap<String, f64>,
-    /// Whether the last transmission has failed.
-    has_failed: bool,
+    failure_log: FailureLog,
 }
 
 /// Starts to push `metrics` to the configured receivers.
@@ -71,7 +71,7 @@ pub fn start(config: &Config, metrics: &Metrics, tasks: &Tasks) {
 
 impl Sink {
     fn new(address: String, tags: Option<Vec<String>>) -> Self {
-        Self { address, tags, totals: HashMap::new(), has_failed: false }
+        Self { address, tags, totals: HashMap::new(), failure_log: FailureLog::default() }
     }
 
     async fn push_periodically(self, metrics: Metrics, interval: Duration) {
@@ -95,13 +95,14 @@ impl Sink {
 
     /// Transmits `families`. A failure is logged once per outage.
     fn push(&mut self, families: &[Family]) {
-        let result = self.transmit(families);
-        if let Err(error) = &result
-            && !self.has_failed
-        {
-            tracing::warn!("cannot send metrics to {}: {error}", self.address);
+        match self.transmit(families) {
+            Ok(()) => self.failure_log.succeeded(|| {
+                tracing::info!("sending metrics to {} again", self.address);
+            }),
+            Err(error) => self.failure_log.failed(|| {
+                tracing::warn!("cannot send metrics to {}: {error}", self.address);
+            }),
         }
-        self.has_failed = result.is_err();
     }
 
     fn transmit(&mut self, families: &[Family]) -> io::Result<()> {
@@ -293,14 +294,14 @@ mod tests {
         let mut sink = sink(Some(vec!["env:prod".to_owned()]));
         // The address is empty, so this fails.
         sink.push(&[counter(2.0)]);
-        assert!(sink.has_failed);
+        assert!(sink.failure_log.is_failing());
 
         let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
         receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         sink.address = receiver.local_addr().unwrap().to_string();
         sink.push(&[counter(3.0)]);
 
-        assert!(!sink.has_failed);
+        assert!(!sink.failure_log.is_failing());
         let mut datagram = [0; 512];
         let length = receiver.recv(&mut datagram).unwrap();
         assert_eq!(

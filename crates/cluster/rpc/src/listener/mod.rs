@@ -17,6 +17,7 @@ use herald_runtime::conn_limit::quota::QuotaPool;
 use herald_runtime::listen::{Endpoint, canonical};
 use herald_runtime::log::OncePerAddress;
 use herald_runtime::metrics::{GaugeGuard, Metrics};
+use herald_runtime::retry::{Backoff, Retry};
 use herald_runtime::task::Tasks;
 use herald_tls::Tls;
 
@@ -243,21 +244,16 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 async fn accept_loop(socket: TcpListener, server: Arc<Server>, limits: Arc<Limits>) {
-    let mut failure_logged = false;
+    let mut retry = Retry::new(Backoff::constant(ACCEPT_BACKOFF));
     loop {
         match socket.accept().await {
             Ok((connection, peer)) => {
-                failure_logged = false;
+                retry.succeeded(|| tracing::info!("rpc accepts connections again"));
                 admit(connection, canonical(peer), &server, &limits);
             }
             Err(error) => {
                 server.metrics.accept_failures.inc();
-                // Log once per outage, since accept is retried many times a second.
-                if !failure_logged {
-                    failure_logged = true;
-                    tracing::warn!("rpc cannot accept connections: {error}");
-                }
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                retry.failed(|| tracing::warn!("rpc cannot accept connections: {error}")).await;
             }
         }
     }

@@ -6,6 +6,7 @@ use tokio::time::sleep;
 
 use herald_acl::object::{Object as _, Token, missing_builtins};
 use herald_runtime::metrics::Metrics;
+use herald_runtime::retry::FailureLog;
 use herald_runtime::task::Tasks;
 use herald_store::acl::{Acl, Kind, Mode, Operation};
 use herald_store::cluster::Cluster;
@@ -65,14 +66,16 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
 /// Initializes the ACL tables, then runs the leader's tasks until Raft stops.
 async fn run(api: &Api, server: &Server) {
     // Every server does this, since the leader may not have ACLs enabled yet.
-    let mut has_warned = false;
+    let mut failure_log = FailureLog::default();
     while let Err(error) = initialize(server).await {
-        if matches!(error, MethodError::UnknownKind(_)) && !has_warned {
-            has_warned = true;
-            tracing::warn!("ACLs cannot be used until all servers are upgraded: {error}");
+        if matches!(error, MethodError::UnknownKind(_)) {
+            failure_log.failed(|| {
+                tracing::warn!("ACLs cannot be used until all servers are upgraded: {error}");
+            });
         }
         sleep(RETRY_DELAY).await;
     }
+    failure_log.succeeded(|| tracing::info!("ACLs can be used now"));
     _ = server.unreplicated_state::<Initialized>().0.set(());
 
     let mut status = server.raft.subscribe_status();

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use herald_acl::object::{Digest, HIDDEN_SECRET, Policy, Role, Time, Token};
 use herald_acl::{AccessDenied, Permission, TokenKind};
 use herald_runtime::clock;
+use herald_runtime::retry::{Backoff, Retry};
 use herald_store::State;
 use herald_store::acl::{Acl, Mode, Operation};
 use herald_types::{Index, RequestContext};
@@ -140,7 +141,7 @@ pub(super) async fn run(api: &Api, server: &Server) {
         ..ReplicationStatus::default()
     };
 
-    let mut last_failure = None;
+    let mut retry = Retry::new(Backoff::constant(RETRY_DELAY));
     loop {
         agent_tokens.mark_unchanged();
         let context = RequestContext {
@@ -150,22 +151,17 @@ pub(super) async fn run(api: &Api, server: &Server) {
         let indexes = match replicate(api, server, &context).await {
             Ok(indexes) => indexes,
             Err(error) => {
-                let message = error.to_string();
-                if last_failure.as_ref() != Some(&message) {
+                status.lock().record_failure(error.to_string());
+                let log = || {
                     tracing::warn!(
-                        "cannot replicate ACLs from {primary} with acl.tokens.replication, will retry: {message}"
+                        "cannot replicate ACLs from {primary} with acl.tokens.replication, will retry: {error}"
                     );
-                }
-                status.lock().record_failure(message.clone());
-                last_failure = Some(message);
-                tokio::time::sleep(RETRY_DELAY).await;
+                };
+                retry.failed_with(&error, log).await;
                 continue;
             }
         };
-        if last_failure.is_some() {
-            tracing::info!("replicating ACLs from {primary} again");
-            last_failure = None;
-        }
+        retry.succeeded(|| tracing::info!("replicating ACLs from {primary} again"));
         status.lock().record_success(&indexes);
 
         tokio::time::sleep(MIN_INTERVAL).await;

@@ -10,6 +10,7 @@ use rand::RngExt;
 use herald_gossip::pool::Pool;
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
+use herald_runtime::retry::FailureLog;
 use herald_runtime::task::Tasks;
 use herald_store::coordinate::NodeCoordinate;
 use herald_types::{Coordinate, NodeName, RequestContext};
@@ -59,20 +60,20 @@ impl Api {
         );
 
         tasks.spawn(async move {
-            let mut has_warned = false;
+            let mut failure_log = FailureLog::default();
             loop {
                 queue.non_empty.notified().await;
                 // Measure the period from the start, so that a slow commit does not lengthen it.
                 let next_write_at = clock::now() + period;
                 match flush(&server).await {
-                    Ok(()) => has_warned = false,
+                    Ok(()) => {
+                        failure_log.succeeded(|| tracing::info!("coordinates are written again"));
+                    }
                     Err(error) => {
                         failures.inc();
-                        // Log only the first of a run of failures.
-                        if !has_warned {
-                            has_warned = true;
+                        failure_log.failed(|| {
                             tracing::warn!("coordinates could not be written, will retry: {error}");
-                        }
+                        });
                         // The batch was requeued; wake up for it even if no new update arrives.
                         queue.non_empty.notify_one();
                     }
@@ -85,7 +86,7 @@ impl Api {
     /// Periodically reports this node's coordinate. `sample` returns the number of LAN members and
     /// the current coordinate.
     async fn report_coordinates(&self, node: NodeName, sample: impl Fn() -> (usize, Coordinate)) {
-        let mut has_warned = false;
+        let mut failure_log = FailureLog::default();
         let mut last_reported: Option<Coordinate> = None;
         let mut skipped_reports = 0;
         loop {
@@ -108,7 +109,8 @@ impl Api {
             let context = self.own_context(crate::TokenKind::Agent);
             match self.write(&context, Update(node_coordinate)).await {
                 Ok(()) => {
-                    has_warned = false;
+                    failure_log
+                        .succeeded(|| tracing::info!("updating this node's coordinate again"));
                     last_reported = Some(coordinate);
                     skipped_reports = 0;
                 }
@@ -116,12 +118,9 @@ impl Api {
                 Err(error @ MethodError::NoServers) => {
                     tracing::debug!("failed to update this node's coordinate: {error}");
                 }
-                Err(error) => {
-                    if !has_warned {
-                        has_warned = true;
-                        tracing::warn!("failed to update this node's coordinate: {error}");
-                    }
-                }
+                Err(error) => failure_log.failed(|| {
+                    tracing::warn!("failed to update this node's coordinate: {error}");
+                }),
             }
         }
     }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
+use herald_runtime::retry::FailureLog;
 use herald_runtime::task::Tasks;
 use herald_store::kv::LockDelays;
 use herald_store::session::{self, Session, Sessions};
@@ -180,7 +181,7 @@ async fn run_expiry_loop(server: &Server, expired: &Counter) {
     // missed.
     let mut session_watcher = server.reader.watch(&Sessions::scope_of(None).into());
     let mut delay_watcher = server.reader.watch(&LockDelays::prefix_scope("").into());
-    let mut has_failed = false;
+    let mut failure_log = FailureLog::default();
     loop {
         let started = clock::now();
         let Scan { commands, next_deadline } =
@@ -188,15 +189,19 @@ async fn run_expiry_loop(server: &Server, expired: &Counter) {
         let idle_until = started + (clock::now() - started) * IDLE_FACTOR;
 
         if !commands.is_empty() {
-            let result = commit(server, commands, expired).await;
-            if let Err(error) = &result {
-                // Log only the first of a run of failures.
-                if !has_failed {
-                    tracing::warn!("failed to expire sessions or lock-delays, will retry: {error}");
+            match commit(server, commands, expired).await {
+                Ok(()) => failure_log.succeeded(|| {
+                    tracing::info!("expiring sessions and lock-delays again");
+                }),
+                Err(error) => {
+                    failure_log.failed(|| {
+                        tracing::warn!(
+                            "failed to expire sessions or lock-delays, will retry: {error}"
+                        );
+                    });
+                    tokio::time::sleep_until(idle_until.max(clock::now() + RETRY_DELAY)).await;
                 }
-                tokio::time::sleep_until(idle_until.max(clock::now() + RETRY_DELAY)).await;
             }
-            has_failed = result.is_err();
             // Scan again: the commit took time, and more timers may be due.
             continue;
         }
