@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use herald_http_client::response::or_default;
 use herald_http_client::{HttpClient, RequestError, encode};
 use herald_runtime::clock;
+use herald_runtime::retry::{Backoff, Retry};
 
 use crate::objects::{Key, Metadata, Node, Service, Slice};
 
@@ -23,7 +25,12 @@ const LIST_INTERVAL: Duration = Duration::from_secs(300);
 /// The server ends a watch after this time. One that lasts [`WATCH_GRACE`] longer has lost its connection.
 const WATCH_TIME: Duration = Duration::from_secs(60);
 const WATCH_GRACE: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Minimum time between the starts of two watches.
+const MIN_WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The delays before a kind is listed again after a failure.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
+/// How long the watches after a list must work to count as a recovery.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
 /// How often a wait checks whether the copy is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of objects in one response, which bounds the memory of a list.
@@ -296,12 +303,18 @@ impl Cluster {
     }
 
     async fn follow_kind<K: Kind>(&self, api: &ApiServer) -> Infallible {
-        let mut is_failure_logged = false;
+        let mut retry = Retry::new(BACKOFF);
         loop {
             let list_and_watch = async {
                 let version = self.list::<K>(api).await?;
-                is_failure_logged = false;
-                self.watch_until_next_list::<K>(api, version).await
+                let mut watches = pin!(self.watch_until_next_list::<K>(api, version));
+                // A list alone must not reset the backoff, or a server that refuses only the watches
+                // would get one list after another.
+                if let Ok(ended_early) = timeout(RECOVERY_TIME, &mut watches).await {
+                    return ended_early;
+                }
+                retry.succeeded(|| tracing::info!("following {} again", K::PATH));
+                watches.await
             };
             let result = tokio::select! {
                 biased;
@@ -311,11 +324,8 @@ impl Cluster {
 
             if let Err(error) = result {
                 self.objects.lock().current.remove(K::PATH);
-                if !is_failure_logged {
-                    tracing::warn!("cannot follow {}, will list again: {error}", K::PATH);
-                    is_failure_logged = true;
-                }
-                sleep(RETRY_DELAY).await;
+                let log = || tracing::warn!("cannot follow {}, will list again: {error}", K::PATH);
+                retry.failed(log).await;
             }
         }
     }
@@ -360,7 +370,7 @@ impl Cluster {
         while listed_at.elapsed() < LIST_INTERVAL {
             let watch = timeout(WATCH_TIME + WATCH_GRACE, self.watch::<K>(api, &mut version));
             // The pause keeps a server that ends each watch at once from causing a busy loop.
-            let (ended, ()) = tokio::join!(watch, sleep(RETRY_DELAY));
+            let (ended, ()) = tokio::join!(watch, sleep(MIN_WATCH_INTERVAL));
             let Ok(result) = ended else {
                 return Err(ReadError::Watch("the server is silent".to_owned()));
             };

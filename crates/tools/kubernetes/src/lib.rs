@@ -38,6 +38,7 @@ use herald_client::session::SessionClient;
 use herald_http_client::{HttpClient, RequestError};
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
+use herald_runtime::retry::FailureLog;
 use herald_types::{NameError, NodeName};
 
 use self::catalog::{Catalog, WriteError};
@@ -157,16 +158,17 @@ impl Replica {
 
     /// Competes for the lock again after each failure.
     async fn lead_repeatedly(&self, sync_all: bool) -> Infallible {
-        let mut last_error = String::new();
+        let mut failure_log = FailureLog::default();
         loop {
             let Err(error) = Box::pin(self.lead(sync_all)).await;
             let was_active = self.is_active.swap(false, Ordering::Relaxed);
-            if was_active || error != last_error {
-                tracing::warn!("not syncing, will retry: {error}");
+            if was_active {
+                failure_log.reset();
             }
-            last_error = error;
+            failure_log.failed_with(&error, || tracing::warn!("not syncing, will retry: {error}"));
 
             self.release().await;
+            // The delay does not grow, because it would hold up a takeover.
             sleep(RETRY_DELAY).await;
         }
     }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use herald_runtime::clock;
+use herald_runtime::retry::{Backoff, Retry};
 
 use crate::annotations::{Settings, SyncContext};
 use crate::catalog::{Catalog, Change, MAX_CHANGES, NodeState, WriteError};
@@ -21,12 +22,14 @@ use crate::objects::Key;
 /// How long an address must be in no slice before it is removed. When a Service gets another port, its ready
 /// pods move between slices, and are in none for a moment.
 const GRACE: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delays after failed reads of the catalog.
+const READ_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
 /// How long a Service that the servers have rejected is left alone.
 const REJECTION_DELAY: Duration = Duration::from_secs(30);
 /// Each write causes another read of the catalog. The pause between two reads is this many times as
-/// long as a read takes, but at least [`RETRY_DELAY`] and at most [`MAX_READ_PAUSE`].
+/// long as a read takes, but at least [`MIN_READ_PAUSE`] and at most [`MAX_READ_PAUSE`].
 const READ_PAUSE_FACTOR: u32 = 50;
+const MIN_READ_PAUSE: Duration = Duration::from_secs(1);
 const MAX_READ_PAUSE: Duration = Duration::from_secs(30);
 /// A round takes no more Services once it has this many changes, so that it writes nothing that has
 /// long been outdated.
@@ -164,22 +167,19 @@ impl<'a> Writer<'a> {
     /// Reads the catalog whenever the node changes, which repairs a restore or a removal by hand.
     async fn read_changes(&self) -> Infallible {
         let mut index = 0;
-        let mut is_failure_logged = false;
+        let mut retry = Retry::new(READ_BACKOFF);
         loop {
-            let pause = match self.read_after_change(&mut index).await {
+            match self.read_after_change(&mut index).await {
                 Ok(read_time) => {
-                    is_failure_logged = false;
-                    (read_time * READ_PAUSE_FACTOR).clamp(RETRY_DELAY, MAX_READ_PAUSE)
+                    retry.succeeded(|| tracing::info!("reading the catalog again"));
+                    let pause = read_time * READ_PAUSE_FACTOR;
+                    sleep(pause.clamp(MIN_READ_PAUSE, MAX_READ_PAUSE)).await;
                 }
                 Err(error) => {
-                    if !is_failure_logged {
-                        tracing::warn!("cannot read the catalog, will retry: {error}");
-                        is_failure_logged = true;
-                    }
-                    RETRY_DELAY
+                    let log = || tracing::warn!("cannot read the catalog, will retry: {error}");
+                    retry.failed(log).await;
                 }
-            };
-            sleep(pause).await;
+            }
         }
     }
 

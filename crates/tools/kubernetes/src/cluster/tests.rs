@@ -206,3 +206,63 @@ async fn error_event_ends_the_watch_with_its_message() {
     let error = Cluster::default().watch::<Node>(&api, &mut String::new()).await.unwrap_err();
     assert_eq!(error.to_string(), "the watch has ended: too old");
 }
+
+fn unavailable() -> Reply {
+    Reply { status: 503, body: String::new() }
+}
+
+fn empty_list() -> Reply {
+    Reply::ok(&json!({"metadata": {"resourceVersion": "1"}}))
+}
+
+/// Follows the Services of a server that gives `replies`, and returns the second of each list
+/// within the first `seconds`.
+async fn seconds_of_lists(replies: Vec<Reply>, seconds: u64) -> Vec<u64> {
+    let server = FakeServer::start(replies);
+    let directory = Directory::new();
+    let api = api_server(&server, &directory);
+    let cluster = Cluster::default();
+    let observe = async {
+        let mut times = Vec::new();
+        // Count in the middle of each second, when no request is due.
+        sleep(Duration::from_millis(500)).await;
+        for second in 0..seconds {
+            let requests = server.received();
+            let lists = requests.iter().filter(|request| request.path.contains("?limit="));
+            times.resize(lists.count(), second);
+            sleep(Duration::from_secs(1)).await;
+        }
+        times
+    };
+    tokio::select! {
+        never = cluster.follow_kind::<Service>(&api) => match never {},
+        times = observe => times,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_lists_back_off_up_to_15_seconds() {
+    let times = seconds_of_lists(vec![unavailable(); 7], 50).await;
+    assert_eq!(times, [0, 1, 3, 7, 15, 30, 45]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_back_off_while_only_the_watches_fail() {
+    let replies = (0..5).flat_map(|_| [empty_list(), unavailable()]).collect();
+    let times = seconds_of_lists(replies, 25).await;
+    // Each watch takes a second, to which the backoff is added.
+    assert_eq!(times, [0, 2, 5, 10, 19]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn working_watches_reset_the_backoff() {
+    let mut replies = vec![unavailable(); 3];
+    replies.push(empty_list());
+    replies.extend(vec![events(&[]); 8]);
+    replies.extend(vec![unavailable(); 3]);
+
+    let times = seconds_of_lists(replies, 22).await;
+
+    // The ninth watch fails, and ends at second 16.
+    assert_eq!(times, [0, 1, 3, 7, 17, 19]);
+}
