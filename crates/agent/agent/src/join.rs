@@ -13,6 +13,7 @@ use herald_gossip::pool::{
 use herald_gossip::tags::{Role, Server};
 use herald_raft::Raft;
 use herald_runtime::clock;
+use herald_runtime::retry::FailureLog;
 use herald_runtime::task::Tasks;
 use herald_types::{Datacenter, Member, MemberStatus};
 
@@ -152,28 +153,28 @@ pub(super) fn spawn_retry_join(
 async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
     let mut members_changed = pool.members_changed();
     let mut next_attempt = clock::now();
-    let mut outage_logged = false;
+    let mut failure_log = FailureLog::default();
     loop {
         // Mark all member changes as seen before reading the members, so that a change in between
         // wakes the `select!` below.
         members_changed.mark_unchanged();
         let is_isolated = !knows_server(&pool.members(), pool.name());
         if !is_isolated {
-            // Log once per outage.
-            outage_logged = false;
+            failure_log.reset();
         }
         if is_isolated && next_attempt <= clock::now() {
             let targets = discover(&join.retry).await;
             let JoinOutcome { reached, failed } = join_targets(pool, &targets).await;
             next_attempt = clock::now() + join.interval;
-            if reached == 0 && !outage_logged {
-                outage_logged = true;
-                let interval = join.interval;
-                let reasons = format_join_failures(&failed);
-                tracing::info!(
-                    "no other server is left in the {name} pool, and retry_join reached no agent; \
-                     retrying every {interval:?}: {reasons}"
-                );
+            if reached == 0 {
+                failure_log.failed(|| {
+                    let interval = join.interval;
+                    let reasons = format_join_failures(&failed);
+                    tracing::info!(
+                        "no other server is left in the {name} pool, and retry_join reached no \
+                         agent; retrying every {interval:?}: {reasons}"
+                    );
+                });
             }
             // The join took time and may have changed the members, so check again.
             continue;

@@ -38,6 +38,7 @@ use tokio::task::spawn_blocking;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
+use herald_runtime::retry::FailureLog;
 use herald_runtime::task::Tasks;
 use herald_store::Reader;
 use herald_types::{NodeName, Transport};
@@ -202,17 +203,17 @@ impl Tap {
 }
 
 async fn report_periodically(tap: Tap, interval: Duration) {
-    let mut has_failed = false;
+    let mut failure_log = FailureLog::default();
     loop {
         tokio::time::sleep(interval).await;
-        let reported = tap.report_callers().await;
-        // Log once per outage.
-        if let Err(error) = &reported
-            && !has_failed
-        {
-            tracing::warn!("cannot report the callers of services, will retry: {error}");
+        match tap.report_callers().await {
+            Ok(()) => failure_log.succeeded(|| {
+                tracing::info!("reporting the callers of services again");
+            }),
+            Err(error) => failure_log.failed(|| {
+                tracing::warn!("cannot report the callers of services, will retry: {error}");
+            }),
         }
-        has_failed = reported.is_err();
     }
 }
 

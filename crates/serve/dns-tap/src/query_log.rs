@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use tokio::task::spawn_blocking;
 
+use herald_runtime::retry::FailureLog;
+
 use crate::outlet::Chunk;
 use crate::tail::Tail;
 
@@ -17,21 +19,24 @@ pub(crate) fn open_log(path: &Path) -> io::Result<File> {
 
 /// Appends the lines of `tail` to a file. It is opened for each write, so it can be rotated by renaming.
 pub(crate) async fn write_log(mut tail: Tail, path: PathBuf) {
-    let mut has_failed = false;
+    let mut failure_log = FailureLog::default();
     loop {
         let Chunk { bytes, answers } = tail.next().await;
         let file = path.clone();
         let write = spawn_blocking(move || open_log(&file)?.write_all(&bytes));
         // The task itself fails only while the agent is stopping.
         let written = write.await.unwrap_or(Ok(()));
-        if let Err(error) = &written {
-            tail.count_lost(answers);
-            // Log once per outage.
-            if !has_failed {
-                tracing::warn!("cannot write the query log {}: {error}", path.display());
+        match written {
+            Ok(()) => failure_log.succeeded(|| {
+                tracing::info!("writing the query log {} again", path.display());
+            }),
+            Err(error) => {
+                tail.count_lost(answers);
+                failure_log.failed(|| {
+                    tracing::warn!("cannot write the query log {}: {error}", path.display());
+                });
             }
         }
-        has_failed = written.is_err();
     }
 }
 

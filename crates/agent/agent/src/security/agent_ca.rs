@@ -13,6 +13,7 @@ use herald_config::Config;
 use herald_pki::agent_ca::{Summary, create_request, join_pem};
 use herald_pki::{PkiError, Store};
 use herald_runtime::clock;
+use herald_runtime::retry::{Backoff, FailureLog};
 use herald_runtime::task::Tasks;
 use herald_store::cluster::Cluster;
 use herald_store::{Reader, Scope};
@@ -153,24 +154,25 @@ async fn keep_renewing<F>(mut renew: impl FnMut() -> F)
 where
     F: Future<Output = Result<Timestamp, CredentialsError>>,
 {
-    let mut delay = MIN_BACKOFF;
-    let mut is_logged = false;
+    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+    let mut failure_log = FailureLog::default();
     loop {
         match renew().await {
             Ok(not_after) => {
-                delay = MIN_BACKOFF;
-                is_logged = false;
+                backoff.reset();
+                failure_log.succeeded(|| tracing::info!("getting certificates for HTTPS again"));
                 let expiry_seconds = (not_after.0 / 1_000).cast_signed();
                 sleep(renewal_delay(expiry_seconds)).await;
             }
             Err(error) => {
+                let delay = backoff.next_delay();
                 // The first attempts fail as a matter of course, while no server is known.
-                if delay == MAX_BACKOFF && !is_logged {
-                    tracing::warn!("cannot get a certificate for HTTPS, will retry: {error}");
-                    is_logged = true;
+                if delay == MAX_BACKOFF {
+                    failure_log.failed(|| {
+                        tracing::warn!("cannot get a certificate for HTTPS, will retry: {error}");
+                    });
                 }
                 sleep(delay).await;
-                delay = (delay * 2).min(MAX_BACKOFF);
             }
         }
     }

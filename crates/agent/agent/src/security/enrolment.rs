@@ -21,6 +21,7 @@ use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, 
 use herald_pki::{PkiError, Role, Store};
 use herald_rpc::{BoxFuture, ConnectionHandler};
 use herald_runtime::clock;
+use herald_runtime::retry::Backoff;
 use herald_runtime::task::Tasks;
 use herald_tls::{Tls, TlsError};
 use herald_types::{MemberStatus, NodeName, RequestContext};
@@ -186,7 +187,7 @@ impl Applicant {
     async fn keep_renewing(&self) -> Result<(), CredentialsError> {
         // Read the token for each attempt, because it may be set after the agent has started.
         let token = || self.config.api.access.tokens.get(TokenKind::Agent);
-        let mut min_age = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             self.obtain(|| Credential::Token(token().as_deref().map(Into::into))).await?;
             let received = clock::now();
@@ -194,28 +195,25 @@ impl Applicant {
             let is_outdated = timeout(delay, self.tls.wait_until_outdated()).await.is_ok();
             if is_outdated && clock::now() < received + REPEATED_REFUSAL_AGE {
                 // One server with other CAs must not keep the others busy with signing.
-                sleep_until(received + min_age).await;
-                min_age = (min_age * 2).min(MAX_BACKOFF);
+                sleep_until(received + backoff.next_delay()).await;
             } else {
-                min_age = MIN_BACKOFF;
+                backoff.reset();
             }
         }
     }
 
     /// Asks the servers until one issues a certificate or refuses the join secret.
     async fn obtain(&self, credential: impl Fn() -> Credential) -> Result<(), CredentialsError> {
-        let mut delay = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         // The servers and the failures of the previous round.
         let mut known = Vec::new();
         let mut logged = Vec::new();
         loop {
             let mut servers = self.servers();
             // Back off only while the same servers keep failing.
-            delay = if servers.is_empty() || servers != known {
-                MIN_BACKOFF
-            } else {
-                (delay * 2).min(MAX_BACKOFF)
-            };
+            if servers.is_empty() || servers != known {
+                backoff.reset();
+            }
             known.clone_from(&servers);
             servers.shuffle(&mut rand::rng());
 
@@ -238,7 +236,7 @@ impl Applicant {
                 tracing::warn!("cannot get a certificate, will retry: {failure}");
             }
             logged = failures;
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

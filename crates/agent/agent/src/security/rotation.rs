@@ -15,6 +15,7 @@ use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::ROTATION;
 use herald_pki::{PkiError, Store};
+use herald_runtime::retry::FailureLog;
 use herald_types::Member;
 
 /// Interval at which the data directory and the tags are compared.
@@ -31,7 +32,7 @@ pub(super) async fn follow(store: Store, membership: &Membership) {
     let Membership { lan, wan } = membership;
     // A cluster that has never rotated needs no tag.
     let mut announced = 0;
-    let mut has_failed = false;
+    let mut failure_log = FailureLog::default();
     loop {
         let pools = std::iter::once(lan).chain(wan);
         let members: Vec<_> = pools.map(Pool::members).collect();
@@ -41,20 +42,20 @@ pub(super) async fn follow(store: Store, membership: &Membership) {
             return;
         };
 
-        let is_first_failure = result.is_err() && !has_failed;
-        has_failed = result.is_err();
-        match result {
-            Ok(Some(Announcement { generation, tag })) => {
-                tracing::info!("the join secrets are at generation {generation}");
-                announced = generation;
-                if let Err(error) = membership.set_tag(ROTATION, &tag).await {
-                    tracing::warn!("cannot announce that generation: {error}");
-                }
-            }
-            Err(error) if is_first_failure => {
+        match &result {
+            Ok(_) => failure_log.succeeded(|| {
+                tracing::info!("following rotations of the join secrets again");
+            }),
+            Err(error) => failure_log.failed(|| {
                 tracing::error!("cannot follow rotations of the join secrets: {error}");
+            }),
+        }
+        if let Ok(Some(Announcement { generation, tag })) = result {
+            tracing::info!("the join secrets are at generation {generation}");
+            announced = generation;
+            if let Err(error) = membership.set_tag(ROTATION, &tag).await {
+                tracing::warn!("cannot announce that generation: {error}");
             }
-            _ => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -6,15 +6,14 @@ use serde_json::value::RawValue;
 
 use herald_client::kv::Indexed;
 use herald_http_client::HttpClient;
+use herald_runtime::retry::Backoff;
 
 use super::subject::{ReadError, Subject};
 
 /// The environment variable that passes the response's `X-Consul-Index` to a script handler.
 pub const INDEX_ENV_VAR: &str = "CONSUL_INDEX";
-/// Backoff after the first failed read. It doubles with each further failure.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum backoff.
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The delays after failed reads.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The input of one handler run: one newline-terminated line of JSON, and the `X-Consul-Index` of
 /// the response.
@@ -39,11 +38,11 @@ impl Watcher {
     /// Waits for the next change. Calls `on_error` for each failed read, with the backoff that
     /// follows.
     pub async fn next_change(&mut self, on_error: impl Fn(&ReadError, Duration)) -> WatchUpdate {
-        let mut failures = 0_u32;
+        let mut backoff = BACKOFF;
         loop {
             match self.poll_once().await {
                 Ok(Some(change)) => return change,
-                Ok(None) => failures = 0,
+                Ok(None) => backoff.reset(),
                 Err(error) => {
                     // Two errors are transient: the server has no leader, or the agent is stopping.
                     // The backoff does not grow for them, because that would delay changes by up to
@@ -53,11 +52,11 @@ impl Watcher {
                     if message.contains("No cluster leader")
                         || message.contains("agent is stopping")
                     {
-                        failures = 0;
+                        backoff.reset();
                     }
-                    failures = failures.saturating_add(1);
-                    on_error(&error, backoff(failures));
-                    tokio::time::sleep(backoff(failures)).await;
+                    let delay = backoff.next_delay();
+                    on_error(&error, delay);
+                    tokio::time::sleep(delay).await;
                 }
             }
         }
@@ -111,12 +110,6 @@ fn new_events(previous: &str, current: &str) -> serde_json::Result<String> {
     serde_json::to_string(&current)
 }
 
-/// Returns the backoff after this many consecutive failures.
-fn backoff(failures: u32) -> Duration {
-    let doubled = 2_u32.saturating_pow(failures.saturating_sub(1));
-    INITIAL_BACKOFF.saturating_mul(doubled).min(MAX_BACKOFF)
-}
-
 /// Strips the whitespace between JSON tokens. Handlers read by line, and a dev-mode agent
 /// pretty-prints its responses.
 fn compact_json(json: &str) -> String {
@@ -158,7 +151,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_a_minute() {
-        let seconds = [1, 2, 6, 7, 100].map(|failures| backoff(failures).as_secs());
+        let seconds = [1, 2, 6, 7, 100].map(|failures| BACKOFF.delay_after(failures).as_secs());
         assert_eq!(seconds, [1, 2, 32, 60, 60]);
     }
 }

@@ -12,6 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
+use herald_runtime::retry::{Backoff, Retry};
 use herald_runtime::stream::IoStream;
 
 use crate::tail::Tail;
@@ -36,27 +37,22 @@ const MAX_CONTROL_BYTES: u32 = 512;
 /// How long a reader may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The delay before connecting again, which doubles with each failure.
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// The delays before connecting again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Sends the frames of `tail` to the reader at `socket`, and connects again whenever that fails.
 pub(crate) async fn send(mut tail: Tail, socket: String) {
-    let mut backoff = MIN_BACKOFF;
+    let mut retry = Retry::new(BACKOFF);
     loop {
         let Err(error) = async {
             let mut stream = timeout(CONNECT_TIMEOUT, connect(&socket)).await??;
             tracing::info!("sending dnstap to {socket}");
-            backoff = MIN_BACKOFF;
+            retry.reset();
             forward(&mut tail, &mut stream).await
         }
         .await;
-        // Log once per outage.
-        if backoff == MIN_BACKOFF {
-            tracing::warn!("cannot send dnstap to {socket}, will retry: {error}");
-        }
-        tokio::time::sleep(backoff).await;
-        backoff = MAX_BACKOFF.min(2 * backoff);
+        let log = || tracing::warn!("cannot send dnstap to {socket}, will retry: {error}");
+        retry.failed(log).await;
     }
 }
 
@@ -130,7 +126,7 @@ mod tests {
     const START_FRAME: &[u8] =
         b"\0\0\0\0\0\0\0\x22\0\0\0\x02\0\0\0\x01\0\0\0\x16protobuf:dnstap.Dnstap";
 
-    async fn expect_bytes(stream: &mut impl Stream, expected: &[u8]) {
+    async fn expect_bytes(stream: &mut impl IoStream, expected: &[u8]) {
         let mut received = vec![0; expected.len()];
         stream.read_exact(&mut received).await.unwrap();
         assert_eq!(received, expected);

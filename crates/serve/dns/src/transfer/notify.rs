@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout, timeout_at};
 
 use herald_runtime::clock;
+use herald_runtime::retry::{Backoff, FailureLog};
 use herald_runtime::task::Tasks;
 use herald_store::zone::Versions;
 
@@ -65,8 +66,8 @@ impl Primary {
         let reader = &self.0.reader;
         // The empty prefix covers every change of the zone's version.
         let scope = Versions::prefix_scope("").into();
-        // The delay after a failed NOTIFY, or `None` while the secondary accepts them.
-        let mut retry_delay: Option<Duration> = None;
+        let mut backoff = Backoff::new(RESPONSE_TIMEOUT, MAX_NOTIFY_INTERVAL);
+        let mut failure_log = FailureLog::default();
         loop {
             // Watch before reading the serial, or a change in between would be missed.
             let mut watcher = reader.watch(&scope);
@@ -87,26 +88,20 @@ impl Primary {
             };
             self.0.metrics.notifies.with([outcome]).inc();
 
-            // Log only transitions, so that a dead secondary does not flood the log.
-            match (&failure, retry_delay) {
-                (Some(reason), None) => {
-                    tracing::warn!("cannot notify the secondary {to}: {reason}");
-                }
-                (None, Some(_)) => tracing::info!("the secondary {to} accepts NOTIFY again"),
-                _ => {}
-            }
-            // Back off exponentially while the secondary keeps failing.
-            retry_delay = match retry_delay {
-                _ if failure.is_none() => None,
-                None => Some(RESPONSE_TIMEOUT),
-                Some(delay) => Some(MAX_NOTIFY_INTERVAL.min(delay * 2)),
+            let max_wait = if let Some(reason) = failure {
+                failure_log.failed(|| tracing::warn!("cannot notify the secondary {to}: {reason}"));
+                backoff.next_delay()
+            } else {
+                failure_log.succeeded(|| tracing::info!("the secondary {to} accepts NOTIFY again"));
+                backoff.reset();
+                MAX_NOTIFY_INTERVAL
             };
 
             // Changes during the delay still wake the watcher, and are coalesced into the next
             // NOTIFY.
             sleep_until(sent_at + settings.transfer.notify_interval).await;
             // Wait for a change, but notify again after the timeout even without one.
-            let deadline = sent_at + retry_delay.unwrap_or(MAX_NOTIFY_INTERVAL);
+            let deadline = sent_at + max_wait;
             drop(timeout_at(deadline, watcher.changed()).await);
         }
     }
