@@ -227,9 +227,7 @@ impl Server {
         context: &RequestContext,
         needed: &[Permission<'_>],
     ) -> Result<Arc<Permissions>, MethodError> {
-        if let Some(permissions) = self.known_permissions(context)
-            && permissions.require(needed).is_ok()
-        {
+        if let Some(permissions) = self.try_authorize(context, needed) {
             return Ok(permissions);
         }
         // Box the rare path, to keep the future of every call small.
@@ -237,8 +235,19 @@ impl Server {
         count_denial(&self.config.access, require(resolved, needed))
     }
 
+    /// The part of [`Server::authorize`] that does not wait. `None` is no refusal yet: the caller may
+    /// be allowed once this server has caught up.
+    pub(super) fn try_authorize(
+        &self,
+        context: &RequestContext,
+        needed: &[Permission<'_>],
+    ) -> Option<Arc<Permissions>> {
+        let permissions = self.known_permissions(context)?;
+        require(Ok(permissions), needed).ok()
+    }
+
     /// Returns the caller's permissions, if this server knows its token without catching up.
-    pub(super) fn known_permissions(&self, context: &RequestContext) -> Option<Arc<Permissions>> {
+    fn known_permissions(&self, context: &RequestContext) -> Option<Arc<Permissions>> {
         let access = &self.config.access;
         if !access.config.enabled {
             return Some(Arc::clone(&access.unrestricted));

@@ -111,7 +111,8 @@ impl Api {
         }
         // Freshness comes first, so that the token too is resolved from a state that is as fresh.
         let meta = server.freshness_now(context.consistency)?;
-        let permissions = server.known_permissions(context)?;
+        // What the read needs is stored with its response, and finding that takes the permissions.
+        let permissions = server.try_authorize(context, &[])?;
         cache.get(form, &permissions, &server.reader, context.index, meta)
     }
 

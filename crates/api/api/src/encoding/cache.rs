@@ -299,7 +299,7 @@ impl<T: Cacheable> ResponseCache<T> {
         let is_in_audience =
             matches!(audience, Audience::Restricted(_)) || permissions.reads_all(read.resources);
         let is_allowed = |(unnamed, name): &(Permission<'_>, Box<str>)| {
-            permissions.allows(Permission { name, ..*unnamed })
+            permissions.require(&[Permission { name, ..*unnamed }]).is_ok()
         };
         let is_valid = is_in_audience
             && seen.is_none_or(|seen| seen < entry.index)

@@ -381,7 +381,7 @@ async fn commit(
 /// Returns the error that another agent has the name `node`. It has the ID of that agent if the caller
 /// may read the node.
 fn name_taken(server: &Server, context: &RequestContext, node: &NodeName) -> MethodError {
-    let permissions = server.known_permissions(context);
+    let permissions = server.try_authorize(context, &[]);
     let catalog = server.reader.catalog();
     let mut owner_id = None;
     if let Some(entry) = catalog.node(node)
