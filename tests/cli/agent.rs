@@ -6,11 +6,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::json;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, Lines};
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout};
 
 use herald_dns_client::{Question, send_query};
+use herald_runtime::task::Tasks;
 use herald_testkit::Directory;
 use herald_types::Transport;
 
@@ -206,11 +207,21 @@ async fn startup_failures_report_their_cause() {
     agent.stop().await;
 }
 
+/// Reads `output` in the background. A `-dev` agent logs each request, and would block on a full pipe
+/// while a test polls it.
+fn read_ahead(mut output: ChildStdout) -> DuplexStream {
+    const MAX_UNREAD_BYTES: usize = 16 << 20;
+
+    let (mut writer, reader) = tokio::io::duplex(MAX_UNREAD_BYTES);
+    Tasks::new().spawn(async move { drop(tokio::io::copy(&mut output, &mut writer).await) });
+    reader
+}
+
 /// An agent running as a child process. `banner` holds its output up to the line that says that it
 /// is running, including any log lines before that.
 pub(crate) struct AgentProcess {
     pub(crate) child: Child,
-    lines: Lines<BufReader<ChildStdout>>,
+    lines: Lines<BufReader<DuplexStream>>,
     pub(crate) banner: Vec<String>,
 }
 
@@ -242,7 +253,7 @@ impl AgentProcess {
             .args(["-serf-lan-port=0", "-serf-wan-port=0", "-server-port=0"])
             .args(arguments);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut lines = BufReader::new(read_ahead(child.stdout.take().unwrap())).lines();
 
         let mut banner = Vec::new();
         let read = async {
