@@ -5,7 +5,7 @@
 //! - `conn_limit`: limits on connections and memory, in total and per client address.
 //! - `keyring`: the encryption keys of a gossip pool, and their file.
 //! - `listen`: what a wildcard address covers, and sockets that listen accordingly.
-//! - `log`: log formatting, file rotation, live monitors and rate limiting.
+//! - `log`: log formatting, file rotation, live monitors, spans and rate limiting.
 //! - `metrics`: the metrics registry and the Prometheus text format.
 //! - `negative_cache`: a bounded set of keys that are known not to exist.
 //! - `private_file`: atomic writes of files that hold secrets.

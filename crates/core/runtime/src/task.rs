@@ -1,6 +1,7 @@
 //! Spawns, cancels and joins tasks and threads, so that none is left running after a component has
 //! stopped.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, mpsc};
@@ -38,6 +39,15 @@ impl Tasks {
     /// Spawns `future`. [`Tasks::stop`] cancels it by dropping it at its next await point.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(future), OnStop::Cancel);
+    }
+
+    /// Like [`Tasks::spawn`], for a background loop whose log lines carry `name`. See [`named`].
+    pub fn spawn_named(
+        &self,
+        name: &'static str,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.spawn(named(name, future));
     }
 
     /// Spawns `future` and lets it run to completion. The future must watch [`Tasks::stopping`]
@@ -116,6 +126,18 @@ impl Tasks {
         };
         tokio::time::timeout(limit, finished).await.unwrap_or(false)
     }
+}
+
+/// Runs a background loop in a span, so that its lines at `DEBUG` and `TRACE` have the field
+/// `task=name`. The tasks that it spawns do not inherit the span.
+pub fn named<F: Future>(name: &'static str, future: F) -> impl Future<Output = F::Output> {
+    let mut future = Box::pin(future);
+    poll_fn(move |context| {
+        // A span that is created while `DEBUG` is off stays disabled. Each poll gets a new one, so
+        // that the name also reaches a monitor that attaches later.
+        let span = tracing::debug_span!(parent: None, "task", task = name);
+        span.in_scope(|| future.as_mut().poll(context))
+    })
 }
 
 #[cfg(test)]

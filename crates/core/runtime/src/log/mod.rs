@@ -7,6 +7,7 @@
 mod file;
 mod monitor;
 mod rate_limit;
+mod span;
 
 use std::fmt::Write as _;
 
@@ -18,6 +19,7 @@ use crate::clock::Utc;
 pub use file::{FileConfig, FileError, LogFile};
 pub use monitor::{ListenError, Listener, Monitor};
 pub use rate_limit::{INTERVAL, OncePerAddress, OncePerHour, OncePerMinute};
+pub use span::{in_span, record_accessor};
 
 /// A log event.
 #[derive(Clone, Debug)]
