@@ -11,6 +11,7 @@ pub(crate) mod metrics;
 pub(crate) mod path;
 mod requests;
 pub(crate) mod response_budget;
+mod span;
 pub(crate) mod unix;
 
 use std::io;

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use herald_runtime::conn_limit::ConnectionLimiter;
-use herald_runtime::log::OncePerAddress;
+use herald_runtime::log::{OncePerAddress, in_span};
 use herald_runtime::rate_limit::{RequestKind, RequestPort};
 use herald_runtime::task::Tasks;
 
@@ -32,6 +32,7 @@ use super::host::{AcceptedHosts, HostPolicy};
 use super::metrics::{HttpMetrics, Limit};
 use super::path::{KV_PREFIX, clean, escape_html};
 use super::response_budget::{OverBudget, ResponseBudget};
+use super::span::{log_response, request_span};
 use super::{body, metrics};
 use crate::Config;
 use crate::app::SharedApp;
@@ -183,8 +184,18 @@ pub(super) async fn serve_http1(
     linger(connection.into_parts().io.into_inner()).await;
 }
 
-/// Handles one request. `local` is the address on which it arrived.
-pub(super) async fn handle_request(
+/// Handles one request in its span. `local` is the address on which it arrived.
+pub(super) fn handle_request(
+    server: &Server,
+    request: Request<RequestBody<Incoming>>,
+    client: SocketAddr,
+    local: IpAddr,
+) -> impl Future<Output = Response<Body>> {
+    let span = request_span(&request, client);
+    in_span(span, respond(server, request, client, local), log_response)
+}
+
+async fn respond(
     server: &Server,
     mut request: Request<RequestBody<Incoming>>,
     client: SocketAddr,

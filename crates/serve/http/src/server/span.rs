@@ -1,0 +1,98 @@
+//! The span of a request, and the line that is logged for its response.
+
+use std::fmt::Display;
+
+use axum::body::Body;
+use axum::http::{Request, Response};
+use tracing::Span;
+use tracing::field::Empty;
+
+use super::path::clean;
+
+/// The paths whose IDs may be secrets. Legacy clients send a token's secret in the path, others do so
+/// by mistake, and a session's ID releases its locks.
+const PREFIXES_WITH_SECRETS: [&str; 2] = ["/v1/acl/", "/v1/session/"];
+/// The position of the first ID in such a path. The empty segment before the first slash has position 0.
+const FIRST_ID_SEGMENT: usize = 4;
+/// The segments from that position on that are part of a route.
+const ROUTE_SEGMENTS: [&str; 5] = ["", "clone", "name", "preview", "self"];
+/// The length of a UUID as text.
+const UUID_BYTES: usize = 36;
+
+/// Returns the span of `request`. It omits the query, which may hold a token.
+pub(super) fn request_span<B>(request: &Request<B>, peer: impl Display) -> Span {
+    tracing::debug_span!(
+        "http",
+        method = request.method().as_str(),
+        path = %without_secrets(request.uri().path()),
+        %peer,
+        accessor = Empty,
+    )
+}
+
+pub(super) fn log_response(response: &Response<Body>) {
+    tracing::debug!(status = response.status().as_u16(), "served a request");
+}
+
+/// Normalises `path`, and replaces each segment that may be a secret with `{id}`.
+fn without_secrets(path: &str) -> String {
+    // Otherwise `//v1/acl/` would not match its prefix.
+    let path = clean(path);
+    let may_have_secrets = PREFIXES_WITH_SECRETS.iter().any(|prefix| path.starts_with(prefix));
+
+    let mut segments: Vec<_> = path.split('/').collect();
+    for (position, segment) in segments.iter_mut().enumerate() {
+        let is_id = position >= FIRST_ID_SEGMENT && !ROUTE_SEGMENTS.contains(segment);
+        // Other paths have such IDs too: a prepared query's grants the use of its token, and the keys
+        // of semaphores contain a session's.
+        if (may_have_secrets && is_id) || is_uuid(segment) {
+            *segment = "{id}";
+        }
+    }
+    segments.join("/")
+}
+
+fn is_uuid(text: &str) -> bool {
+    text.len() == UUID_BYTES && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_of_tokens_and_sessions_are_hidden_in_any_form() {
+        for (path, logged) in [
+            ("/v1/acl/token/secret", "/v1/acl/token/{id}"),
+            ("/v1/acl/token/secret/clone", "/v1/acl/token/{id}/clone"),
+            ("/v1/acl/info/se/cret", "/v1/acl/info/{id}/{id}"),
+            ("/v1/acl/misspelt/secret", "/v1/acl/misspelt/{id}"),
+            ("//v1/kv/../acl/./destroy/secret", "/v1/acl/destroy/{id}"),
+            ("/v1/session/renew/secret", "/v1/session/renew/{id}"),
+        ] {
+            assert_eq!(without_secrets(path), logged, "{path}");
+        }
+    }
+
+    #[test]
+    fn uuid_is_hidden_in_any_path() {
+        for logged in ["/v1/query/{id}/execute", "/v1/kv/semaphore/{id}", "/{id}"] {
+            let path = logged.replace("{id}", "8c0e5a43-7b1d-4f60-9A55-0f2d6c3e1b77");
+            assert_eq!(without_secrets(&path), logged);
+        }
+    }
+
+    #[test]
+    fn other_paths_are_kept() {
+        for path in [
+            "/",
+            "/v1/acl/token/",
+            "/v1/acl/token/self",
+            "/v1/health/service/web",
+            "/v1/kv/app/v1/acl/a/b",
+            "/v1/session/create",
+        ] {
+            assert_eq!(without_secrets(path), path);
+        }
+    }
+}
