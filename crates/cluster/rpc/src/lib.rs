@@ -47,6 +47,7 @@ mod retries;
 mod rotation;
 mod serve;
 mod snapshot;
+mod span;
 #[cfg(test)]
 mod test_server;
 pub mod yamux;
@@ -67,6 +68,7 @@ pub use self::pool::{CallClass, CallError, Pool, PoolConfig};
 pub use self::retries::RetryBudget;
 pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};
 pub use self::snapshot::{SnapshotClient, copy};
+pub use self::span::served_span;
 
 /// The first byte of a connection, which selects its protocol.
 pub mod protocol {

@@ -14,13 +14,17 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
+use herald_runtime::log::in_span;
 
 use super::codec::{
     FrameError, HEADER_OVERHEAD_BYTES, MAX_HEADER_BYTES, MemoryBudget, RequestHeader,
     ResponseHeader, ValueReader,
 };
 use super::metrics::RpcMetrics;
-use super::{Call, CallResult, IoStream, RATE_LIMIT_EXCEEDED, Reply, Service, ServiceError};
+use super::span::{log_served, served_span};
+use super::{
+    BoxFuture, Call, CallResult, IoStream, RATE_LIMIT_EXCEEDED, Reply, Service, ServiceError,
+};
 
 /// Maximum time from the first byte of a request to its last.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -310,7 +314,7 @@ impl CallServer {
     async fn call(&self, call: Call<'_>) -> CallResult {
         // This future is dropped if the caller disconnects, so a drop guard counts abandoned calls.
         let mut abandon_guard = AbandonGuard(Some(&self.metrics));
-        let outcome = self.service.call(call).await;
+        let outcome = self.call_in_span(call).await;
         // The call has completed, so disarm the guard.
         abandon_guard.0 = None;
         self.metrics.calls.inc();
@@ -318,6 +322,11 @@ impl CallServer {
             self.metrics.failures.inc();
         }
         outcome
+    }
+
+    fn call_in_span<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
+        let span = served_span(call.method, call.peer);
+        in_span(span, self.service.call(call), log_served).into_inner()
     }
 
     /// Sends the response. A large one is charged to `quota`, and replaced by an error if the quota

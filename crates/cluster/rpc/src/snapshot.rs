@@ -9,9 +9,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use herald_runtime::log::in_span;
+
 use super::archive::{Archive, Upload};
 use super::codec::{FrameError, MemoryBudget, ValueReader};
 use super::serve::{PeerContext, linger};
+use super::span::served_span;
 use super::{Call, IoStream, Service};
 
 /// Maximum size of a request or a response, without its archive.
@@ -46,7 +49,9 @@ pub(super) async fn serve(
         Call { method: "Snapshot", body: &body, peer: context.peer, verified: context.verified };
     let (buffered, mut stream) = reader.into_parts();
     let mut upload = Cursor::new(buffered).chain(&mut stream);
-    let (header, archive) = service.snapshot(call, &mut upload).await;
+    let span = served_span(call.method, call.peer);
+    let serving = service.snapshot(call, &mut upload);
+    let (header, archive) = in_span(span, serving, |_| tracing::debug!("served a call")).await;
 
     copy(&mut Cursor::new(header).chain(archive), &mut stream).await?;
     // A rejected restore leaves its archive unread, and closing would then reset the connection.

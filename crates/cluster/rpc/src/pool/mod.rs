@@ -32,6 +32,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use herald_runtime::clock;
+use herald_runtime::log::in_span;
 use herald_runtime::metrics::{GaugeGuard, Metrics, metrics};
 use herald_runtime::task::Tasks;
 
@@ -45,6 +46,7 @@ use self::probe::Probe;
 use super::codec::MemoryBudget;
 use super::dial::{self, dial_from};
 use super::snapshot::SnapshotClient;
+use super::span::{log_outbound, outbound_span};
 use super::yamux::{Opener, Settings};
 use super::{IoStream, protocol};
 
@@ -159,7 +161,8 @@ impl Pool {
         // The call is counted here rather than in `Inner::call`, so that the liveness pings of the
         // module `probe` are not counted.
         inner.metrics.calls.inc();
-        let outcome = inner.call(server, &self.limits, method, body, deadline).await;
+        let calling = inner.call(server, &self.limits, method, body, deadline);
+        let outcome = in_span(outbound_span(method, server), calling, log_outbound).await;
         if let Err(error) = &outcome {
             inner.metrics.failures.with([error.into()]).inc();
         }
