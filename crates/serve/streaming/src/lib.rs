@@ -32,10 +32,13 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
+
 use herald_api::Api;
 use herald_raft::Raft;
-use herald_rpc::{BoxFuture, ConnectionHandler, IoStream};
+use herald_rpc::{BoxFuture, ConnectionHandler, IoStream, served_span};
 use herald_runtime::conn_limit::quota::QuotaPool;
+use herald_runtime::log::in_span;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::rate_limit::RequestLimiter;
 use herald_runtime::task::Tasks;
@@ -117,8 +120,12 @@ impl ConnectionHandler for Handler {
                 let body = request.into_body();
                 let subscription =
                     subscriber::serve(Arc::clone(server), body, responder, peer.ip(), permit);
+                let span = served_span("Subscribe", peer.ip());
+                let traced = in_span(span, subscription, |code| {
+                    tracing::debug!(?code, "ended a subscription");
+                });
                 // Spawning stores the future twice, so it is boxed.
-                server.tasks.spawn(Box::pin(subscription));
+                server.tasks.spawn(Box::pin(traced.map(drop)));
             }
         })
     }

@@ -77,14 +77,14 @@ impl Target {
     }
 }
 
-/// Serves a subscription until it ends.
+/// Serves a subscription until it ends, and returns why it did.
 pub(crate) async fn serve(
     server: Arc<Server>,
     body: RecvStream,
     mut responder: Responder,
     peer: IpAddr,
     _permit: Reservation,
-) {
+) -> Code {
     let _open = GaugeGuard::new(&server.metrics.open);
 
     // The start needs far more memory than the long wait for changes, so it is boxed and freed
@@ -96,13 +96,14 @@ pub(crate) async fn serve(
         Ok(Ok(mut subscriber)) => subscriber.follow(&server.metrics, &mut responder).await,
         Ok(Err(status)) => status,
         // A status would wait behind the data that the peer does not take. This resets the stream.
-        Err(_) => return,
+        Err(_) => return Code::Cancelled,
     };
 
     if status.code == Code::Aborted {
         server.metrics.resets.inc();
     }
     responder.finish(&status);
+    status.code
 }
 
 /// Authorizes the request, and sends the current instances.
@@ -125,6 +126,7 @@ async fn start(
     let request: SubscribeRequest = grpc::read_request(body).await?;
     let target = Target::new(&request, peer)?;
     let mut subscriber = admit(server, target).await?;
+    tracing::debug!(service = request.service_name(), "started a subscription");
 
     let mut messages = Vec::new();
     // An agent that resumes must discard its instances, or it would take the snapshot for changes.
