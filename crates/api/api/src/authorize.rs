@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use herald_acl::object::{ANONYMOUS_SECRET, Token};
 use herald_acl::{AccessControl, AccessDenied, AuditEvent, Permission, Permissions, TokenKind};
 use herald_runtime::clock;
+use herald_runtime::log::record_accessor;
 use herald_runtime::task::Tasks;
 use herald_store::acl::{Acl, Kind};
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
@@ -413,11 +414,15 @@ impl Server {
     }
 }
 
+/// Requires `needed` of a resolved token. Every authorization with ACLs ends here.
 fn require(
     resolved: Result<Arc<Permissions>, AccessDenied>,
     needed: &[Permission<'_>],
 ) -> Result<Arc<Permissions>, AccessDenied> {
     let permissions = resolved?;
+    if let Some(accessor) = &permissions.accessor {
+        record_accessor(accessor);
+    }
     permissions.require(needed)?;
     Ok(permissions)
 }
