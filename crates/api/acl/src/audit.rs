@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 use herald_runtime::clock::{self, Utc};
 use herald_runtime::log::{FileConfig, FileError, LogFile};
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, named};
 use herald_types::excerpt::truncate_utf8;
 
 /// Maximum number of lines that wait for the disk.
@@ -65,7 +65,7 @@ impl AuditLog {
         let dropped = metrics.register("audit_dropped", help, Counter::default());
         let (lines, mut queue) = mpsc::channel::<Vec<u8>>(MAX_QUEUED_LINES);
         let stopping = tasks.stopping();
-        tasks.spawn_draining(async move {
+        tasks.spawn_draining(named("audit-log", async move {
             loop {
                 let mut batch = Vec::new();
                 tokio::select! {
@@ -84,7 +84,7 @@ impl AuditLog {
                 };
                 file = returned;
             }
-        });
+        }));
         Ok(Self { lines, dropped })
     }
 

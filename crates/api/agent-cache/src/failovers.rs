@@ -34,7 +34,7 @@ impl Failovers {
     /// Creates an empty copy, which is kept up to date from the first [`Failovers::load`] on.
     pub fn start(api: &Api, tasks: &Tasks) -> Self {
         let replica = Arc::<Replica>::default();
-        tasks.spawn(Arc::clone(&replica).watch(api.clone()));
+        tasks.spawn_named("failover-policies", Arc::clone(&replica).watch(api.clone()));
         Self(replica)
     }
 

@@ -126,7 +126,7 @@ impl AgentCache {
             absent: cache_task.absent.clone(),
             responses: cache_task.responses.clone(),
         };
-        tasks.spawn(cache_task.run(receiver));
+        tasks.spawn_named("agent-cache", cache_task.run(receiver));
         cache
     }
 

@@ -363,7 +363,7 @@ impl CacheTask {
         let source = Arc::clone(&self.shared.source);
         let reports = self.shared.reports.clone();
         // Read in a separate task, so that a slow server does not stall the other entries.
-        self.tasks.spawn(async move {
+        self.tasks.spawn_named("cache-fetch", async move {
             let outcome = source.read(&key.cache_key, &options).await;
             let report = ReadReport::Fetched(key, outcome);
             // The send fails only when the agent is stopping.
@@ -583,7 +583,7 @@ impl CacheTask {
             is_heartbeat: is_pinned(&cache_key),
         };
         let stop_signal = stop.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_named("cache-watch", async move {
             tokio::select! {
                 () = stop_signal.cancelled() => {}
                 () = watcher.run() => {}

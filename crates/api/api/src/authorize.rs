@@ -160,7 +160,7 @@ impl Api {
     /// Starts to follow the permissions of the DNS token.
     pub fn watch_dns_permissions(&self, tasks: &Tasks) -> watch::Receiver<DnsPermissions> {
         let (sender, receiver) = watch::channel(None);
-        tasks.spawn(self.clone().publish_dns_permissions(sender));
+        tasks.spawn_named("dns-token", self.clone().publish_dns_permissions(sender));
         receiver
     }
 

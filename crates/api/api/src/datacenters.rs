@@ -80,7 +80,7 @@ impl WanRouter {
             routes: Mutex::default(),
         });
         let router = Arc::clone(&wan);
-        tasks.spawn(async move {
+        tasks.spawn_named("wan-routes", async move {
             // Refresh eagerly, so that calls waiting on a failed server move to another one.
             while member_changes.changed().await.is_ok() {
                 drop(router.routes());

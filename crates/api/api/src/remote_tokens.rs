@@ -213,7 +213,7 @@ impl TokenWatches {
 
         let all_watches = Arc::clone(&self.by_digest);
         let forwarder = servers.clone();
-        servers.servers.tasks.spawn(async move {
+        servers.servers.tasks.spawn_named("token-watch", async move {
             let is_used = || {
                 all_watches
                     .lock()

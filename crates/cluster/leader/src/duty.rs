@@ -24,6 +24,9 @@ pub(super) async fn propose(raft: &Raft, operation: Operation) -> bool {
 
 /// A task that runs only on the leader.
 pub(super) trait Duty: Sized + Send + 'static {
+    /// The name of the task in the log.
+    const NAME: &'static str;
+
     /// Runs the duty while this server is the leader. The future is dropped when leadership is
     /// lost.
     fn lead(&mut self) -> impl Future<Output = ()> + Send;
@@ -36,7 +39,7 @@ pub(super) trait Duty: Sized + Send + 'static {
     /// Spawns a task that runs the duty whenever this server becomes the leader.
     fn start(mut self, raft: &Raft, tasks: &Tasks) {
         let mut status = raft.subscribe_status();
-        tasks.spawn(async move {
+        tasks.spawn_named(Self::NAME, async move {
             while status.wait_for(|status| status.is_leader()).await.is_ok() {
                 let work = async {
                     self.lead().await;

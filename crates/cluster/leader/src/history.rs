@@ -33,6 +33,8 @@ struct Announcer {
 }
 
 impl Duty for Announcer {
+    const NAME: &'static str = "leader-history";
+
     async fn lead(&mut self) {
         while !self.announce().await {
             tokio::time::sleep(RETRY_DELAY).await;

@@ -87,7 +87,7 @@ pub fn start_servers(
     raft: &Raft,
     tasks: &Tasks,
 ) {
-    tasks.spawn(bootstrap::run(local.clone(), members.clone(), raft.clone()));
+    tasks.spawn_named("bootstrap", bootstrap::run(local.clone(), members.clone(), raft.clone()));
     let voters = voters::VoterReconciler { local, members, reader, raft: raft.clone() };
     voters.start(raft, tasks);
 }

@@ -24,6 +24,8 @@ pub(super) struct RestartExpiry {
 }
 
 impl Duty for RestartExpiry {
+    const NAME: &'static str = "leader-restarts";
+
     async fn lead(&mut self) {
         let scope = Cluster::restarts_scope().into();
         let mut deadlines = BTreeMap::new();

@@ -64,6 +64,8 @@ struct Publisher {
 }
 
 impl Duty for Publisher {
+    const NAME: &'static str = "leader-zone";
+
     async fn lead(&mut self) {
         // The secondaries whose serials this leader has taken into account. `None` until it first
         // publishes.

@@ -98,7 +98,7 @@ impl Containers {
     /// registered while it was on.
     pub fn start(self, tasks: &Tasks) {
         let shared = self.0;
-        tasks.spawn(async move {
+        tasks.spawn_named("docker", async move {
             if shared.config.enabled {
                 tokio::join!(shared.follow_engine(), shared.run_followers());
             } else {

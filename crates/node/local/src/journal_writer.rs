@@ -23,7 +23,7 @@ use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::Reservation;
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::retry::FailureLog;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, named};
 use herald_types::TokenSecret;
 
 use super::Shared;
@@ -110,7 +110,7 @@ impl JournalWriter {
             metrics: JournalMetrics::new(metrics),
             failure_log: FailureLog::default(),
         };
-        tasks.spawn_draining(writer.run(queue, tasks.stopping()));
+        tasks.spawn_draining(named("journal", writer.run(queue, tasks.stopping())));
         sender
     }
 

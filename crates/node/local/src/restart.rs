@@ -54,7 +54,7 @@ impl RestartReporter {
             file: config.data_dir.as_ref()?.join(FILE),
         };
         if let Some(until) = take_file(&reporter.file) {
-            tasks.spawn(reporter.clone().end(until));
+            tasks.spawn_named("restart", reporter.clone().end(until));
         }
         Some(reporter)
     }

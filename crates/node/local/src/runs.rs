@@ -58,7 +58,7 @@ impl RunDispatcher {
         {
             let all_permits = Arc::clone(&all_permits);
             let dispatch = self.clone().dispatch(class, max_runs, all_permits);
-            self.tasks.spawn(dispatch);
+            self.tasks.spawn_named("check-dispatch", dispatch);
         }
     }
 

@@ -76,7 +76,7 @@ pub fn start_with_storage(
         author: None,
     };
     if api.access().is_dry_run() {
-        tasks.spawn(dry_run::run(Arc::clone(&shared), api.clone()));
+        tasks.spawn_named("local-dry-run", dry_run::run(Arc::clone(&shared), api.clone()));
     }
 
     let syncer = sync::Syncer {
@@ -86,11 +86,11 @@ pub fn start_with_storage(
         config: config.sync,
         metrics: sync::SyncMetrics::new(metrics),
     };
-    tasks.spawn(async move {
+    tasks.spawn_named("sync", async move {
         syncer.shared.wait_until_loaded().await;
         syncer.run().await;
     });
-    tasks.spawn(async move {
+    tasks.spawn_named("check-timer", async move {
         shared.wait_until_loaded().await;
         shared.run_timer().await;
     });

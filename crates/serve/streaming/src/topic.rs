@@ -188,7 +188,7 @@ impl Topics {
         let topic = running.entry(key).or_insert_with_key(|key| {
             let topic = Topic::new();
             let task = Arc::clone(self).run(key.clone(), topic.clone());
-            self.tasks.spawn(Box::pin(task));
+            self.tasks.spawn_named("streaming-topic", task);
             topic
         });
         topic.subscribe()

@@ -51,7 +51,7 @@ impl Activity {
         let activity = Arc::new(Self { totals: Box::new(totals), samples });
 
         let shared = Arc::clone(&activity);
-        tasks.spawn(async move {
+        tasks.spawn_named("activity", async move {
             loop {
                 tokio::time::sleep(INTERVAL).await;
                 let mut samples = shared.samples.lock();

@@ -73,7 +73,7 @@ pub fn start(
     tasks: &Tasks,
 ) {
     let metrics = BackupMetrics::new(metrics);
-    tasks.spawn(async move {
+    tasks.spawn_named("backups", async move {
         loop {
             let current = config.borrow_and_update().clone();
             api.set_backup(None);

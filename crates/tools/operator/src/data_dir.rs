@@ -98,7 +98,7 @@ pub fn start(
 ) {
     let metrics = DiskMetrics::new(metrics);
     let Some(directory) = directory else { return };
-    tasks.spawn(async move {
+    tasks.spawn_named("data-dir", async move {
         let mut recorded_format = None;
         let mut polls_outside = 0;
         loop {

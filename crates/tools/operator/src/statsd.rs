@@ -61,11 +61,11 @@ struct Sink {
 pub fn start(config: &Config, metrics: &Metrics, tasks: &Tasks) {
     if let Some(address) = &config.address {
         let sink = Sink::new(address.clone(), None);
-        tasks.spawn(sink.push_periodically(metrics.clone(), config.interval));
+        tasks.spawn_named("statsd", sink.push_periodically(metrics.clone(), config.interval));
     }
     if let Some(address) = &config.dogstatsd_address {
         let sink = Sink::new(address.clone(), Some(config.tags.clone()));
-        tasks.spawn(sink.push_periodically(metrics.clone(), config.interval));
+        tasks.spawn_named("dogstatsd", sink.push_periodically(metrics.clone(), config.interval));
     }
 }
 

@@ -16,7 +16,7 @@ pub fn start(raft: Option<Raft>, tasks: &Tasks) {
     let Some(timeout) = notify::watchdog_timeout() else {
         return;
     };
-    tasks.spawn(async move {
+    tasks.spawn_named("watchdog", async move {
         loop {
             if !raft.as_ref().is_some_and(Raft::is_stuck) {
                 notify::feed_watchdog();

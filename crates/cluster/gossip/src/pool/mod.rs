@@ -76,7 +76,7 @@ impl Pool {
         let snapshot_file = open_snapshot(&config)?;
         let driver = Driver::start(config, admission, snapshot_file, metrics, tasks)?;
         let shared = Arc::clone(&driver.shared);
-        shared.tasks.spawn(driver.run());
+        shared.tasks.spawn_named("gossip", driver.run());
         Ok(Self { shared })
     }
 

@@ -125,6 +125,8 @@ impl Isolation {
 }
 
 impl<M: MemberSource> Duty for Reconciler<M> {
+    const NAME: &'static str = "leader-nodes";
+
     async fn lead(&mut self) {
         // An import needs an empty catalog, so wait until it has ended. The wait cannot fail,
         // because the reader keeps the sender alive.

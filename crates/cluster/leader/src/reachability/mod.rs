@@ -75,12 +75,13 @@ pub fn start_reachability(
 ) {
     // Subscribe before any task starts, so that no verdict is missed.
     let verdicts = pool.verdicts();
-    tasks.spawn(report_disconnects(pool.clone(), closed.resubscribe(), Duration::ZERO));
-    tasks.spawn(report_disconnects(pool.clone(), closed, SECOND_REPORT_DELAY));
+    let first_reports = report_disconnects(pool.clone(), closed.resubscribe(), Duration::ZERO);
+    tasks.spawn_named("disconnects", first_reports);
+    tasks.spawn_named("disconnects", report_disconnects(pool.clone(), closed, SECOND_REPORT_DELAY));
 
     let tracker = ReachabilityTracker { config, pool, reader, raft };
     // Every server writes its verdicts. Only the leader also reviews the marked nodes.
-    tasks.spawn(tracker.clone().write_verdicts(verdicts));
+    tasks.spawn_named("unreachable-marks", tracker.clone().write_verdicts(verdicts));
     tracker.clone().start(&tracker.raft, tasks);
 }
 
@@ -116,6 +117,8 @@ struct ReachabilityTracker<P> {
 }
 
 impl<P: ProbingPool> Duty for ReachabilityTracker<P> {
+    const NAME: &'static str = "leader-reachability";
+
     async fn lead(&mut self) {
         let mut damping = FlapDamping::default();
         loop {

@@ -58,6 +58,8 @@ pub(super) struct VoterReconciler<M> {
 }
 
 impl<M: MemberSource> Duty for VoterReconciler<M> {
+    const NAME: &'static str = "leader-voters";
+
     async fn lead(&mut self) {
         let raft = &self.raft;
         let mut local = self.local.clone();

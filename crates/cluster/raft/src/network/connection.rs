@@ -89,7 +89,7 @@ impl Connection {
                 from: peer.from,
                 joining: peer.joining,
             };
-            tasks.spawn(receiver.run(requests, responses));
+            tasks.spawn_named("raft-snapshot-receiver", receiver.run(requests, responses));
         }
         Self {
             service: Arc::clone(service),

@@ -120,7 +120,7 @@ impl Link {
         let pings = outgoing.downgrade();
 
         let writer_shared = Arc::clone(&shared);
-        tasks.spawn(async move {
+        tasks.spawn_named("raft-link-writer", async move {
             tokio::select! {
                 () = writer_shared.closed.cancelled() => {}
                 result = write_loop(write_half, frames) => drop(result),
@@ -132,7 +132,7 @@ impl Link {
         let reader_shared = Arc::clone(&shared);
         let violations = metrics.violations.clone();
         let max_silence = silence_timeout(purpose);
-        tasks.spawn(async move {
+        tasks.spawn_named("raft-link-reader", async move {
             let result = tokio::select! {
                 () = reader_shared.closed.cancelled() => Ok(()),
                 result = reader_shared.read_loop(frame_reader, &pings, max_silence) => result,

@@ -14,6 +14,8 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use herald_runtime::task::named;
+
 use crate::core::Core;
 use crate::log_store::LogStore;
 use crate::signals::Signals;
@@ -35,7 +37,7 @@ struct Confirmation {
 /// Spawns the task. It runs on openraft's thread and ends with it.
 pub(super) fn start(core: &Core, log: &LogStore, signals: &Signals) {
     let task = run(core.clone(), log.clone(), signals.applicants.clone());
-    drop(tokio::runtime::Handle::current().spawn(task));
+    drop(tokio::runtime::Handle::current().spawn(named("raft-admission", task)));
 }
 
 async fn run(core: Core, log: LogStore, waiting: watch::Sender<Applicants>) {

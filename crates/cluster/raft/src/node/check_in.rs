@@ -13,6 +13,7 @@ use itertools::Itertools as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{MissedTickBehavior, timeout};
 
+use herald_runtime::task::named;
 use herald_types::Index;
 
 use crate::core::Core;
@@ -24,7 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Spawns the task. It runs on openraft's thread and ends with it.
 pub(super) fn start(core: &Core) {
-    drop(tokio::runtime::Handle::current().spawn(run(core.clone())));
+    drop(tokio::runtime::Handle::current().spawn(named("raft-check-in", run(core.clone()))));
 }
 
 async fn run(core: Core) {

@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use herald_runtime::clock;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, named};
 
 use crate::core::Core;
 use crate::log_store::LogStore;
@@ -50,7 +50,8 @@ pub(super) fn start(
 ) -> io::Result<MonitorGuard> {
     let runtime = Handle::current();
     let has_pulsed = Arc::<AtomicBool>::default();
-    drop(runtime.spawn(pulse(core.clone(), Arc::clone(&has_pulsed), interval / 2)));
+    let pulsing = pulse(core.clone(), Arc::clone(&has_pulsed), interval / 2);
+    drop(runtime.spawn(named("raft-pulse", pulsing)));
 
     let mut monitor = Monitor {
         core: core.clone(),

@@ -16,6 +16,7 @@ use tracing::instrument::WithSubscriber as _;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
+use herald_runtime::task::named;
 use herald_types::Index;
 
 use super::loss::LossDetector;
@@ -72,10 +73,11 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
     observer.refresh();
 
     let handle = tokio::runtime::Handle::current();
-    drop(handle.spawn(observer.run()));
+    drop(handle.spawn(named("raft-status", observer.run())));
     let end_segment = log.end_segment_fn();
-    drop(handle.spawn(compact_by_size(core.clone(), progress, end_segment)));
-    drop(handle.spawn(step_down_while_disk_full(core.clone())));
+    let compacting = compact_by_size(core.clone(), progress, end_segment);
+    drop(handle.spawn(named("raft-compaction", compacting)));
+    drop(handle.spawn(named("raft-disk-full", step_down_while_disk_full(core.clone()))));
 }
 
 /// Transfers leadership to another server while the disk is full.

@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use herald_runtime::clock;
+use herald_runtime::task::named;
 use herald_types::{Consistency, Index};
 
 use crate::FreshnessError;
@@ -45,7 +46,7 @@ impl ReadQueues {
         let start = |consistency| {
             let (queue, waiting) = mpsc::channel(MAX_PENDING_READS);
             let handle = tokio::runtime::Handle::current();
-            drop(handle.spawn(run_rounds(core.clone(), consistency, waiting)));
+            drop(handle.spawn(named("raft-reads", run_rounds(core.clone(), consistency, waiting))));
             queue
         };
         Self { leased: start(Consistency::Default), confirmed: start(Consistency::Consistent) }

@@ -9,6 +9,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
+use herald_runtime::task::named;
+
 use crate::core::Core;
 use crate::problem::{Problem, ProblemKind};
 use crate::signals::Signals;
@@ -21,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) fn start(core: &Core, snapshots: &SnapshotStore, signals: &Signals) {
     let failed = Arc::clone(&signals.snapshot_failed);
     let task = run(core.clone(), snapshots.clone(), failed);
-    drop(tokio::runtime::Handle::current().spawn(task));
+    drop(tokio::runtime::Handle::current().spawn(named("raft-repair", task)));
 }
 
 async fn run(core: Core, snapshots: SnapshotStore, transfer_failed: Arc<Notify>) {

@@ -21,6 +21,7 @@ use tokio_util::task::TaskTracker;
 use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::{Quota, Reservation};
 use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::task::named;
 use herald_store::{Command, Outcome, stored};
 use herald_types::RequestContext;
 
@@ -117,7 +118,8 @@ pub(super) fn start(
     let (inbox_queue, forwarded) = mpsc::channel(MAX_FORWARDED_BATCHES);
     register_queue_gauge(&queue, metrics);
     let batcher = Batcher::new(core.clone(), limits.max_batch_length);
-    drop(tokio::runtime::Handle::current().spawn(batcher.run(queued, forwarded)));
+    let batching = named("raft-proposer", batcher.run(queued, forwarded));
+    drop(tokio::runtime::Handle::current().spawn(batching));
 
     let backlog = Quota::new(MAX_BACKLOG_BYTES);
     let proposer = Proposer {

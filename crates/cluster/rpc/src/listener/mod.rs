@@ -182,7 +182,7 @@ impl Listener {
         // A drain drops the loop, which closes the socket.
         let drain_started = drain.started.clone();
         let accepting = accept_loop(self.socket, server, limits);
-        tasks.spawn(async move {
+        tasks.spawn_named("rpc-accept", async move {
             drain_started.run_until_cancelled(accepting).await;
         });
         drain

@@ -214,7 +214,7 @@ impl Caller {
     /// servers that do not answer a ping.
     pub fn spawn_rebalancer(&self, tasks: &Tasks) {
         let caller = self.clone();
-        tasks.spawn(async move {
+        tasks.spawn_named("rpc-rebalance", async move {
             loop {
                 let jitter = RESTORE_INTERVAL.mul_f64(rand::rng().random::<f64>() / 2.0);
                 tokio::time::sleep(RESTORE_INTERVAL + jitter).await;

@@ -26,7 +26,7 @@ impl Opener {
         let state = settings.apply_to(MuxState::new(Side::Opening));
         let shared = Arc::new(Shared::new(state));
         let mut driver = Driver::new(connection, settings, Arc::clone(&shared));
-        tasks.spawn(async move {
+        tasks.spawn_named("rpc-session", async move {
             // This side accepts no streams, so the callback for them is just `drop`.
             let end = driver.run(drop).await;
             tracing::debug!(%end, "session with a server ended");

@@ -64,7 +64,7 @@ pub fn start(incoming: broadcast::Receiver<UserEvent>, local: Local, tasks: &Tas
     let (recent_sender, recent) = watch::channel(RecentEvents::from([]));
     let executions = broadcast::Sender::new(MAX_QUEUED_EXECUTIONS);
     let receiving = receive_loop(incoming, local, recent_sender, executions.clone());
-    tasks.spawn(receiving);
+    tasks.spawn_named("events", receiving);
     Events { recent, executions }
 }
 

@@ -129,7 +129,7 @@ impl Server {
             // Prefer a question that is known to work, since the unanswered name may itself be the
             // problem.
             let question = health.answered.as_ref().unwrap_or(unanswered).clone();
-            self.tasks.spawn(probe(Arc::downgrade(self), since, question));
+            self.tasks.spawn_named("recursor-probe", probe(Arc::downgrade(self), since, question));
         }
     }
 }

@@ -45,7 +45,7 @@ impl Primary {
         tasks: &Tasks,
     ) {
         let primary = self.clone();
-        tasks.spawn(async move {
+        tasks.spawn_named("dns-notify", async move {
             loop {
                 let settings = settings.load_full();
                 let secondaries = settings.transfer.notify.iter().copied();

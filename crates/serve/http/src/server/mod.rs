@@ -141,13 +141,14 @@ pub(crate) fn serve(
     });
 
     for bound in listeners.http {
-        tasks.spawn(Arc::clone(&server).accept(bound.listener, None));
+        tasks.spawn_named("http-accept", Arc::clone(&server).accept(bound.listener, None));
     }
     for bound in listeners.https {
-        tasks.spawn(Arc::clone(&server).accept(bound.listener, server.config.tls.clone()));
+        let tls = server.config.tls.clone();
+        tasks.spawn_named("http-accept", Arc::clone(&server).accept(bound.listener, tls));
     }
     for listener in listeners.unix {
-        tasks.spawn(Arc::clone(&server).accept_unix(listener));
+        tasks.spawn_named("http-accept", Arc::clone(&server).accept_unix(listener));
     }
     clients
 }

@@ -35,7 +35,7 @@ impl Api {
 fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     let config = &api.access().config;
     if api.access().is_dry_run() {
-        tasks.spawn(dry_run::report_findings(api.clone()));
+        tasks.spawn_named("acl-dry-run", dry_run::report_findings(api.clone()));
     }
 
     let Ok(server) = api.server().cloned() else {
@@ -47,11 +47,12 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     }
     if let Some(primary) = api.access().remote_primary() {
         server.replicas().mark_outdated();
-        tasks.spawn(replicas::monitor(server.clone(), primary.clone(), replica_metrics));
+        let monitoring = replicas::monitor(server.clone(), primary.clone(), replica_metrics);
+        tasks.spawn_named("acl-replicas", monitoring);
     }
 
     let api = api.clone();
-    tasks.spawn(async move {
+    tasks.spawn_named("acl-leader", async move {
         let mut restores = server.reader.watch(&Cluster::restore_scope().into());
         loop {
             // A restored state may lack the built-in objects, and its replicas may be outdated.

@@ -41,7 +41,8 @@ pub(crate) fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, t
     let node = node.clone();
     let lan = lan.clone();
     let sample = move || (lan.members().len(), lan.coordinate());
-    tasks.spawn(async move { api.report_coordinates(node, sample).await });
+    let reporting = async move { api.report_coordinates(node, sample).await };
+    tasks.spawn_named("coordinate-reports", reporting);
 }
 
 impl Api {
@@ -59,7 +60,7 @@ impl Api {
             Counter::default(),
         );
 
-        tasks.spawn(async move {
+        tasks.spawn_named("coordinate-writes", async move {
             let mut failure_log = FailureLog::default();
             loop {
                 queue.non_empty.notified().await;

@@ -44,8 +44,8 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
         return;
     };
     let metrics = AutopilotMetrics::new(metrics);
-    tasks.spawn(upgrade::initialize_format_as_leader(server.clone()));
-    tasks.spawn(async move {
+    tasks.spawn_named("cluster-format", upgrade::initialize_format_as_leader(server.clone()));
+    tasks.spawn_named("operator", async move {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             run_once(&server, &metrics).await;

@@ -155,7 +155,7 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     let help = "Sessions that this server invalidated as the leader because their TTL expired";
     let expired = metrics.register("sessions_expired", help, Counter::default());
     let mut status = server.raft.subscribe_status();
-    tasks.spawn(async move {
+    tasks.spawn_named("session-timers", async move {
         loop {
             let term = match status.wait_for(|status| status.is_leader()).await {
                 Ok(status) => status.term,

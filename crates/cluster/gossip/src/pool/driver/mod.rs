@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, named};
 use herald_types::{Member, MemberStatus};
 
 use super::allowlist::NetworkAllowlist;
@@ -170,10 +170,12 @@ impl Driver {
         });
 
         let snapshot = spawn_snapshot_writer(&shared, snapshot, snapshot_file);
-        shared.spawn(inbound::accept(Arc::clone(&shared), sockets.listener, config.max_streams));
+        let accepting = inbound::accept(Arc::clone(&shared), sockets.listener, config.max_streams);
+        shared.spawn(named("gossip-accept", accepting));
         let (keys, operations) = mpsc::channel(keys::MAX_QUEUED_OPERATIONS);
-        shared.spawn(keys::run_worker(Arc::clone(&shared), config.keyring_file, operations));
-        shared.spawn(join::rejoin(Arc::clone(&shared), saved_state));
+        let key_worker = keys::run_worker(Arc::clone(&shared), config.keyring_file, operations);
+        shared.spawn(named("gossip-keys", key_worker));
+        shared.spawn(named("gossip-rejoin", join::rejoin(Arc::clone(&shared), saved_state)));
 
         Ok(Self {
             shared,
@@ -476,7 +478,7 @@ fn spawn_snapshot_writer(
     let writer = Arc::clone(&snapshot).run_writer(file, shared.closing.clone());
     // Shutdown waits for a task that was started with `spawn_draining`, so the last records reach
     // the disk.
-    shared.tasks.spawn_draining(writer);
+    shared.tasks.spawn_draining(named("gossip-snapshot", writer));
     Some(snapshot)
 }
 

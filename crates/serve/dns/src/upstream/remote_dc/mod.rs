@@ -62,6 +62,6 @@ impl Datacenters {
         let help = "DNS names in other datacenters that this agent caches and keeps up to date";
         metrics.register_gauge_fn("views_remote", help, count);
 
-        tasks.spawn(maintenance::run(self.clone()));
+        tasks.spawn_named("dns-remote-datacenters", maintenance::run(self.clone()));
     }
 }
