@@ -12,10 +12,7 @@ use tracing::field::{Field, Visit};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level as EventLevel, Metadata, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter};
 use tracing_subscriber::layer::{Context, Filter, Layer, SubscriberExt};
-use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Registry, reload};
 
 use herald_config::{Level, Log};
@@ -60,6 +57,13 @@ impl LogGate {
             write_out(&lines);
         }
     }
+
+    fn write_line(&self, line: &str, format: Format) {
+        // Indent a plain line under the startup messages.
+        let indentation = if format == Format::Plain { "    " } else { "" };
+        let indented = format!("{indentation}{line}");
+        self.0.lock().write(indented.as_bytes());
+    }
 }
 
 impl Output {
@@ -76,7 +80,7 @@ impl Output {
                 message: &error.to_string(),
                 fields: &[],
             };
-            // Match the indentation that `LineFormatter` adds.
+            // Match the indentation that `LogGate::write_line` adds.
             if self.format == Format::Plain {
                 self.write_stdout(b"    ");
             }
@@ -97,28 +101,10 @@ impl Output {
     }
 }
 
-impl io::Write for &LogGate {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.lock().write(line);
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// Writes to standard output, ignoring errors: a closed output must not stop the agent.
 fn write_out(lines: &[u8]) {
     let mut out = io::stdout().lock();
     drop(out.write_all(lines).and_then(|()| out.flush()));
-}
-
-impl<'a> MakeWriter<'a> for LogGate {
-    type Writer = &'a LogGate;
-    fn make_writer(&'a self) -> Self::Writer {
-        self
-    }
 }
 
 /// A handle for changing the log level. Clones control the same log.
@@ -173,12 +159,21 @@ fn subscriber(
     let (level_filter, handle) = reload::Layer::new(targets(log.level));
     let format = if log.json { Format::Json } else { Format::Plain };
     gate.0.lock().format = format;
-    let output_layer = tracing_subscriber::fmt::layer()
-        .event_format(LineFormatter { format })
-        .with_writer(gate)
-        .and_then(log.syslog.then_some(SyslogLayer { facility: log.facility, format }))
-        .with_filter(level_filter);
-    let monitor_layer = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
+
+    let syslog_facility = log.syslog.then_some(log.facility);
+    let write = move |event: &log::Event<'_>| {
+        let line = event.to_line(format);
+        gate.write_line(&line, format);
+        if let Some(facility) = syslog_facility {
+            write_syslog(facility, event.level, &line);
+        }
+    };
+    let output_layer = EventLayer(write).with_filter(level_filter);
+
+    let listeners = monitor.clone();
+    let publish = move |event: &log::Event<'_>| listeners.publish(event);
+    let monitor_layer = EventLayer(publish).with_filter(MonitorFilter(monitor.clone()));
+
     let subscriber = Registry::default().with(output_layer).with(monitor_layer);
     (subscriber, LevelHandle(handle))
 }
@@ -201,57 +196,38 @@ fn targets(level: Level) -> Targets {
         .with_default(level.min(LevelFilter::from_level(MAX_LIBRARY_LEVEL)))
 }
 
-/// Formats each event as one log line, in plain text or JSON.
-struct LineFormatter {
-    format: Format,
+/// Sends a line to the local syslog daemon.
+fn write_syslog(facility: Facility, level: EventLevel, line: &str) {
+    let severity = match level {
+        EventLevel::ERROR => Severity::LOG_ERR,
+        EventLevel::WARN => Severity::LOG_WARNING,
+        EventLevel::INFO => Severity::LOG_INFO,
+        _ => Severity::LOG_DEBUG,
+    };
+    // Without a daemon the line is lost there, but standard output still has it.
+    let _ = syslog::syslog(Priority::new(severity, facility), line.trim_end());
 }
 
-impl<S, N> FormatEvent<S, N> for LineFormatter
+/// Converts each `tracing` event to a log event, and passes that to its function.
+struct EventLayer<F>(F);
+
+impl<S, F> Layer<S> for EventLayer<F>
 where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
+    S: Subscriber,
+    F: Fn(&log::Event<'_>) + 'static,
 {
-    fn format_event(
-        &self,
-        _context: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let line = with_event(event, |event| event.to_line(self.format));
-        if self.format == Format::Plain {
-            // Indent the line under the startup messages.
-            writer.write_str("    ")?;
-        }
-        writer.write_str(&line)
-    }
-}
-
-/// Sends each event to the local syslog daemon.
-struct SyslogLayer {
-    facility: Facility,
-    format: Format,
-}
-
-impl<S: Subscriber> Layer<S> for SyslogLayer {
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
-        let severity = match *event.metadata().level() {
-            EventLevel::ERROR => Severity::LOG_ERR,
-            EventLevel::WARN => Severity::LOG_WARNING,
-            EventLevel::INFO => Severity::LOG_INFO,
-            _ => Severity::LOG_DEBUG,
-        };
-        let line = with_event(event, |event| event.to_line(self.format));
-        // Without a daemon the line is lost there, but standard output still has it.
-        let _ = syslog::syslog(Priority::new(severity, self.facility), line.trim_end());
-    }
-}
+        let level = *event.metadata().level();
+        let mut fields = Fields::default();
+        event.record(&mut fields);
 
-/// Publishes each event to the monitors.
-struct MonitorLayer(Monitor);
-
-impl<S: Subscriber> Layer<S> for MonitorLayer {
-    fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
-        with_event(event, |event| self.0.publish(event));
+        (self.0)(&log::Event {
+            time: Utc::new(clock::since_epoch()),
+            level,
+            module: module(event.metadata().target()),
+            message: &fields.message,
+            fields: &fields.others,
+        });
     }
 }
 
@@ -290,19 +266,6 @@ impl<S> Filter<S> for MonitorFilter {
 /// Returns whether the target belongs to herald rather than a library.
 fn is_herald_target(target: &str) -> bool {
     target == "herald" || target.starts_with("herald::") || target.starts_with("herald_")
-}
-
-/// Converts a `tracing` event to a log event and passes it to `f`.
-fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
-    let mut fields = Fields::default();
-    event.record(&mut fields);
-    f(&log::Event {
-        time: Utc::new(clock::since_epoch()),
-        level: *event.metadata().level(),
-        module: module(event.metadata().target()),
-        message: &fields.message,
-        fields: &fields.others,
-    })
 }
 
 /// Returns the component name of a target: `herald_http::server` is `http`.
