@@ -1,6 +1,9 @@
 //! Log output: one line per event, to standard output, an optional file, syslog, and each monitor (a client
 //! of `/v1/agent/monitor`). Lines use the formats of [`log`], which operators' log pipelines
 //! already parse. Standard output is buffered until the startup banner is printed.
+//!
+//! **Invariant**: only lines at `DEBUG` and `TRACE` have the fields of their spans. Spans exist only
+//! while someone reads those levels, and a monitor that attaches must not change the other lines.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -9,10 +12,12 @@ use std::sync::Arc;
 use nix::syslog::{self, Facility, Priority, Severity};
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
+use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level as EventLevel, Metadata, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Filter, Layer, SubscriberExt};
+use tracing_subscriber::registry::{LookupSpan, SpanRef};
 use tracing_subscriber::{Registry, reload};
 
 use herald_config::{Level, Log};
@@ -22,7 +27,7 @@ use herald_runtime::log::{self, FileError, Format, LogFile, Monitor};
 /// Maximum bytes buffered during startup. Further lines are dropped.
 const MAX_BUFFERED_BYTES: usize = 256 * 1024;
 
-/// The most verbose level logged for libraries.
+/// The most verbose level logged for libraries. It also excludes their spans, which are more verbose.
 const MAX_LIBRARY_LEVEL: EventLevel = EventLevel::WARN;
 
 /// The log target of openraft. The library warns about every unanswered request, several times a
@@ -213,13 +218,35 @@ struct EventLayer<F>(F);
 
 impl<S, F> Layer<S> for EventLayer<F>
 where
-    S: Subscriber,
+    S: Subscriber + for<'a> LookupSpan<'a>,
     F: Fn(&log::Event<'_>) + 'static,
 {
-    fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        if let Some(span) = context.span(id) {
+            store_fields(&span, &Record::new(attributes.values()));
+        }
+    }
+
+    fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
+        if let Some(span) = context.span(id) {
+            store_fields(&span, values);
+        }
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let level = *event.metadata().level();
         let mut fields = Fields::default();
         event.record(&mut fields);
+        if matches!(level, EventLevel::DEBUG | EventLevel::TRACE)
+            && let Some(scope) = context.event_scope(event)
+        {
+            for span in scope.from_root() {
+                let extensions = span.extensions();
+                if let Some(span_fields) = extensions.get::<Fields>() {
+                    fields.add_missing(span_fields);
+                }
+            }
+        }
 
         (self.0)(&log::Event {
             time: Utc::new(clock::since_epoch()),
@@ -228,6 +255,19 @@ where
             message: &fields.message,
             fields: &fields.others,
         });
+    }
+}
+
+/// Stores `values` in `span`. A field keeps its first value, so the accessor stays that of the caller
+/// when a prepared query goes on with a token of its own.
+fn store_fields<'a, S: LookupSpan<'a>>(span: &SpanRef<'a, S>, values: &Record<'_>) {
+    let mut recorded = Fields::default();
+    values.record(&mut recorded);
+
+    let mut extensions = span.extensions_mut();
+    match extensions.get_mut::<Fields>() {
+        Some(stored) => stored.add_missing(&recorded),
+        None => extensions.insert(recorded),
     }
 }
 
@@ -289,11 +329,22 @@ fn module(target: &str) -> &str {
     }
 }
 
-/// Fields of one event.
+/// Fields of one event or span.
 #[derive(Default)]
 struct Fields {
     message: String,
     others: Vec<(&'static str, String)>,
+}
+
+impl Fields {
+    /// Appends the fields of `source` whose names are not present yet.
+    fn add_missing(&mut self, source: &Self) {
+        for (name, value) in &source.others {
+            if !self.others.iter().any(|(present, _)| present == name) {
+                self.others.push((*name, value.clone()));
+            }
+        }
+    }
 }
 
 impl Visit for Fields {
@@ -312,7 +363,149 @@ impl Visit for Fields {
 
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
+    use std::pin::Pin;
+    use std::task::{self, Poll, Waker};
+
+    use tracing::dispatcher::DefaultGuard;
+    use tracing::field::Empty;
+    use tracing::{Dispatch, debug, debug_span, warn};
+
+    use herald_runtime::log::{Listener, in_span, record_accessor};
+    use herald_runtime::task::named;
+
     use super::*;
+
+    /// The log of the current thread. Its gate stays closed, and so collects the lines.
+    struct TestLog {
+        gate: LogGate,
+        monitor: Monitor,
+        _default: DefaultGuard,
+        /// While there is only one subscriber, `tracing` lets any thread decide for all whether a call
+        /// site is enabled, even a thread of another test that has no subscriber.
+        _second: Dispatch,
+    }
+
+    impl TestLog {
+        fn new(level: Level, format: Format) -> Self {
+            let second = Dispatch::new(Registry::default());
+            let log = Log {
+                level,
+                json: format == Format::Json,
+                file: None,
+                syslog: false,
+                facility: Facility::LOG_LOCAL0,
+            };
+            let gate = LogGate::default();
+            let monitor = Monitor::default();
+            let (subscriber, _level_handle) = subscriber(&log, gate.clone(), &monitor);
+            let default = tracing::subscriber::set_default(subscriber);
+            Self { gate, monitor, _default: default, _second: second }
+        }
+
+        fn output(&self) -> String {
+            String::from_utf8(self.gate.0.lock().buffered.clone().unwrap()).unwrap()
+        }
+    }
+
+    /// Returns what follows the component in each plain line.
+    fn messages(lines: &str) -> Vec<&str> {
+        lines.lines().map(|line| line.split_once(" agent: ").unwrap().1).collect()
+    }
+
+    fn read(listener: &mut Listener) -> String {
+        match listener.poll_lines(&mut task::Context::from_waker(Waker::noop())) {
+            Poll::Ready(lines) => lines,
+            Poll::Pending => String::new(),
+        }
+    }
+
+    fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
+        Pin::new(future).poll(&mut task::Context::from_waker(Waker::noop()))
+    }
+
+    #[test]
+    fn debug_line_has_its_own_fields_and_then_those_of_its_spans() {
+        let log = TestLog::new(Level::Debug, Format::Plain);
+        let _request = debug_span!("http", path = "/a", peer = "span", accessor = Empty).entered();
+
+        debug!("before");
+        record_accessor("first");
+        record_accessor("second");
+        let _call = debug_span!("call", call = "KVS.Get").entered();
+        debug!(peer = "event", "after");
+
+        let expected =
+            ["before: path=/a peer=span", "after: peer=event path=/a accessor=first call=KVS.Get"];
+        assert_eq!(messages(&log.output()), expected);
+    }
+
+    #[test]
+    fn span_fields_are_escaped_in_both_formats() {
+        let log = TestLog::new(Level::Debug, Format::Json);
+        let mut listener = log.monitor.listen(EventLevel::DEBUG, Format::Plain).unwrap();
+
+        debug_span!("rpc", rpc = "a\n\"b").in_scope(|| debug!("served"));
+
+        let json: serde_json::Value = serde_json::from_str(&log.output()).unwrap();
+        assert_eq!(json["rpc"], "a\n\"b");
+        assert_eq!(messages(&read(&mut listener)), [r#"served: rpc=a\n"b"#]);
+    }
+
+    #[test]
+    fn lines_above_debug_have_no_span_fields() {
+        for level in [Level::Info, Level::Debug] {
+            let log = TestLog::new(level, Format::Plain);
+            let mut listener = log.monitor.listen(EventLevel::DEBUG, Format::Plain).unwrap();
+
+            debug_span!("http", path = "/a").in_scope(|| warn!(key = 1, "failed"));
+
+            assert_eq!(messages(&log.output()), ["failed: key=1"]);
+            assert_eq!(messages(&read(&mut listener)), ["failed: key=1"]);
+        }
+    }
+
+    #[test]
+    fn end_of_a_call_is_logged_in_its_span() {
+        let log = TestLog::new(Level::Debug, Format::Plain);
+        let span = debug_span!("rpc", rpc = "KVS.Get");
+        let mut call = in_span(span, std::future::ready(7), |reply| debug!(reply, "served"));
+
+        assert_eq!(poll_once(&mut call), Poll::Ready(7));
+        debug!("outside");
+
+        assert_eq!(messages(&log.output()), ["served: reply=7 rpc=KVS.Get", "outside"]);
+    }
+
+    #[test]
+    fn monitor_gets_the_name_of_a_loop_that_is_already_running() {
+        let log = TestLog::new(Level::Info, Format::Plain);
+        let rounds = poll_fn(|_| {
+            debug!("round");
+            Poll::<()>::Pending
+        });
+        let mut running = Box::pin(named("sync", rounds));
+        assert!(poll_once(&mut running).is_pending());
+
+        let mut listener = log.monitor.listen(EventLevel::DEBUG, Format::Plain).unwrap();
+        assert!(poll_once(&mut running).is_pending());
+
+        assert_eq!(messages(&read(&mut listener)), ["round: task=sync"]);
+        assert_eq!(log.output(), "");
+    }
+
+    #[test]
+    fn spans_of_libraries_add_no_fields() {
+        let log = TestLog::new(Level::Trace, Format::Plain);
+        let mut listener = log.monitor.listen(EventLevel::TRACE, Format::Plain).unwrap();
+        let _openraft = tracing::info_span!(target: "openraft::core", "main", id = 1).entered();
+        let _h2 = debug_span!(target: "h2::proto", "Connection", peer = "Server").entered();
+
+        debug!("applied");
+
+        assert_eq!(messages(&log.output()), ["applied"]);
+        assert_eq!(messages(&read(&mut listener)), ["applied"]);
+    }
 
     #[test]
     fn verbose_events_are_enabled_only_while_monitored() {
