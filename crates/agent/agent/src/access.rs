@@ -46,7 +46,7 @@ pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
         "has ACLs enabled, but this agent lets every caller use its own endpoints, fire events and \
          remove members; set acl.enabled here"
     };
-    tasks.spawn(async move {
+    tasks.spawn_named("acl-mismatches", async move {
         let mut changed = lan.members_changed();
         let mut has_warned = false;
         loop {
@@ -88,7 +88,7 @@ pub(super) fn restrict_dns(
     let api = api.clone();
     let reloader = Arc::clone(reloader);
     let freshness = Arc::clone(freshness);
-    tasks.spawn(async move {
+    tasks.spawn_named("dns-access", async move {
         while permissions.changed().await.is_ok() {
             let resolved = permissions.borrow_and_update().clone();
             let access = match resolved {

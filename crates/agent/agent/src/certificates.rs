@@ -34,9 +34,9 @@ metrics! {
 pub(super) fn start(config: &Config, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     let metrics = TlsMetrics::new(metrics);
     for (protocol, tls) in config.certificates.clone() {
-        tasks.spawn(watch_files(protocol, tls, metrics.clone()));
+        tasks.spawn_named("tls-files", watch_files(protocol, tls, metrics.clone()));
     }
-    tasks.spawn(log_mismatches(tls_mode(config), lan.clone()));
+    tasks.spawn_named("tls-mismatches", log_mismatches(tls_mode(config), lan.clone()));
 }
 
 /// Returns how this agent uses TLS for RPC, as it advertises in gossip.

@@ -138,7 +138,7 @@ fn watch_servers(
     let lan = lan.clone();
     let datacenter = config.identity.datacenter.clone();
     let tls = config.rpc_pool.tls.clone();
-    tasks.spawn(async move {
+    tasks.spawn_named("server-list", async move {
         // No call can succeed without the certificate, and those that failed would back off.
         if let Some(tls) = tls {
             tls.wait_until_issued().await;

@@ -16,7 +16,7 @@ pub(super) fn sync_to_dns(datacenters: &Datacenters, api: &Api, wan: &Pool, task
     let update = move || datacenters.set(api.datacenters().unwrap_or_default());
     // Update once now, since the task below reacts only to later changes.
     update();
-    tasks.spawn(async move {
+    tasks.spawn_named("datacenter-list", async move {
         while changed.changed().await.is_ok() {
             update();
         }

@@ -21,7 +21,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
     let lan = lan.clone();
     let raft = raft.clone();
-    tasks.spawn(async move {
+    tasks.spawn_named("election-events", async move {
         let mut status = raft.subscribe_status();
         let mut announced_term = None;
         loop {
@@ -46,7 +46,7 @@ pub(super) fn repeat_while_registering(lan: &Pool, raft: &Raft, reader: &Reader,
     let lan = lan.clone();
     let raft = raft.clone();
     let mut phase = reader.subscribe_phase();
-    tasks.spawn(async move {
+    tasks.spawn_named("election-repeats", async move {
         while phase.wait_for(|current| *current == Phase::Registering).await.is_ok() {
             tokio::time::sleep(REPEAT_INTERVAL).await;
             if *phase.borrow() == Phase::Registering && raft.status().is_leader() {
@@ -69,7 +69,7 @@ async fn fire_event(lan: &Pool) {
 pub(super) fn sync_on_election(lan: &Pool, local: &Local, tasks: &Tasks) {
     let mut events = lan.subscribe_events();
     let local = local.clone();
-    tasks.spawn(async move {
+    tasks.spawn_named("election-sync", async move {
         loop {
             match events.recv().await {
                 Ok(event) if event.name != NEW_LEADER_EVENT => {}

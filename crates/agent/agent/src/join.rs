@@ -128,7 +128,7 @@ pub(super) fn spawn_retry_join(
         let exit = exit.clone();
         let waits_for_raft = name == "WAN" && !enrolment::is_pending(config);
         let status = if waits_for_raft { raft.map(Raft::subscribe_status) } else { None };
-        tasks.spawn(async move {
+        tasks.spawn_named("retry-join", async move {
             if let Some(mut status) = status {
                 // The wait fails only if Raft has stopped. Try to join regardless.
                 drop(status.wait_for(|status| status.is_initialized()).await);
@@ -203,7 +203,7 @@ pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, 
         return;
     };
     let lan = membership.lan.clone();
-    tasks.spawn(async move {
+    tasks.spawn_named("flood-join", async move {
         let mut members_changed = lan.members_changed();
         loop {
             members_changed.mark_unchanged();

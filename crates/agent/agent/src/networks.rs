@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Polls the interfaces for as long as the agent runs.
 pub(super) fn watch_interfaces(reloader: &Arc<Reloader>, tasks: &Tasks) {
     let reloader = Arc::clone(reloader);
-    tasks.spawn(async move {
+    tasks.spawn_named("interfaces", async move {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             reloader.set_local_networks(Config::local_networks()).await;

@@ -87,7 +87,7 @@ impl Readiness {
         let readiness = Arc::new(Self { lan, reader, raft, freshness, progress });
         let polled = Arc::clone(&readiness);
         readiness.update();
-        tasks.spawn(async move {
+        tasks.spawn_named("readiness", async move {
             while polled.update() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -122,7 +122,7 @@ impl Reloader {
         let reloader = Arc::clone(self);
         let flags = Arc::new(config.flags.clone());
         let mut loaded = config.file_versions.clone();
-        tasks.spawn(async move {
+        tasks.spawn_named("config-files", async move {
             let mut previous = loaded.clone();
             loop {
                 tokio::time::sleep(FILE_POLL_INTERVAL).await;

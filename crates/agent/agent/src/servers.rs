@@ -106,7 +106,7 @@ pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &
     };
     // Set the newest allowed kind before returning, so that it applies to the first client write.
     update();
-    tasks.spawn(async move {
+    tasks.spawn_named("operation-kinds", async move {
         loop {
             // The Raft status changes with every write, so its servers are polled instead.
             let wakeup = tokio::time::timeout(KIND_POLL_INTERVAL, changed.changed()).await;
@@ -125,7 +125,7 @@ pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
     let membership = membership.clone();
     let mut status = raft.subscribe_status();
-    tasks.spawn(async move {
+    tasks.spawn_named("raft-stop", async move {
         if status.wait_for(|status| status.role == Role::Stopped).await.is_err() {
             return;
         }
@@ -140,7 +140,7 @@ pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tas
     let raft = raft.clone();
     let mut members_changed = membership.lan.members_changed();
     let mut status = raft.subscribe_status();
-    tasks.spawn(async move {
+    tasks.spawn_named("recoveries", async move {
         let mut announced = Vec::new();
         while !raft.is_left_out() {
             // A new server gets the proofs just before its first entries, which change its status.
@@ -198,7 +198,7 @@ pub(super) fn track_freshness(
     let raft = raft.clone();
     let freshness = Arc::clone(freshness);
     let mut phase = reader.subscribe_phase();
-    tasks.spawn(async move {
+    tasks.spawn_named("dns-freshness", async move {
         let mut status = raft.subscribe_status();
         loop {
             update_freshness(local, &raft.status(), *phase.borrow_and_update(), &freshness);

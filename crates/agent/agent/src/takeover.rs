@@ -171,7 +171,7 @@ async fn import(offer: &Offer, server: &Server, lan: &Pool) {
 /// Imports `offer` if this server turns out to have the newest state, and withdraws it in any case.
 pub(super) fn start(offer: Offer, server: Server, membership: Membership, tasks: &Tasks) {
     tracing::info!("Consul's state on this server has {}", offer.summary);
-    tasks.spawn(async move {
+    tasks.spawn_named("takeover", async move {
         import(&offer, &server, &membership.lan).await;
         // An import takes the index after Consul's last one.
         let imported_at = server.reader.peek(|state| state.cluster.imported_at().0);

@@ -79,7 +79,7 @@ impl Tap {
             ),
             ..Shared::default()
         }));
-        tasks.spawn(tap.clone().run());
+        tasks.spawn_named("dns-tap", tap.clone().run());
         tap
     }
 
@@ -103,18 +103,19 @@ impl Tap {
                 return Err(std::io::Error::other(message));
             }
             let tail = self.open(Filter::default(), Format::Json, config.sample);
-            tasks.spawn(query_log::write_log(tail, path));
+            tasks.spawn_named("query-log", query_log::write_log(tail, path));
         }
         if let Some(socket) = config.socket.clone() {
             let identity = config.identity.clone().unwrap_or_else(|| node.to_string());
             let tail = self.open(Filter::default(), Format::Dnstap(identity), 1);
-            tasks.spawn(dnstap::send(tail, socket));
+            tasks.spawn_named("dnstap", dnstap::send(tail, socket));
         }
         if config.counts_callers {
             let callers = Callers::new(config, node, Box::new(leader), Box::new(classify));
             *self.0.callers.lock() = Some(Arc::new(callers));
             self.count_callers();
-            tasks.spawn(report_periodically(self.clone(), config.report_interval));
+            let reporting = report_periodically(self.clone(), config.report_interval);
+            tasks.spawn_named("dns-callers", reporting);
         }
         Ok(())
     }

@@ -35,7 +35,7 @@ pub(crate) fn start_signing(
         return None;
     }
     let tls = config.rpc.as_ref()?.tls.clone()?;
-    tasks.spawn(follow_roots(reader.clone(), tls.clone()));
+    tasks.spawn_named("ca-roots", follow_roots(reader.clone(), tls.clone()));
     let domain = config.dns_options.domain.clone();
     let signer = AutoEncrypt::new(tls, domain, config.tls.verify_server_hostname);
     Some(Arc::new(signer))
@@ -85,7 +85,7 @@ pub(crate) fn start_requesting(config: &Config, api: &Api, tasks: &Tasks) {
         store: store.clone(),
         https: https.clone(),
     };
-    tasks.spawn(async move {
+    tasks.spawn_named("https-certificate", async move {
         // The request is an ordinary call, which needs the certificate for RPC.
         rpc.wait_until_issued().await;
         keep_renewing(|| applicant.renew()).await;

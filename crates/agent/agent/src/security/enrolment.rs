@@ -15,7 +15,6 @@ use herald_acl::TokenKind;
 use herald_api::{Api, MethodError, Resource};
 use herald_config::{CertificateSource, Config};
 use herald_gossip::membership::Membership;
-use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, Refusal, enrol};
 use herald_pki::{PkiError, Role, Store};
@@ -151,7 +150,7 @@ pub(crate) fn start(config: &Config, membership: &Membership, exit: &ExitSignal,
         tls: tls.clone(),
     };
     let exit = exit.clone();
-    tasks.spawn(async move {
+    tasks.spawn_named("enrolment", async move {
         if let Err(error) = applicant.run().await {
             exit.trigger(ExitReason::Failed(format!("cannot join the closed cluster: {error}")));
         }

@@ -90,7 +90,7 @@ pub fn start(
     });
     let mut executions = events.executions();
     let job_tasks = tasks.clone();
-    tasks.spawn(async move {
+    tasks.spawn_named("exec", async move {
         loop {
             let worker = Arc::clone(&worker);
             match executions.recv().await {

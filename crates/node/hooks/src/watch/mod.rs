@@ -109,7 +109,7 @@ impl Watches {
     fn spawn(&self, definition: &WatchDefinition) -> RunningWatch {
         let shared = Arc::clone(&self.shared);
         let cancel = self.tasks.stopping().child_token();
-        self.tasks.spawn(run_watch(definition.clone(), shared, cancel.clone()));
+        self.tasks.spawn_named("watch", run_watch(definition.clone(), shared, cancel.clone()));
         RunningWatch { definition: definition.clone(), _guard: cancel.drop_guard() }
     }
 }
