@@ -12,6 +12,7 @@ mod records;
 mod rollout;
 mod round_trip;
 mod shared_responses;
+mod spans;
 mod syncing;
 mod table;
 
