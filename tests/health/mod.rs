@@ -8,6 +8,7 @@ mod http2;
 mod network;
 mod program;
 
+use std::io;
 use std::time::Duration;
 
 use herald_health::{
@@ -20,8 +21,10 @@ use herald_types::Status;
 struct NoAliases;
 
 impl AliasResolver for NoAliases {
-    async fn resolve(&self, _: &str, _: &str) -> Result<AliasTarget, String> {
-        Err("aliases are not resolved in this test".to_owned())
+    type Error = io::Error;
+
+    async fn resolve(&self, _: &str, _: &str) -> io::Result<AliasTarget> {
+        Err(io::Error::other("aliases are not resolved in this test"))
     }
 }
 

@@ -1,6 +1,8 @@
 //! Runs each of the agent's health checks that uses TLS once. Consul accepts old cipher suites and
 //! keys that herald does not, so a check that passes now could turn critical at the swap.
 
+use std::convert::Infallible;
+
 use futures_util::{StreamExt as _, stream};
 
 use herald_config::Config;
@@ -105,7 +107,9 @@ async fn try_once(runner: &CheckRunner, candidate: &Candidate) -> Option<Finding
 struct NoAliases;
 
 impl AliasResolver for NoAliases {
-    async fn resolve(&self, _node: &str, _service: &str) -> Result<AliasTarget, String> {
+    type Error = Infallible;
+
+    async fn resolve(&self, _node: &str, _service: &str) -> Result<AliasTarget, Infallible> {
         Ok(AliasTarget::Known(Vec::new()))
     }
 }

@@ -21,7 +21,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 
 use super::address::{HttpAddress, Target};
-use super::exchange::{self, Body, RequestLabel, format_io_error};
+use super::exchange::{self, Body, ExchangeError, RequestLabel, format_io_error};
 use herald_runtime::stream::IoStream;
 use herald_tls::TlsClient;
 
@@ -57,6 +57,12 @@ impl HttpResponse {
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
+    /// The token cannot be sent in a header; nothing was sent.
+    #[error("{0}: the token contains characters that are not valid in a header")]
+    InvalidToken(RequestLabel),
+    /// The path or another header is invalid; nothing was sent.
+    #[error("{0}: {1}")]
+    InvalidRequest(RequestLabel, #[source] hyper::http::Error),
     /// The address cannot be reached; nothing was sent.
     #[error("{0}: dial {network} {1}: {why}", network = .1.network(), why = format_io_error(.2))]
     Connect(RequestLabel, HttpAddress, #[source] io::Error),
@@ -65,7 +71,10 @@ pub enum RequestError {
     Tls(RequestLabel, #[source] io::Error),
     /// The connection broke. The request may have been applied.
     #[error("{0}: {1}")]
-    Exchange(RequestLabel, String),
+    Exchange(RequestLabel, #[source] ExchangeError),
+    /// A line of a streamed body is longer than 8 MiB.
+    #[error("{0}: a line is too long")]
+    LineTooLong(RequestLabel),
     /// The response did not complete in time. The request may have been applied.
     #[error("{0}: no answer within {1:?}")]
     Timeout(RequestLabel, Duration),
@@ -333,7 +342,6 @@ impl HttpClient {
         path: &str,
         body: Bytes,
     ) -> Result<Request<Full<Bytes>>, RequestError> {
-        let invalid = exchange_error(label);
         let host = match &self.address {
             // HTTP/1.1 requires a `Host` header, and a socket path is not a valid one.
             HttpAddress::Socket(_) => "localhost".to_owned(),
@@ -356,15 +364,17 @@ impl HttpClient {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
         if let Some(token) = &self.token {
-            let reason = "the token contains characters that are not valid in a header";
-            let value = HeaderValue::from_str(token).map_err(|_| invalid(reason.to_owned()))?;
+            let value = HeaderValue::from_str(token)
+                .map_err(|_| RequestError::InvalidToken(label.clone()))?;
             request = request.header("x-consul-token", value);
         }
 
         if let Some(headers) = request.headers_mut() {
             headers.extend(self.headers.clone());
         }
-        request.body(Full::new(body)).map_err(|error| invalid(error.to_string()))
+        request
+            .body(Full::new(body))
+            .map_err(|error| RequestError::InvalidRequest(label.clone(), error))
     }
 }
 
@@ -393,8 +403,7 @@ impl Lines {
                     .map_err(|error| RequestError::Json(self.label.clone(), error));
             }
             if self.pending.len() > MAX_LINE_BYTES {
-                let reason = "a line is too long".to_owned();
-                return Err(RequestError::Exchange(self.label.clone(), reason));
+                return Err(RequestError::LineTooLong(self.label.clone()));
             }
 
             match self.body.next().await.map_err(exchange_error(&self.label))? {
@@ -427,9 +436,9 @@ pub fn require_ok(response: HttpResponse) -> Result<HttpResponse, RequestError> 
     }
 }
 
-/// Returns a function that converts the reason of a failed exchange to the error of this request.
-fn exchange_error(label: &RequestLabel) -> impl Fn(String) -> RequestError {
-    |reason| RequestError::Exchange(label.clone(), reason)
+/// Returns a function that converts the error of an exchange to the error of this request.
+fn exchange_error(label: &RequestLabel) -> impl Fn(ExchangeError) -> RequestError {
+    |error| RequestError::Exchange(label.clone(), error)
 }
 
 /// Appends `parameters`, if there are any, to `path` as a query string.

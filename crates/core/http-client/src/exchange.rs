@@ -1,7 +1,7 @@
 //! A single HTTP/1 request on a dedicated connection, for the command line and for health checks.
 //!
-//! The caller connects and enforces the timeout. Errors are strings worded as in Go, because
-//! operators search for those texts.
+//! The caller connects and enforces the timeout. Errors are worded as in Go, because operators
+//! search for those texts.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -26,6 +26,20 @@ pub struct Body {
     connection: Fuse<Http1Connection>,
 }
 
+/// An exchange failed. The peer may have received the request.
+#[derive(Debug, thiserror::Error)]
+pub enum ExchangeError {
+    /// The connection failed, or the response is malformed.
+    #[error("{}", format_error_chain(.0))]
+    Http(#[from] hyper::Error),
+    /// The response body exceeds the limit.
+    #[error("length limit exceeded")]
+    BodyTooLarge {
+        /// The limit.
+        max_bytes: usize,
+    },
+}
+
 /// Sends `request` and reads the response head. If `max_head_bytes` is `None`, hyper's default
 /// limit applies.
 ///
@@ -36,21 +50,18 @@ pub async fn send(
     stream: Box<dyn IoStream>,
     request: Request<impl hyper::body::Body<Data = Bytes, Error = Infallible> + Send + 'static>,
     max_head_bytes: Option<usize>,
-) -> Result<Response<Body>, String> {
+) -> Result<Response<Body>, ExchangeError> {
     let mut builder = Builder::new();
     if let Some(bytes) = max_head_bytes {
         builder.max_buf_size(bytes);
     }
-    let handshake = builder.handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = handshake.map_err(|error| format_error_chain(&error))?;
+    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     // The connection may finish while the head is read and is polled again for the body, so it must
     // be fused.
     let mut connection = connection.fuse();
 
     let request = request.map(BodyExt::boxed_unsync);
-    let response = drive(sender.send_request(request), &mut connection)
-        .await
-        .map_err(|error| format_error_chain(&error))?;
+    let response = drive(sender.send_request(request), &mut connection).await?;
     Ok(response.map(|frames| Body { frames, connection }))
 }
 
@@ -59,11 +70,11 @@ impl Body {
     ///
     /// # Errors
     /// The connection failed or the body is malformed.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ExchangeError> {
         match drive(self.frames.frame(), &mut self.connection).await {
             // A trailers frame has no data and yields an empty chunk.
             Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
-            Some(Err(error)) => Err(format_error_chain(&error)),
+            Some(Err(error)) => Err(error.into()),
             None => Ok(None),
         }
     }
@@ -72,11 +83,15 @@ impl Body {
     ///
     /// # Errors
     /// The connection failed, or the body is malformed or exceeds `max_bytes`.
-    pub async fn collect(mut self, max_bytes: usize) -> Result<Bytes, String> {
+    pub async fn collect(mut self, max_bytes: usize) -> Result<Bytes, ExchangeError> {
         let read_body = Limited::new(self.frames, max_bytes).collect();
-        let body = drive(read_body, &mut self.connection)
-            .await
-            .map_err(|error| format_error_chain(error.as_ref()))?;
+        let body = drive(read_body, &mut self.connection).await.map_err(|error| {
+            // `Limited` boxes both the errors of the body and its own.
+            match error.downcast::<hyper::Error>() {
+                Ok(cause) => ExchangeError::Http(*cause),
+                Err(_) => ExchangeError::BodyTooLarge { max_bytes },
+            }
+        })?;
 
         if !self.connection.is_terminated() {
             // The body is complete, so an error while closing no longer matters.
@@ -110,16 +125,20 @@ impl fmt::Display for RequestLabel {
     }
 }
 
-/// Formats an I/O error as Go does.
+/// Formats the I/O error of a socket as Go does.
 pub fn format_io_error(error: &io::Error) -> String {
-    let text = error.to_string();
-    // Go's messages are in lower case and have no errno suffix.
-    let end = text.find(" (os error").unwrap_or(text.len());
-    let text = text.get(..end).unwrap_or(&text).to_lowercase();
+    let text = describe_io_error(error);
     match error.raw_os_error() {
         Some(_) => format!("connect: {text}"),
         None => text,
     }
+}
+
+/// Describes an I/O error as Go does: in lower case, and without the errno.
+pub fn describe_io_error(error: &io::Error) -> String {
+    let text = error.to_string();
+    let end = text.find(" (os error").unwrap_or(text.len());
+    text.get(..end).unwrap_or(&text).to_lowercase()
 }
 
 /// Formats an error with its causes, outermost first.
@@ -131,4 +150,40 @@ fn format_error_chain(error: &dyn std::error::Error) -> String {
         source = cause.source();
     }
     messages.join(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::Empty;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    /// Reads at most `max_bytes` of the body from a peer that sends `response` and disconnects.
+    async fn read_body(response: &str, max_bytes: usize) -> Result<Bytes, ExchangeError> {
+        let (client_end, mut server_end) = tokio::io::duplex(1_024);
+        let respond = async move {
+            server_end.read_u8().await.unwrap();
+            server_end.write_all(response.as_bytes()).await.unwrap();
+        };
+        let request = send(Box::new(client_end), Request::new(Empty::<Bytes>::new()), None);
+        let (head, ()) = tokio::join!(request, respond);
+        head.unwrap().into_body().collect(max_bytes).await
+    }
+
+    #[tokio::test]
+    async fn body_over_the_limit_is_too_large() {
+        let response = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nbody";
+        assert_eq!(read_body(response, 4).await.unwrap(), "body");
+
+        let error = read_body(response, 3).await.unwrap_err();
+        assert!(matches!(error, ExchangeError::BodyTooLarge { max_bytes: 3 }), "{error:?}");
+    }
+
+    #[tokio::test]
+    async fn truncated_body_is_an_http_error() {
+        let response = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nbody";
+        let error = read_body(response, 100).await.unwrap_err();
+        assert!(matches!(error, ExchangeError::Http(_)), "{error:?}");
+    }
 }

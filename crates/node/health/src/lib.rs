@@ -46,8 +46,8 @@ mod timers;
 
 pub use kind::{CheckKind, CheckKindError, CheckSettings, HttpCheck, Schedule};
 pub use run::{
-    AgentTls, AliasResolver, AliasTarget, AliasedCheck, CheckOrigin, CheckRunner, RunnerConfig,
-    Secrets, TrustRoots,
+    AgentTls, AliasResolver, AliasTarget, AliasedCheck, CheckOrigin, CheckRunner, HttpCheckError,
+    RunnerConfig, Secrets, TrustRoots, UnknownTarget,
 };
 pub use state::{CheckActions, CheckInput, CheckLimits, CheckMachine, CheckResult};
 pub use timers::Timers;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use herald_api::{Api, CatalogSubset, Permissions, Resource};
-use herald_health::{AliasResolver, AliasTarget, AliasedCheck, CheckKind};
+use herald_api::{Api, CatalogSubset, MethodError, Permissions, Resource};
+use herald_health::{AliasResolver, AliasTarget, AliasedCheck, CheckKind, UnknownTarget};
 use herald_types::{Check, CheckId, Consistency, NodeName, RequestContext, ServiceId};
 
 use super::Shared;
@@ -18,7 +18,9 @@ pub(super) struct AliasProbe {
 }
 
 impl AliasResolver for AliasProbe {
-    async fn resolve(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
+    type Error = MethodError;
+
+    async fn resolve(&self, node: &str, service: &str) -> Result<AliasTarget, MethodError> {
         let local_node = &self.shared.node_name;
         // This node's checks are read locally, where they are newer than in the catalog.
         if !node.is_empty() && !node.eq_ignore_ascii_case(local_node.as_str()) {
@@ -78,18 +80,17 @@ impl AliasProbe {
         AliasTarget::Known(aliased_checks)
     }
 
-    async fn look_up_remote(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
+    async fn look_up_remote(&self, node: &str, service: &str) -> Result<AliasTarget, MethodError> {
         let Ok(name) = node.parse::<NodeName>() else {
-            return Ok(AliasTarget::Unknown(format!("{node:?} is not a valid node name")));
+            return Ok(AliasTarget::Unknown(UnknownTarget::InvalidNodeName(node.to_owned())));
         };
 
         // A stale read lets any server answer, so aliases keep working without a leader.
         let context = RequestContext { consistency: Consistency::Stale, ..self.context() };
         let subset = CatalogSubset::Checks(&name);
-        let state =
-            self.api.fetch_catalog(&context, subset).await.map_err(|error| error.to_string())?;
+        let state = self.api.fetch_catalog(&context, subset).await?;
         let Some(entry) = state.catalog.node(&name) else {
-            return Ok(AliasTarget::Unknown(format!("Node {node} is not in the catalog")));
+            return Ok(AliasTarget::Unknown(UnknownTarget::Node(node.to_owned())));
         };
 
         let node_checks = entry.node_checks();
@@ -115,6 +116,8 @@ fn aliased(check: &Check) -> AliasedCheck {
 }
 
 fn unknown_service(node: &str, service: &str) -> AliasTarget {
-    let reason = format!("Service {service} is not registered on node {node}");
-    AliasTarget::Unknown(reason)
+    AliasTarget::Unknown(UnknownTarget::Service {
+        node: node.to_owned(),
+        service: service.to_owned(),
+    })
 }

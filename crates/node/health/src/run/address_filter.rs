@@ -52,6 +52,14 @@ const fn v6(address: Ipv6Addr, prefix: u8) -> Network {
     Network { address, prefix }
 }
 
+/// Checks may not reach this address, nor any other of the target's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0}: checks may not connect to link-local addresses or cloud metadata services unless \
+     {ALLOW_KEY} includes their network"
+)]
+pub(super) struct BlockedAddress(SocketAddr);
+
 /// Blocks link-local and metadata addresses, except in explicitly allowed networks.
 #[derive(Debug, Default)]
 pub(super) struct AddressFilter {
@@ -72,14 +80,11 @@ impl AddressFilter {
     pub(super) fn retain_allowed(
         &self,
         mut addresses: Vec<SocketAddr>,
-    ) -> Result<Vec<SocketAddr>, String> {
+    ) -> Result<Vec<SocketAddr>, BlockedAddress> {
         let first = addresses.first().copied();
         addresses.retain(|address| self.is_allowed(address.ip()));
         match first {
-            Some(address) if addresses.is_empty() => Err(format!(
-                "dial tcp {address}: checks may not connect to link-local addresses or cloud metadata services \
-                 unless {ALLOW_KEY} includes their network"
-            )),
+            Some(address) if addresses.is_empty() => Err(BlockedAddress(address)),
             _ => Ok(addresses),
         }
     }

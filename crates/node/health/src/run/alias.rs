@@ -1,12 +1,13 @@
 //! Alias checks, which mirror the health of another service or node.
 
+use std::error::Error;
 use std::time::Duration;
 
 use herald_types::Status;
 use herald_types::excerpt::truncate_lossy;
 
 use super::deadline::Deadline;
-use super::{RunResult, passing, report};
+use super::{passing, report};
 use crate::CheckResult;
 
 /// Timeout of one lookup.
@@ -14,25 +15,47 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up the target of an alias.
 pub trait AliasResolver: Sync {
+    /// Why a lookup failed. Its message becomes the output of the alias.
+    type Error: Error + Send + Sync + 'static;
+
     /// Returns the checks that determine the health of `service` on `node`, or of the node alone if
     /// `service` is empty. An empty `node` is the local one. The alias itself is excluded.
     ///
     /// # Errors
-    /// The lookup failed; the string says why.
+    /// The lookup failed.
     fn resolve(
         &self,
         node: &str,
         service: &str,
-    ) -> impl Future<Output = Result<AliasTarget, String>> + Send;
+    ) -> impl Future<Output = Result<AliasTarget, Self::Error>> + Send;
 }
 
 /// The current state of the node or service that an alias mirrors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AliasTarget {
-    /// The node or service does not exist. The message names it.
-    Unknown(String),
+    /// The node or service does not exist.
+    Unknown(UnknownTarget),
     /// The node or service exists and has these checks.
     Known(Vec<AliasedCheck>),
+}
+
+/// The node or service that an alias mirrors does not exist.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnknownTarget {
+    /// No node can have this name.
+    #[error("{0:?} is not a valid node name")]
+    InvalidNodeName(String),
+    /// No node has this name.
+    #[error("Node {0} is not in the catalog")]
+    Node(String),
+    /// The node exists, but does not have the service.
+    #[error("Service {service} is not registered on node {node}")]
+    Service {
+        /// The name of the node.
+        node: String,
+        /// The ID of the service.
+        service: String,
+    },
 }
 
 /// A check of an alias's target.
@@ -46,18 +69,30 @@ pub struct AliasedCheck {
     pub output: Box<str>,
 }
 
+/// Why an alias has no checks to mirror.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AliasError {
+    #[error(transparent)]
+    Unknown(UnknownTarget),
+    /// The error of the [`AliasResolver`].
+    #[error("{0}")]
+    Lookup(Box<dyn Error + Send + Sync>),
+    #[error("the alias target could not be looked up within {LOOKUP_TIMEOUT:?}")]
+    Timeout,
+}
+
 pub(super) async fn run(
     resolver: &impl AliasResolver,
     node: &str,
     service: &str,
     max_bytes: usize,
-) -> RunResult {
-    let on_timeout = |limit| format!("the alias target could not be looked up within {limit:?}");
+) -> Result<CheckResult, AliasError> {
     let deadline = Deadline::after(LOOKUP_TIMEOUT);
-    let lookup = resolver.resolve(node, service);
-    match deadline.within_or_else(lookup, on_timeout).await? {
-        AliasTarget::Known(checks) => Ok(worst_result(&checks, max_bytes)),
-        AliasTarget::Unknown(message) => Err(message),
+    match deadline.within(resolver.resolve(node, service)).await {
+        Some(Ok(AliasTarget::Known(checks))) => Ok(worst_result(&checks, max_bytes)),
+        Some(Ok(AliasTarget::Unknown(target))) => Err(AliasError::Unknown(target)),
+        Some(Err(error)) => Err(AliasError::Lookup(Box::new(error))),
+        None => Err(AliasError::Timeout),
     }
 }
 

@@ -26,13 +26,16 @@ impl Deadline {
         tokio::time::timeout_at(self.at, work).await.ok()
     }
 
-    /// Awaits `work`. If the deadline passes first, fails with the message from `on_timeout`.
-    pub(super) async fn within_or_else<T>(
+    /// Awaits `work`. If the deadline passes first, fails with the error that `on_timeout` builds
+    /// from the timeout.
+    pub(super) async fn within_or_else<T, Cause, E: From<Cause>>(
         self,
-        work: impl Future<Output = Result<T, String>>,
-        on_timeout: impl FnOnce(Duration) -> String,
-    ) -> Result<T, String> {
-        let outcome = self.within(work).await;
-        outcome.unwrap_or_else(|| Err(on_timeout(self.timeout)))
+        work: impl Future<Output = Result<T, Cause>>,
+        on_timeout: impl FnOnce(Duration) -> E,
+    ) -> Result<T, E> {
+        match self.within(work).await {
+            Some(result) => result.map_err(E::from),
+            None => Err(on_timeout(self.timeout)),
+        }
     }
 }

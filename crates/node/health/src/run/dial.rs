@@ -5,16 +5,17 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 
 use herald_http_client::Target;
 use herald_http_client::exchange::format_io_error;
 use herald_runtime::clock;
 
-use super::address_filter::AddressFilter;
+use super::address_filter::{AddressFilter, BlockedAddress};
 use super::deadline::Deadline;
 
 /// Maximum concurrent name lookups. A lookup in the system resolver cannot be cancelled, and holds
@@ -23,16 +24,76 @@ const MAX_LOOKUPS: usize = 64;
 /// Maximum addresses tried per name.
 const MAX_ADDRESSES: usize = 16;
 
+/// A target cannot be reached. The message uses the wording of Go's `net` package, as Consul's do.
+#[derive(Debug)]
+pub(super) struct DialError {
+    /// `tcp` or `udp`.
+    network: &'static str,
+    cause: DialCause,
+}
+
+/// Why a target cannot be reached, whatever the protocol.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DialCause {
+    #[error("address {0}: missing port in address")]
+    MissingPort(String),
+    #[error("address {0}: too many colons in address")]
+    TooManyColons(String),
+    #[error("address {0}: invalid port")]
+    InvalidPort(String),
+    #[error("lookup {0}: no such host")]
+    NoSuchHost(String),
+    #[error("lookup {host}: {}", format_io_error(.source))]
+    Lookup { host: String, source: io::Error },
+    /// The blocking task of the lookup panicked or was cancelled.
+    #[error("lookup {host}: {source}")]
+    LookupTask { host: String, source: JoinError },
+    #[error("{0}: i/o timeout")]
+    LookupTimeout(Target),
+    #[error(transparent)]
+    Blocked(#[from] BlockedAddress),
+    #[error("{address}: {}", format_io_error(.source))]
+    Connect { address: SocketAddr, source: io::Error },
+    #[error("{0}: i/o timeout")]
+    ConnectTimeout(SocketAddr),
+}
+
+impl DialError {
+    pub(super) fn tcp(cause: DialCause) -> Self {
+        Self { network: "tcp", cause }
+    }
+
+    pub(super) fn udp(cause: DialCause) -> Self {
+        Self { network: "udp", cause }
+    }
+}
+
+impl fmt::Display for DialError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { network, cause } = self;
+        match cause {
+            // These messages start with the address, which Go writes right after the network.
+            DialCause::LookupTimeout(_)
+            | DialCause::Blocked(_)
+            | DialCause::Connect { .. }
+            | DialCause::ConnectTimeout(_) => write!(formatter, "dial {network} {cause}"),
+            _ => write!(formatter, "dial {network}: {cause}"),
+        }
+    }
+}
+
+impl std::error::Error for DialError {}
+
 /// Parses `host:port`, with an IPv6 address in brackets.
-pub(super) fn parse_target(text: &str) -> Result<Target, String> {
-    // The errors use the wording of Go's `net` package, as Consul's do.
-    let invalid = |problem| format!("dial tcp: address {text}: {problem}");
-    let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("missing port in address"))?;
+pub(super) fn parse_target(text: &str) -> Result<Target, DialCause> {
+    let Some((host, port)) = text.rsplit_once(':') else {
+        return Err(DialCause::MissingPort(text.to_owned()));
+    };
     let is_bracketed = host.starts_with('[') && host.ends_with(']');
     if host.contains(':') && !is_bracketed {
-        return Err(invalid("too many colons in address"));
+        return Err(DialCause::TooManyColons(text.to_owned()));
     }
-    let port = port.parse().map_err(|_| invalid("invalid port"))?;
+    let port = port.parse().map_err(|_| DialCause::InvalidPort(text.to_owned()))?;
     Ok(match host {
         // As in Go, an empty host means the local machine.
         "" | "[]" => Target::new("localhost", port),
@@ -51,17 +112,20 @@ pub(super) struct Dialer {
 impl Dialer {
     /// Resolves `target` to the addresses that checks may reach, in the order that the resolver
     /// returned them. Never returns an empty list. The caller applies the timeout.
-    pub(super) async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
-        self.filter.retain_allowed(self.look_up(target).await?)
+    pub(super) async fn resolve_allowed(
+        &self,
+        target: &Target,
+    ) -> Result<Vec<SocketAddr>, DialCause> {
+        let addresses = self.look_up(target).await?;
+        Ok(self.filter.retain_allowed(addresses)?)
     }
 
-    async fn look_up(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
+    async fn look_up(&self, target: &Target) -> Result<Vec<SocketAddr>, DialCause> {
         // An IP literal needs neither a permit nor a blocking thread.
         if let Ok(ip) = target.host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip, target.port)]);
         }
 
-        let lookup_error = |problem: String| format!("dial tcp: lookup {}: {problem}", target.host);
         let permit = Arc::clone(&self.lookups).acquire_owned().await;
         let host = target.host.clone();
         let port = target.port;
@@ -71,16 +135,15 @@ impl Dialer {
             let resolved = (host.as_str(), port).to_socket_addrs();
             resolved.map(|addresses| addresses.take(MAX_ADDRESSES).collect::<Vec<_>>())
         };
-        let resolved =
-            spawn_blocking(lookup).await.map_err(|error| lookup_error(error.to_string()))?;
-        match resolved {
-            Ok(addresses) if !addresses.is_empty() => Ok(addresses),
+        match spawn_blocking(lookup).await {
+            Ok(Ok(addresses)) if !addresses.is_empty() => Ok(addresses),
             // An OS error is a local failure and does not mean that the name is unknown, so report
             // the error itself.
-            Err(error) if error.raw_os_error().is_some() => {
-                Err(lookup_error(format_io_error(&error)))
+            Ok(Err(source)) if source.raw_os_error().is_some() => {
+                Err(DialCause::Lookup { host: target.host.clone(), source })
             }
-            _ => Err(lookup_error("no such host".to_owned())),
+            Ok(_) => Err(DialCause::NoSuchHost(target.host.clone())),
+            Err(source) => Err(DialCause::LookupTask { host: target.host.clone(), source }),
         }
     }
 
@@ -90,10 +153,11 @@ impl Dialer {
         &self,
         target: &Target,
         deadline: Deadline,
-    ) -> Result<TcpStream, String> {
-        let on_timeout = |_| format!("dial tcp {target}: i/o timeout");
+    ) -> Result<TcpStream, DialError> {
+        let on_timeout = |_| DialCause::LookupTimeout(target.clone());
         let lookup = self.resolve_allowed(target);
-        let addresses = deadline.within_or_else(lookup, on_timeout).await?;
+        let addresses =
+            deadline.within_or_else(lookup, on_timeout).await.map_err(DialError::tcp)?;
 
         let mut first_error = None;
         for (tried, address) in addresses.iter().enumerate() {
@@ -104,12 +168,12 @@ impl Dialer {
             let attempt = tokio::time::timeout(attempt_timeout, TcpStream::connect(address)).await;
             let error = match attempt {
                 Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => format!("dial tcp {address}: {}", format_io_error(&error)),
-                Err(_) => format!("dial tcp {address}: i/o timeout"),
+                Ok(Err(source)) => DialCause::Connect { address: *address, source },
+                Err(_) => DialCause::ConnectTimeout(*address),
             };
             first_error.get_or_insert(error);
         }
-        Err(first_error.unwrap_or_else(|| on_timeout(deadline.timeout)))
+        Err(DialError::tcp(first_error.unwrap_or_else(|| on_timeout(deadline.timeout))))
     }
 }
 
@@ -134,15 +198,24 @@ mod tests {
             ("host:70000", "invalid port"),
             ("host:http", "invalid port"),
         ] {
-            let error = parse_target(text).unwrap_err();
+            let error = parse_target(text).unwrap_err().to_string();
             assert!(error.contains(problem) && error.contains(text), "{error}");
         }
+    }
+
+    #[test]
+    fn error_names_the_network() {
+        let invalid = DialError::udp(DialCause::InvalidPort("host:x".to_owned()));
+        assert_eq!(invalid.to_string(), "dial udp: address host:x: invalid port");
+        let timeout = DialError::udp(DialCause::LookupTimeout(Target::new("host", 53)));
+        assert_eq!(timeout.to_string(), "dial udp host:53: i/o timeout");
     }
 
     #[tokio::test]
     async fn unknown_name_reports_no_such_host() {
         let target = parse_target("no-such-host.invalid:80").unwrap();
-        let error = Dialer::default().resolve_allowed(&target).await.unwrap_err();
+        let cause = Dialer::default().resolve_allowed(&target).await.unwrap_err();
+        let error = DialError::tcp(cause).to_string();
         assert_eq!(error, "dial tcp: lookup no-such-host.invalid: no such host");
     }
 
@@ -152,7 +225,8 @@ mod tests {
         // 169.254.169.254.
         for host in ["169.254.169.254", "2852039166"] {
             let target = parse_target(&format!("{host}:80")).unwrap();
-            let error = Dialer::default().resolve_allowed(&target).await.unwrap_err();
+            let cause = Dialer::default().resolve_allowed(&target).await.unwrap_err();
+            let error = DialError::tcp(cause).to_string();
             assert!(error.starts_with("dial tcp 169.254.169.254:80: "), "{error}");
             assert!(error.contains("check_allowed_networks"), "{error}");
         }

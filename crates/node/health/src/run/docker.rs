@@ -4,19 +4,21 @@
 //! exec, start it and read all its output, then fetch its exit code. The engine cannot kill an
 //! exec, so after a timeout the program keeps running and its result is ignored.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use hyper::Request;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST};
+use hyper::{Request, StatusCode};
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
 use herald_http_client::encode;
-use herald_http_client::exchange::{self, Body, format_io_error};
+use herald_http_client::exchange::{self, Body, ExchangeError, format_io_error};
 use herald_types::excerpt::truncate_lossy;
 
-use super::script::{status_from_exit_code, timeout_message};
-use super::{RunContext, RunResult, report};
+use super::script::{TimedOut, status_from_exit_code};
+use super::{RunContext, report};
+use crate::CheckResult;
 use crate::subprocess::TailBuffer;
 
 /// Maximum size of a JSON response.
@@ -24,12 +26,45 @@ const MAX_JSON_BYTES: usize = 256 * 1024;
 /// Maximum size of an error message from the engine.
 const MAX_ERROR_BYTES: usize = 1_024;
 
-pub(super) async fn run(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {
-    let execution = exec(run, container, args);
-    run.deadline.within_or_else(execution, timeout_message).await
+/// Why the program of a Docker check has no exit code.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DockerError {
+    #[error("dial unix {}: {}", .socket.display(), format_io_error(.source))]
+    Connect { socket: PathBuf, source: io::Error },
+    #[error(transparent)]
+    InvalidRequest(#[from] hyper::http::Error),
+    #[error("container engine: {0}")]
+    Exchange(#[source] ExchangeError),
+    /// The engine has refused a request, with this message.
+    #[error("container engine: {status}: {message}")]
+    Refused { status: StatusCode, message: String },
+    #[error("cannot parse the container engine's response: {0}")]
+    Json(#[source] serde_json::Error),
+    #[error("the container engine returned no exec ID")]
+    NoExecId,
+    /// The stream of the program's output has broken.
+    #[error(transparent)]
+    Output(ExchangeError),
+    #[error("the container engine returned no exit code")]
+    NoExitCode,
+    #[error(transparent)]
+    TimedOut(TimedOut),
 }
 
-async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {
+pub(super) async fn run(
+    run: RunContext<'_>,
+    container: &str,
+    args: &[String],
+) -> Result<CheckResult, DockerError> {
+    let execution = exec(run, container, args);
+    run.deadline.within_or_else(execution, |limit| DockerError::TimedOut(TimedOut(limit))).await
+}
+
+async fn exec(
+    run: RunContext<'_>,
+    container: &str,
+    args: &[String],
+) -> Result<CheckResult, DockerError> {
     let socket = &run.runner.docker_socket;
     let id = create_exec(socket, container, args).await?;
     let output = start_exec(socket, &id, run.max_output_bytes).await?;
@@ -39,44 +74,44 @@ async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResul
 }
 
 /// Creates an exec, and returns its ID, encoded for use in a path.
-async fn create_exec(socket: &Path, container: &str, args: &[String]) -> Result<String, String> {
+async fn create_exec(
+    socket: &Path,
+    container: &str,
+    args: &[String],
+) -> Result<String, DockerError> {
     let path = format!("/containers/{}/exec", encode(container));
     let body = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": args});
     let response = send_request(socket, &path, Some(body)).await?;
     let created = read_json(response).await?;
-    let id = created
-        .get("Id")
-        .and_then(Value::as_str)
-        .ok_or("the container engine returned no exec ID")?;
+    let id = created.get("Id").and_then(Value::as_str).ok_or(DockerError::NoExecId)?;
     Ok(encode(id))
 }
 
 /// Starts an exec, reads all its output, and returns the last `max_bytes` of it.
-async fn start_exec(socket: &Path, id: &str, max_bytes: usize) -> Result<String, String> {
+async fn start_exec(socket: &Path, id: &str, max_bytes: usize) -> Result<String, DockerError> {
     // Without a TTY the engine multiplexes stdout and stderr, which `OutputDecoder` expects.
     let body = json!({"Detach": false, "Tty": false});
     let mut output_stream = send_request(socket, &format!("/exec/{id}/start"), Some(body)).await?;
     let mut output = OutputDecoder::new(max_bytes);
-    while let Some(bytes) = output_stream.next().await? {
+    while let Some(bytes) = output_stream.next().await.map_err(DockerError::Output)? {
         output.push(&bytes);
     }
     Ok(output.tail.into_string())
 }
 
-async fn read_exit_code(socket: &Path, id: &str) -> Result<i64, String> {
+async fn read_exit_code(socket: &Path, id: &str) -> Result<i64, DockerError> {
     let response = send_request(socket, &format!("/exec/{id}/json"), None).await?;
     let state = read_json(response).await?;
     let code = state.get("ExitCode").and_then(Value::as_i64);
-    code.ok_or_else(|| "the container engine returned no exit code".to_owned())
+    code.ok_or(DockerError::NoExitCode)
 }
 
 /// Sends one request on a new connection: POST if there is a body, otherwise GET. If the response
 /// has an error status, returns an error with the engine's message, if there is one.
-async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<Body, String> {
-    let name = socket.display();
-    let dial_error =
-        |error: std::io::Error| format!("dial unix {name}: {}", format_io_error(&error));
-    let stream = UnixStream::connect(socket).await.map_err(dial_error)?;
+async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<Body, DockerError> {
+    let stream = UnixStream::connect(socket)
+        .await
+        .map_err(|source| DockerError::Connect { socket: socket.to_owned(), source })?;
 
     let (builder, body) = match body {
         Some(body) => (Request::post(path), body.to_string()),
@@ -87,11 +122,9 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
         .header(HOST, "docker")
         .header(CONNECTION, "close")
         .header(CONTENT_TYPE, "application/json")
-        .body(http_body_util::Full::<hyper::body::Bytes>::from(body))
-        .map_err(|error| error.to_string())?;
-    let response = exchange::send(Box::new(stream), request, None)
-        .await
-        .map_err(|error| format!("container engine: {error}"))?;
+        .body(http_body_util::Full::<hyper::body::Bytes>::from(body))?;
+    let response =
+        exchange::send(Box::new(stream), request, None).await.map_err(DockerError::Exchange)?;
 
     let status = response.status();
     if status.is_success() {
@@ -101,14 +134,12 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
     let error_body = read_json(response.into_body()).await.unwrap_or_default();
     let full_message = error_body.get("message").and_then(Value::as_str).unwrap_or_default();
     let message = truncate_lossy(full_message.as_bytes(), MAX_ERROR_BYTES);
-    Err(format!("container engine: {status}: {message}"))
+    Err(DockerError::Refused { status, message })
 }
 
-async fn read_json(body: Body) -> Result<Value, String> {
-    let bytes =
-        body.collect(MAX_JSON_BYTES).await.map_err(|error| format!("container engine: {error}"))?;
-    serde_json::from_slice(&bytes)
-        .map_err(|error| format!("cannot parse the container engine's response: {error}"))
+async fn read_json(body: Body) -> Result<Value, DockerError> {
+    let bytes = body.collect(MAX_JSON_BYTES).await.map_err(DockerError::Exchange)?;
+    serde_json::from_slice(&bytes).map_err(DockerError::Json)
 }
 
 /// Decodes the engine's multiplexed output. Each frame has an 8-byte header: the first byte selects

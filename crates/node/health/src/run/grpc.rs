@@ -7,9 +7,11 @@ use prost::Message as _;
 
 use herald_http_client::exchange::drive;
 
-use super::dial::parse_target;
+use super::dial::{DialError, parse_target};
+use super::http2::{self, OpenError};
 use super::tls::TlsOptions;
-use super::{RunContext, RunResult, http2, passing};
+use super::{NoAnswer, RunContext, passing};
+use crate::CheckResult;
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
 /// Maximum size of a response. A normal one has seven bytes.
@@ -46,95 +48,143 @@ struct HealthCheckResponse {
     status: u64,
 }
 
+/// The gRPC check of `target` is critical.
+#[derive(Debug, thiserror::Error)]
+#[error("gRPC check {target}: {source}")]
+pub(super) struct GrpcError {
+    target: String,
+    source: CallError,
+}
+
+/// Why a call of the health service did not return `SERVING`.
+#[derive(Debug, thiserror::Error)]
+enum CallError {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error("service name of {bytes} bytes, at most {MAX_NAME_BYTES}")]
+    NameTooLong { bytes: usize },
+    #[error(transparent)]
+    InvalidRequest(#[from] hyper::http::Error),
+    #[error(transparent)]
+    Http2(#[from] h2::Error),
+    #[error(transparent)]
+    NoAnswer(#[from] NoAnswer),
+    #[error("the server responded with HTTP status {0}")]
+    HttpStatus(StatusCode),
+    #[error("unknown service")]
+    NotFound,
+    #[error("the server does not offer the health protocol")]
+    Unimplemented,
+    /// Any other `grpc-status`, with the server's message.
+    #[error("code {code}: {message}")]
+    GrpcStatus { code: String, message: String },
+    #[error("the response exceeds {MAX_RESPONSE_BYTES} bytes")]
+    ResponseTooLarge,
+    #[error("the response is not a health status")]
+    Malformed,
+    /// The service has this serving status.
+    #[error("the service is {}", describe_status(*.0))]
+    NotServing(u64),
+}
+
 pub(super) async fn run(
     run: RunContext<'_>,
     target: &str,
     tls_options: Option<TlsOptions<'_>>,
-) -> RunResult {
+) -> Result<CheckResult, GrpcError> {
     // Without a service name, the request queries the health of the whole server.
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
-    let check_error = |error| format!("gRPC check {target}: {error}");
-    let endpoint = parse_target(address).map_err(check_error)?;
+    let check_error = |source| GrpcError { target: target.to_owned(), source };
+    let open_error = |error| check_error(CallError::Open(error));
+    let endpoint =
+        parse_target(address).map_err(|cause| open_error(DialError::tcp(cause).into()))?;
     let opened = http2::open(run, &endpoint, tls_options).await;
-    let (sender, connection) = opened.map_err(check_error)?;
+    let (sender, connection) = opened.map_err(open_error)?;
 
     let scheme = if tls_options.is_some() { "https" } else { "http" };
     let call = call(sender, format!("{scheme}://{endpoint}{PATH}"), service);
     // An h2 request makes progress only while its connection is polled too, so `drive` polls both.
-    let response = run.await_response(drive(call, connection)).await;
-    let status = match response.map_err(check_error)? {
-        SERVING => return Ok(passing(format!("gRPC check {target}: success"))),
-        UNKNOWN => "UNKNOWN",
-        NOT_SERVING => "NOT_SERVING",
-        SERVICE_UNKNOWN => "SERVICE_UNKNOWN",
-        other => &format!("in the unknown state {other}"),
-    };
-    Err(check_error(format!("the service is {status}")))
+    match run.await_response(drive(call, connection)).await {
+        Ok(Ok(SERVING)) => Ok(passing(format!("gRPC check {target}: success"))),
+        Ok(Ok(status)) => Err(check_error(CallError::NotServing(status))),
+        Ok(Err(error)) => Err(check_error(error)),
+        Err(timeout) => Err(check_error(timeout.into())),
+    }
+}
+
+/// Describes a serving status other than `SERVING`.
+fn describe_status(status: u64) -> String {
+    match status {
+        UNKNOWN => "UNKNOWN".to_owned(),
+        NOT_SERVING => "NOT_SERVING".to_owned(),
+        SERVICE_UNKNOWN => "SERVICE_UNKNOWN".to_owned(),
+        other => format!("in the unknown state {other}"),
+    }
 }
 
 /// Calls the health service and returns the serving status.
-async fn call(sender: SendRequest<Bytes>, url: String, service: &str) -> Result<u64, String> {
+async fn call(sender: SendRequest<Bytes>, url: String, service: &str) -> Result<u64, CallError> {
     let message = encode_request(service)?;
     // gRPC requires `te: trailers`, since the call's status arrives in trailers.
     let request = Request::post(url)
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", concat!("herald/", env!("CARGO_PKG_VERSION")))
-        .body(())
-        .map_err(|error| error.to_string())?;
+        .body(())?;
 
-    let to_message = |error: h2::Error| error.to_string();
-    let mut sender = sender.ready().await.map_err(to_message)?;
-    let (response, mut body) = sender.send_request(request, false).map_err(to_message)?;
-    body.send_data(message, true).map_err(to_message)?;
+    let mut sender = sender.ready().await?;
+    let (response, mut body) = sender.send_request(request, false)?;
+    body.send_data(message, true)?;
     read_response(response).await
 }
 
-async fn read_response(response: ResponseFuture) -> Result<u64, String> {
-    let to_message = |error: h2::Error| error.to_string();
-    let (head, mut body) = response.await.map_err(to_message)?.into_parts();
+async fn read_response(response: ResponseFuture) -> Result<u64, CallError> {
+    let (head, mut body) = response.await?.into_parts();
     let status = head.status;
     if status != StatusCode::OK {
-        return Err(format!("the server responded with HTTP status {status}"));
+        return Err(CallError::HttpStatus(status));
     }
     // A trailers-only response has its gRPC status in the headers.
     check_grpc_status(&head.headers)?;
 
     let mut bytes = Vec::new();
     while let Some(data) = body.data().await {
-        let data = data.map_err(to_message)?;
+        let data = data?;
         if bytes.len() + data.len() > MAX_RESPONSE_BYTES {
-            return Err(format!("the response exceeds {MAX_RESPONSE_BYTES} bytes"));
+            return Err(CallError::ResponseTooLarge);
         }
         bytes.extend_from_slice(&data);
         // This fails only when releasing more than was received.
         drop(body.flow_control().release_capacity(data.len()));
     }
-    if let Some(trailers) = body.trailers().await.map_err(to_message)? {
+    if let Some(trailers) = body.trailers().await? {
         check_grpc_status(&trailers)?;
     }
-    decode_serving_status(&bytes).ok_or_else(|| "the response is not a health status".to_owned())
+    decode_serving_status(&bytes).ok_or(CallError::Malformed)
 }
 
 /// Fails if `headers` contain a `grpc-status` other than OK.
-fn check_grpc_status(headers: &HeaderMap) -> Result<(), String> {
+fn check_grpc_status(headers: &HeaderMap) -> Result<(), CallError> {
     let header_text = |name| {
         let value = headers.get(name).map(hyper::header::HeaderValue::as_bytes);
         String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
     };
     match header_text("grpc-status").as_str() {
         "" | OK => Ok(()),
-        NOT_FOUND => Err("unknown service".to_owned()),
-        UNIMPLEMENTED => Err("the server does not offer the health protocol".to_owned()),
-        code => Err(format!("code {code}: {}", header_text("grpc-message"))),
+        NOT_FOUND => Err(CallError::NotFound),
+        UNIMPLEMENTED => Err(CallError::Unimplemented),
+        code => Err(CallError::GrpcStatus {
+            code: code.to_owned(),
+            message: header_text("grpc-message"),
+        }),
     }
 }
 
 /// Encodes `HealthCheckRequest { service }` with the gRPC prefix.
-fn encode_request(service: &str) -> Result<Bytes, String> {
+fn encode_request(service: &str) -> Result<Bytes, CallError> {
     let bytes = service.len();
     if bytes > MAX_NAME_BYTES {
-        return Err(format!("service name of {bytes} bytes, at most {MAX_NAME_BYTES}"));
+        return Err(CallError::NameTooLong { bytes });
     }
 
     let message = HealthCheckRequest { service: service.to_owned() }.encode_to_vec();
@@ -176,7 +226,8 @@ mod tests {
         // The length 200 takes two bytes as a varint: 0xc8, 1.
         let long = encode_request(&"x".repeat(200)).unwrap();
         assert_eq!(long.get(..8), Some(&[0, 0, 0, 0, 203, 0x0a, 0xc8, 1][..]));
-        assert!(encode_request(&"x".repeat(5_000)).is_err());
+        let too_long = encode_request(&"x".repeat(5_000));
+        assert!(matches!(too_long, Err(CallError::NameTooLong { bytes: 5_000 })));
     }
 
     #[test]

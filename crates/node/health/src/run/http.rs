@@ -1,6 +1,8 @@
 //! HTTP and HTTPS checks. The status code of the response determines the result. Redirects are
 //! followed only to the same host and port.
 
+use std::time::Duration;
+
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{
@@ -11,14 +13,15 @@ use hyper::{Method, Request, Response, StatusCode};
 use url::{Position, Url};
 
 use herald_http_client::Target;
-use herald_http_client::exchange::{self, Body, RequestLabel};
+use herald_http_client::exchange::{self, Body, ExchangeError, RequestLabel};
 use herald_types::Status;
 use herald_types::excerpt::truncate_lossy;
 
 use super::address_filter::ALLOW_KEY;
+use super::dial::DialError;
 use super::secrets::{basic_credentials, redact_url};
-use super::tls::{Alpn, TlsOptions};
-use super::{RunContext, RunResult, report};
+use super::tls::{Alpn, HandshakeError, TlsOptions};
+use super::{NoAnswer, RunContext, report};
 use crate::{CheckResult, HttpCheck};
 
 /// Maximum redirects followed.
@@ -34,6 +37,72 @@ const CLOSE: HeaderValue = HeaderValue::from_static("close");
 /// Connection and framing headers, which a check cannot set.
 const FRAMING_HEADERS: [HeaderName; 7] =
     [CONNECTION, CONTENT_LENGTH, EXPECT, TE, TRAILER, TRANSFER_ENCODING, UPGRADE];
+
+/// No request can be built from a check, so a retry fails again.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HttpCheckError {
+    /// The URL is malformed.
+    #[error(transparent)]
+    Url(#[from] url::ParseError),
+    /// The URL has this scheme, instead of `http` or `https`.
+    #[error("unsupported protocol scheme {0:?}")]
+    Scheme(String),
+    /// The URL has no host.
+    #[error("no Host in request URL")]
+    NoHost,
+    /// The method is malformed.
+    #[error("the method contains invalid characters")]
+    Method,
+    /// The header with this name has a malformed name or value.
+    #[error("header {0:?} contains invalid characters")]
+    Header(String),
+    /// There are more headers than a request can hold.
+    #[error("too many headers")]
+    TooManyHeaders,
+}
+
+/// Why a run has no final response. All URLs are redacted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HttpError {
+    #[error("{method} {url:?}: {source}")]
+    InvalidCheck { method: String, url: String, source: HttpCheckError },
+    #[error("{label}: {source}")]
+    Send { label: RequestLabel, source: Box<SendError> },
+    #[error("{label}: redirect to {location:?} is not followed: {source}")]
+    Redirect { label: RequestLabel, location: String, source: RedirectError },
+    #[error("{0}: stopped after {MAX_REDIRECTS} redirects")]
+    TooManyRedirects(RequestLabel),
+}
+
+/// Why one request has no response.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SendError {
+    #[error(transparent)]
+    InvalidCheck(#[from] HttpCheckError),
+    #[error(transparent)]
+    InvalidRequest(#[from] hyper::http::Error),
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error("tls: no handshake within {0:?}")]
+    HandshakeTimeout(Duration),
+    #[error(transparent)]
+    Exchange(#[from] ExchangeError),
+    #[error(transparent)]
+    NoAnswer(#[from] NoAnswer),
+}
+
+/// Why a redirect is not followed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RedirectError {
+    #[error(transparent)]
+    InvalidUrl(#[from] url::ParseError),
+    #[error("it leads to another host or port")]
+    OtherHost,
+    #[error("it leaves TLS")]
+    LeavesTls,
+}
 
 /// One request of a check.
 struct CheckRequest {
@@ -51,14 +120,16 @@ struct CheckResponse {
 }
 
 /// Sends the check's request, follows redirects, and evaluates the final response.
-pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
-    let invalid_check =
-        |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
-    let mut request = CheckRequest::new(check).map_err(invalid_check)?;
+pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> Result<CheckResult, HttpError> {
+    let mut request = CheckRequest::new(check).map_err(|source| HttpError::InvalidCheck {
+        method: check.method.to_string(),
+        url: redact_url(&check.url),
+        source,
+    })?;
     let mut label = request.label();
     // All redirects share the run's one deadline.
     for _ in 0..=MAX_REDIRECTS {
-        let with_label = |problem: String| format!("{label}: {problem}");
+        let with_label = |error| HttpError::Send { label: label.clone(), source: Box::new(error) };
         let CheckResponse { response, may_quote } =
             send(run, check, &request).await.map_err(with_label)?;
         // A redirect that is not followed, or has no `Location`, is evaluated like any other
@@ -68,16 +139,16 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
         };
 
         let redirected = request.redirect(response.status(), &location);
-        request = redirected.map_err(|reason| {
+        request = redirected.map_err(|source| {
             // A location can hold a secret too, such as the state of a login.
             let shown = if may_quote { redact_url(&location) } else { "…".to_owned() };
-            format!("{label}: redirect to {shown:?} is not followed: {reason}")
+            HttpError::Redirect { label: label.clone(), location: shown, source }
         })?;
         if may_quote {
             label = request.label();
         }
     }
-    Err(format!("{label}: stopped after {MAX_REDIRECTS} redirects"))
+    Err(HttpError::TooManyRedirects(label))
 }
 
 /// Returns the `Location` of `response`, if that is a redirect and the check follows redirects.
@@ -95,20 +166,19 @@ async fn send(
     run: RunContext<'_>,
     check: &HttpCheck,
     request: &CheckRequest,
-) -> Result<CheckResponse, String> {
+) -> Result<CheckResponse, SendError> {
     let tls_options = if request.url.scheme() == "https" {
         Some(TlsOptions::new(check.tls_skip_verify, &check.tls_server_name, Alpn::Http1))
     } else {
         None
     };
-    let on_timeout = |limit| format!("tls: no handshake within {limit:?}");
     let target = request.target()?;
     let stream = run.runner.dialer.connect(&target, run.deadline).await?;
     let may_quote = run.may_quote(&target, &stream);
-    let stream = run.start_tls(stream, &target, tls_options, on_timeout).await?;
+    let stream = run.start_tls(stream, &target, tls_options, SendError::HandshakeTimeout).await?;
 
     let sent = exchange::send(stream, request.to_request()?, Some(MAX_HEAD_BYTES));
-    let response = run.await_response(sent).await?;
+    let response = run.await_response(sent).await??;
     Ok(CheckResponse { response, may_quote })
 }
 
@@ -161,16 +231,16 @@ impl HttpCheck {
     ///
     /// # Errors
     /// No request can be built from the check, for example because its URL is invalid.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), HttpCheckError> {
         CheckRequest::new(self)?.target().map(drop)
     }
 }
 
 impl CheckRequest {
-    fn new(check: &HttpCheck) -> Result<Self, String> {
-        let url = Url::parse(&check.url).map_err(|error| error.to_string())?;
-        let method = Method::from_bytes(check.method.as_bytes())
-            .map_err(|_| "the method contains invalid characters".to_owned())?;
+    fn new(check: &HttpCheck) -> Result<Self, HttpCheckError> {
+        let url = Url::parse(&check.url)?;
+        let method =
+            Method::from_bytes(check.method.as_bytes()).map_err(|_| HttpCheckError::Method)?;
         Ok(Self {
             method,
             headers: build_headers(check, &url)?,
@@ -181,18 +251,17 @@ impl CheckRequest {
 
     /// Returns the request for a redirect, which must keep the host and port. Otherwise anyone who
     /// can register a check could have their own service redirect this agent to other hosts.
-    /// The error is the reason why the redirect is not followed.
-    fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
-        let url = self.url.join(location).map_err(|error| error.to_string())?;
+    fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, RedirectError> {
+        let url = self.url.join(location)?;
         if url.host_str() != self.url.host_str()
             || url.port_or_known_default() != self.url.port_or_known_default()
             || !matches!(url.scheme(), "http" | "https")
         {
-            return Err("it leads to another host or port".to_owned());
+            return Err(RedirectError::OtherHost);
         }
         if self.url.scheme() == "https" && url.scheme() != "https" {
             // The check's headers may hold secrets, which must not be sent unencrypted.
-            return Err("it leaves TLS".to_owned());
+            return Err(RedirectError::LeavesTls);
         }
         // Except after 307 and 308, the next request is a GET without a body, so that a method with
         // side effects is not repeated (RFC 9110 §15.4.2 to §15.4.4).
@@ -207,32 +276,30 @@ impl CheckRequest {
         RequestLabel(self.method.clone(), redact_url(self.url.as_str()))
     }
 
-    fn target(&self) -> Result<Target, String> {
+    fn target(&self) -> Result<Target, HttpCheckError> {
         if !matches!(self.url.scheme(), "http" | "https") {
-            let scheme = self.url.scheme();
-            return Err(format!("unsupported protocol scheme {scheme:?}"));
+            return Err(HttpCheckError::Scheme(self.url.scheme().to_owned()));
         }
-        let host = self.url.host_str().ok_or("no Host in request URL")?;
+        let host = self.url.host_str().ok_or(HttpCheckError::NoHost)?;
         let port = self.url.port_or_known_default().unwrap_or(80);
         Ok(Target::new(host, port))
     }
 
-    fn to_request(&self) -> Result<Request<Full<Bytes>>, String> {
+    fn to_request(&self) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
         let mut request = Request::builder()
             .method(self.method.clone())
             // Send only the path and query. The host goes in the `Host` header.
             .uri(&self.url[Position::BeforePath..Position::AfterQuery])
-            .body(Full::new(self.body.clone()))
-            .map_err(|error| error.to_string())?;
+            .body(Full::new(self.body.clone()))?;
         request.headers_mut().clone_from(&self.headers);
         Ok(request)
     }
 }
 
 /// Builds the headers: the check's own, plus defaults for those it does not set.
-fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
+fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, HttpCheckError> {
     let mut headers = HeaderMap::new();
-    let invalid = |name: &str| format!("header {name:?} contains invalid characters");
+    let invalid = |name: &str| HttpCheckError::Header(name.to_owned());
     for (name, values) in &check.header {
         let key: HeaderName = name.parse().map_err(|_| invalid(name))?;
         // A custom framing header could contradict the body that is actually sent.
@@ -242,7 +309,7 @@ fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
         for value in values {
             let value = HeaderValue::from_str(value).map_err(|_| invalid(name))?;
             // `append` would panic once the map is full.
-            headers.try_append(&key, value).map_err(|_| "too many headers".to_owned())?;
+            headers.try_append(&key, value).map_err(|_| HttpCheckError::TooManyHeaders)?;
         }
     }
 
@@ -300,8 +367,8 @@ mod tests {
                 .redirect(StatusCode::FOUND, location)
                 .err()
                 .unwrap();
-            let reasons = ["it leads to another host or port", "invalid IPv6 address"];
-            assert!(reasons.contains(&&*error), "{location}: {error}");
+            let reasons = [RedirectError::OtherHost, url::ParseError::InvalidIpv6Address.into()];
+            assert!(reasons.contains(&error), "{location}: {error}");
         }
         for (location, url) in [
             ("/ready?x=1", "http://web/ready?x=1"),
@@ -318,7 +385,7 @@ mod tests {
         let redirect =
             |url: &str, location| check_request(url).redirect(StatusCode::FOUND, location);
         let error = redirect("https://web:8443/", "http://web:8443/").err();
-        assert!(error.unwrap().contains("leaves TLS"));
+        assert_eq!(error, Some(RedirectError::LeavesTls));
         assert!(redirect("http://web:8443/", "https://web:8443/").is_ok());
     }
 
@@ -356,7 +423,7 @@ mod tests {
 
         // A header name with a space is invalid.
         http_check.header = vec![("a b".to_owned(), vec![])];
-        assert!(CheckRequest::new(&http_check).is_err());
+        assert_eq!(http_check.validate(), Err(HttpCheckError::Header("a b".to_owned())));
     }
 
     #[test]
@@ -365,7 +432,8 @@ mod tests {
         in_header.header = vec![("X-A".to_owned(), vec!["1\r\nX-B: 2".to_owned()])];
         let mut in_method = check("http://web/");
         in_method.method = "GET / HTTP/1.1\r\nX-B:".into();
-        assert!(in_header.validate().is_err() && in_method.validate().is_err());
+        assert_eq!(in_header.validate(), Err(HttpCheckError::Header("X-A".to_owned())));
+        assert_eq!(in_method.validate(), Err(HttpCheckError::Method));
         let in_url = check_request("http://web/a\r\nb?c\r\nd").to_request();
         assert_eq!(in_url.unwrap().uri(), "/ab?cd");
     }

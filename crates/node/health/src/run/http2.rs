@@ -1,6 +1,7 @@
 //! HTTP/2 connections for checks, with small receive limits, and the HTTP/2 ping check.
 
-use futures_util::TryFutureExt;
+use std::time::Duration;
+
 use h2::client::{Builder, Connection, SendRequest};
 use hyper::body::Bytes;
 
@@ -8,14 +9,42 @@ use herald_http_client::Target;
 use herald_http_client::exchange::drive;
 use herald_runtime::stream::IoStream;
 
-use super::dial::parse_target;
-use super::tls::TlsOptions;
-use super::{RunContext, RunResult, passing};
+use super::dial::{DialError, parse_target};
+use super::tls::{HandshakeError, TlsOptions};
+use super::{NoAnswer, RunContext, passing};
+use crate::CheckResult;
 
 /// The flow-control window of a connection.
 const WINDOW_BYTES: u32 = 64 * 1024;
 /// Maximum size of a response's headers.
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
+
+/// Why there is no HTTP/2 connection.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OpenError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error(transparent)]
+    Tls(#[from] HandshakeError),
+    #[error(transparent)]
+    Http2(#[from] h2::Error),
+    /// The handshake of TLS or of HTTP/2 has timed out.
+    #[error("no handshake with {target} within {limit:?}")]
+    Timeout { target: Target, limit: Duration },
+}
+
+/// Why a ping check is critical.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PingError {
+    #[error("Failed to dial to {target}: {source}")]
+    Open { target: String, source: OpenError },
+    #[error("HTTP2 ping failed: the connection cannot send a ping")]
+    CannotPing,
+    #[error("HTTP2 ping failed: {0}")]
+    Http2(#[from] h2::Error),
+    #[error("HTTP2 ping failed: {0}")]
+    NoAnswer(#[from] NoAnswer),
+}
 
 /// Connects, optionally over TLS, and performs the HTTP/2 handshake. The caller must keep polling
 /// the returned connection during requests, for example by passing the request's future and the
@@ -24,16 +53,15 @@ pub(super) async fn open(
     run: RunContext<'_>,
     target: &Target,
     tls_options: Option<TlsOptions<'_>>,
-) -> Result<(SendRequest<Bytes>, Connection<Box<dyn IoStream>>), String> {
-    let on_timeout = |limit| format!("no handshake with {target} within {limit:?}");
+) -> Result<(SendRequest<Bytes>, Connection<Box<dyn IoStream>>), OpenError> {
+    let on_timeout = |limit| OpenError::Timeout { target: target.clone(), limit };
     let stream = run.connect(target, tls_options, on_timeout).await?;
     let handshake = Builder::new()
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
         .max_header_list_size(MAX_HEADER_BYTES)
         .enable_push(false)
-        .handshake(stream)
-        .map_err(|error| error.to_string());
+        .handshake(stream);
     run.deadline.within_or_else(handshake, on_timeout).await
 }
 
@@ -42,22 +70,22 @@ pub(super) async fn ping(
     run: RunContext<'_>,
     target: &str,
     tls_options: Option<TlsOptions<'_>>,
-) -> RunResult {
-    let dial_error = |error| format!("Failed to dial to {target}: {error}");
-    let endpoint = parse_target(target).map_err(dial_error)?;
+) -> Result<CheckResult, PingError> {
+    let open_error = |source| PingError::Open { target: target.to_owned(), source };
+    let endpoint =
+        parse_target(target).map_err(|cause| open_error(DialError::tcp(cause).into()))?;
     // The connection closes when its last sender is dropped, so keep `_sender` until the end.
-    let (_sender, mut connection) = open(run, &endpoint, tls_options).await.map_err(dial_error)?;
+    let (_sender, mut connection) = open(run, &endpoint, tls_options).await.map_err(open_error)?;
 
-    let mut pinger =
-        connection.ping_pong().ok_or("HTTP2 ping failed: the connection cannot send a ping")?;
-    let pong =
-        drive(pinger.ping(h2::Ping::opaque()), connection).map_err(|error| error.to_string());
-    run.await_response(pong).await.map_err(|error| format!("HTTP2 ping failed: {error}"))?;
+    let mut pinger = connection.ping_pong().ok_or(PingError::CannotPing)?;
+    let pong = drive(pinger.ping(h2::Ping::opaque()), connection);
+    run.await_response(pong).await??;
     Ok(passing("HTTP2 ping was successful"))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
     use std::time::Duration;
 
     use tokio::net::TcpListener;
@@ -70,7 +98,9 @@ mod tests {
     struct NoAliases;
 
     impl AliasResolver for NoAliases {
-        async fn resolve(&self, _: &str, _: &str) -> Result<AliasTarget, String> {
+        type Error = Infallible;
+
+        async fn resolve(&self, _: &str, _: &str) -> Result<AliasTarget, Infallible> {
             unreachable!("a ping has no alias")
         }
     }

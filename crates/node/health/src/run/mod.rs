@@ -2,7 +2,7 @@
 //!
 //! A run never panics, uses bounded memory whatever the peer sends, and finishes within the check's
 //! timeout. Dropping a run's future cancels the run immediately and kills any process that it
-//! spawned. Errors are strings, since they only become the check's output.
+//! spawned. Each runner has its own error type, whose message becomes the check's output.
 //!
 //! Messages follow Consul's wording where operators' tools may match the text.
 
@@ -35,12 +35,13 @@ use herald_types::{Address, Network, Status};
 use super::CheckResult;
 use super::subprocess::Restrictions;
 
-pub use self::alias::{AliasResolver, AliasTarget, AliasedCheck};
+pub use self::alias::{AliasResolver, AliasTarget, AliasedCheck, UnknownTarget};
 use self::deadline::Deadline;
-use self::dial::Dialer;
+use self::dial::{DialError, Dialer};
+pub use self::http::HttpCheckError;
 pub use self::secrets::Secrets;
 pub use self::tls::{AgentTls, TrustRoots};
-use self::tls::{CheckTls, TlsOptions};
+use self::tls::{CheckTls, HandshakeError, TlsOptions};
 
 /// Host-specific settings of the runners.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -85,30 +86,32 @@ struct RunContext<'a> {
     origin: CheckOrigin<'a>,
 }
 
-/// The result of a run, or the failure message that makes the check critical.
-type RunResult = Result<CheckResult, String>;
+/// The peer did not respond within this timeout.
+#[derive(Debug, thiserror::Error)]
+#[error("no answer within {0:?}")]
+struct NoAnswer(Duration);
 
 impl RunContext<'_> {
     /// Connects to `target`, over TLS if `tls_options` is given. If the TLS handshake times out,
-    /// `on_timeout` builds the error message.
-    async fn connect(
+    /// `on_timeout` builds the error.
+    async fn connect<E: From<DialError> + From<HandshakeError>>(
         self,
         target: &Target,
         tls_options: Option<TlsOptions<'_>>,
-        on_timeout: impl FnOnce(Duration) -> String,
-    ) -> Result<Box<dyn IoStream>, String> {
+        on_timeout: impl FnOnce(Duration) -> E,
+    ) -> Result<Box<dyn IoStream>, E> {
         let stream = self.runner.dialer.connect(target, self.deadline).await?;
         self.start_tls(stream, target, tls_options, on_timeout).await
     }
 
     /// The second half of [`RunContext::connect`], for a `stream` that is connected to `target`.
-    async fn start_tls(
+    async fn start_tls<E: From<HandshakeError>>(
         self,
         stream: TcpStream,
         target: &Target,
         tls_options: Option<TlsOptions<'_>>,
-        on_timeout: impl FnOnce(Duration) -> String,
-    ) -> Result<Box<dyn IoStream>, String> {
+        on_timeout: impl FnOnce(Duration) -> E,
+    ) -> Result<Box<dyn IoStream>, E> {
         let Some(tls_options) = tls_options else {
             return Ok(Box::new(stream));
         };
@@ -136,12 +139,8 @@ impl RunContext<'_> {
     }
 
     /// Awaits the peer's response until the deadline.
-    async fn await_response<T>(
-        self,
-        work: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
-        let on_timeout = |timeout| format!("no answer within {timeout:?}");
-        self.deadline.within_or_else(work, on_timeout).await
+    async fn await_response<T>(self, work: impl Future<Output = T>) -> Result<T, NoAnswer> {
+        self.deadline.within(work).await.ok_or(NoAnswer(self.deadline.timeout))
     }
 }
 

@@ -7,11 +7,38 @@ use std::time::Duration;
 
 use herald_types::Status;
 
-use super::{RunContext, RunResult, passing, report};
-use crate::subprocess::Subprocess;
+use super::{RunContext, passing, report};
+use crate::CheckResult;
+use crate::subprocess::{ProcessError, Subprocess};
 
 /// The program that queries the service manager.
 const SERVICE_MANAGER: &str = "systemctl";
+
+/// The program of a check has exceeded this timeout.
+#[derive(Debug, thiserror::Error)]
+#[error("Timed out ({0:?}) running check")]
+pub(super) struct TimedOut(pub(super) Duration);
+
+/// Why a script has no exit status.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScriptError {
+    #[error(transparent)]
+    Process(#[from] ProcessError),
+    #[error(transparent)]
+    TimedOut(#[from] TimedOut),
+}
+
+/// Why an OS service check is critical.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OsServiceError {
+    #[error("cannot query the service manager for service {name:?}: {source}")]
+    Query { name: String, source: ProcessError },
+    #[error(transparent)]
+    TimedOut(#[from] TimedOut),
+    /// `state` is the output of the service manager.
+    #[error("service {name:?} is not healthy: {state}")]
+    Unhealthy { name: String, state: String },
+}
 
 /// How a program ended, and the end of its output.
 struct Exit {
@@ -19,9 +46,9 @@ struct Exit {
     output: String,
 }
 
-pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
+pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> Result<CheckResult, ScriptError> {
     let Some(Exit { status, output }) = execute(run, args).await? else {
-        return Err(timeout_message(run.deadline.timeout));
+        return Err(TimedOut(run.deadline.timeout).into());
     };
     // If a signal killed a script that printed nothing, name the signal. The check would otherwise
     // be critical with no explanation.
@@ -34,24 +61,21 @@ pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
 }
 
 /// Checks an operating system service by querying the service manager.
-pub(super) async fn os_service(run: RunContext<'_>, name: &str) -> RunResult {
+pub(super) async fn os_service(
+    run: RunContext<'_>,
+    name: &str,
+) -> Result<CheckResult, OsServiceError> {
     // `--` stops a name that starts with `-` from being parsed as an option.
     let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
-    let query_error =
-        |error| format!("cannot query the service manager for service {name:?}: {error}");
+    let query_error = |source| OsServiceError::Query { name: name.to_owned(), source };
     let Some(Exit { status, output }) = execute(run, &args).await.map_err(query_error)? else {
-        return Err(timeout_message(run.deadline.timeout));
+        return Err(TimedOut(run.deadline.timeout).into());
     };
     let state = output.trim();
     if !status.success() {
-        return Err(format!("service {name:?} is not healthy: {state}"));
+        return Err(OsServiceError::Unhealthy { name: name.to_owned(), state: state.to_owned() });
     }
     Ok(passing(format!("Service {name:?} is healthy: {state}")))
-}
-
-/// Returns the output of a check whose program exceeded `limit`.
-pub(super) fn timeout_message(limit: Duration) -> String {
-    format!("Timed out ({limit:?}) running check")
 }
 
 /// Maps an exit code to a status. `None` means that a signal killed the program.
@@ -64,7 +88,7 @@ pub(super) fn status_from_exit_code(code: Option<i64>) -> Status {
 }
 
 /// Runs a program and returns its exit status and output, or `None` on timeout.
-async fn execute(run: RunContext<'_>, args: &[String]) -> Result<Option<Exit>, String> {
+async fn execute(run: RunContext<'_>, args: &[String]) -> Result<Option<Exit>, ProcessError> {
     let program = Subprocess::spawn(args, &[], Some(&run.runner.restrictions.load()))?;
     let exit = program.wait_with_output(&[], run.max_output_bytes);
     // On timeout the future is dropped, which kills the process group.

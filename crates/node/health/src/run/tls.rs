@@ -1,15 +1,16 @@
 //! TLS for checks: the trusted CAs and server name verification.
 
+use std::io;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
 use rustls::ClientConfig;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use herald_tls::{Authorities, Tls, Trust, explain_handshake_error, system_roots};
+use herald_tls::{Authorities, Tls, TlsError, Trust, explain_handshake_error, system_roots};
 
 /// The certificate authorities that checks trust.
 #[derive(Clone, Debug)]
@@ -54,6 +55,21 @@ impl<'a> TlsOptions<'a> {
     }
 }
 
+/// Why a check has no TLS connection.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HandshakeError {
+    #[error("tls: server name {name:?}: {source}")]
+    ServerName { name: String, source: InvalidDnsNameError },
+    #[error("tls: no trusted CAs on this system")]
+    NoAuthorities,
+    #[error("tls: {0}")]
+    Config(#[source] Box<TlsError>),
+    #[error("tls: {}", explain_handshake_error(.0))]
+    Failed(#[source] io::Error),
+    #[error("tls: the server does not speak HTTP/2")]
+    NoHttp2,
+}
+
 /// Performs TLS handshakes for checks. Trusted certificates are loaded on first use, since most
 /// agents never need them.
 #[derive(Debug)]
@@ -83,7 +99,7 @@ impl CheckTls {
         stream: TcpStream,
         host: &str,
         options: TlsOptions<'_>,
-    ) -> Result<TlsStream<TcpStream>, String> {
+    ) -> Result<TlsStream<TcpStream>, HandshakeError> {
         let agent = self.agent.load_full();
         let name = if !options.server_name.is_empty() {
             options.server_name
@@ -95,7 +111,7 @@ impl CheckTls {
             host
         };
         let server_name = ServerName::try_from(name.to_owned())
-            .map_err(|error| format!("tls: server name {name:?}: {error}"))?;
+            .map_err(|source| HandshakeError::ServerName { name: name.to_owned(), source })?;
         let config = match agent.as_deref() {
             // Not cached, because the agent's files may have been renewed.
             Some(agent) => Arc::new(self.build_config(options, Some(&agent.tls))?),
@@ -103,18 +119,18 @@ impl CheckTls {
         };
 
         let connector = TlsConnector::from(config);
-        let failed = |error: std::io::Error| format!("tls: {}", explain_handshake_error(&error));
-        let stream = connector.connect(server_name, stream).await.map_err(failed)?;
+        let stream =
+            connector.connect(server_name, stream).await.map_err(HandshakeError::Failed)?;
         let (_, session) = stream.get_ref();
         let negotiated = session.alpn_protocol();
         // HTTP/2 over TLS must be negotiated by ALPN (RFC 9113 §3.2).
         if options.protocol == Alpn::Http2 && negotiated != Some(b"h2") {
-            return Err("tls: the server does not speak HTTP/2".to_owned());
+            return Err(HandshakeError::NoHttp2);
         }
         Ok(stream)
     }
 
-    fn cached_config(&self, options: TlsOptions<'_>) -> Result<Arc<ClientConfig>, String> {
+    fn cached_config(&self, options: TlsOptions<'_>) -> Result<Arc<ClientConfig>, HandshakeError> {
         let cell = &self.configs[options.protocol as usize][usize::from(options.skip_verify)];
         if let Some(config) = cell.get() {
             return Ok(Arc::clone(config));
@@ -128,7 +144,7 @@ impl CheckTls {
         &self,
         options: TlsOptions<'_>,
         agent: Option<&Tls>,
-    ) -> Result<ClientConfig, String> {
+    ) -> Result<ClientConfig, HandshakeError> {
         // Unless verification is skipped, the certificate must come from a trusted CA and must
         // match the server name.
         let trust = if options.skip_verify {
@@ -142,7 +158,7 @@ impl CheckTls {
             Some(tls) => tls.client_config(trust),
             None => trust.client_config(None),
         };
-        let mut config = built.map_err(|error| format!("tls: {error}"))?;
+        let mut config = built.map_err(|error| HandshakeError::Config(Box::new(error)))?;
         config.alpn_protocols = match options.protocol {
             Alpn::Any => Vec::new(),
             Alpn::Http1 => vec![b"http/1.1".to_vec()],
@@ -153,7 +169,7 @@ impl CheckTls {
         Ok(config)
     }
 
-    fn authorities(&self) -> Result<Arc<Authorities>, String> {
+    fn authorities(&self) -> Result<Arc<Authorities>, HandshakeError> {
         if let Some(authorities) = self.authorities.get() {
             return Ok(Arc::clone(authorities));
         }
@@ -162,7 +178,7 @@ impl CheckTls {
             TrustRoots::System => system_roots().unwrap_or_default(),
         };
         if authorities.is_empty() {
-            return Err("tls: no trusted CAs on this system".to_owned());
+            return Err(HandshakeError::NoAuthorities);
         }
         Ok(Arc::clone(self.authorities.get_or_init(|| Arc::new(authorities))))
     }

@@ -11,25 +11,36 @@ use herald_http_client::exchange::format_io_error;
 use herald_runtime::udp::connect_udp;
 
 use super::deadline::Deadline;
-use super::dial::parse_target;
-use super::{RunContext, RunResult, passing};
+use super::dial::{DialCause, DialError, parse_target};
+use super::{RunContext, passing};
+use crate::CheckResult;
 
 /// How long to wait for a "port unreachable" error, which takes one round trip.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(run: RunContext<'_>, target: &str) -> RunResult {
-    // The shared dialer words its errors for TCP.
-    let reword = |error: String| error.replace("dial tcp", "dial udp");
-    let endpoint = parse_target(target).map_err(reword)?;
-    let on_timeout = |_| format!("dial udp {endpoint}: i/o timeout");
-    let lookup = run.runner.dialer.resolve_allowed(&endpoint);
-    let resolved = run.deadline.within_or_else(lookup, on_timeout).await;
-    let addresses = resolved.map_err(reword)?;
-    let no_such_host = || format!("dial udp {target}: no such host");
-    let address = *addresses.first().ok_or_else(no_such_host)?;
+/// Why a UDP check is critical.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UdpError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error("dial udp {0}: no such host")]
+    NoAddress(String),
+    /// The socket has reported an error, such as "port unreachable".
+    #[error("udp {address}: {}", format_io_error(.source))]
+    Probe { address: SocketAddr, source: io::Error },
+}
 
-    let probed = probe(address, run.deadline).await;
-    probed.map_err(|error| format!("udp {address}: {}", format_io_error(&error)))?;
+pub(super) async fn run(run: RunContext<'_>, target: &str) -> Result<CheckResult, UdpError> {
+    let endpoint = parse_target(target).map_err(DialError::udp)?;
+    let on_timeout = |_| DialCause::LookupTimeout(endpoint.clone());
+    let lookup = run.runner.dialer.resolve_allowed(&endpoint);
+    let addresses =
+        run.deadline.within_or_else(lookup, on_timeout).await.map_err(DialError::udp)?;
+    let Some(&address) = addresses.first() else {
+        return Err(UdpError::NoAddress(target.to_owned()));
+    };
+
+    probe(address, run.deadline).await.map_err(|source| UdpError::Probe { address, source })?;
     Ok(passing(format!("UDP connect {target}: Success")))
 }
 

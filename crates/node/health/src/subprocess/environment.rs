@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use nix::errno::Errno;
 use nix::unistd::User;
 use tokio::process::Command;
 
@@ -43,14 +44,30 @@ pub struct Account {
     home: PathBuf,
 }
 
+/// A name does not resolve to a user.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccountError {
+    /// The user database cannot be read.
+    #[error("cannot look up the user {name:?}: {source}")]
+    Lookup {
+        /// The name of the user.
+        name: String,
+        /// The system's error.
+        source: Errno,
+    },
+    /// No user has this name.
+    #[error("this machine has no user {0:?}")]
+    Unknown(String),
+}
+
 impl FromStr for Account {
-    type Err = String;
+    type Err = AccountError;
 
     /// Looks up a user by name.
-    fn from_str(name: &str) -> Result<Self, String> {
+    fn from_str(name: &str) -> Result<Self, AccountError> {
         let user = User::from_name(name)
-            .map_err(|error| format!("cannot look up the user {name:?}: {error}"))?
-            .ok_or_else(|| format!("this machine has no user {name:?}"))?;
+            .map_err(|source| AccountError::Lookup { name: name.to_owned(), source })?
+            .ok_or_else(|| AccountError::Unknown(name.to_owned()))?;
         Ok(Self {
             name: user.name,
             user_id: user.uid.as_raw(),

@@ -30,10 +30,10 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
-use herald_http_client::exchange::{drive, format_io_error};
+use herald_http_client::exchange::{describe_io_error, drive};
 use herald_runtime::log::warn_if_unsupported;
 
-pub use environment::{Account, Restrictions};
+pub use environment::{Account, AccountError, Restrictions};
 pub use foreground::{ForegroundProcess, SignalPolicy, StdinMode, WaitOutcome};
 use group::ProcessGroup;
 pub use signals::{Signals, is_fatal};
@@ -73,6 +73,29 @@ pub enum ProcessEvent {
     Exited(ExitStatus),
 }
 
+/// A process cannot be run. The messages use Go's wording, because operators' tools may match the
+/// text.
+#[derive(Debug, thiserror::Error)]
+pub enum ProcessError {
+    /// The command is empty. Nothing was started.
+    #[error("no program specified")]
+    NoProgram,
+    /// No directory of `$PATH` has a program of this name. Nothing was started.
+    #[error("exec: {0:?}: executable file not found in $PATH")]
+    NotInPath(String),
+    /// The program cannot be started for another reason.
+    #[error("fork/exec {name}: {}", describe_io_error(.source))]
+    Spawn {
+        /// The name or path of the program.
+        name: String,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// The process has started, but waiting for it failed.
+    #[error("cannot wait for the program: {0}")]
+    Wait(#[source] io::Error),
+}
+
 /// Returns the arguments that run `script` in the user's shell.
 pub fn shell_command(script: &str) -> Vec<String> {
     let shell = match std::env::var("SHELL") {
@@ -87,17 +110,16 @@ impl Subprocess {
     /// agent's environment without the agent's secrets, or less under `restrictions`.
     ///
     /// # Errors
-    /// The process cannot be started. The message uses Go's wording, because operators' tools may
-    /// match the text.
+    /// The process cannot be started.
     pub fn spawn(
         args: &[String],
         variables: &[(&str, &str)],
         restrictions: Option<&Restrictions>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ProcessError> {
         let [name, ..] = args else {
-            return Err("no program specified".to_owned());
+            return Err(ProcessError::NoProgram);
         };
-        let to_error = |error: io::Error| spawn_error_message(name, &error);
+        let to_error = |error: io::Error| spawn_error(name, error);
 
         let (read_end, write_end) = io::pipe().map_err(to_error)?;
         let pipe = Receiver::from_owned_fd(read_end.into()).map_err(to_error)?;
@@ -129,7 +151,7 @@ impl Subprocess {
         mut self,
         input: &[u8],
         max_bytes: usize,
-    ) -> Result<(ExitStatus, String), String> {
+    ) -> Result<(ExitStatus, String), ProcessError> {
         let stdin = self.child.stdin.take();
         let write_input = async {
             if let Some(mut stdin) = stdin {
@@ -158,7 +180,7 @@ impl Subprocess {
     ///
     /// # Panics
     /// Never: the pipe is taken only on drop.
-    pub async fn next_event(&mut self) -> Result<ProcessEvent, String> {
+    pub async fn next_event(&mut self) -> Result<ProcessEvent, ProcessError> {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let pipe = self.pipe.as_mut().expect("only the drop takes the pipe");
         let count = loop {
@@ -166,7 +188,7 @@ impl Subprocess {
             tokio::select! {
                 biased;
                 exited = self.child.wait() => {
-                    let status = exited.map_err(|error| format!("cannot wait for the program: {error}"))?;
+                    let status = exited.map_err(ProcessError::Wait)?;
                     self.reads_after_exit += 1;
                     // Read directly: the runtime may not have seen yet that the pipe is readable.
                     match unistd::read(&*pipe, &mut buffer) {
@@ -204,16 +226,13 @@ impl Drop for Subprocess {
     }
 }
 
-/// Describes in Go's wording why the program `name` could not be started.
-fn spawn_error_message(name: &str, error: &io::Error) -> String {
+/// Classifies the error with which the program `name` failed to start.
+fn spawn_error(name: &str, source: io::Error) -> ProcessError {
     // Only a bare name is looked up in `$PATH`.
-    if error.kind() == io::ErrorKind::NotFound && !name.contains('/') {
-        return format!("exec: {name:?}: executable file not found in $PATH");
+    if source.kind() == io::ErrorKind::NotFound && !name.contains('/') {
+        return ProcessError::NotInPath(name.to_owned());
     }
-    let message = format_io_error(error);
-    // `format_io_error` words errors for sockets, so remove its prefix.
-    let reason = message.strip_prefix("connect: ").unwrap_or(&message);
-    format!("fork/exec {name}: {reason}")
+    ProcessError::Spawn { name: name.to_owned(), source }
 }
 
 /// Kills the child's group if the child was stopped because it tried to use the terminal, as `sudo`

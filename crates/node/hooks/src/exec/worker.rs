@@ -20,7 +20,7 @@ use tokio::time::timeout_at;
 
 use herald_acl::{AccessControl, TokenKind};
 use herald_client::kv::{Condition, KvClient};
-use herald_health::subprocess::{ProcessEvent, Subprocess, shell_command};
+use herald_health::subprocess::{ProcessError, ProcessEvent, Subprocess, shell_command};
 use herald_http_client::{HttpClient, RequestError};
 use herald_local::events::Events;
 use herald_runtime::clock;
@@ -69,8 +69,8 @@ enum JobError {
     AlreadyStarted,
     #[error("it did not finish within {MAX_CHUNKS} output chunks")]
     TooManyChunks,
-    #[error("{0}")]
-    Program(String),
+    #[error(transparent)]
+    Program(ProcessError),
 }
 
 /// Runs the jobs that `events` announce to `node`, until the tasks stop.
@@ -273,7 +273,7 @@ fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
         (None, _) => shell_command(&job.command),
     };
     tracing::info!(?args, "starting remote command");
-    let program = Subprocess::spawn(&args, &[], None)?;
+    let program = Subprocess::spawn(&args, &[], None).map_err(|error| error.to_string())?;
     Ok((program, script))
 }
 

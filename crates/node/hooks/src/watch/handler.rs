@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use herald_health::subprocess::Subprocess;
 use herald_health::{CheckRunner, HttpCheck, Secrets};
+use herald_types::Status;
 
 use super::watcher::{INDEX_ENV_VAR, WatchUpdate};
 
@@ -39,7 +40,11 @@ impl Handler {
                 let mut http = http.clone();
                 http.body = change.content.as_str().into();
                 http.header.push(("X-Consul-Index".to_owned(), vec![index]));
-                Ok(runner.request(&http, *limit).await?.into())
+                let result = runner.request(&http, *limit).await;
+                if result.status != Status::Passing {
+                    return Err(result.output.into());
+                }
+                Ok(result.output.into())
             }
         }
     }
@@ -51,13 +56,14 @@ async fn run_script(
     index: &str,
     input: &str,
 ) -> Result<String, String> {
-    let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, index)], None)?;
+    let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, index)], None)
+        .map_err(|error| error.to_string())?;
     let exit = program.wait_with_output(input.as_bytes(), MAX_OUTPUT_BYTES);
     // On timeout the future is dropped, which kills the process group.
     let Ok(result) = tokio::time::timeout(limit, exit).await else {
         return Err(format!("killed after {limit:?}"));
     };
-    let (status, output) = result?;
+    let (status, output) = result.map_err(|error| error.to_string())?;
     if status.success() { Ok(output) } else { Err(format!("{status}; output: {output}")) }
 }
 
