@@ -8,6 +8,7 @@ use std::time::Duration;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::SRV;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::DecodeError;
 use itertools::Itertools;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -87,7 +88,7 @@ pub enum DnsQueryError {
     Timeout(SocketAddr, Duration),
     /// The response is not a valid DNS message.
     #[error("cannot decode the answer from {0}: {1}")]
-    Decode(SocketAddr, String),
+    Decode(SocketAddr, #[source] DecodeError),
 }
 
 /// A received DNS response.
@@ -305,7 +306,6 @@ fn decode(
     bytes: &[u8],
     elapsed: Duration,
 ) -> Result<Answer, DnsQueryError> {
-    let message = Message::from_vec(bytes)
-        .map_err(|error| DnsQueryError::Decode(server, error.to_string()))?;
+    let message = Message::from_vec(bytes).map_err(|error| DnsQueryError::Decode(server, error))?;
     Ok(Answer { message, bytes: bytes.len(), elapsed, server, transport })
 }

@@ -34,7 +34,39 @@ pub struct AddressError {
     /// The rejected input.
     pub text: String,
     /// Why it was rejected.
-    pub problem: String,
+    pub problem: HostNameError,
+}
+
+/// Why a string is not a host name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HostNameError {
+    /// It has a scheme.
+    #[error("it is a URL, only its host belongs here")]
+    Url,
+    /// It contains `${` or `{{`.
+    #[error("it is an unexpanded placeholder")]
+    Placeholder,
+    /// It is enclosed in brackets.
+    #[error("an IPv6 address has no brackets here")]
+    Brackets,
+    /// It ends in a port.
+    #[error("the port belongs in a separate field")]
+    Port,
+    /// It is an IPv6 address with a zone.
+    #[error("a zone ID is only meaningful on the local machine")]
+    ZoneId,
+    /// It contains this character, which no host name has.
+    #[error("it has the character {0:?}")]
+    Character(char),
+    /// It has this many bytes, which is more than 253.
+    #[error("it has {0} bytes, at most {MAX_HOST_BYTES} are allowed")]
+    TooLong(usize),
+    /// A label is empty or too long.
+    #[error("each label must have 1 to 63 bytes")]
+    LabelLength,
+    /// All labels are numbers, but it is not an IPv4 address.
+    #[error("an IPv4 address has four numbers of 0 to 255")]
+    Numeric,
 }
 
 /// Parses and validates the address of a new registration. An empty string means no address.
@@ -51,7 +83,7 @@ impl FromStr for Address {
 }
 
 /// Explains why `host` is not a valid host name, or returns `None` if it is one.
-fn host_name_problem(host: &str) -> Option<String> {
+fn host_name_problem(host: &str) -> Option<HostNameError> {
     // A trailing dot only marks the name as fully qualified. It is not an empty label.
     let bare = host.strip_suffix('.').unwrap_or(host);
     let port = bare.rsplit_once(':').map(|(_, port)| port);
@@ -62,29 +94,27 @@ fn host_name_problem(host: &str) -> Option<String> {
 
     // Look for common errors first, so that the message is more useful than "bad character".
     let problem = if bare.contains("://") {
-        "it is a URL, only its host belongs here"
+        HostNameError::Url
     } else if bare.contains("${") || bare.contains("{{") {
-        "it is an unexpanded placeholder"
+        HostNameError::Placeholder
     } else if bare.starts_with('[') && bare.ends_with(']') {
-        "an IPv6 address has no brackets here"
+        HostNameError::Brackets
     } else if has_port && (bare.starts_with('[') || bare.matches(':').count() == 1) {
-        "the port belongs in a separate field"
+        HostNameError::Port
     } else if bare.contains(':') && bare.contains('%') {
-        "a zone ID is only meaningful on the local machine"
+        HostNameError::ZoneId
     } else if let Some(character) = bare.chars().find(|character| !is_allowed(*character)) {
-        return Some(format!("it has the character {character:?}"));
+        HostNameError::Character(character)
     } else if bare.len() > MAX_HOST_BYTES {
-        let bytes = bare.len();
-        let problem = format!("it has {bytes} bytes, at most {MAX_HOST_BYTES} are allowed");
-        return Some(problem);
+        HostNameError::TooLong(bare.len())
     } else if bare.split('.').any(is_bad_label) {
-        "each label must have 1 to 63 bytes"
+        HostNameError::LabelLength
     } else if bare.contains('.') && bare.split('.').all(is_numeric) {
-        "an IPv4 address has four numbers of 0 to 255"
+        HostNameError::Numeric
     } else {
         return None;
     };
-    Some(problem.to_owned())
+    Some(problem)
 }
 
 impl Address {

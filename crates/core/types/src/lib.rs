@@ -41,7 +41,7 @@ mod transport;
 mod version;
 mod wan;
 
-pub use address::{Address, AddressError};
+pub use address::{Address, AddressError, HostNameError};
 pub use check::{
     Check, CheckDefinition, CheckType, NODE_MAINTENANCE, SERF_HEALTH, SERVICE_DRAIN,
     SERVICE_MAINTENANCE, Status, StatusError, maintained_service,
@@ -52,7 +52,7 @@ pub use failover::{Failover, FailoverError};
 pub use index::Index;
 pub use inline_string::InlineString;
 pub use member::{Member, MemberStatus};
-pub use meta::{Meta, MetaError};
+pub use meta::{Meta, MetaError, MetaPairError};
 pub use name::{
     CheckId, Datacenter, DatacenterError, NameError, NodeName, SERVERS_SERVICE, ServiceId,
     ServiceName, is_dns_label,
@@ -61,8 +61,10 @@ pub use name_rules::{NameRules, Visibility};
 pub use network::{Network, NetworkError};
 pub use node::{Node, NodeId, NodeIdError, SEGMENT_KEY};
 pub use passthrough::PassthroughFields;
-pub use pattern::{Pattern, PatternError};
-pub use routing::{Locality, LocalityMode, RoutingHints, is_localhost};
+pub use pattern::{Pattern, PatternError, SyntaxError};
+pub use routing::{
+    Locality, LocalityError, LocalityMode, LocalityModeError, RoutingHints, is_localhost,
+};
 pub use service::{Service, TaggedAddress, TaggedAddresses, Weights, WeightsError};
 pub use timestamp::Timestamp;
 pub use transport::Transport;

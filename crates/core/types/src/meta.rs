@@ -30,9 +30,29 @@ pub enum MetaError {
         key: String,
         /// The pair's value.
         value: String,
-        /// The rule it violates, including the limit.
-        reason: &'static str,
+        /// The rule it violates.
+        reason: MetaPairError,
     },
+}
+
+/// The rule that a metadata pair violates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MetaPairError {
+    /// The key is empty.
+    #[error("Key cannot be blank")]
+    BlankKey,
+    /// The key has a character that is not allowed.
+    #[error("Key contains invalid characters")]
+    KeyCharacters,
+    /// The key has more than 128 bytes.
+    #[error("Key is too long (limit: 128 characters)")]
+    KeyTooLong,
+    /// The key starts with `consul-`.
+    #[error("Key prefix 'consul-' is reserved for internal use")]
+    ReservedKey,
+    /// The value has more than 512 bytes.
+    #[error("Value is too long (limit: 512 characters)")]
+    ValueTooLong,
 }
 
 impl Meta {
@@ -110,17 +130,17 @@ impl Meta {
     }
 }
 
-fn pair_problem(key: &str, value: &str, allowed: fn(char) -> bool) -> Option<&'static str> {
+fn pair_problem(key: &str, value: &str, allowed: fn(char) -> bool) -> Option<MetaPairError> {
     if key.is_empty() {
-        Some("Key cannot be blank")
+        Some(MetaPairError::BlankKey)
     } else if !key.chars().all(allowed) {
-        Some("Key contains invalid characters")
+        Some(MetaPairError::KeyCharacters)
     } else if key.len() > MAX_KEY_BYTES {
-        Some("Key is too long (limit: 128 characters)")
+        Some(MetaPairError::KeyTooLong)
     } else if key.starts_with("consul-") {
-        Some("Key prefix 'consul-' is reserved for internal use")
+        Some(MetaPairError::ReservedKey)
     } else if value.len() > MAX_VALUE_BYTES {
-        Some("Value is too long (limit: 512 characters)")
+        Some(MetaPairError::ValueTooLong)
     } else {
         None
     }

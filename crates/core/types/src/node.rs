@@ -18,7 +18,16 @@ pub struct NodeId(uuid::Uuid);
 #[error("node id {text:?} is not a UUID: {reason}")]
 pub struct NodeIdError {
     text: String,
-    reason: String,
+    reason: UuidError,
+}
+
+/// Why a string is not a UUID in its hyphenated form.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum UuidError {
+    #[error("{0}")]
+    Syntax(uuid::Error),
+    #[error("{0} characters, {UUID_CHARS} are needed")]
+    Length(usize),
 }
 
 impl NodeId {
@@ -41,11 +50,11 @@ impl NodeId {
 impl FromStr for NodeId {
     type Err = NodeIdError;
     fn from_str(text: &str) -> Result<Self, NodeIdError> {
-        let invalid = |reason: String| NodeIdError { text: text.to_owned(), reason };
-        let id = uuid::Uuid::try_parse(text).map_err(|error| invalid(error.to_string()))?;
+        let invalid = |reason| NodeIdError { text: text.to_owned(), reason };
+        let id = uuid::Uuid::try_parse(text).map_err(|error| invalid(UuidError::Syntax(error)))?;
         // `try_parse` also accepts forms other than the hyphenated one, which differ in length.
         if text.len() != UUID_CHARS {
-            return Err(invalid(format!("{} characters, {UUID_CHARS} are needed", text.len())));
+            return Err(invalid(UuidError::Length(text.len())));
         }
         Ok(Self(id))
     }

@@ -59,12 +59,19 @@ impl fmt::Display for Locality {
     }
 }
 
-impl FromStr for Locality {
-    type Err = String;
+/// The string is not a [`Locality`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?} is not of the form REGION/ZONE")]
+pub struct LocalityError {
+    text: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Locality {
+    type Err = LocalityError;
+
+    fn from_str(text: &str) -> Result<Self, LocalityError> {
         let locality = text.split_once('/').and_then(|(region, zone)| Self::new(region, zone));
-        locality.ok_or_else(|| format!("{text:?} is not of the form REGION/ZONE"))
+        locality.ok_or_else(|| LocalityError { text: text.to_owned() })
     }
 }
 
@@ -86,15 +93,22 @@ pub enum LocalityMode {
     ZoneAndSrv,
 }
 
-impl FromStr for LocalityMode {
-    type Err = String;
+/// The string is not a [`LocalityMode`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?} is not zone, zone+srv or off")]
+pub struct LocalityModeError {
+    text: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for LocalityMode {
+    type Err = LocalityModeError;
+
+    fn from_str(text: &str) -> Result<Self, LocalityModeError> {
         match text {
             "off" => Ok(Self::Off),
             "zone" => Ok(Self::Zone),
             "zone+srv" => Ok(Self::ZoneAndSrv),
-            _ => Err(format!("{text:?} is not zone, zone+srv or off")),
+            _ => Err(LocalityModeError { text: text.to_owned() }),
         }
     }
 }

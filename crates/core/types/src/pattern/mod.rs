@@ -15,7 +15,7 @@ mod tests;
 
 use regex_automata::meta::Regex;
 
-pub use self::error::PatternError;
+pub use self::error::{PatternError, SyntaxError};
 
 /// Maximum size of one compiled expression in bytes. `.{1000}` and `\pL{1,63}` fit.
 const MAX_COMPILED_BYTES: usize = 2 << 20;

@@ -3,16 +3,13 @@
 
 use regex_syntax::hir::{Capture, Class, ClassUnicode, Dot, Hir, Look, Repetition};
 
-use super::error::MAX_DEPTH;
+use super::error::{MAX_DEPTH, SyntaxError};
 use super::{PatternError, class};
 
 /// Maximum repetition count, and maximum product of nested counts, as in Go.
 const MAX_REPEATS: u32 = 1_000;
 /// Number of characters of the expression that an error quotes.
 const QUOTED_CHARS: usize = 24;
-
-const BAD_ESCAPE: &str = "invalid escape sequence";
-const BAD_RANGE: &str = "invalid character class range";
 
 type Result<T> = std::result::Result<T, PatternError>;
 
@@ -30,7 +27,7 @@ pub(super) fn parse(expression: &str, max_bytes: usize) -> Result<(Hir, usize)> 
     let node = parser.alternation(0)?;
     // At the top level, only an unmatched `)` stops the parser before the end.
     if !parser.rest.is_empty() {
-        return parser.fail("unexpected )");
+        return parser.fail(SyntaxError::UnexpectedParen);
     }
     Ok((node.hir, parser.groups as usize))
 }
@@ -122,10 +119,10 @@ impl<'a> Parser<'a> {
             if let Some(bounds) = bounds {
                 // Go rejects `a**` instead of reading it as a nested repetition.
                 if follows_repetition {
-                    return self.fail("invalid nested repetition operator");
+                    return self.fail(SyntaxError::NestedRepetition);
                 }
                 let Some(operand) = nodes.pop() else {
-                    return self.fail("missing argument to repetition operator");
+                    return self.fail(SyntaxError::MissingArgument);
                 };
                 nodes.push(self.repeat(operand, bounds)?);
             } else if self.eat("(") {
@@ -177,7 +174,7 @@ impl<'a> Parser<'a> {
             _ => operand.repeats.saturating_mul(max.unwrap_or(min).max(1)),
         };
         if repeats > MAX_REPEATS || max.is_some_and(|max| max < min) {
-            return self.fail("invalid repeat count");
+            return self.fail(SyntaxError::RepeatCount);
         }
 
         // A trailing `?` makes the operator lazy; the `U` flag swaps the two meanings.
@@ -216,7 +213,7 @@ impl<'a> Parser<'a> {
         self.flags = outer_flags;
         self.token = opening_token;
         if !self.eat(")") {
-            return self.fail("missing closing )");
+            return self.fail(SyntaxError::MissingParen);
         }
 
         let node = if is_capturing {
@@ -236,7 +233,7 @@ impl<'a> Parser<'a> {
                 self.rest = rest;
                 Ok(())
             }
-            _ => self.fail("invalid named capture"),
+            _ => self.fail(SyntaxError::NamedCapture),
         }
     }
 
@@ -262,7 +259,7 @@ impl<'a> Parser<'a> {
                 break;
             }
         }
-        self.fail("invalid or unsupported Perl syntax")
+        self.fail(SyntaxError::PerlSyntax)
     }
 
     /// Parses an assertion, or something that matches one character.
@@ -345,7 +342,7 @@ impl<'a> Parser<'a> {
         let is_range = !self.rest.starts_with("-]") && self.eat("-");
         let last = if is_range { self.character()? } else { first };
         if last < first {
-            return self.fail(BAD_RANGE);
+            return self.fail(SyntaxError::ClassRange);
         }
         Ok(self.fold_case(class::range(first, last)))
     }
@@ -370,7 +367,7 @@ impl<'a> Parser<'a> {
         let split =
             if self.eat("{") { self.rest.split_once('}') } else { self.rest.split_at_checked(1) };
         let Some((name, rest)) = split else {
-            return self.fail(BAD_RANGE);
+            return self.fail(SyntaxError::ClassRange);
         };
         self.rest = rest;
         self.named_class(name, negated, class::unicode).map(Some)
@@ -386,7 +383,7 @@ impl<'a> Parser<'a> {
         let without_caret = name.strip_prefix('^');
         match find(without_caret.unwrap_or(name)) {
             Some(class) => Ok(self.fold_and_negate(class, negated != without_caret.is_some())),
-            None => self.fail(BAD_RANGE),
+            None => self.fail(SyntaxError::ClassRange),
         }
     }
 
@@ -413,7 +410,7 @@ impl<'a> Parser<'a> {
         match self.next() {
             // The input can end here only inside brackets. Outside them, `sequence` has already
             // checked for the end.
-            None => return self.fail("missing closing ]"),
+            None => return self.fail(SyntaxError::MissingBracket),
             Some('\\') => {}
             Some(plain) => return Ok(plain.into()),
         }
@@ -430,7 +427,7 @@ impl<'a> Parser<'a> {
         }
 
         match self.next() {
-            None => self.fail("trailing backslash at end of expression"),
+            None => self.fail(SyntaxError::TrailingBackslash),
             Some('x') => self.code_point(self.rest.split_at_checked(2), 16),
             Some('a') => Ok(0x07),
             Some('t') => Ok(0x09),
@@ -442,7 +439,7 @@ impl<'a> Parser<'a> {
             Some(punctuation) if punctuation.is_ascii() && !punctuation.is_ascii_alphanumeric() => {
                 Ok(punctuation.into())
             }
-            Some(_) => self.fail(BAD_ESCAPE),
+            Some(_) => self.fail(SyntaxError::Escape),
         }
     }
 
@@ -453,7 +450,7 @@ impl<'a> Parser<'a> {
         match u32::from_str_radix(digits, radix) {
             // `from_str_radix` accepts a leading `+`, which Go does not.
             Ok(code) if code <= u32::from(char::MAX) && !digits.starts_with('+') => Ok(code),
-            _ => self.fail(BAD_ESCAPE),
+            _ => self.fail(SyntaxError::Escape),
         }
     }
 
@@ -477,7 +474,7 @@ impl<'a> Parser<'a> {
         true
     }
 
-    fn fail<T>(&self, reason: &'static str) -> Result<T> {
+    fn fail<T>(&self, reason: SyntaxError) -> Result<T> {
         let quoted = self.token.chars().take(QUOTED_CHARS);
         Err(PatternError::Syntax(reason, quoted.collect()))
     }
