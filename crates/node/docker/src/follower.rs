@@ -20,8 +20,9 @@ use herald_types::{ServiceId, Status};
 
 use crate::engine::{Container, Phase};
 use crate::health::Health;
-use crate::mapping::{self, Skip};
+use crate::mapping;
 use crate::shared::{Failure, Mail, Mailbox, Shared};
+use crate::skip::{Skip, SkipReason};
 
 /// A container that still runs this long after its stop signal has ignored the signal, unless its
 /// own stop timeout is longer.
@@ -277,7 +278,7 @@ impl<'a> Follower<'a> {
         for definition in &definitions {
             if !registry.is_free_for(definition, container) {
                 self.has_conflict = true;
-                let reason = format!("the ID {} is in use", definition.service.id);
+                let reason = SkipReason::IdInUse(definition.service.id.clone());
                 return Ok(Outcome::Skipped(skip_for(definition, reason)));
             }
         }
@@ -290,7 +291,7 @@ impl<'a> Follower<'a> {
                 Ok(()) => {}
                 Err(ChangeError::Persist(error)) => return Err(error),
                 Err(ChangeError::Rejected(error)) => {
-                    let skip = skip_for(definition, error.to_string());
+                    let skip = skip_for(definition, SkipReason::Rejected(error));
                     self.rejected = Some(Rejection { definitions: wanted, skip: skip.clone() });
                     return Ok(Outcome::Skipped(skip));
                 }
@@ -353,8 +354,8 @@ impl<'a> Follower<'a> {
 }
 
 /// Returns the [`Skip`] of a container whose instance `definition` cannot be registered.
-fn skip_for(definition: &ServiceDefinition, reason: String) -> Skip {
-    Skip { service: definition.service.name.to_string(), reason }
+fn skip_for(definition: &ServiceDefinition, reason: SkipReason) -> Skip {
+    Skip::new(definition.service.name.as_str(), reason)
 }
 
 #[cfg(test)]

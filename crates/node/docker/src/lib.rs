@@ -20,6 +20,7 @@ mod health;
 mod mapping;
 mod registry;
 mod shared;
+mod skip;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -115,6 +116,15 @@ enum EngineKind {
     Podman,
 }
 
+/// Why the engine is no longer followed.
+#[derive(Debug, thiserror::Error)]
+enum FollowError {
+    #[error("it has closed the connection")]
+    Closed,
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
 /// An open stream of events.
 struct Connection {
     events: Lines,
@@ -181,7 +191,7 @@ impl Shared {
                     let Err(error) = self.follow(connection).await;
                     error
                 }
-                Err(error) => error.to_string(),
+                Err(error) => FollowError::Request(error),
             };
             tracing::warn!("cannot follow the container engine at {socket}, will retry: {error}");
 
@@ -216,16 +226,15 @@ impl Shared {
 
     /// Wakes followers until the connection to the engine fails. The stream of events is open
     /// before the first list, so no change between the two is missed.
-    async fn follow(&self, connection: Connection) -> Result<Infallible, String> {
+    async fn follow(&self, connection: Connection) -> Result<Infallible, FollowError> {
         let states = ListedStates::default();
-        let error = tokio::select! {
+        tokio::select! {
             ended = self.read_events(connection.events, &states) => match ended {
-                Ok(()) => "it has closed the connection".to_owned(),
-                Err(error) => error.to_string(),
+                Ok(()) => Err(FollowError::Closed),
+                Err(error) => Err(error.into()),
             },
-            Err(error) = self.list_periodically(&states, connection.kind) => error.to_string(),
-        };
-        Err(error)
+            Err(error) = self.list_periodically(&states, connection.kind) => Err(error.into()),
+        }
     }
 
     /// Wakes the follower of each container that an event is about, until the stream ends.

@@ -9,12 +9,13 @@ use std::net::{IpAddr, SocketAddr};
 use itertools::Itertools as _;
 use serde_json::{Value, json};
 
-use herald_document::{self as document, Dialect, quote_truncated};
+use herald_document::{self as document, Dialect};
 use herald_local::{RawService, ServiceDefinition};
 use herald_types::source;
 
 use crate::Config;
 use crate::engine::Container;
+use crate::skip::{EndpointError, Skip, SkipReason};
 
 const PREFIX: &str = "SERVICE_";
 /// The port of a setting that applies to all ports, such as `SERVICE_TAGS`.
@@ -47,20 +48,12 @@ pub(crate) struct Host {
     pub(crate) ip: IpAddr,
 }
 
-/// Why a container is not registered.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Skip {
-    /// The service that it would have been.
-    pub(crate) service: String,
-    pub(crate) reason: String,
-}
-
 /// A port of a container.
 struct Port<'a> {
     number: &'a str,
     is_udp: bool,
     /// Where clients reach the port, or why they cannot.
-    endpoint: Result<Endpoint, String>,
+    endpoint: Result<Endpoint, EndpointError>,
 }
 
 /// Where clients reach a port.
@@ -176,11 +169,13 @@ pub(crate) fn instances(
             (None, Some(name)) if reachable > 1 => format!("{name}-{}", port.number),
             (Some(name), _) | (None, Some(name)) => name.to_owned(),
         };
-        let skip = |reason| Skip { service: name.clone(), reason };
+        let skip = |reason| Skip::new(&name, reason);
 
         let endpoint = match &port.endpoint {
             Ok(endpoint) => *endpoint,
-            Err(reason) if own_name.is_some() || lacks_port => return Err(skip(reason.clone())),
+            Err(error) if own_name.is_some() || lacks_port => {
+                return Err(skip(error.clone().into()));
+            }
             Err(_) => continue,
         };
         let named_ports = named_ports(container, port, &ports);
@@ -189,16 +184,13 @@ pub(crate) fn instances(
 
         let id = &definition.service.id;
         if definitions.iter().any(|other| other.service.id == *id) {
-            return Err(skip(format!(
-                "two ports have the ID {}: use {PREFIX}{}_ID",
-                quote_truncated(id.as_str()),
-                port.number
-            )));
+            return Err(skip(SkipReason::DuplicateId {
+                id: id.clone(),
+                port: port.number.to_owned(),
+            }));
         }
         if definitions.len() == MAX_INSTANCES {
-            return Err(skip(format!(
-                "it has more than {MAX_INSTANCES} ports: name only some, as in {PREFIX}80_NAME"
-            )));
+            return Err(skip(SkipReason::TooManyPorts { limit: MAX_INSTANCES }));
         }
         definitions.push(definition);
     }
@@ -259,7 +251,11 @@ struct Instance<'a> {
 
 impl Instance<'_> {
     /// Returns the registration, or why the settings do not make a valid one.
-    fn definition(&self, container: &Container, host: &Host) -> Result<ServiceDefinition, String> {
+    fn definition(
+        &self,
+        container: &Container,
+        host: &Host,
+    ) -> Result<ServiceDefinition, SkipReason> {
         let suffix = if self.port.is_udp { ":udp" } else { "" };
         let id = match self.settings.get("id") {
             Some(id) => id.to_owned(),
@@ -291,7 +287,7 @@ pub(crate) fn skipped(
     container: &Container,
     skip: &Skip,
     host: &Host,
-) -> Result<ServiceDefinition, String> {
+) -> Result<ServiceDefinition, SkipReason> {
     let tag: String = skip.service.chars().take(MAX_MARKER_TAG_CHARS).collect();
     let id = format!("{}:{}:skipped", host.name, container.name());
     validate(&json!({
@@ -310,11 +306,11 @@ fn require_named_ports(container: &Container, ports: &[Port<'_>]) -> Result<(), 
             continue;
         }
         let reason = if is_general {
-            "it exposes no port".to_owned()
+            SkipReason::NoPort
         } else {
-            format!("it exposes no port {}", setting.port)
+            SkipReason::UnknownPort(setting.port.to_owned())
         };
-        return Err(Skip { service: setting.value.to_owned(), reason });
+        return Err(Skip::new(setting.value, reason));
     }
     Ok(())
 }
@@ -337,7 +333,7 @@ fn find_endpoint(
     config: &Config,
     key: &str,
     number: &str,
-) -> Result<Endpoint, String> {
+) -> Result<Endpoint, EndpointError> {
     let address = if container.host.network_mode == "host" {
         None
     } else if let Some(network) = &config.network {
@@ -345,22 +341,22 @@ fn find_endpoint(
     } else {
         return published_endpoint(container, key);
     };
-    let port = number.parse().map_err(|_| format!("{} is not a port", quote_truncated(key)))?;
+    let port = number.parse().map_err(|_| EndpointError::InvalidPort { key: key.to_owned() })?;
     Ok(Endpoint { address, port })
 }
 
 /// Returns the container's address in the network `name`, preferably IPv4.
-fn network_address(container: &Container, name: &str) -> Result<IpAddr, String> {
+fn network_address(container: &Container, name: &str) -> Result<IpAddr, EndpointError> {
     if let Some(network) = container.network.networks.get(name)
         && let Ok(address) = network.ipv4.parse::<IpAddr>().or_else(|_| network.ipv6.parse())
     {
         return Ok(address);
     }
-    Err(format!("it has no address in the network {name} (docker.network)"))
+    Err(EndpointError::NoAddress { network: name.to_owned() })
 }
 
 /// Returns the first binding of the port `key` that other machines can reach.
-fn published_endpoint(container: &Container, key: &str) -> Result<Endpoint, String> {
+fn published_endpoint(container: &Container, key: &str) -> Result<Endpoint, EndpointError> {
     let bindings = container.network.ports.get(key).and_then(Option::as_deref).unwrap_or_default();
     let mut is_on_loopback = false;
     for binding in bindings {
@@ -376,9 +372,9 @@ fn published_endpoint(container: &Container, key: &str) -> Result<Endpoint, Stri
     }
 
     Err(if is_on_loopback {
-        format!("its port {key} is published only on loopback, which other machines cannot reach")
+        EndpointError::LoopbackOnly { key: key.to_owned() }
     } else {
-        format!("its port {key} is not published: use -p, or set docker.network")
+        EndpointError::NotPublished { key: key.to_owned() }
     })
 }
 
@@ -399,7 +395,7 @@ fn meta<'a>(settings: &'a Settings<'_>) -> BTreeMap<&'a str, &'a str> {
 }
 
 /// Returns the checks that the settings ask for, as in a request body.
-fn checks(settings: &Settings<'_>, target: SocketAddr) -> Result<Vec<Value>, String> {
+fn checks(settings: &Settings<'_>, target: SocketAddr) -> Result<Vec<Value>, SkipReason> {
     let mut checks = Vec::new();
     for key in settings.0.keys() {
         let Some(kind) = key.strip_prefix("check_") else {
@@ -432,13 +428,11 @@ fn check_of_kind(
     value: &str,
     settings: &Settings<'_>,
     target: SocketAddr,
-) -> Result<Value, String> {
+) -> Result<Value, SkipReason> {
     let label = format!("{PREFIX}CHECK_{}", kind.to_ascii_uppercase());
     match kind {
         // Anything but a path could change the address in the URL.
-        "http" | "https" if !value.starts_with('/') => {
-            Err(format!("{label} must be a path, such as /health"))
-        }
+        "http" | "https" if !value.starts_with('/') => Err(SkipReason::CheckPath { label }),
         "http" | "https" => Ok(json!({
             "HTTP": format!("{kind}://{target}{value}"),
             "Method": settings.get(&format!("check_{kind}_method")),
@@ -446,20 +440,19 @@ fn check_of_kind(
         "tcp" => Ok(json!({"TCP": target})),
         "grpc" => Ok(json!({"GRPC": target, "GRPCUseTLS": settings.is_set("check_grpc_use_tls")})),
         "ttl" => Ok(json!({"TTL": value})),
-        "script" | "cmd" => {
-            Err(format!("{label} is refused, because an image could bring it: use HEALTHCHECK"))
-        }
-        _ => Err(format!("{} is not known", quote_truncated(&label))),
+        "script" | "cmd" => Err(SkipReason::ScriptCheck { label }),
+        _ => Err(SkipReason::UnknownCheck { label }),
     }
 }
 
 /// Applies the rules for a registration over HTTP.
-fn validate(body: &Value) -> Result<ServiceDefinition, String> {
+fn validate(body: &Value) -> Result<ServiceDefinition, SkipReason> {
     let text = body.to_string();
-    let tree = document::json::parse_body(text.as_bytes()).map_err(|error| error.to_string())?;
+    let tree = document::json::parse_body(text.as_bytes())
+        .map_err(|problem| SkipReason::Values(vec![problem]))?;
     let (raw, _) = document::read(tree, Dialect::StrictBody, RawService::from_fields)
-        .map_err(|errors| errors.iter().join("; "))?;
-    raw.validate().map_err(|error| error.to_string())
+        .map_err(SkipReason::Values)?;
+    Ok(raw.validate()?)
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use herald_types::{CheckId, Service, ServiceId, Status, TokenSecret, source};
 
 use crate::health::Health;
 use crate::mapping::SOURCE;
+use crate::skip::SkipReason;
 
 const CHECK_NAME: &str = "container";
 /// The check changes only when its container does, so it must never expire.
@@ -136,15 +137,15 @@ impl Registry {
         container: &str,
         mut definition: ServiceDefinition,
         status: Status,
-    ) -> Result<ServiceDefinition, String> {
+    ) -> Result<ServiceDefinition, SkipReason> {
         // Assign the IDs of the other checks first, so that they are the same as without the check
         // `container`. Clients of TTL checks rely on them.
-        let ids = definition.check_ids().map_err(|error| error.to_string())?;
+        let ids = definition.check_ids().map_err(SkipReason::CheckId)?;
         for (check, id) in definition.checks.iter_mut().zip(ids) {
             check.id = Some(id);
         }
 
-        let id = check_id(&definition.service.id).ok_or("the ID is too long")?;
+        let id = check_id(&definition.service.id).ok_or(SkipReason::IdTooLong)?;
         definition.checks.push(CheckDefinition {
             id: Some(id),
             name: CHECK_NAME.into(),

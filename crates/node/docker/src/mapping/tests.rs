@@ -162,13 +162,16 @@ fn bad_setting_skips_the_container_with_a_reason() {
     ] {
         let skip = map(&json!({"SERVICE_NAME": "web", key: value}), &[]).unwrap_err();
         assert_eq!(skip.service, "web");
-        assert!(skip.reason.contains(reason), "{skip:?}");
+        assert!(skip.reason.to_string().contains(reason), "{skip:?}");
     }
 
     // `~1` is the slash of `80/tcp` in a JSON pointer.
     let loopback = [("/NetworkSettings/Ports/80~1tcp/0/HostIp", json!("127.0.0.1"))];
     let skip = map(&json!({"SERVICE_NAME": "web"}), &loopback).unwrap_err();
-    assert!(skip.reason.contains("only on loopback"), "{skip:?}");
+    assert!(
+        matches!(*skip.reason, SkipReason::Unreachable(EndpointError::LoopbackOnly { .. })),
+        "{skip:?}"
+    );
 }
 
 #[test]
@@ -250,13 +253,13 @@ fn empty_false_and_zero_switch_a_setting_off() {
 fn two_ports_cannot_share_an_id() {
     let labels = json!({"SERVICE_NAME": "web", "SERVICE_ID": "one"});
     let skip = map(&labels, &[("/HostConfig/NetworkMode", json!("host"))]).unwrap_err();
-    assert_eq!(skip.reason, r#"two ports have the ID "one": use SERVICE_9_ID"#);
+    assert_eq!(skip.reason.to_string(), r#"two ports have the ID "one": use SERVICE_9_ID"#);
 }
 
 #[test]
 fn container_has_at_most_256_instances() {
     assert_eq!(map_range(256).unwrap().len(), 256);
-    assert!(map_range(257).unwrap_err().reason.starts_with("it has more than 256 ports"));
+    assert_eq!(*map_range(257).unwrap_err().reason, SkipReason::TooManyPorts { limit: 256 });
 }
 
 #[test]
@@ -278,7 +281,10 @@ fn container_without_a_published_port_is_skipped_only_if_it_has_a_name() {
     let all = Config { all: true, ..Config::default() };
     assert_eq!(map_with(&all, &json!({}), &unpublished), Ok(Vec::new()));
     let skip = map(&json!({"SERVICE_NAME": "web"}), &unpublished).unwrap_err();
-    assert_eq!(skip.reason, "its port 80/tcp is not published: use -p, or set docker.network");
+    assert_eq!(
+        skip.reason.to_string(),
+        "its port 80/tcp is not published: use -p, or set docker.network"
+    );
 }
 
 #[test]
@@ -296,7 +302,7 @@ fn network_gives_its_ipv6_address_if_it_has_no_other() {
 
 #[test]
 fn marker_has_the_first_63_characters_of_the_service_as_its_tag() {
-    let skip = Skip { service: "a".repeat(64), reason: String::new() };
+    let skip = Skip::new(&"a".repeat(64), SkipReason::NoPort);
     let marker = skipped(&crate::fixture::container("running"), &skip, &node()).unwrap().service;
     assert_eq!(marker.name.as_str(), "herald-skipped");
     assert_eq!(marker.tags.join("+"), "a".repeat(63));
