@@ -34,7 +34,7 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
 use herald_client::kv::{BlockingQuery, Condition, KvClient};
-use herald_client::session::SessionClient;
+use herald_client::session::{SessionClient, SessionLoss};
 use herald_http_client::{HttpClient, RequestError};
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
@@ -53,6 +53,21 @@ const MAX_OUTAGE: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long one scrape of the metrics may take.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why a replica has stopped syncing, or competing for the lock.
+#[derive(Debug, thiserror::Error)]
+enum LeadError {
+    /// The session cannot be created, or the lock cannot be acquired.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Session(#[from] SessionLoss),
+    /// A write has found that the lock is lost.
+    #[error(transparent)]
+    Write(WriteError),
+    #[error("Kubernetes cannot be read")]
+    Outage,
+}
 
 /// One replica of the sync of one cluster.
 #[derive(Debug)]
@@ -174,7 +189,7 @@ impl Replica {
     }
 
     /// Waits for the lock, and syncs until it is lost or Kubernetes cannot be read.
-    async fn lead(&self, sync_all: bool) -> Result<Infallible, String> {
+    async fn lead(&self, sync_all: bool) -> Result<Infallible, LeadError> {
         // A replica that cannot read Kubernetes must leave the lock to one that can.
         self.cluster.wait_until_complete().await;
 
@@ -187,21 +202,23 @@ impl Replica {
             "NodeChecks": [],
         });
         let sessions = self.sessions();
-        let session = sessions.create_from(&body, TTL).await.map_err(|error| error.to_string())?;
+        let session = sessions.create_from(&body, TTL).await?;
         *self.session.lock() = Some(session.id.clone());
 
         tokio::select! {
             ended = self.acquire_and_sync(&session.id, sync_all) => ended,
-            () = self.cluster.wait_until_incomplete_for(MAX_OUTAGE) => {
-                Err("Kubernetes cannot be read".to_owned())
-            }
-            lost = sessions.keep_alive(&session) => lost.map_err(|loss| loss.to_string()),
+            () = self.cluster.wait_until_incomplete_for(MAX_OUTAGE) => Err(LeadError::Outage),
+            lost = sessions.keep_alive(&session) => lost.map_err(LeadError::Session),
         }
     }
 
     /// Acquires the lock with `session`, and syncs until a write finds that the lock is lost.
-    async fn acquire_and_sync(&self, session: &str, sync_all: bool) -> Result<Infallible, String> {
-        self.acquire(session).await.map_err(|error| error.to_string())?;
+    async fn acquire_and_sync(
+        &self,
+        session: &str,
+        sync_all: bool,
+    ) -> Result<Infallible, LeadError> {
+        self.acquire(session).await?;
         self.cluster.refresh();
         self.is_active.store(true, Ordering::Relaxed);
         tracing::info!("syncing to the node {}", self.node);
@@ -215,7 +232,7 @@ impl Replica {
         loop {
             // A new writer reads the catalog, which settles an unknown outcome.
             match Writer::new(&catalog, &self.cluster, sync_all).run().await {
-                error @ WriteError::LockLost(_) => return Err(error.to_string()),
+                error @ WriteError::LockLost(_) => return Err(LeadError::Write(error)),
                 error => tracing::warn!("cannot write to the catalog, will retry: {error}"),
             }
             sleep(RETRY_DELAY).await;

@@ -7,6 +7,7 @@
 //!
 //! **Invariant**: no log changes before all listed servers have been heard, so all choose the same one.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -63,10 +64,33 @@ struct Candidate {
 pub enum RecoveryError {
     /// The file is unusable, for this reason.
     #[error("recovery failed to parse {0}: {1}")]
-    File(PathBuf, String),
+    File(PathBuf, #[source] PeersFileError),
     /// The log cannot be opened or changed.
     #[error("recovery failed: {0}")]
     Log(#[from] RecoverError),
+}
+
+/// Why `peers.json` is unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum PeersFileError {
+    /// It cannot be read.
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    /// It is not a JSON list of servers.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// It lists no voter.
+    #[error("Need at least one voter in configuration")]
+    NoVoter,
+    /// It has this invalid address.
+    #[error("{0:?} is not a host and a port")]
+    Address(String),
+    /// It has this invalid ID.
+    #[error("{0:?} is not a node ID")]
+    Id(String),
+    /// It does not list this server.
+    #[error("it does not list this server, whose ID is {0}")]
+    NotListed(NodeId),
 }
 
 /// An entry of the file.
@@ -120,7 +144,7 @@ impl Recovery {
             return Ok(None);
         };
         let unusable = |reason| RecoveryError::File(file.clone(), reason);
-        let text = std::fs::read(file).map_err(|error| unusable(error.to_string()))?;
+        let text = std::fs::read(file).map_err(|error| unusable(PeersFileError::Read(error)))?;
         let peers = parse(&text, own_id).map_err(unusable)?;
         Ok(Some(Self { files, directory: directory.to_owned(), own_id, peers }))
     }
@@ -271,24 +295,23 @@ fn host_of(address: &str) -> Option<&str> {
 }
 
 /// Returns the servers that the file lists, or why it is unusable for the server `own_id`.
-fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<Peer>, String> {
-    let entries = parse_entries(text).map_err(|error| error.to_string())?;
+fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<Peer>, PeersFileError> {
+    let entries = parse_entries(text)?;
     if entries.iter().all(|entry| entry.non_voter) {
-        return Err("Need at least one voter in configuration".to_owned());
+        return Err(PeersFileError::NoVoter);
     }
 
     let mut peers = Vec::new();
     for Entry { id, address, .. } in entries {
-        let host =
-            host_of(&address).ok_or_else(|| format!("{address:?} is not a host and a port"))?;
+        let host = host_of(&address).ok_or_else(|| PeersFileError::Address(address.clone()))?;
         peers.push(Peer {
-            id: id.parse().map_err(|_| format!("{id:?} is not a node ID"))?,
+            id: id.parse().map_err(|_| PeersFileError::Id(id.clone()))?,
             host: host.to_owned(),
         });
     }
 
     if !peers.iter().any(|peer| peer.id == own_id) {
-        return Err(format!("it does not list this server, whose ID is {own_id}"));
+        return Err(PeersFileError::NotListed(own_id));
     }
     Ok(peers)
 }
@@ -308,7 +331,7 @@ mod tests {
             assert_eq!(read(&format!("{host}:8300")).unwrap()[0].host, host);
         }
         for address in ["server-0", "fd00::1", ":8300", "server-0:rpc"] {
-            assert!(read(address).unwrap_err().contains("not a host and a port"));
+            assert!(matches!(read(address), Err(PeersFileError::Address(_))), "{address}");
         }
     }
 
@@ -328,7 +351,7 @@ mod tests {
             (&entry(&"s1"), r#""s1" is not a node ID"#),
             (&entry(&other), "does not list this server"),
         ] {
-            let error = parse(text.as_bytes(), own).unwrap_err();
+            let error = parse(text.as_bytes(), own).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
     }
@@ -391,7 +414,7 @@ mod tests {
             parse(entries.to_string().as_bytes(), own)
         };
         assert_eq!(read(false).unwrap().len(), 2);
-        assert!(read(true).is_err());
+        assert!(matches!(read(true), Err(PeersFileError::NoVoter)));
     }
 
     #[test]

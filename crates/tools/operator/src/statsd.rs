@@ -37,13 +37,20 @@ keys! {
     }
 }
 
+/// The address of a receiver is malformed.
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is not of the form host:port")]
+struct InvalidAddress {
+    text: String,
+}
+
 #[expect(clippy::option_option, reason = "a key's reader returns None to leave the default")]
 fn address(field: &mut Field<'_>) -> Option<Option<String>> {
     field.non_empty()?.parse("a string", |text| match text.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
             Ok(Some(text.to_owned()))
         }
-        _ => Err(format!("{text:?} is not of the form host:port")),
+        _ => Err(InvalidAddress { text: text.to_owned() }),
     })
 }
 
