@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::shared::Shared;
 use crate::swim::Input;
 use crate::transport::{StreamContent, StreamError, dial};
-use crate::wire::{DropReason, NO_KEYS, Ping, StreamMessage};
+use crate::wire::{DropReason, MessageError, Ping, StreamMessage};
 
 /// Why a target could not be joined. The messages are meant for operators.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -96,10 +96,12 @@ fn stream_failure(peer: SocketAddr, error: &StreamError) -> JoinFailure {
         // An agent that has too many open streams just closes the connection. `retry_join` uses a
         // shorter delay after this kind of failure.
         StreamError::Io(_) => JoinFailure::Closed(reason),
-        StreamError::Dropped(DropReason::Key | NO_KEYS) => JoinFailure::Join(format!(
-            "{reason}; the peer has another gossip key: pass -secret with a current join secret \
+        StreamError::Dropped(DropReason::Key | DropReason::Malformed(MessageError::NoKeys)) => {
+            JoinFailure::Join(format!(
+                "{reason}; the peer has another gossip key: pass -secret with a current join secret \
              (and no -secure), or set encrypt"
-        )),
+            ))
+        }
         _ => JoinFailure::Join(reason),
     }
 }

@@ -142,7 +142,7 @@ impl Assembler {
 
     /// Returns the error for a stream that ends before its message is complete.
     pub fn truncated() -> DropReason {
-        DropReason::Malformed("stream ends inside the message")
+        DropReason::Malformed(MessageError::TruncatedStream)
     }
 
     /// Advances through the stages until more input is needed.
@@ -202,14 +202,12 @@ impl Assembler {
         if *kind != kind::ENCRYPTED {
             // These errors are sent to the peer, and follow memberlist's wording.
             if !self.ciphers.is_empty() && self.settings.verify_incoming {
-                return Err(DropReason::Malformed(
-                    "encryption is configured but remote state is not encrypted",
-                ));
+                return Err(DropReason::Malformed(MessageError::NotEncrypted));
             }
             return Ok(Some(Stage::Content));
         }
         if self.ciphers.is_empty() {
-            return Err(super::NO_KEYS);
+            return Err(DropReason::Malformed(MessageError::NoKeys));
         }
 
         let Some(length) = rest.first_chunk() else {
@@ -218,9 +216,7 @@ impl Assembler {
         let bytes = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
         // Check the announced length before buffering any of the ciphertext.
         if bytes > MAX_STREAM_BYTES {
-            return Err(DropReason::Malformed(
-                "remote node state is larger than the limit of 20 MiB",
-            ));
+            return Err(DropReason::Malformed(MessageError::StreamTooLarge));
         }
         Ok(Some(Stage::Encrypted { bytes }))
     }
@@ -255,7 +251,9 @@ impl Assembler {
         self.is_final = true;
 
         match stage_for_content(&self.buffer)? {
-            Some(Stage::Compressed(_)) => Err(DropReason::Malformed("nested compression")),
+            Some(Stage::Compressed(_)) => {
+                Err(DropReason::Malformed(MessageError::NestedCompression))
+            }
             Some(stage) => Ok(stage),
             None => Err(Self::truncated()),
         }
@@ -278,7 +276,7 @@ fn stage_for_content(content: &[u8]) -> Result<Option<Stage>, DropReason> {
             scanner: Scanner::new(1, MAX_SMALL_MESSAGE_BYTES),
         }),
         _ => {
-            return Err(DropReason::Malformed("message type is not supported on streams"));
+            return Err(DropReason::Malformed(MessageError::UnsupportedOnStreams));
         }
     };
     Ok(Some(stage))

@@ -119,7 +119,7 @@ pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], MessageError> {
         b"Buf" => compressed = reader.bytes()?,
     });
     if algorithm != LZW {
-        return Err(MessageError("unknown compression algorithm"));
+        return Err(MessageError::UnknownCompression);
     }
     Ok(compressed)
 }
@@ -151,9 +151,9 @@ impl Decompressor {
             let result = self.0.decode_bytes(compressed, free);
             filled += result.consumed_out;
             compressed = compressed.get(result.consumed_in..).unwrap_or_default();
-            let status = result.status.map_err(|_| MessageError("invalid compressed data"))?;
+            let status = result.status.map_err(|_| MessageError::InvalidCompression)?;
             if filled > max_bytes {
-                return Err(MessageError("compressed data inflates beyond the limit"));
+                return Err(MessageError::InflatesTooMuch);
             }
 
             let is_full = filled == buffer.len();
@@ -168,7 +168,7 @@ impl Decompressor {
                 }
                 LzwStatus::Ok if result.consumed_in + result.consumed_out > 0 => {}
                 // No progress despite free space means that the input ended before its end code.
-                _ => return Err(MessageError("compressed data is truncated")),
+                _ => return Err(MessageError::TruncatedCompression),
             }
         }
     }
@@ -231,7 +231,7 @@ mod tests {
             let bytes = decompressor.decompress(compressed, &mut vec![0; space], 10_000);
             assert_eq!(bytes, Ok(10_000));
             let mut buffer = vec![0; space];
-            let beyond = MessageError("compressed data inflates beyond the limit");
+            let beyond = MessageError::InflatesTooMuch;
             assert_eq!(decompressor.decompress(compressed, &mut buffer, 9_999), Err(beyond));
         }
     }
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(read_compressed(b"\x81\xa3Buf\xa1x"), Ok(&b"x"[..]));
         assert_eq!(
             read_compressed(b"\x82\xa4Algo\x01\xa3Buf\xa1x"),
-            Err(MessageError("unknown compression algorithm"))
+            Err(MessageError::UnknownCompression)
         );
         assert!(read_compressed(b"\x81\xa4Algo").is_err());
     }

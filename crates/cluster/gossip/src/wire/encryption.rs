@@ -12,7 +12,7 @@ use aes_gcm::aes::Aes192;
 use aes_gcm::{AeadInOut, Aes128Gcm, Aes256Gcm, AesGcm, KeyInit, Nonce, Tag};
 use rand::Rng;
 
-use super::DropReason;
+use super::{DropReason, MessageError};
 use crate::keyring::{Key, Keyring};
 
 const VERSION_PADDED: u8 = 0;
@@ -177,7 +177,7 @@ impl Ciphers {
 
 /// Removes PKCS #7 padding: 1 to 16 bytes, each holding the padding's length.
 fn remove_padding(text: &mut Vec<u8>) -> Result<(), DropReason> {
-    const PADDING: DropReason = DropReason::Malformed("bad padding");
+    const PADDING: DropReason = DropReason::Malformed(MessageError::BadPadding);
     let padding = usize::from(*text.last().ok_or(PADDING)?);
     if !(1..=BLOCK_BYTES).contains(&padding) {
         return Err(PADDING);
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(removed(b"text\x02\x02"), Ok(b"text".to_vec()));
         assert_eq!(removed(&[16; 16]), Ok(vec![]));
         for invalid in [&[17; 32][..], b"text\x00", b"\x02", b""] {
-            let padding = Err(DropReason::Malformed("bad padding"));
+            let padding = Err(DropReason::Malformed(MessageError::BadPadding));
             assert_eq!(removed(invalid), padding, "{invalid:?}");
         }
     }

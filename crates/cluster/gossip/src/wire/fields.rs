@@ -21,7 +21,7 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
 pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
     let name = reader.string()?;
     if name.len() > MAX_NAME_BYTES {
-        return Err(MessageError("node name is longer than 255 bytes"));
+        return Err(MessageError::NameTooLong);
     }
     Ok(name)
 }
@@ -29,7 +29,7 @@ pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, Mess
 /// Rejects an empty name.
 pub(super) fn require_name(name: &str) -> Result<&str, MessageError> {
     if name.is_empty() {
-        return Err(MessageError("node name is empty"));
+        return Err(MessageError::EmptyName);
     }
     Ok(name)
 }
@@ -42,7 +42,7 @@ pub(crate) fn decode_address(bytes: &[u8], port: u16) -> Result<SocketAddr, Mess
     } else if let Ok(v6) = <[u8; 16]>::try_from(bytes) {
         IpAddr::from(v6)
     } else {
-        return Err(MessageError("address must have 4 or 16 bytes"));
+        return Err(MessageError::AddressLength);
     };
     Ok(SocketAddr::new(ip.to_canonical(), port))
 }
@@ -50,7 +50,7 @@ pub(crate) fn decode_address(bytes: &[u8], port: u16) -> Result<SocketAddr, Mess
 /// Rejects meta that is too large.
 pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
     if bytes.len() > MAX_META_BYTES {
-        return Err(MessageError("meta is longer than 512 bytes"));
+        return Err(MessageError::MetaTooLong);
     }
     Ok(bytes)
 }
@@ -58,7 +58,6 @@ pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
 /// Reads a node's protocol versions. They come as a six-byte string or as an array of six numbers,
 /// depending on the release of Go's msgpack encoder. Returns `None` if the field is empty.
 pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
-    const WRONG_LENGTH: MessageError = MessageError("versions must have 6 bytes");
     let marker = reader.remaining().first().copied().unwrap_or_default();
     // These are the msgpack array markers.
     let is_array = matches!(marker, 0x90..=0x9f | 0xdc | 0xdd);
@@ -67,7 +66,7 @@ pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>,
         if bytes.is_empty() {
             return Ok(None);
         }
-        let versions = <[u8; 6]>::try_from(bytes).map_err(|_| WRONG_LENGTH)?;
+        let versions = <[u8; 6]>::try_from(bytes).map_err(|_| MessageError::VersionsLength)?;
         return Ok(Some(Versions(versions)));
     }
 
@@ -80,7 +79,7 @@ pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>,
             }
             Ok(Some(Versions(versions)))
         }
-        _ => Err(WRONG_LENGTH),
+        _ => Err(MessageError::VersionsLength),
     }
 }
 
@@ -146,14 +145,14 @@ impl PingSource<'_> {
 
 impl From<ReadError> for MessageError {
     fn from(error: ReadError) -> Self {
-        Self(match error {
-            ReadError::Truncated => "message ends inside a value",
-            ReadError::Type { .. } => "value has the wrong type",
-            ReadError::Range => "number out of range",
-            ReadError::Utf8 => "text is not UTF-8",
-            ReadError::Limit { .. } => "value is longer than the limit",
-            ReadError::Depth => "values are nested too deeply",
-        })
+        match error {
+            ReadError::Truncated => Self::Truncated,
+            ReadError::Type { .. } => Self::WrongType,
+            ReadError::Range => Self::NumberRange,
+            ReadError::Utf8 => Self::NotUtf8,
+            ReadError::Limit { .. } => Self::ValueTooLong,
+            ReadError::Depth => Self::TooDeep,
+        }
     }
 }
 

@@ -108,7 +108,7 @@ impl<'a> Message<'a> {
     /// # Errors
     /// The message is malformed or exceeds a limit.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
-        let (kind, body) = bytes.split_first().ok_or(MessageError("message without a type"))?;
+        let (kind, body) = bytes.split_first().ok_or(MessageError::MissingType)?;
         let reader = &mut Reader::new(body);
         Ok(match *kind {
             kind::PING => Self::Ping(Ping::decode(reader)?),
@@ -117,13 +117,13 @@ impl<'a> Message<'a> {
             kind::SUSPECT => Self::Suspect(Accusation::decode(reader)?),
             kind::ALIVE => Self::Alive(Alive::decode(reader)?),
             kind::DEAD => Self::Dead(Accusation::decode(reader)?),
-            kind::USER if body.is_empty() => return Err(MessageError("user message is empty")),
+            kind::USER if body.is_empty() => return Err(MessageError::EmptyUserMessage),
             kind::USER => Self::User(body),
             kind::NACK => {
                 read_map!(reader { b"SeqNo" => sequence = reader.unsigned()?, });
                 Self::Nack { sequence }
             }
-            _ => return Err(MessageError("message type is not supported on packets")),
+            _ => return Err(MessageError::UnsupportedOnPackets),
         })
     }
 
@@ -262,11 +262,11 @@ impl<'a> Alive<'a> {
             b"Meta" => meta_bytes = reader.bytes()?,
             b"Vsn" => versions = read_versions(reader)?,
         });
-        let versions = versions.ok_or(MessageError("alive message without versions"))?;
+        let versions = versions.ok_or(MessageError::MissingVersions)?;
         // No peer can communicate with a node whose version range is empty.
         let Versions([min, max, ..]) = versions;
         if min == 0 || max == 0 || min > max {
-            return Err(MessageError("bad protocol versions"));
+            return Err(MessageError::VersionRange);
         }
         Ok(Self {
             incarnation,

@@ -22,7 +22,3 @@ pub use stream::{PushPull, PushPullNode, StreamMessage};
 
 #[cfg(test)]
 mod tests;
-
-/// Why an agent without keys drops an encrypted stream, in memberlist's wording.
-pub(crate) const NO_KEYS: DropReason =
-    DropReason::Malformed("remote state is encrypted and encryption is not configured");

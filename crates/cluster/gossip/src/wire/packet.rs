@@ -8,7 +8,7 @@ use arc_swap::ArcSwapOption;
 
 use super::compression::{Compressor, Decompressor, read_compressed};
 use super::encryption::{Ciphers, ENCRYPTION_OVERHEAD};
-use super::{Message, kind};
+use super::{Message, MessageError, kind};
 use crate::keyring::Keyring;
 
 pub use super::error::DropReason;
@@ -173,8 +173,9 @@ fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
     let Some(content) = content.strip_prefix(&[kind::CHECKSUM]) else {
         return Ok(content);
     };
-    let (checksum, content) =
-        content.split_first_chunk().ok_or(DropReason::Malformed("checksum is truncated"))?;
+    let (checksum, content) = content
+        .split_first_chunk()
+        .ok_or(DropReason::Malformed(MessageError::TruncatedChecksum))?;
     if u32::from_be_bytes(*checksum) != crc32fast::hash(content) {
         return Err(DropReason::Checksum);
     }
@@ -193,7 +194,7 @@ fn open_layer(
     match content.split_first() {
         Some((&kind::COMPRESSED, body)) => {
             let Some(Decompression { decompressor, buffer, bytes_left }) = decompression else {
-                return Err(DropReason::Malformed("nested compression"));
+                return Err(DropReason::Malformed(MessageError::NestedCompression));
             };
             let compressed = read_compressed(body)?;
             let bytes = decompressor.decompress(compressed, buffer, *bytes_left)?;
@@ -204,7 +205,7 @@ fn open_layer(
         Some((&kind::COMPOUND, body)) if position == Position::TopLevel => {
             open_compound(body, decompression, handle)
         }
-        Some((&kind::COMPOUND, _)) => Err(DropReason::Malformed("nested compound")),
+        Some((&kind::COMPOUND, _)) => Err(DropReason::Malformed(MessageError::NestedCompound)),
         _ => {
             handle(Message::decode(content)?);
             Ok(())
@@ -219,8 +220,8 @@ fn open_compound(
     mut decompression: Option<&mut Decompression>,
     handle: &mut dyn FnMut(Message<'_>),
 ) -> Result<(), DropReason> {
-    const SHORT_TABLE: DropReason = DropReason::Malformed("lengths of a compound are truncated");
-    const SHORT_PART: DropReason = DropReason::Malformed("parts of a compound are truncated");
+    const SHORT_TABLE: DropReason = DropReason::Malformed(MessageError::TruncatedLengths);
+    const SHORT_PART: DropReason = DropReason::Malformed(MessageError::TruncatedParts);
     let (part_count, after_count) = body.split_first().ok_or(SHORT_TABLE)?;
     // The table has a two-byte length for each part.
     let table_bytes = 2 * usize::from(*part_count);

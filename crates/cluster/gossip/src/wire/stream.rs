@@ -90,7 +90,7 @@ impl<'a> StreamMessage<'a> {
     /// # Errors
     /// The message is malformed or exceeds a limit.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
-        let (kind, body) = bytes.split_first().ok_or(MessageError("message without a type"))?;
+        let (kind, body) = bytes.split_first().ok_or(MessageError::MissingType)?;
         let reader = &mut Reader::new(body);
         Ok(match *kind {
             kind::PUSH_PULL => Self::PushPull(PushPull::decode(reader)?),
@@ -104,7 +104,7 @@ impl<'a> StreamMessage<'a> {
                 read_map!(reader { b"Error" => text = reader.string()?, });
                 Self::Error(text)
             }
-            _ => return Err(MessageError("message type is not supported on streams")),
+            _ => return Err(MessageError::UnsupportedOnStreams),
         })
     }
 
@@ -161,10 +161,10 @@ impl PushPullHeader {
             b"Join" => join = reader.boolean()?,
         });
         if nodes > limits.nodes {
-            return Err(MessageError("number of nodes exceeds the limit"));
+            return Err(MessageError::TooManyNodes);
         }
         if user_bytes > limits.user_bytes {
-            return Err(MessageError("length of the user state exceeds the limit"));
+            return Err(MessageError::UserStateTooLong);
         }
         Ok(Self { nodes, user_bytes, join })
     }
@@ -213,7 +213,7 @@ impl<'a> PushPullNode<'a> {
             b"Vsn" => versions = read_versions(reader)?,
         });
         if state > MAX_STATE {
-            return Err(MessageError("state of a node is unknown"));
+            return Err(MessageError::UnknownState);
         }
         Ok(Self {
             name: require_name(name)?,
@@ -244,7 +244,7 @@ pub(super) fn read_user_header(
 ) -> Result<usize, MessageError> {
     read_map!(reader { b"UserMsgLen" => bytes: usize = reader.unsigned()?, });
     if bytes > limits.user_bytes {
-        return Err(MessageError("length of the user message exceeds the limit"));
+        return Err(MessageError::UserMessageTooLong);
     }
     Ok(bytes)
 }

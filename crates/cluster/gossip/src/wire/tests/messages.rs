@@ -114,8 +114,8 @@ const VERSIONS: &[u8] = b"\xa6\x01\x05\x02\x02\x05\x04";
 const LOCAL: &[u8] = &[127, 0, 0, 9];
 
 #[track_caller]
-fn assert_rejected(bytes: &[u8], reason: &'static str) {
-    assert_eq!(Message::decode(bytes), Err(MessageError(reason)));
+fn assert_rejected(bytes: &[u8], reason: MessageError) {
+    assert_eq!(Message::decode(bytes), Err(reason));
 }
 
 #[test]
@@ -124,16 +124,16 @@ fn alive_message_limits_are_enforced() {
     assert!(Message::decode(&good).is_ok());
 
     let name = encode_alive(&[b'n'; 256], LOCAL, 1, &[], VERSIONS);
-    assert_rejected(&name, "node name is longer than 255 bytes");
-    assert_rejected(&encode_alive(b"", LOCAL, 1, &[], VERSIONS), "node name is empty");
-    assert_rejected(&encode_alive(b"\xff", LOCAL, 1, &[], VERSIONS), "text is not UTF-8");
+    assert_rejected(&name, MessageError::NameTooLong);
+    assert_rejected(&encode_alive(b"", LOCAL, 1, &[], VERSIONS), MessageError::EmptyName);
+    assert_rejected(&encode_alive(b"\xff", LOCAL, 1, &[], VERSIONS), MessageError::NotUtf8);
 
     let meta = encode_alive(b"n", LOCAL, 1, &[0; 513], VERSIONS);
-    assert_rejected(&meta, "meta is longer than 512 bytes");
-    assert_rejected(&encode_alive(b"n", LOCAL, 65_536, &[], VERSIONS), "number out of range");
+    assert_rejected(&meta, MessageError::MetaTooLong);
+    assert_rejected(&encode_alive(b"n", LOCAL, 65_536, &[], VERSIONS), MessageError::NumberRange);
     for address in [&[][..], &[127, 0, 1], &[0; 5], &[0; 17]] {
         let bytes = encode_alive(b"n", address, 1, &[], VERSIONS);
-        assert_rejected(&bytes, "address must have 4 or 16 bytes");
+        assert_rejected(&bytes, MessageError::AddressLength);
     }
 }
 
@@ -154,7 +154,7 @@ fn versions_are_six_bytes_or_an_array_of_six() {
         match Message::decode(&bytes) {
             Ok(Message::Alive(alive)) => Ok(alive.versions),
             Ok(_) => panic!("no alive message"),
-            Err(MessageError(reason)) => Err(reason),
+            Err(error) => Err(error),
         }
     };
 
@@ -167,19 +167,19 @@ fn versions_are_six_bytes_or_an_array_of_six() {
 
     // An empty string, nil and an empty array.
     for none in [&b"\xa0"[..], b"\xc0", b"\x90"] {
-        assert_eq!(read(none), Err("alive message without versions"));
+        assert_eq!(read(none), Err(MessageError::MissingVersions));
     }
 
     // Each triple is a minimum, maximum and current version of the memberlist protocol. Neither
     // bound may be zero, and the minimum may not exceed the maximum.
     for nonsense in [[0, 5, 2], [1, 0, 2], [3, 2, 2]] {
         let versions = [&[0xa6][..], &nonsense, &[2, 5, 4]].concat();
-        assert_eq!(read(&versions), Err("bad protocol versions"));
+        assert_eq!(read(&versions), Err(MessageError::VersionRange));
     }
 
     // An array whose first number is 257.
     let large = b"\x96\xcd\x01\x01\x05\x02\x02\x05\x04";
-    assert_eq!(read(large), Err("number out of range"));
+    assert_eq!(read(large), Err(MessageError::NumberRange));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn versions_of_wrong_length_are_rejected() {
         let mut bytes = Vec::new();
         Writer::old_dialect(&mut bytes).bytes(&vec![1; count]);
         let rejected = fields::read_versions(&mut Reader::new(&bytes)).unwrap_err();
-        assert_eq!(rejected.0, "versions must have 6 bytes", "{count}");
+        assert_eq!(rejected, MessageError::VersionsLength, "{count}");
 
         let mut array = Vec::new();
         let mut writer = Writer::old_dialect(&mut array);
@@ -197,7 +197,7 @@ fn versions_of_wrong_length_are_rejected() {
             writer.unsigned(1_u8);
         }
         let rejected = fields::read_versions(&mut Reader::new(&array)).unwrap_err();
-        assert_eq!(rejected.0, "versions must have 6 bytes", "{count}");
+        assert_eq!(rejected, MessageError::VersionsLength, "{count}");
     }
 }
 
@@ -206,15 +206,15 @@ fn only_a_ping_may_have_an_empty_name() {
     let without_name = |kind| message(kind, 0, |_| {});
     let ping = Ping { sequence: 0, node: "", source: None };
     assert_eq!(Message::decode(&without_name(PING)), Ok(Message::Ping(ping)));
-    assert_rejected(&without_name(INDIRECT_PING), "address must have 4 or 16 bytes");
-    assert_rejected(&without_name(SUSPECT), "node name is empty");
-    assert_rejected(&without_name(DEAD), "node name is empty");
+    assert_rejected(&without_name(INDIRECT_PING), MessageError::AddressLength);
+    assert_rejected(&without_name(SUSPECT), MessageError::EmptyName);
+    assert_rejected(&without_name(DEAD), MessageError::EmptyName);
 
     let without_accuser = message(SUSPECT, 1, |writer| {
         writer.string("Node");
         writer.string("s1");
     });
-    assert_rejected(&without_accuser, "node name is empty");
+    assert_rejected(&without_accuser, MessageError::EmptyName);
 }
 
 #[test]
@@ -231,14 +231,14 @@ fn ping_source_is_ignored_unless_it_has_an_address_and_a_port() {
         match Message::decode(&bytes) {
             Ok(Message::Ping(ping)) => Ok(ping.source.map(|source| source.address.to_string())),
             Ok(_) => panic!("no ping"),
-            Err(MessageError(reason)) => Err(reason),
+            Err(error) => Err(error),
         }
     };
 
     assert_eq!(source(LOCAL, 8301), Ok(Some("127.0.0.9:8301".into())));
     assert_eq!(source(LOCAL, 0), Ok(None));
     assert_eq!(source(&[], 8301), Ok(None));
-    assert_eq!(source(&[1], 8301), Err("address must have 4 or 16 bytes"));
+    assert_eq!(source(&[1], 8301), Err(MessageError::AddressLength));
 }
 
 #[test]
@@ -273,16 +273,16 @@ fn negative_sequence_number_is_rejected() {
         writer.string("SeqNo");
         writer.signed(-1);
     });
-    assert_rejected(&bytes, "number out of range");
+    assert_rejected(&bytes, MessageError::NumberRange);
 }
 
 #[test]
 fn non_packet_message_types_are_rejected() {
-    assert_rejected(&[], "message without a type");
-    assert_rejected(&[USER], "user message is empty");
+    assert_rejected(&[], MessageError::MissingType);
+    assert_rejected(&[USER], MessageError::EmptyUserMessage);
     // Stream messages, framing layers and unknown types, each with an empty map.
     for kind in [6, 7, 9, 10, 12, 13, 14, 200, 244] {
-        assert_rejected(&[kind, 0x80], "message type is not supported on packets");
+        assert_rejected(&[kind, 0x80], MessageError::UnsupportedOnPackets);
     }
 }
 
@@ -356,13 +356,12 @@ fn announced_stream_sizes_are_limited() {
         let header = stream::PushPullHeader::decode(&mut Reader::new(&bytes), limits);
         header.map(|header| (header.nodes, header.user_bytes))
     };
-    let rejected = |reason| Err(MessageError(reason));
 
     assert_eq!(push_pull("Nodes", 3), Ok((3, 0)));
-    let nodes = rejected("number of nodes exceeds the limit");
+    let nodes = Err(MessageError::TooManyNodes);
     assert_eq!(push_pull("Nodes", 4), nodes);
     assert_eq!(push_pull("UserStateLen", 10), Ok((0, 10)));
-    let user = rejected("length of the user state exceeds the limit");
+    let user = Err(MessageError::UserStateTooLong);
     assert_eq!(push_pull("UserStateLen", 11), user);
 
     let message = |number| {
@@ -370,22 +369,22 @@ fn announced_stream_sizes_are_limited() {
         stream::read_user_header(&mut Reader::new(&header), limits)
     };
     assert_eq!(message(10), Ok(10));
-    let too_long = Err(MessageError("length of the user message exceeds the limit"));
+    let too_long = Err(MessageError::UserMessageTooLong);
     assert_eq!(message(11), too_long);
 }
 
 #[test]
 fn stream_shorter_than_announced_is_rejected() {
-    let rejected = |bytes: &[u8]| StreamMessage::decode(bytes).unwrap_err().0;
+    let rejected = |bytes: &[u8]| StreamMessage::decode(bytes).unwrap_err();
     for field in ["Nodes", "UserStateLen"] {
         let head = message(PUSH_PULL, 1, |writer| {
             writer.string(field);
             writer.unsigned(1_u8);
         });
-        assert_eq!(rejected(&head), "message ends inside a value");
+        assert_eq!(rejected(&head), MessageError::Truncated);
     }
-    assert_eq!(rejected(&[99, 0x80]), "message type is not supported on streams");
-    assert_eq!(rejected(&[]), "message without a type");
+    assert_eq!(rejected(&[99, 0x80]), MessageError::UnsupportedOnStreams);
+    assert_eq!(rejected(&[]), MessageError::MissingType);
 }
 
 fn name() -> impl Strategy<Value = String> {

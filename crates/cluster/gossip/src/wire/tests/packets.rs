@@ -54,7 +54,7 @@ fn with_checksum(content: &[u8]) -> Vec<u8> {
     [&[12], &crc32fast::hash(content).to_be_bytes()[..], content].concat()
 }
 
-fn malformed(reason: &'static str) -> Result<(), DropReason> {
+fn malformed(reason: MessageError) -> Result<(), DropReason> {
     Err(DropReason::Malformed(reason))
 }
 
@@ -76,14 +76,14 @@ fn misplaced_layer_is_rejected() {
     let mut codec = codec("", None);
     let mut open = |content: &[u8]| open(&mut codec, content);
     let once = compressed(&ping(1));
-    let nested = malformed("nested compression");
+    let nested = malformed(MessageError::NestedCompression);
     assert_eq!(open(&compressed(&once)), (nested, vec![]));
     assert_eq!(open(&compressed(&compound(&[&once]))), (nested, vec![]));
 
     let twice = compound(&[&compound(&[&ping(1)])]);
-    assert_eq!(open(&twice), (malformed("nested compound"), vec![]));
+    assert_eq!(open(&twice), (malformed(MessageError::NestedCompound), vec![]));
 
-    let unsupported = malformed("message type is not supported on packets");
+    let unsupported = malformed(MessageError::UnsupportedOnPackets);
     let checksummed = with_checksum(&ping(1));
     assert_eq!(open(&compound(&[&checksummed])), (unsupported, vec![]));
     assert_eq!(open(&compressed(&checksummed)), (unsupported, vec![]));
@@ -95,11 +95,11 @@ fn intact_parts_are_delivered_despite_a_malformed_one() {
     let mut codec = codec("", None);
     // The second part is empty, and the third has an unknown type.
     let whole = compound(&[&ping(1), &[], &[200], &ping(2)]);
-    let expected = (malformed("message without a type"), vec![ping(1), ping(2)]);
+    let expected = (malformed(MessageError::MissingType), vec![ping(1), ping(2)]);
     assert_eq!(open(&mut codec, &whole), expected);
 
     let body_cut = &whole[..whole.len() - 1];
-    let expected = (malformed("message without a type"), vec![ping(1)]);
+    let expected = (malformed(MessageError::MissingType), vec![ping(1)]);
     assert_eq!(open(&mut codec, body_cut), expected);
 }
 
@@ -107,12 +107,12 @@ fn intact_parts_are_delivered_despite_a_malformed_one() {
 fn compound_with_truncated_lengths_delivers_nothing() {
     let mut codec = codec("", None);
     let whole = compound(&[&ping(1), &ping(2)]);
-    let truncated_lengths = malformed("lengths of a compound are truncated");
+    let truncated_lengths = malformed(MessageError::TruncatedLengths);
     // The type, the count and the two lengths take six bytes.
     for bytes in 1..6 {
         assert_eq!(open(&mut codec, &whole[..bytes]), (truncated_lengths, vec![]));
     }
-    let truncated_parts = malformed("parts of a compound are truncated");
+    let truncated_parts = malformed(MessageError::TruncatedParts);
     assert_eq!(open(&mut codec, &whole[..6]), (truncated_parts, vec![]));
     // A compound (type 7) with no parts is valid.
     assert_eq!(open(&mut codec, &[7, 0]), (Ok(()), vec![]));
@@ -140,7 +140,7 @@ fn decompression_is_limited_to_64_kib_per_packet() {
     };
 
     assert_eq!(open([&half, &half]).0, Ok(()));
-    let over_limit = malformed("compressed data inflates beyond the limit");
+    let over_limit = malformed(MessageError::InflatesTooMuch);
     assert_eq!(open([&half, &over_half]), (over_limit, vec![half.clone()]));
     // The budget is reset for each packet.
     assert_eq!(open([&half, &half]).1.len(), 2);
@@ -155,7 +155,7 @@ fn a_wrong_checksum_drops_the_packet() {
     datagram[3] ^= 1;
     assert_eq!(open(&mut codec, &datagram).0, Err(DropReason::Checksum));
 
-    let cut = malformed("checksum is truncated");
+    let cut = malformed(MessageError::TruncatedChecksum);
     assert_eq!(open(&mut codec, &[12, 0, 0, 0]), (cut, vec![]));
 }
 

@@ -44,7 +44,7 @@ fn keyed(byte: u8) -> Assembler {
     Assembler::new(settings(""), Some(&keyring(byte)))
 }
 
-fn malformed<T>(reason: &'static str) -> Result<T, DropReason> {
+fn malformed<T>(reason: MessageError) -> Result<T, DropReason> {
     Err(DropReason::Malformed(reason))
 }
 
@@ -76,7 +76,7 @@ fn input_after_the_end_is_ignored() {
 
     // An error ends the stream too.
     let mut assembler = plain();
-    let unknown = malformed("message type is not supported on streams");
+    let unknown = malformed(MessageError::UnsupportedOnStreams);
     assert_eq!(assembler.push(&[99]), unknown);
     assert_eq!(assembler.push(&content), unknown);
 }
@@ -91,14 +91,22 @@ fn streams_are_compressed_even_if_they_grow() {
 }
 
 #[test]
+fn errors_about_encryption_have_the_wording_of_memberlist() {
+    for (error, text) in [
+        (MessageError::NoKeys, "remote state is encrypted and encryption is not configured"),
+        (MessageError::NotEncrypted, "encryption is configured but remote state is not encrypted"),
+    ] {
+        assert_eq!(DropReason::Malformed(error).to_string(), text);
+    }
+}
+
+#[test]
 fn stream_encryption_must_match_configuration() {
     let content = push_pull(1, 1);
     let sealed = seal_stream(&content, &settings(""), Some(&keyring(1)));
 
-    let no_local_key = "remote state is encrypted and encryption is not configured";
-    assert_eq!(assemble(plain(), &sealed, 1), malformed(no_local_key));
-    let not_encrypted = "encryption is configured but remote state is not encrypted";
-    assert_eq!(assemble(keyed(1), &content, 1), malformed(not_encrypted));
+    assert_eq!(assemble(plain(), &sealed, 1), malformed(MessageError::NoKeys));
+    assert_eq!(assemble(keyed(1), &content, 1), malformed(MessageError::NotEncrypted));
     assert_eq!(assemble(keyed(2), &sealed, 1), Err(DropReason::Key));
 
     let lenient = WireSettings { verify_incoming: false, verify_outgoing: false, ..settings("") };
@@ -148,12 +156,12 @@ fn stream_label_must_match_the_pool() {
 
 #[test]
 fn oversized_stream_is_rejected_before_it_is_read() {
-    let too_long = malformed("remote node state is larger than the limit of 20 MiB");
+    let too_long = malformed(MessageError::StreamTooLarge);
     // An encrypted stream (type 10) that announces 20 MiB plus one byte, then exactly 20 MiB.
     assert_eq!(keyed(1).push(b"\x0a\x01\x40\x00\x01"), too_long);
     assert_eq!(keyed(1).push(b"\x0a\x01\x40\x00\x00"), Ok(None));
 
-    let limit = malformed("value is longer than the limit");
+    let limit = malformed(MessageError::ValueTooLong);
     // A compressed stream (type 9) with a 20 MiB buffer, and a ping (type 0) with a 64 KiB name.
     assert_eq!(plain().push(b"\x09\x81\xa3Buf\xdb\x01\x40\x00\x00"), limit);
     assert_eq!(plain().push(b"\x00\x81\xa4Node\xdb\x00\x01\x00\x00"), limit);
@@ -179,7 +187,7 @@ fn truncated_content_inside_a_layer_is_rejected() {
     }
 
     let twice = seal_stream(&seal_stream(&content, &settings(""), None), &settings(""), None);
-    assert_eq!(assemble(plain(), &twice, 9), malformed("nested compression"));
+    assert_eq!(assemble(plain(), &twice, 9), malformed(MessageError::NestedCompression));
 }
 
 #[test]
