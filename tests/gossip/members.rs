@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_gossip::admission::{Admission, AdmissionError, Candidate, LanAdmission};
+use herald_gossip::admission::{Admission, AdmissionError, Candidate, LanAdmission, Violation};
 use herald_gossip::pool::{JoinFailure, retry_join};
 use herald_gossip::tags::{AgentTags, ServerTags};
 use herald_types::MemberStatus::{Alive, Failed, Left, None as Unknown};
@@ -244,12 +244,14 @@ async fn failed_join_targets_are_reported_with_the_reason() {
 
     let joined = node.pool.join(&targets, false).await;
     assert_eq!(joined.reached, 0);
-    let failures = [
-        JoinFailure::Join("dial tcp 127.0.0.1:1: connect: connection refused".to_owned()),
-        JoinFailure::Lookup("address x:y: invalid port".to_owned()),
-    ];
-    let expected = targets.into_iter().zip(failures);
-    assert_eq!(joined.failed, expected.collect::<Vec<_>>());
+    let [(first, JoinFailure::Dial(refused)), (second, JoinFailure::Lookup(malformed))] =
+        &joined.failed[..]
+    else {
+        panic!("{:?}", joined.failed);
+    };
+    assert_eq!([first, second], targets.each_ref());
+    assert_eq!(refused.to_string(), "dial tcp 127.0.0.1:1: connect: connection refused");
+    assert_eq!(malformed.to_string(), "address x:y: invalid port");
     node.kill().await;
 }
 
@@ -286,7 +288,7 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
         late_starter.start()
     };
     let (reached, late_starter) = tokio::join!(joining, starting);
-    assert_eq!(reached, Ok(1));
+    assert_eq!(reached.unwrap(), 1);
     node.wait_for_status("b", Alive).await;
     node.kill().await;
     late_starter.kill().await;
@@ -317,7 +319,7 @@ async fn busy_join_target_is_retried_after_about_a_second() {
         .expect("the join is retried long before the interval");
 
     let failed = joined.unwrap_err().failed;
-    assert!(matches!(failed[..], [(_, JoinFailure::Closed(_))]), "{failed:?}");
+    assert!(matches!(failed[..], [(_, JoinFailure::Closed(..))]), "{failed:?}");
     assert_eq!(lookups.get(), 1, "the early retry reuses the targets");
     node.kill().await;
 }
@@ -328,7 +330,7 @@ struct RejectTestRole;
 impl Admission for RejectTestRole {
     fn check_join(&self, present: &[Candidate<'_>]) -> Result<(), AdmissionError> {
         match present.iter().find(|member| member.tags["role"] == "test") {
-            Some(member) => Err(AdmissionError(format!("{} is a test", member.name))),
+            Some(member) => Err(AdmissionError::member(member.name, Violation::NotAServer)),
             None => Ok(()),
         }
     }
@@ -353,7 +355,11 @@ async fn node_that_refuses_to_join_a_pool_is_never_seen_by_its_members() {
     let joined = restrictive.pool.join(std::slice::from_ref(&target), false).await;
 
     assert_eq!(joined.reached, 0);
-    assert_eq!(joined.failed, [(target, JoinFailure::Join("b is a test".to_owned()))]);
+    let [(failed_target, JoinFailure::NotAdmitted(error))] = &joined.failed[..] else {
+        panic!("{:?}", joined.failed);
+    };
+    assert_eq!(*failed_target, target);
+    assert_eq!(*error, AdmissionError::member("b", Violation::NotAServer));
     assert_eq!(other.alive(), ["b"]);
     assert_eq!(restrictive.alive(), ["a"]);
     restrictive.kill().await;

@@ -121,7 +121,8 @@ impl Node {
         // The second argument, `ignore_old`, is false, so user events from before the join are
         // still delivered.
         let joined = self.pool.join(&[target], false).await;
-        assert_eq!((joined.reached, joined.failed), (1, Vec::new()));
+        assert!(joined.failed.is_empty(), "{:?}", joined.failed);
+        assert_eq!(joined.reached, 1);
     }
 
     /// Returns the status of `name`, as this node sees it.

@@ -134,7 +134,8 @@ async fn pair(host: u8) -> (Node, SerfAgent) {
     let node = setup("h", host).start();
     let serf = SerfAgent::start("s", host + 1, &[]).await;
     let joined = node.pool.join(&[serf.address()], false).await;
-    assert_eq!((joined.reached, joined.failed), (1, Vec::new()));
+    assert!(joined.failed.is_empty(), "{:?}", joined.failed);
+    assert_eq!(joined.reached, 1);
     serf.wait_for_status("h", "alive").await;
     node.wait_for_status("s", Alive).await;
     (node, serf)

@@ -28,7 +28,7 @@ const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
 const MIN_FLOOD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// None of the agents listed in `start_join` was reached. Nothing was changed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 #[error("cannot join the {pool} pool: {}", format_join_failures(.failed))]
 pub struct JoinError {
     /// `LAN` or `WAN`.
@@ -245,6 +245,8 @@ fn missing_from_wan(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> 
 
 #[cfg(test)]
 mod tests {
+    use herald_gossip::transport::ResolveError;
+
     use super::*;
     use herald_gossip::tags::{AgentTags, ServerTags};
     use herald_types::NodeId;
@@ -320,11 +322,12 @@ mod tests {
     #[test]
     fn a_failed_join_names_each_target() {
         let failed = vec![
-            ("a".to_owned(), JoinFailure::Lookup("no such host".to_owned())),
-            ("b:1".to_owned(), JoinFailure::Join("refused".to_owned())),
+            ("a".to_owned(), ResolveError::NoAddresses("a".to_owned()).into()),
+            ("b:1".to_owned(), JoinFailure::Remote("refused".to_owned())),
         ];
         let error = JoinError { pool: "LAN", failed };
-        let text = "cannot join the LAN pool: a: no such host; b:1: refused";
+        let text =
+            "cannot join the LAN pool: a: lookup a: no such host; b:1: remote error: refused";
         assert_eq!(error.to_string(), text);
     }
 }

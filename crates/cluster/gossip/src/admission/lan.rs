@@ -7,7 +7,7 @@ use herald_types::Build;
 
 use crate::tags::{self, AgentTags, Role, tag_value};
 
-use super::{Admission, AdmissionError, Candidate, reject};
+use super::{Admission, AdmissionError, Candidate, Violation};
 
 /// The first Consul release with unique node IDs. Older agents may share their machine's ID.
 const IDS_UNIQUE_SINCE: Build = Build { major: 0, minor: 8, patch: 5 };
@@ -46,12 +46,8 @@ impl LanAdmission {
         if !self.is_incompatible_server(candidate) {
             return Ok(());
         }
-        let build = tag_value(candidate.tags, "build");
-        let reason = format!(
-            "is not a herald server (build '{build}'), so it cannot share a gossip pool with \
-             herald servers"
-        );
-        reject(candidate.name, &reason)
+        let reason = Violation::NotHerald { build: tag_value(candidate.tags, "build").into() };
+        Err(AdmissionError::member(candidate.name, reason))
     }
 
     /// Whether the candidate is live and has this agent's ID under a different name. Such a
@@ -88,8 +84,8 @@ impl Admission for LanAdmission {
             if let Some(other) = names_by_id.get(&id.to_ascii_lowercase())
                 && *other != candidate.name
             {
-                let reason = format!("has conflicting node ID '{id}' with member '{other}'");
-                return reject(candidate.name, &reason);
+                let reason = Violation::DuplicateId { id: id.into(), other: (*other).into() };
+                return Err(AdmissionError::member(candidate.name, reason));
             }
 
             let build = Build::find(tag_value(candidate.tags, "build"));
@@ -109,22 +105,23 @@ impl Admission for LanAdmission {
         let Candidate { name, tags, .. } = *candidate;
         let id = tag_value(tags, "id");
         if self.has_own_id(candidate) {
-            let reason = format!("has conflicting node ID '{id}' with this agent's ID");
-            return reject(name, &reason);
+            let reason = Violation::OwnId(id.into());
+            return Err(AdmissionError::member(name, reason));
         }
 
         let datacenter = tag_value(tags, "dc");
         // Plain serf agents have no Consul role, and their `dc` tag, if any, may mean something
         // else.
         if Role::from_tags(tags) != Role::Unknown && datacenter != self.datacenter {
-            return reject(name, &format!("part of wrong datacenter '{datacenter}'"));
+            let reason = Violation::WrongDatacenter(datacenter.into());
+            return Err(AdmissionError::member(name, reason));
         }
 
         // Network segments are a Consul Enterprise feature, so only the default one exists here.
         let segment = tag_value(tags, "segment");
         if !segment.is_empty() {
-            let reason = format!("part of wrong segment '{segment}' (expected '')");
-            return reject(name, &reason);
+            let reason = Violation::WrongSegment(segment.into());
+            return Err(AdmissionError::member(name, reason));
         }
 
         self.check_implementation(candidate)

@@ -10,7 +10,12 @@ mod lan;
 mod wan;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+
+use itertools::Itertools as _;
+
+use herald_msgpack::ReadError;
+use herald_types::Datacenter;
 
 pub use lan::LanAdmission;
 pub use wan::WanAdmission;
@@ -37,14 +42,76 @@ impl Candidate<'_> {
     }
 }
 
-/// Why a node was rejected, as a message for operators that names the node.
+/// Why nodes may not share a pool with this agent. The message is meant for operators.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct AdmissionError(pub String);
+pub enum AdmissionError {
+    /// One node is rejected.
+    #[error("Member '{name}' {reason}")]
+    Member {
+        /// The node's name.
+        name: Box<str>,
+        /// The rule that it violates.
+        reason: Violation,
+    },
+    /// Servers of another cluster use the name of this datacenter.
+    #[error("another cluster also uses the datacenter name '{datacenter}': {}", format_servers(.servers))]
+    DuplicateDatacenter {
+        /// This agent's datacenter.
+        datacenter: Datacenter,
+        /// The name and gossip address of each of those servers.
+        servers: Vec<(String, SocketAddr)>,
+    },
+}
 
-/// Returns the error that rejects the member `name`. `reason` completes the sentence.
-pub(crate) fn reject(name: &str, reason: &str) -> Result<(), AdmissionError> {
-    Err(AdmissionError(format!("Member '{name}' {reason}")))
+/// The admission rule that a node violates. The message completes a sentence about the node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Violation {
+    /// Its tags cannot be decoded.
+    #[error("has invalid tags: {0}")]
+    InvalidTags(ReadError),
+    /// It has this address, which is outside the allowed networks.
+    #[error("has address {0}, which is not allowed")]
+    AddressNotAllowed(IpAddr),
+    /// It has this node ID, which is this agent's.
+    #[error("has conflicting node ID '{0}' with this agent's ID")]
+    OwnId(Box<str>),
+    /// It has the node ID of another member.
+    #[error("has conflicting node ID '{id}' with member '{other}'")]
+    DuplicateId {
+        /// The node ID.
+        id: Box<str>,
+        /// The name of the other member.
+        other: Box<str>,
+    },
+    /// It is in this other datacenter.
+    #[error("part of wrong datacenter '{0}'")]
+    WrongDatacenter(Box<str>),
+    /// It is in this network segment, instead of the default one.
+    #[error("part of wrong segment '{0}' (expected '')")]
+    WrongSegment(Box<str>),
+    /// It is a server that does not run herald, and this agent is a server too.
+    #[error(
+        "is not a herald server (build '{build}'), so it cannot share a gossip pool with herald \
+         servers"
+    )]
+    NotHerald {
+        /// The value of its tag `build`.
+        build: Box<str>,
+    },
+    /// It is not a server, which every member of a WAN pool must be.
+    #[error("is not a server")]
+    NotAServer,
+}
+
+impl AdmissionError {
+    /// Creates the error that rejects the node `name`.
+    pub fn member(name: &str, reason: Violation) -> Self {
+        Self::Member { name: name.into(), reason }
+    }
+}
+
+fn format_servers(servers: &[(String, SocketAddr)]) -> String {
+    servers.iter().map(|(name, address)| format!("'{name}' at {address}")).join(", ")
 }
 
 /// Decides which nodes may be in a pool. The task that owns the pool calls these methods, so they

@@ -106,20 +106,20 @@ fn wan_rules() -> WanAdmission {
 }
 
 /// Runs all three admission checks on a single member and asserts that they agree.
-fn admit(rules: &impl Admission, member: &TestMember) -> Result<(), String> {
+fn admit(rules: &impl Admission, member: &TestMember) -> Result<(), AdmissionError> {
     let candidate = member.candidate();
     let result = rules.check_node(&candidate);
     assert_eq!(rules.check_merge(std::slice::from_ref(&candidate)), result);
     assert_eq!(rules.check_join(std::slice::from_ref(&candidate)), result);
-    result.map_err(|AdmissionError(text)| text)
+    result
 }
 
 /// Runs the merge check and the join check on a list of members and asserts that they agree.
-fn merge(rules: &LanAdmission, all: &[TestMember]) -> Result<(), String> {
+fn merge(rules: &LanAdmission, all: &[TestMember]) -> Result<(), AdmissionError> {
     let candidates: Vec<_> = all.iter().map(TestMember::candidate).collect();
     let merged = rules.check_merge(&candidates);
     assert_eq!(rules.check_join(&candidates), merged);
-    merged.map_err(|AdmissionError(text)| text)
+    merged
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn rejects_other_datacenter_or_segment() {
         ),
     ] {
         for rules in [server_rules(), client_rules()] {
-            assert_eq!(admit(&rules, &member), Err(expected.to_owned()));
+            assert_eq!(admit(&rules, &member).unwrap_err().to_string(), expected);
         }
     }
 }
@@ -161,14 +161,14 @@ fn rejects_other_datacenter_or_segment() {
 fn one_bad_member_rejects_the_whole_merge() {
     let all = [consul_client("c1"), consul_client("c2").with_tag("dc", "dc2")];
     let expected = "Member 'c2' part of wrong datacenter 'dc2'";
-    assert_eq!(merge(&client_rules(), &all), Err(expected.to_owned()));
+    assert_eq!(merge(&client_rules(), &all).unwrap_err().to_string(), expected);
 }
 
 #[test]
 fn rejects_member_with_this_agents_id() {
     let member = consul_client("c1").with_tag("id", OWN_ID);
     let expected = format!("Member 'c1' has conflicting node ID '{OWN_ID}' with this agent's ID");
-    assert_eq!(admit(&client_rules(), &member), Err(expected));
+    assert_eq!(admit(&client_rules(), &member).unwrap_err().to_string(), expected);
 
     let uppercase = OWN_ID.to_uppercase();
     assert!(admit(&client_rules(), &consul_client("c1").with_tag("id", &uppercase)).is_err());
@@ -187,19 +187,19 @@ fn rejects_duplicate_ids_unless_a_member_is_dead_left_or_predates_0_8_5() {
     let conflict = format!("Member 'c2' has conflicting node ID '{OTHER_ID}' with member 'c1'");
     let merged = |first: TestMember, second: TestMember| merge(&client_rules(), &[first, second]);
 
-    assert_eq!(merged(first.clone(), second.clone()), Err(conflict.clone()));
+    assert_eq!(merged(first.clone(), second.clone()).unwrap_err().to_string(), conflict);
     for state in [SwimState::Dead, SwimState::Left] {
         assert_eq!(merged(first.clone(), second.clone().with_state(state)), Ok(()));
         assert_eq!(merged(first.clone().with_state(state), second.clone()), Ok(()));
     }
     let suspect = second.clone().with_state(SwimState::Suspect);
-    assert_eq!(merged(first.clone(), suspect), Err(conflict.clone()));
+    assert_eq!(merged(first.clone(), suspect).unwrap_err().to_string(), conflict);
 
     // IDs are unique only since Consul 0.8.5. An older or unknown build does not claim its ID.
     assert_eq!(merged(first.clone().with_tag("build", "0.8.4"), second.clone()), Ok(()));
     assert_eq!(merged(first.clone().with_tag("build", "?"), second.clone()), Ok(()));
     let oldest_checked = first.clone().with_tag("build", "0.8.5");
-    assert_eq!(merged(oldest_checked, second.clone()), Err(conflict));
+    assert_eq!(merged(oldest_checked, second.clone()).unwrap_err().to_string(), conflict);
 
     // Members without an ID do not conflict.
     assert_eq!(merged(first.with_tag("id", ""), second.with_tag("id", "")), Ok(()));
@@ -211,9 +211,9 @@ fn server_rejects_live_consul_servers() {
         so it cannot share a gossip pool with herald servers";
     for state in [SwimState::Alive, SwimState::Suspect] {
         let member = consul_server("s1").with_state(state);
-        assert_eq!(admit(&server_rules(), &member), Err(expected.to_owned()));
+        assert_eq!(admit(&server_rules(), &member).unwrap_err().to_string(), expected);
         let all = [consul_client("c1"), herald_server("h1"), member];
-        assert_eq!(merge(&server_rules(), &all), Err(expected.to_owned()));
+        assert_eq!(merge(&server_rules(), &all).unwrap_err().to_string(), expected);
     }
 
     // Even with incomplete tags, a leader would treat this member as a server.
@@ -273,7 +273,7 @@ fn wan_pool_admits_only_servers() {
         [consul_client("c1"), plain_serf_agent("c1"), consul_server("c1").with_tag("port", "x")]
     {
         let expected = "Member 'c1' is not a server";
-        assert_eq!(admit(&wan_rules(), &member), Err(expected.to_owned()));
+        assert_eq!(admit(&wan_rules(), &member).unwrap_err().to_string(), expected);
         assert_eq!(admit(&wan_rules(), &member.with_state(SwimState::Left)), Ok(()));
     }
 }
@@ -297,7 +297,7 @@ fn rejects_other_cluster_with_same_datacenter_name() {
 
     // From now on, every server except `own` is regarded as a member of another cluster.
     rules.set_foreign_server_predicate(|node| node != "own");
-    let error = rules.check_join(&all).unwrap_err().0;
+    let error = rules.check_join(&all).unwrap_err().to_string();
     let expected = "another cluster also uses the datacenter name 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
     assert_eq!(error, expected);
     assert_eq!(rules.merge_blockers(&all), [1, 2]);

@@ -6,7 +6,7 @@ use itertools::Itertools as _;
 
 use herald_types::{Datacenter, MemberStatus};
 
-use super::{Admission, AdmissionError, Candidate, reject};
+use super::{Admission, AdmissionError, Candidate, Violation};
 use crate::tags::Server;
 
 /// Returns whether the server with the given node name is known to be outside the local cluster.
@@ -76,17 +76,16 @@ impl WanAdmission {
         for candidate in candidates {
             self.check_node(candidate)?;
             if self.is_from_duplicate_datacenter(candidate, initiator) {
-                duplicates.push(format!("'{}' at {}", candidate.name, candidate.address));
+                duplicates.push((candidate.name.to_owned(), candidate.address));
             }
         }
         if duplicates.is_empty() {
             return Ok(());
         }
-
-        let datacenter = &self.datacenter;
-        let names = duplicates.join(", ");
-        let text = format!("another cluster also uses the datacenter name '{datacenter}': {names}");
-        Err(AdmissionError(text))
+        Err(AdmissionError::DuplicateDatacenter {
+            datacenter: self.datacenter.clone(),
+            servers: duplicates,
+        })
     }
 }
 
@@ -101,7 +100,7 @@ impl Admission for WanAdmission {
 
     fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
         if candidate.is_present() && parse_server(candidate).is_none() {
-            return reject(candidate.name, "is not a server");
+            return Err(AdmissionError::member(candidate.name, Violation::NotAServer));
         }
         Ok(())
     }

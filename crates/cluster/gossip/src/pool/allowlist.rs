@@ -6,7 +6,7 @@ use std::sync::Arc;
 use herald_types::Network;
 
 use super::config::is_allowed;
-use crate::admission::{Admission, AdmissionError, Candidate, reject};
+use crate::admission::{Admission, AdmissionError, Candidate, Violation};
 
 /// Checks the allowed networks, then the inner admission rules.
 pub(super) struct NetworkAllowlist {
@@ -30,8 +30,8 @@ impl Admission for NetworkAllowlist {
     fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
         let address = candidate.address;
         if address != self.own && !is_allowed(&self.allowed, address.ip()) {
-            let reason = format!("has address {}, which is not allowed", address.ip());
-            return reject(candidate.name, &reason);
+            let reason = Violation::AddressNotAllowed(address.ip());
+            return Err(AdmissionError::member(candidate.name, reason));
         }
         self.inner.check_node(candidate)
     }

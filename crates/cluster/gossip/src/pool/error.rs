@@ -1,8 +1,11 @@
-//! Why a pool did not start, or rejected a request.
+//! Why a pool did not start, rejected a request, or could not join an agent.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
+use crate::admission::AdmissionError;
 use crate::serf;
+use crate::transport::{DialError, ResolveError, StreamError};
+use crate::wire::{DropReason, MessageError};
 
 /// A pool failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +37,54 @@ pub enum PoolError {
     /// The protocol rejected the operation.
     #[error(transparent)]
     Serf(#[from] serf::SerfError),
+    /// The agent is stopping.
+    #[error("the agent is stopping")]
+    Stopped,
+}
+
+/// Why a target could not be joined. The messages are meant for operators.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinFailure {
+    /// The target is invalid or its name does not resolve.
+    #[error(transparent)]
+    Lookup(#[from] ResolveError),
+    /// The target has this address, which is outside the allowed networks.
+    #[error("address {0} is not in the allowed networks")]
+    NotAllowed(IpAddr),
+    /// The target is unreachable.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// The target did not respond within the stream timeout.
+    #[error("stream with {0}: i/o timeout")]
+    Timeout(SocketAddr),
+    /// The target closed the stream without responding, as an agent does when it has too many open
+    /// streams.
+    #[error("stream with {0}: {1}")]
+    Closed(SocketAddr, StreamError),
+    /// This agent has no key that decrypts the response.
+    #[error(
+        "stream with {0}: {1}; the peer has another gossip key: pass -secret with a current join \
+         secret (and no -secure), or set encrypt"
+    )]
+    WrongKey(SocketAddr, DropReason),
+    /// The response was dropped for another reason.
+    #[error("stream with {0}: {1}")]
+    Stream(SocketAddr, StreamError),
+    /// The response cannot be decoded.
+    #[error("{0} sent a malformed message: {1}")]
+    Malformed(SocketAddr, MessageError),
+    /// The response is not a push/pull.
+    #[error("{0} sent an unexpected message type")]
+    UnexpectedType(SocketAddr),
+    /// The target rejected the join with this message, which is escaped because it ends up in logs.
+    #[error("remote error: {}", .0.escape_debug())]
+    Remote(String),
+    /// This agent may not join the target's pool, which has learned nothing about it.
+    #[error(transparent)]
+    NotAdmitted(#[from] AdmissionError),
+    /// This agent rejected the target's state, after it had sent its own.
+    #[error(transparent)]
+    Merge(#[from] serf::SerfError),
     /// The agent is stopping.
     #[error("the agent is stopping")]
     Stopped,

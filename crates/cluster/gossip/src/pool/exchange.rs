@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::config::is_allowed;
+use super::error::JoinFailure;
 use super::liveness::{candidates, decode_tags, unresponsive_blockers};
-use super::outgoing::{JoinFailure, dial_and_exchange, ping};
+use super::outgoing::{dial_and_exchange, ping};
 use super::shared::{Command, RemoteState, Shared};
 use crate::actions::StreamRequest;
 use crate::serf::Input;
@@ -33,9 +34,9 @@ pub(super) struct PushPullOptions {
 /// # Errors
 /// The peer is unreachable, or the pool may not be joined.
 pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), JoinFailure> {
-    let content = shared.inspection_request().await.ok_or_else(stopped)?;
+    let content = shared.inspection_request().await.ok_or(JoinFailure::Stopped)?;
     let response = dial_and_exchange(shared, to, &content).await?;
-    let mut remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
+    let mut remote = decode_push_pull(to, &response)?;
 
     // A member that has just stopped is still listed as alive, and must not block the join.
     let unresponsive = unresponsive_blockers(shared, &remote.nodes).await;
@@ -43,8 +44,7 @@ pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), 
 
     let tags = decode_tags(&remote.nodes);
     let candidates = candidates(&remote.nodes, &tags, shared.address.port());
-    let admitted = shared.admission.check_join(&candidates);
-    admitted.map_err(|error| JoinFailure::Join(error.0))
+    shared.admission.check_join(&candidates).map_err(JoinFailure::NotAdmitted)
 }
 
 /// Exchanges state with the peer at `to` and merges the peer's state.
@@ -57,9 +57,9 @@ pub(super) async fn push_pull(
     options: PushPullOptions,
 ) -> Result<(), JoinFailure> {
     let PushPullOptions { join, ignore_old } = options;
-    let content = shared.local_state(join).await.ok_or_else(stopped)?;
+    let content = shared.local_state(join).await.ok_or(JoinFailure::Stopped)?;
     let response = dial_and_exchange(shared, to, &content).await?;
-    let remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
+    let remote = decode_push_pull(to, &response)?;
 
     // On a join, the admission rules check the remote pool as a whole, so a member that has just
     // stopped but is still listed as alive could block the join. Pinging finds such members. A
@@ -68,9 +68,7 @@ pub(super) async fn push_pull(
         if join { unresponsive_blockers(shared, &remote.nodes).await } else { Vec::new() };
 
     let remote_state = RemoteState { from: to, content: response, unresponsive, ignore_old };
-    let merged =
-        shared.call(|reply| Command::Merge(remote_state, reply)).await.ok_or_else(stopped)?;
-    merged.map_err(JoinFailure::Join)
+    shared.call(|reply| Command::Merge(remote_state, reply)).await.ok_or(JoinFailure::Stopped)?
 }
 
 /// Spawns a task for a stream that the protocol requested. Drops the request if too many streams
@@ -113,19 +111,14 @@ async fn run_request(shared: &Shared, request: StreamRequest) {
     }
 }
 
-fn stopped() -> JoinFailure {
-    JoinFailure::Join("the agent is stopping".to_owned())
-}
-
-fn decode_push_pull(to: SocketAddr, response: &[u8]) -> Result<PushPull<'_>, String> {
+fn decode_push_pull(to: SocketAddr, response: &[u8]) -> Result<PushPull<'_>, JoinFailure> {
     match StreamMessage::decode(response) {
         Ok(StreamMessage::PushPull(remote)) => Ok(remote),
         Ok(StreamMessage::Error(error)) => {
-            // The text comes from the peer and ends up in logs, so bound and escape it.
-            let truncated: String = error.chars().take(MAX_REMOTE_ERROR_CHARS).collect();
-            Err(format!("remote error: {}", truncated.escape_debug()))
+            // The text comes from the peer and ends up in logs, so bound it.
+            Err(JoinFailure::Remote(error.chars().take(MAX_REMOTE_ERROR_CHARS).collect()))
         }
-        Ok(_) => Err(format!("{to} sent an unexpected message type")),
-        Err(malformed) => Err(format!("{to} sent a malformed message: {malformed}")),
+        Ok(_) => Err(JoinFailure::UnexpectedType(to)),
+        Err(error) => Err(JoinFailure::Malformed(to, error)),
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use herald_types::{Member, MemberStatus};
 
 use super::config::{Scope, is_allowed};
+use super::error::JoinFailure;
 use super::exchange::{PushPullOptions, inspect_pool, push_pull};
-use super::outgoing::JoinFailure;
 use super::shared::Shared;
 use crate::serf::SavedState;
 use crate::swim::Name;
@@ -23,7 +23,7 @@ const MAX_FURTHER_REJOINS: u32 = 8;
 pub type JoinTarget = String;
 
 /// The result of a join.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct JoinOutcome {
     /// Number of agents that were joined.
     pub reached: usize,
@@ -74,8 +74,7 @@ pub(super) async fn join(shared: &Shared, targets: &[JoinTarget], ignore_old: bo
 /// Joins the agent at `to`.
 async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(), JoinFailure> {
     if !is_allowed(&shared.allowed_networks, to.ip()) {
-        let reason = format!("address {} is not in the allowed networks", to.ip());
-        return Err(JoinFailure::Join(reason));
+        return Err(JoinFailure::NotAllowed(to.ip()));
     }
 
     // First fetch and check the peer's members without revealing this node, so that a pool that may

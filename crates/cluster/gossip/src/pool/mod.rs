@@ -35,10 +35,9 @@ use tokio::sync::oneshot::Sender;
 use tokio::sync::{broadcast, watch};
 
 pub use config::{GossipPoolConfig, Scope};
-pub use error::{PoolError, StartError};
+pub use error::{JoinFailure, PoolError, StartError};
 pub use join::{JoinOutcome, JoinTarget, format_join_failures};
 pub use keys::KeyReport;
-pub use outgoing::JoinFailure;
 pub use retry::{RetryError, retry_join};
 
 use super::admission::Admission;

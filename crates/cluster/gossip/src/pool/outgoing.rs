@@ -7,26 +7,11 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::error::JoinFailure;
 use super::shared::Shared;
 use crate::swim::Input;
 use crate::transport::{StreamContent, StreamError, dial};
 use crate::wire::{DropReason, MessageError, Ping, StreamMessage};
-
-/// Why a target could not be joined. The messages are meant for operators.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum JoinFailure {
-    /// The target is invalid or its name does not resolve.
-    #[error("{0}")]
-    Lookup(String),
-    /// The target is unreachable (`dial tcp 127.0.0.1:1: connect: connection refused`), or either
-    /// side rejected the join.
-    #[error("{0}")]
-    Join(String),
-    /// The target closed the stream without responding, as an agent does when it has too many open
-    /// streams.
-    #[error("{0}")]
-    Closed(String),
-}
 
 /// Pings `node` over TCP. Returns the input that reports an ack or a refused connection to the SWIM
 /// protocol, or `None` if neither happens within the time `limit`.
@@ -43,7 +28,7 @@ pub(super) async fn ping(
             Ok(stream) => stream,
             // A refused connection shows that the host is up but the agent is gone. A server that
             // is checking whether the member has failed (the fast prober) can then decide early.
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+            Err(error) if error.cause.kind() == ErrorKind::ConnectionRefused => {
                 return Some(Input::StreamRefused { sequence });
             }
             Err(_) => return None,
@@ -67,12 +52,12 @@ pub(super) async fn dial_and_exchange(
 ) -> Result<StreamContent, JoinFailure> {
     let limit = shared.stream_timeout;
     let exchange = async {
-        let stream = dial(to, limit).await.map_err(|error| JoinFailure::Join(error.to_string()))?;
+        let stream = dial(to, limit).await?;
         send_and_receive(shared, stream, to, content).await
     };
     match timeout(limit, exchange).await {
         Ok(result) => result,
-        Err(_) => Err(JoinFailure::Join(format!("stream with {to}: i/o timeout"))),
+        Err(_) => Err(JoinFailure::Timeout(to)),
     }
 }
 
@@ -84,24 +69,40 @@ async fn send_and_receive(
     content: &[u8],
 ) -> Result<StreamContent, JoinFailure> {
     if let Err(error) = shared.streams.write(&mut stream, content).await {
-        return Err(stream_failure(to, &StreamError::Io(error)));
+        return Err(stream_failure(to, StreamError::Io(error)));
     }
-    shared.streams.read(&mut stream).await.map_err(|error| stream_failure(to, &error))
+    shared.streams.read(&mut stream).await.map_err(|error| stream_failure(to, error))
 }
 
-/// Describes an error on the stream with `peer` for operators.
-fn stream_failure(peer: SocketAddr, error: &StreamError) -> JoinFailure {
-    let reason = format!("stream with {peer}: {error}");
-    match *error {
+/// Classifies an error on the stream with `peer`.
+fn stream_failure(peer: SocketAddr, error: StreamError) -> JoinFailure {
+    match error {
         // An agent that has too many open streams just closes the connection. `retry_join` uses a
         // shorter delay after this kind of failure.
-        StreamError::Io(_) => JoinFailure::Closed(reason),
-        StreamError::Dropped(DropReason::Key | DropReason::Malformed(MessageError::NoKeys)) => {
-            JoinFailure::Join(format!(
-                "{reason}; the peer has another gossip key: pass -secret with a current join secret \
-             (and no -secure), or set encrypt"
-            ))
+        StreamError::Io(_) => JoinFailure::Closed(peer, error),
+        StreamError::Dropped(
+            reason @ (DropReason::Key | DropReason::Malformed(MessageError::NoKeys)),
+        ) => JoinFailure::WrongKey(peer, reason),
+        _ => JoinFailure::Stream(peer, error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stream_errors_are_classified() {
+        let classify = |error| stream_failure(([127, 0, 0, 1], 8301).into(), error);
+        let closed = classify(StreamError::Io(ErrorKind::UnexpectedEof.into()));
+        assert!(matches!(closed, JoinFailure::Closed(..)), "{closed:?}");
+
+        for reason in [DropReason::Key, DropReason::Malformed(MessageError::NoKeys)] {
+            let failure = classify(StreamError::Dropped(reason));
+            assert!(matches!(failure, JoinFailure::WrongKey(..)), "{failure:?}");
         }
-        _ => JoinFailure::Join(reason),
+
+        let other = classify(StreamError::Dropped(DropReason::Label));
+        assert_eq!(other.to_string(), "stream with 127.0.0.1:8301: label does not match");
     }
 }

@@ -7,15 +7,15 @@ use rand::RngExt;
 use herald_runtime::clock;
 
 use super::Pool;
+use super::error::JoinFailure;
 use super::join::{JoinTarget, format_join_failures};
-use super::outgoing::JoinFailure;
 
 /// Minimum delay before the next attempt to join an agent that closed the stream because it was
 /// busy.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(750);
 
 /// No agent was reached within the allowed number of attempts.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 #[error("no agent joined in {attempts} attempts, the last one: {}", format_join_failures(.failed))]
 pub struct RetryError {
     /// Attempts that were made.
@@ -73,7 +73,7 @@ pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
 /// Returns the delay before the next attempt. A busy target closes the stream, and the delay is
 /// then shorter. Jitter spreads out the agents that such a target rejected at the same time.
 fn retry_delay(interval: Duration, failed: &[(JoinTarget, JoinFailure)]) -> Duration {
-    let is_any_busy = failed.iter().any(|(_, failure)| matches!(failure, JoinFailure::Closed(_)));
+    let is_any_busy = failed.iter().any(|(_, failure)| matches!(failure, JoinFailure::Closed(..)));
     if !is_any_busy {
         return interval;
     }

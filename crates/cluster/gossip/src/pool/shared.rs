@@ -16,6 +16,7 @@ use herald_runtime::task::Tasks;
 use herald_types::{Member, Network};
 
 use super::config::Scope;
+use super::error::JoinFailure;
 use super::metrics::GossipMetrics;
 use crate::actions::Time;
 use crate::admission::Admission;
@@ -44,7 +45,7 @@ pub(super) enum Command {
     },
     /// Merge the response to a push/pull that this node started, or reply with the reason for
     /// rejecting it.
-    Merge(RemoteState, Sender<Result<(), String>>),
+    Merge(RemoteState, Sender<Result<(), JoinFailure>>),
     /// Reply with the response to a peer's push/pull, then merge the peer's state.
     Respond(RemoteState, Sender<Vec<u8>>),
     /// Handle a serf message that arrived over a stream from the given address.
@@ -67,10 +68,11 @@ pub(super) struct RemoteState {
 
 impl RemoteState {
     /// Decodes the push/pull and marks the unresponsive nodes as dead.
-    pub(super) fn decode(&self) -> Result<PushPull<'_>, String> {
-        let message = StreamMessage::decode(&self.content).map_err(|error| error.to_string())?;
+    pub(super) fn decode(&self) -> Result<PushPull<'_>, JoinFailure> {
+        let message = StreamMessage::decode(&self.content)
+            .map_err(|error| JoinFailure::Malformed(self.from, error))?;
         let StreamMessage::PushPull(mut remote) = message else {
-            return Err(format!("{} sent an unexpected message type", self.from));
+            return Err(JoinFailure::UnexpectedType(self.from));
         };
         remote.mark_dead(&self.unresponsive);
         Ok(remote)

@@ -21,7 +21,7 @@ use super::{
     state,
 };
 use crate::actions::{Actions, Time};
-use crate::admission::{Admission, AdmissionError, Candidate};
+use crate::admission::{Admission, AdmissionError, Candidate, Violation};
 use crate::coordinate::{self, Vivaldi};
 use crate::swim::{self, BroadcastQueue, Delegate, Event, Name, Node, PacketBudget, SwimState};
 
@@ -345,7 +345,7 @@ impl Delegate for SerfLayer {
             known
         } else {
             decoded = meta::decode(&node.meta).map_err(|error| {
-                AdmissionError(format!("Member '{}' has invalid tags: {error}", node.name))
+                AdmissionError::member(&node.name, Violation::InvalidTags(error))
             })?;
             &decoded
         };

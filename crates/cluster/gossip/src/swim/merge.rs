@@ -235,10 +235,13 @@ impl VersionRange {
         if (min..=max).contains(&current) {
             return Ok(());
         }
-        Err(SwimError::IncompatibleVersions(format!(
-            "node {name:?} speaks version {current} of the {protocol}, \
-             all others speak {min} to {max}"
-        )))
+        Err(SwimError::IncompatibleVersions {
+            node: name.to_owned(),
+            protocol,
+            version: current,
+            min,
+            max,
+        })
     }
 }
 

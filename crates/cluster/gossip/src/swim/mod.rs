@@ -120,8 +120,21 @@ pub enum SwimError {
     #[error("{0}")]
     Rejected(#[from] AdmissionError),
     /// A node has no protocol version in common with the pool.
-    #[error("{0}")]
-    IncompatibleVersions(String),
+    #[error(
+        "node {node:?} speaks version {version} of the {protocol}, all others speak {min} to {max}"
+    )]
+    IncompatibleVersions {
+        /// The node's name.
+        node: String,
+        /// The name of the protocol.
+        protocol: &'static str,
+        /// The version that the node speaks.
+        version: u8,
+        /// The lowest version that all others support.
+        min: u8,
+        /// The highest version that all others support.
+        max: u8,
+    },
     /// The meta is larger than peers accept.
     #[error("meta has {bytes} bytes, at most {MAX_META_BYTES} are allowed")]
     MetaTooLarge {

@@ -15,29 +15,60 @@ const MAX_ADDRESSES: usize = 64;
 /// Maximum length in bytes of a `host:port` string to resolve.
 const MAX_TARGET_BYTES: usize = 512;
 
+/// A TCP connection could not be opened. Nothing was sent.
+#[derive(Debug, thiserror::Error)]
+#[error("dial tcp {address}: {}", dial_error_text(.cause))]
+pub struct DialError {
+    /// The peer's address.
+    pub address: SocketAddr,
+    /// The system's error, or one of the kind `TimedOut`.
+    pub cause: io::Error,
+}
+
+/// A target does not resolve to any address.
+#[derive(Debug, thiserror::Error)]
+pub enum ResolveError {
+    /// This target is empty, or longer than 512 bytes.
+    #[error("address {0:?}: missing host")]
+    Length(String),
+    /// This target has nothing before its port.
+    #[error("address {0}: missing host")]
+    MissingHost(String),
+    /// This target opens a bracket, but does not close it.
+    #[error("address {0}: missing ']' in address")]
+    MissingBracket(String),
+    /// This target has something other than a port from 1 to 65535 after its host.
+    #[error("address {0}: invalid port")]
+    InvalidPort(String),
+    /// The system's resolver has failed. A retry may succeed.
+    #[error("lookup {host}: {}", lookup_error_text(.cause))]
+    Lookup {
+        /// The host name.
+        host: String,
+        /// The resolver's error.
+        cause: io::Error,
+    },
+    /// The lookup of this name has timed out. A retry may succeed.
+    #[error("lookup {0}: i/o timeout")]
+    Timeout(String),
+    /// This name has no addresses.
+    #[error("lookup {0}: no such host")]
+    NoAddresses(String),
+}
+
 /// Connects to `address`, giving up after the time `limit`.
 ///
 /// # Errors
-/// The connection failed. The message has Go's format.
-pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
+/// The connection failed or timed out.
+pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> Result<TcpStream, DialError> {
     let stream = match timeout(limit, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Err(dial_error(address, &error)),
-        Err(_) => return Err(dial_error(address, &io::ErrorKind::TimedOut.into())),
+        Ok(Err(cause)) => return Err(DialError { address, cause }),
+        Err(_) => return Err(DialError { address, cause: io::ErrorKind::TimedOut.into() }),
     };
     // There is only one message each way, so Nagle's algorithm would only add delay.
     let _ = stream.set_nodelay(true);
     Ok(stream)
-}
-
-/// Rewords a failure to connect to `address` in Go's format.
-fn dial_error(address: SocketAddr, error: &io::Error) -> io::Error {
-    let cause = match error.kind() {
-        io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
-        _ => format!("connect: {}", go_error_text(error)),
-    };
-    // Preserve the kind: callers use it to distinguish a refused connection from a timeout.
-    io::Error::new(error.kind(), format!("dial tcp {address}: {cause}"))
 }
 
 /// Resolves `target`, an IP address or host name with an optional port that defaults to `port`.
@@ -49,7 +80,7 @@ pub(crate) async fn resolve(
     target: &str,
     port: u16,
     limit: Duration,
-) -> Result<Vec<SocketAddr>, String> {
+) -> Result<Vec<SocketAddr>, ResolveError> {
     let (host, port) = split_host_port(target, port)?;
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
@@ -57,21 +88,21 @@ pub(crate) async fn resolve(
 
     let looked_up = match timeout(limit, lookup_host((host, port))).await {
         Ok(Ok(looked_up)) => looked_up,
-        Ok(Err(error)) => return Err(format!("lookup {host}: {}", lookup_error_text(&error))),
-        Err(_) => return Err(format!("lookup {host}: i/o timeout")),
+        Ok(Err(cause)) => return Err(ResolveError::Lookup { host: host.to_owned(), cause }),
+        Err(_) => return Err(ResolveError::Timeout(host.to_owned())),
     };
     let addresses: Vec<_> = looked_up.unique().take(MAX_ADDRESSES).collect();
     if addresses.is_empty() {
-        return Err(format!("lookup {host}: no such host"));
+        return Err(ResolveError::NoAddresses(host.to_owned()));
     }
     Ok(addresses)
 }
 
 /// Splits a target into host and port: `10.0.0.1`, `10.0.0.1:8301`, `::1`, `[::1]`, `[::1]:8301`,
 /// `name` or `name:8301`.
-fn split_host_port(target: &str, default_port: u16) -> Result<(&str, u16), String> {
+fn split_host_port(target: &str, default_port: u16) -> Result<(&str, u16), ResolveError> {
     if target.is_empty() || target.len() > MAX_TARGET_BYTES {
-        return Err(format!("address {target:?}: missing host"));
+        return Err(ResolveError::Length(target.to_owned()));
     }
     // Check for a bare IP address first, or the colons of IPv6 would be taken for a port separator.
     if target.parse::<IpAddr>().is_ok() {
@@ -79,15 +110,13 @@ fn split_host_port(target: &str, default_port: u16) -> Result<(&str, u16), Strin
     }
 
     let (host, port_suffix) = if let Some(bracketed) = target.strip_prefix('[') {
-        bracketed
-            .split_once(']')
-            .ok_or_else(|| format!("address {target}: missing ']' in address"))?
+        bracketed.split_once(']').ok_or_else(|| ResolveError::MissingBracket(target.to_owned()))?
     } else {
         let end = target.find(':').unwrap_or(target.len());
         target.split_at(end)
     };
     if host.is_empty() {
-        return Err(format!("address {target}: missing host"));
+        return Err(ResolveError::MissingHost(target.to_owned()));
     }
 
     if port_suffix.is_empty() {
@@ -99,7 +128,7 @@ fn split_host_port(target: &str, default_port: u16) -> Result<(&str, u16), Strin
     {
         return Ok((host, port));
     }
-    Err(format!("address {target}: invalid port"))
+    Err(ResolveError::InvalidPort(target.to_owned()))
 }
 
 /// Formats an OS error as Go does: without its number, and starting in lower case.
@@ -110,6 +139,13 @@ pub(super) fn go_error_text(error: &io::Error) -> String {
     match chars.next() {
         Some(first) => first.to_lowercase().chain(chars).collect(),
         None => "unknown error".to_owned(),
+    }
+}
+
+fn dial_error_text(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
+        _ => format!("connect: {}", go_error_text(error)),
     }
 }
 
@@ -138,22 +174,30 @@ mod tests {
     #[test]
     fn targets_are_split_into_host_and_port() {
         for (target, expected) in [
-            ("10.0.0.1", Ok(("10.0.0.1", 8301))),
-            ("10.0.0.1:7", Ok(("10.0.0.1", 7))),
-            ("::1", Ok(("::1", 8301))),
-            ("[::1]", Ok(("::1", 8301))),
-            ("[::1]:7", Ok(("::1", 7))),
-            ("agent.example", Ok(("agent.example", 8301))),
-            ("agent.example:7", Ok(("agent.example", 7))),
-            ("agent:0", Err("address agent:0: invalid port")),
-            ("agent:65536", Err("address agent:65536: invalid port")),
-            ("agent:x", Err("address agent:x: invalid port")),
-            ("[::1", Err("address [::1: missing ']' in address")),
-            ("[::1]7", Err("address [::1]7: invalid port")),
-            (":7", Err("address :7: missing host")),
-            ("", Err("address \"\": missing host")),
+            ("10.0.0.1", ("10.0.0.1", 8301)),
+            ("10.0.0.1:7", ("10.0.0.1", 7)),
+            ("::1", ("::1", 8301)),
+            ("[::1]", ("::1", 8301)),
+            ("[::1]:7", ("::1", 7)),
+            ("agent.example", ("agent.example", 8301)),
+            ("agent.example:7", ("agent.example", 7)),
         ] {
-            assert_eq!(split_host_port(target, 8301), expected.map_err(str::to_owned));
+            assert_eq!(split_host_port(target, 8301).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn malformed_targets_are_rejected_in_go_format() {
+        for (target, message) in [
+            ("agent:0", "address agent:0: invalid port"),
+            ("agent:65536", "address agent:65536: invalid port"),
+            ("agent:x", "address agent:x: invalid port"),
+            ("[::1", "address [::1: missing ']' in address"),
+            ("[::1]7", "address [::1]7: invalid port"),
+            (":7", "address :7: missing host"),
+            ("", "address \"\": missing host"),
+        ] {
+            assert_eq!(split_host_port(target, 8301).unwrap_err().to_string(), message);
         }
     }
 
@@ -164,6 +208,6 @@ mod tests {
         assert!(found.iter().all(|address| address.port() == 7));
 
         let unknown = resolve("no-such-name.invalid", 8301, limit).await;
-        assert!(unknown.unwrap_err().starts_with("lookup no-such-name.invalid: "));
+        assert!(unknown.unwrap_err().to_string().starts_with("lookup no-such-name.invalid: "));
     }
 }

@@ -8,5 +8,7 @@ mod dial;
 mod stream;
 
 pub(crate) use bind::{PacketSocket, bind};
+pub use dial::{DialError, ResolveError};
 pub(crate) use dial::{dial, resolve};
-pub(crate) use stream::{StreamCodec, StreamContent, StreamError};
+pub use stream::StreamError;
+pub(crate) use stream::{StreamCodec, StreamContent};

@@ -26,7 +26,7 @@ const MAX_BUFFERED_BYTES: usize = 128 * 1_024 * 1_024;
 
 /// Why no message could be read from a stream.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StreamError {
+pub enum StreamError {
     /// The peer closed the stream, or the network failed.
     #[error("{}", go_error_text(.0))]
     Io(#[from] io::Error),

@@ -5,6 +5,7 @@ use tokio::sync::oneshot::Sender;
 use herald_types::MemberStatus;
 
 use super::{Driver, MAX_QUERIES, OpenQuery, packet_input};
+use crate::pool::error::JoinFailure;
 use crate::pool::shared::{Command, QueryResponses, RemoteState};
 use crate::serf::{Input, Outcome, Query, Serf, SerfError};
 use crate::swim::SwimError;
@@ -47,11 +48,15 @@ impl Driver {
     }
 
     /// Merges the response to a push/pull that this node started.
-    fn merge(&mut self, protocol: &mut Serf, remote_state: &RemoteState) -> Result<(), String> {
+    fn merge(
+        &mut self,
+        protocol: &mut Serf,
+        remote_state: &RemoteState,
+    ) -> Result<(), JoinFailure> {
         let remote = remote_state.decode()?;
         let merged = self.feed(protocol, remote_state.merge_input(remote));
         self.publish(protocol);
-        merged.map(drop).map_err(|error| error.to_string())
+        merged.map(drop).map_err(JoinFailure::Merge)
     }
 
     /// Responds to a peer's push/pull and merges the peer's state. A peer that may not join

@@ -44,7 +44,7 @@ fn node_that_is_not_admitted_makes_a_join_fail_but_not_a_periodic_push_pull() {
     fixture.delegate.rejected_name = Some("b");
 
     let error = fixture.receive_join(&remote).unwrap_err();
-    assert_eq!(error, SwimError::Rejected(AdmissionError("b is not admitted".to_owned())));
+    assert_eq!(error, SwimError::Rejected(AdmissionError::member("b", Violation::NotAServer)));
     assert_eq!(fixture.swim.len(), 1);
     assert_eq!(fixture.delegate.merged.len(), 0);
 

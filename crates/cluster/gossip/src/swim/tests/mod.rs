@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::actions::StreamRequest;
+use crate::admission::Violation;
 use crate::wire::{
     Accusation, Alive, COMPOUND, MessageError, PushPullNode, StreamMessage, Versions,
 };
@@ -33,7 +34,7 @@ impl RecordingDelegate {
     fn check(&self, name: &str) -> Result<(), AdmissionError> {
         match self.rejected_name {
             Some(rejected) if rejected == name => {
-                Err(AdmissionError(format!("{name} is not admitted")))
+                Err(AdmissionError::member(name, Violation::NotAServer))
             }
             _ => Ok(()),
         }

@@ -258,7 +258,7 @@ fn node_rejected_by_delegate_is_not_added() {
     fixture.delegate.rejected_name = Some("a");
     fixture.apply(Update::Alive, "a", 1);
 
-    assert_eq!(fixture.events(), ["rejected a 10.0.0.1:8301: a is not admitted"]);
+    assert_eq!(fixture.events(), ["rejected a 10.0.0.1:8301: Member 'a' is not a server"]);
     assert_eq!(fixture.state("a"), None);
     assert!(fixture.take_broadcasts().is_empty());
 }

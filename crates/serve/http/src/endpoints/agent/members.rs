@@ -97,9 +97,7 @@ async fn join(LocalCall(call): LocalCall) -> ApiResult<()> {
 fn join_error(failed: &[(JoinTarget, JoinFailure)]) -> ApiError {
     let line = |(target, failure): &(JoinTarget, JoinFailure)| match failure {
         JoinFailure::Lookup(reason) => format!("Failed to resolve {target}: {reason}"),
-        JoinFailure::Join(reason) | JoinFailure::Closed(reason) => {
-            format!("Failed to join {target}: {reason}")
-        }
+        _ => format!("Failed to join {target}: {failure}"),
     };
     let lines: Vec<String> = failed.iter().map(line).collect();
     ApiError::internal(multi_error(&lines))
@@ -234,24 +232,29 @@ impl App {
 
 #[cfg(test)]
 mod tests {
+    use herald_gossip::admission::{AdmissionError, Violation};
+    use herald_gossip::transport::{DialError, ResolveError};
+
     use super::*;
 
     #[test]
     fn join_failures_use_go_multierror_format() {
-        let join = |reason: &str| JoinFailure::Join(reason.to_owned());
-        let lookup = |reason: &str| JoinFailure::Lookup(reason.to_owned());
-
-        let one =
-            [("127.0.0.1".to_owned(), join("dial tcp 127.0.0.1:1: connect: connection refused"))];
+        let refused = DialError {
+            address: ([127, 0, 0, 1], 1).into(),
+            cause: std::io::ErrorKind::ConnectionRefused.into(),
+        };
+        let one = [("127.0.0.1".to_owned(), JoinFailure::Dial(refused))];
         assert_eq!(
             join_error(&one).text(),
             "1 error occurred:\n\t* Failed to join 127.0.0.1: dial tcp 127.0.0.1:1: connect: \
              connection refused\n\n"
         );
 
+        let unknown = ResolveError::NoAddresses("nope.invalid".to_owned());
+        let rejected = AdmissionError::member("n2", Violation::WrongDatacenter("dc2".into()));
         let two = [
-            ("nope.invalid".to_owned(), lookup("lookup nope.invalid: no such host")),
-            ("n2".to_owned(), join("Member 'n2' part of wrong datacenter 'dc2'")),
+            ("nope.invalid".to_owned(), JoinFailure::Lookup(unknown)),
+            ("n2".to_owned(), JoinFailure::NotAdmitted(rejected)),
         ];
         assert_eq!(
             join_error(&two).text(),
