@@ -5,6 +5,7 @@
 use std::fs::File;
 use std::net::Ipv4Addr;
 
+use anyhow::{Context as _, Result, bail};
 use nix::sched::{CloneFlags, setns};
 
 use herald_testkit::Directory;
@@ -58,7 +59,7 @@ impl Network {
 
     /// Creates a hub namespace with the two bridges, and a namespace for each machine. Then moves
     /// the calling thread into the hub.
-    fn create_namespaces(&mut self, machines: u8) -> Result<(), String> {
+    fn create_namespaces(&mut self, machines: u8) -> Result<()> {
         let hub = self.name.clone();
         run(&["ip", "netns", "add", &hub])?;
         for bridge in ["servers", "queries"] {
@@ -79,14 +80,13 @@ impl Network {
             reset_firewall(&machine)?;
         }
 
-        let hub_namespace =
-            File::open(format!("/run/netns/{hub}")).map_err(|error| error.to_string())?;
-        setns(hub_namespace, CloneFlags::CLONE_NEWNET).map_err(|error| error.to_string())
+        let hub_namespace = File::open(format!("/run/netns/{hub}"))?;
+        Ok(setns(hub_namespace, CloneFlags::CLONE_NEWNET)?)
     }
 
     /// Attaches a machine to a bridge with a veth pair. The machine's end is named after the
     /// bridge, and has the address `ip`.
-    fn attach(&self, number: u8, bridge: &str, ip: Ipv4Addr) -> Result<(), String> {
+    fn attach(&self, number: u8, bridge: &str, ip: Ipv4Addr) -> Result<()> {
         let machine = self.namespace(number);
         let port = format!("{bridge}{number}");
         let link = ["ip", "-n", &self.name, "link"];
@@ -222,7 +222,7 @@ impl Drop for Network {
 }
 
 /// Resets a machine's nftables chains to empty.
-fn reset_firewall(machine: &str) -> Result<(), String> {
+fn reset_firewall(machine: &str) -> Result<()> {
     // The nftables table `cut` holds the rules of all partitions. Deleting a missing table fails,
     // so add the table first.
     nft(machine, &["add", "table", "inet", "cut"])?;
@@ -240,20 +240,20 @@ fn client_ip(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 78, 0, number)
 }
 
-fn nft(machine: &str, argv: &[&str]) -> Result<(), String> {
+fn nft(machine: &str, argv: &[&str]) -> Result<()> {
     run(&[&["ip", "netns", "exec", machine, "nft"], argv].concat())
 }
 
 /// Runs a short-lived system command.
-pub(crate) fn run(argv: &[&str]) -> Result<(), String> {
+pub(crate) fn run(argv: &[&str]) -> Result<()> {
     let (program, arguments) = argv.split_first().expect("the command line is not empty");
     let output = herald_testkit::command(program)
         .args(arguments)
         .output()
-        .map_err(|error| format!("{program}: {error}"))?;
+        .with_context(|| format!("cannot run {program}"))?;
     if output.status.success() {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(format!("{}: {stderr}", argv.join(" ")))
+    bail!("{}: {stderr}", argv.join(" "))
 }

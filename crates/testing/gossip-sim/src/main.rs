@@ -24,6 +24,7 @@ use std::alloc::System;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use network::{META_BYTES, Network, Traffic};
 use properties::{Property, RunStats};
 use scenarios::{Detection, Storm};
@@ -93,7 +94,7 @@ fn main() -> ExitCode {
 /// Counts the live members that packet loss would wrongly remove from DNS answers, with and without
 /// fast probing. With fast probing, the servers ping any member that misses an ack. If it does not
 /// answer, they mark it unreachable without waiting for gossip to declare it dead.
-fn loss(count: usize, time: Duration) -> Result<(), String> {
+fn loss(count: usize, time: Duration) -> Result<()> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
     );
@@ -134,7 +135,7 @@ fn print_per_run(title: &str, pools: &[Network], metric: fn(&Network) -> usize) 
 }
 
 /// Measures the cost of a steady rate of failures in a large pool.
-fn large(count: usize) -> Result<(), String> {
+fn large(count: usize) -> Result<()> {
     let minutes = 2;
     let start = clock::monotonic();
     let attrition = scenarios::attrition(3, count, minutes)?;
@@ -222,7 +223,7 @@ fn check_property(property: &Property, seeds: std::ops::Range<u64>) -> bool {
 }
 
 /// Runs a join storm, in which all members join through member 0 within two seconds.
-fn storm(count: usize) -> Result<(), String> {
+fn storm(count: usize) -> Result<()> {
     let start = clock::monotonic();
     let Storm { mut network, took } = scenarios::storm(1, count)?;
     println!("\n{count} members join within 2 s: converged after {took:?}");
@@ -230,13 +231,13 @@ fn storm(count: usize) -> Result<(), String> {
     network.run_for(MINUTE);
     idle_minute(&mut network)?;
     if network.false_deaths != 0 {
-        return Err(format!("{} false deaths in a storm", network.false_deaths));
+        bail!("{} false deaths in a storm", network.false_deaths);
     }
     Ok(())
 }
 
 /// Runs an idle pool for one minute and prints its traffic and CPU cost.
-fn idle_minute(network: &mut Network) -> Result<(), String> {
+fn idle_minute(network: &mut Network) -> Result<()> {
     network.traffic = Traffic::default();
     let start = clock::monotonic();
     network.run_for(MINUTE);
@@ -247,7 +248,7 @@ fn idle_minute(network: &mut Network) -> Result<(), String> {
 }
 
 /// Measures the memory and traffic per member in a pool of typical size.
-fn cost(count: usize) -> Result<(), String> {
+fn cost(count: usize) -> Result<()> {
     println!();
     let region = Region::new(ALLOCATOR);
     let mut network = Network::new(2, SwimConfig::lan(), count, META_BYTES);

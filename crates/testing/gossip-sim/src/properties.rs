@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use rand::RngExt;
 
 use herald_gossip::swim::{SuspicionBounds, SwimConfig};
@@ -48,7 +49,7 @@ impl RunStats {
 pub(crate) struct Property {
     pub(crate) name: &'static str,
     /// Checks the property for one seed.
-    pub(crate) check: fn(u64) -> Result<RunStats, String>,
+    pub(crate) check: fn(u64) -> Result<RunStats>,
     /// Number of seeds in a full run of the simulator.
     pub(crate) runs: u64,
 }
@@ -69,11 +70,7 @@ pub(crate) const SURVIVAL: Property = Property {
 pub(crate) const ALL: [Property; 3] = [RECOVERY, DETECTION, SURVIVAL];
 
 /// Builds a converged pool of `count` members.
-pub(crate) fn converged_pool(
-    seed: u64,
-    config: SwimConfig,
-    count: usize,
-) -> Result<Network, String> {
+pub(crate) fn converged_pool(seed: u64, config: SwimConfig, count: usize) -> Result<Network> {
     let mut network = Network::new(seed, config, count, SMALL_META_BYTES);
     for joiner in 1..count {
         // Join through an earlier member, so that the joins form one connected tree.
@@ -87,7 +84,7 @@ pub(crate) fn converged_pool(
 
 /// Injects loss, duplication, partitions, pauses, kills and restarts. Afterwards each running
 /// member must see exactly the running members as alive.
-fn recovery(seed: u64) -> Result<RunStats, String> {
+fn recovery(seed: u64) -> Result<RunStats> {
     let count = 3 + usize::try_from(seed % 12).expect("below 12");
     let mut network = converged_pool(seed, SwimConfig::lan(), count)?;
 
@@ -168,7 +165,7 @@ pub(crate) fn detection_bound(config: &SwimConfig, nodes: usize) -> Duration {
 }
 
 /// Kills one member. All others must detect it in time, and no other member may be declared dead.
-fn detection(seed: u64) -> Result<RunStats, String> {
+fn detection(seed: u64) -> Result<RunStats> {
     let count = 2 + usize::try_from(seed % 19).expect("below 19");
     let config = SwimConfig::lan();
     let bound = detection_bound(&config, count);
@@ -181,14 +178,14 @@ fn detection(seed: u64) -> Result<RunStats, String> {
 
     let took = network.run_until(bound, STEP, Network::check_deaths_detected)?;
     if network.false_deaths != 0 {
-        return Err("a live member was declared dead".to_owned());
+        bail!("a live member was declared dead");
     }
     Ok(RunStats::new(&network, took, bound))
 }
 
 /// Kills about a third of the pool at once, with some packet loss. In the end, every survivor must
 /// be seen as alive.
-fn survival(seed: u64) -> Result<RunStats, String> {
+fn survival(seed: u64) -> Result<RunStats> {
     let count = 20 + usize::try_from(seed % 30).expect("below 30");
     let config = SwimConfig::lan();
     let bound = detection_bound(&config, count) * 2;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use rand::RngExt;
 
 use herald_gossip::swim::{Reachability, SwimConfig};
@@ -42,15 +43,12 @@ pub(crate) fn lossy(seed: u64, count: usize, time: Duration, detection: Detectio
 
 /// Wrongly marks each live client unreachable in turn, as the servers do when their pings to it are
 /// lost. The leader clears a mark when the client acks. Returns how long each client stayed marked.
-pub(crate) fn false_unreachable_marks(network: &mut Network) -> Result<Vec<Duration>, String> {
+pub(crate) fn false_unreachable_marks(network: &mut Network) -> Result<Vec<Duration>> {
     for client in SERVERS..network.len() {
         network.apply_reachability(Reachability { node: name_of(client), reachable: false });
         network.run_for(SECOND * 2);
         if !network.unreachable_marks.active.is_empty() {
-            return Err(format!(
-                "still marked unreachable: {:?}",
-                network.unreachable_marks.active
-            ));
+            bail!("still marked unreachable: {:?}", network.unreachable_marks.active);
         }
     }
     Ok(std::mem::take(&mut network.unreachable_marks.cleared))
@@ -71,7 +69,7 @@ pub(crate) struct Attrition {
 ///
 /// # Errors
 /// A survivor was marked unreachable or declared dead, or a death went undetected.
-pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attrition, String> {
+pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attrition> {
     let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
     network.enable_fast_probing();
 
@@ -91,7 +89,7 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
     network.run_until(SECOND * 600, SECOND * 5, Network::check_deaths_detected)?;
     let marks = &network.unreachable_marks;
     if network.false_deaths > 0 || !marks.cleared.is_empty() || marks.active.len() != deaths.len() {
-        return Err(format!("{} false deaths, {marks:?}", network.false_deaths));
+        bail!("{} false deaths, {marks:?}", network.false_deaths);
     }
 
     let mut unreachable_after = Vec::new();
@@ -114,7 +112,7 @@ pub(crate) struct Storm {
 }
 
 /// Makes all members join through member 0 within two seconds.
-pub(crate) fn storm(seed: u64, count: usize) -> Result<Storm, String> {
+pub(crate) fn storm(seed: u64, count: usize) -> Result<Storm> {
     let mut network = Network::new(seed, SwimConfig::lan(), count, META_BYTES);
     for joiner in 1..count {
         let after = network.random_time(SECOND * 2);

@@ -332,16 +332,13 @@ mod tests {
 
     #[test]
     fn invalid_key_is_rejected_before_querying_members() {
-        let check = |text: &str| {
-            let body = KeyBody { text: text.to_owned() };
-            body.validate().map_err(|error| error.text().to_owned())
-        };
+        let check = |text: &str| KeyBody { text: text.to_owned() }.validate();
         // The valid key is the base64 encoding of 16 `b` bytes.
-        assert_eq!(check("YmJiYmJiYmJiYmJiYmJiYg=="), Ok(vec![b'b'; 16]));
+        assert_eq!(check("YmJiYmJiYmJiYmJiYmJiYg==").unwrap(), [b'b'; 16]);
         assert_eq!(
-            check("AAAA"),
-            Err("Bad request: key has 3 bytes, it must have 16, 24 or 32".to_owned())
+            check("AAAA").unwrap_err().text(),
+            "Bad request: key has 3 bytes, it must have 16, 24 or 32"
         );
-        assert_eq!(check("zz!"), Err("Bad request: key is not base64 text".to_owned()));
+        assert_eq!(check("zz!").unwrap_err().text(), "Bad request: key is not base64 text");
     }
 }

@@ -1,5 +1,7 @@
 //! Checks each member's view of the pool against the true state.
 
+use anyhow::{Result, bail};
+
 use herald_gossip::swim::SwimState;
 
 use super::{Member, Network, index_of};
@@ -19,7 +21,7 @@ impl Network {
     }
 
     /// Checks that every running member sees exactly the running members as alive.
-    pub(crate) fn check_converged(&self) -> Result<(), String> {
+    pub(crate) fn check_converged(&self) -> Result<()> {
         self.check_each_view(|state, is_running| (state == SwimState::Alive) == is_running)?;
 
         // The check above overlooks a running member that is missing from another member's table.
@@ -29,14 +31,14 @@ impl Network {
                 member.swim.nodes().filter(|(_, state)| *state == SwimState::Alive).count();
             if seen_alive != running {
                 let name = &member.swim.own().name;
-                return Err(format!("{name} sees {seen_alive} of {running} members as alive"));
+                bail!("{name} sees {seen_alive} of {running} members as alive");
             }
         }
         Ok(())
     }
 
     /// Checks that no running member sees a stopped one as alive or suspect.
-    pub(crate) fn check_deaths_detected(&self) -> Result<(), String> {
+    pub(crate) fn check_deaths_detected(&self) -> Result<()> {
         self.check_each_view(|state, is_running| {
             is_running || !matches!(state, SwimState::Alive | SwimState::Suspect)
         })
@@ -44,7 +46,7 @@ impl Network {
 
     /// Checks every entry in the member table of every running member. `is_correct` receives the
     /// listed state of a member, and whether that member is actually running.
-    fn check_each_view(&self, is_correct: impl Fn(SwimState, bool) -> bool) -> Result<(), String> {
+    fn check_each_view(&self, is_correct: impl Fn(SwimState, bool) -> bool) -> Result<()> {
         for member in self.running_members() {
             for (node, state) in member.swim.nodes() {
                 let is_running = self.is_running(index_of(node.address));
@@ -52,7 +54,7 @@ impl Network {
                     let observer = &member.swim.own().name;
                     let name = &node.name;
                     let truth = if is_running { "is running" } else { "is not running" };
-                    return Err(format!("{observer} sees {name}, which {truth}, as {state:?}"));
+                    bail!("{observer} sees {name}, which {truth}, as {state:?}");
                 }
             }
         }

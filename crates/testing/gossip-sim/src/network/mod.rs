@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::{Result, bail};
 use delegate::SimDelegate;
 use event_queue::EventQueue;
 use rand::rngs::SmallRng;
@@ -276,14 +277,14 @@ impl Network {
         &mut self,
         limit: Duration,
         step: Duration,
-        condition: impl Fn(&Self) -> Result<(), String>,
-    ) -> Result<Duration, String> {
+        condition: impl Fn(&Self) -> Result<()>,
+    ) -> Result<Duration> {
         let start = self.now;
         loop {
             match condition(self) {
                 Ok(()) => return Ok(self.now.saturating_sub(start)),
                 Err(error) if self.now.saturating_sub(start) >= limit => {
-                    return Err(format!("timed out after {limit:?}: {error}"));
+                    bail!("timed out after {limit:?}: {error}");
                 }
                 Err(_) => self.run_for(step),
             }
