@@ -212,6 +212,19 @@ impl MethodError {
         matches!(self, Self::Denied(_) | Self::Remote(RemoteError::Denied(_)))
     }
 
+    /// Returns whether the call has failed because the cluster has no leader, for no further reason.
+    pub fn is_no_leader(&self) -> bool {
+        match self {
+            Self::Consistency(FreshnessError::NoLeader) | Self::Propose(ProposeError::NoLeader) => {
+                true
+            }
+            Self::Remote(RemoteError::Unavailable(message)) => {
+                message.ends_with("No cluster leader")
+            }
+            _ => false,
+        }
+    }
+
     /// Returns whether the call has exceeded a limit on this agent's calls.
     pub(crate) fn is_rate_limited(&self) -> bool {
         matches!(self, Self::Remote(RemoteError::RateLimited(_)))

@@ -16,8 +16,6 @@ const BOOTSTRAP_GRACE: Duration = Duration::from_secs(300);
 pub(super) fn is_expected_at_startup(error: &MethodError, age: Duration) -> bool {
     match error {
         MethodError::NoServers => age < JOIN_GRACE,
-        // The text is compared because a client agent receives this error from a server only as a
-        // string.
-        _ => age < BOOTSTRAP_GRACE && error.to_string().ends_with("No cluster leader"),
+        _ => age < BOOTSTRAP_GRACE && error.is_no_leader(),
     }
 }

@@ -278,3 +278,14 @@ fn server_errors_are_classified() {
     let text = "EOF";
     assert_eq!(classify(text), remote(RemoteError::Failed(hop(text))));
 }
+
+#[test]
+fn missing_leader_is_recognised_locally_and_from_a_server() {
+    assert!(MethodError::from(herald_raft::ProposeError::NoLeader).is_no_leader());
+    assert!(MethodError::from(herald_raft::FreshnessError::NoLeader).is_no_leader());
+    assert!(MethodError::from_server("No cluster leader").is_no_leader());
+
+    let disk_full = MethodError::from_server("No cluster leader: the disk of this server is full");
+    assert!(!disk_full.is_no_leader());
+    assert!(!MethodError::NoServers.is_no_leader());
+}
