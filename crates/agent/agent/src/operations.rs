@@ -50,7 +50,8 @@ pub(super) fn start(
     if let Some(raft) = raft {
         let node = config.identity.node.to_string();
         backups::start(backups.subscribe(), node, api.clone(), metrics, tasks);
-        let server = (api.clone(), reader.clone(), raft.clone());
+        let server =
+            data_dir::Dependencies { api: api.clone(), reader: reader.clone(), raft: raft.clone() };
         data_dir::start(config.disk, raft_directory.clone(), server, metrics, tasks);
     }
 

@@ -87,15 +87,27 @@ pub fn check_format(directory: &Path) -> Result<(), NewerFormat> {
     }
 }
 
+/// The parts of a server that the monitor uses.
+#[derive(Debug)]
+pub struct Dependencies {
+    /// Rejects new data while the free space is below the reserve.
+    pub api: Api,
+    /// Provides the format of the cluster's data.
+    pub reader: Reader,
+    /// Provides the Raft configuration.
+    pub raft: Raft,
+}
+
 /// Starts to monitor `directory`, which is `None` if the server keeps its log in memory. Also warns
 /// once a minute while the server is not in the Raft configuration.
 pub fn start(
     config: Config,
     directory: Option<PathBuf>,
-    (api, reader, raft): (Api, Reader, Raft),
+    dependencies: Dependencies,
     metrics: &Metrics,
     tasks: &Tasks,
 ) {
+    let Dependencies { api, reader, raft } = dependencies;
     let metrics = DiskMetrics::new(metrics);
     let Some(directory) = directory else { return };
     tasks.spawn_named("data-dir", async move {
