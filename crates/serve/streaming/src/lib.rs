@@ -58,15 +58,27 @@ const MAX_SUBSCRIPTIONS_PER_PEER: u16 = 16_384;
 /// Maximum size of the buffers of all snapshots that are being sent. One address may use a quarter.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
 
+/// The parts of a server that subscriptions use.
+#[derive(Debug)]
+pub struct Dependencies {
+    /// The server's API.
+    pub api: Api,
+    /// The state that subscribers follow.
+    pub reader: Reader,
+    /// The server's Raft node.
+    pub raft: Raft,
+}
+
 struct Handler(Arc<Server>);
 
 /// Returns the handler for a server's connections with the protocol byte of subscriptions.
 pub fn handler(
-    (api, reader, raft): (Api, Reader, Raft),
+    dependencies: Dependencies,
     limiter: Arc<RequestLimiter>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Arc<dyn ConnectionHandler> {
+    let Dependencies { api, reader, raft } = dependencies;
     let server = Server {
         topics: Topics::new(api.clone(), reader, tasks.clone()),
         api,

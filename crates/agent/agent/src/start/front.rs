@@ -38,7 +38,11 @@ pub(super) fn rpc_handlers(core: &Core<'_>, limiter: &Arc<RequestLimiter>) -> rp
         raft: core.raft.as_ref().map(Raft::handler),
         enrolment: enrolment::handler(config, &core.api),
         subscriptions: core.raft.clone().map(|raft| {
-            let server = (core.api.clone(), core.reader.clone(), raft);
+            let server = herald_streaming::Dependencies {
+                api: core.api.clone(),
+                reader: core.reader.clone(),
+                raft,
+            };
             herald_streaming::handler(server, Arc::clone(limiter), core.metrics, &layers.front)
         }),
     }
