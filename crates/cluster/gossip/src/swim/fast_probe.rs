@@ -91,7 +91,7 @@ impl Swim {
     pub(super) fn request_probe_round(&mut self, now: Time, name: &str) {
         // A suspect node has already had a round. Give it another only if no other node's round is
         // waiting in the queue.
-        let is_suspect = matches!(self.find(name), Some((_, SwimState::Suspect, _)));
+        let is_suspect = self.find(name).is_some_and(|known| known.state == SwimState::Suspect);
         if !is_suspect || self.fast_prober.queued.is_empty() {
             self.queue_round(now, name, RoundCause::MissedPing);
         }

@@ -113,6 +113,17 @@ pub enum Input<'a> {
     Leave,
 }
 
+/// What the local node knows about a node.
+#[derive(Clone, Copy, Debug)]
+pub struct KnownNode<'a> {
+    /// Its name, address, metadata and versions.
+    pub node: &'a Node,
+    /// Its state.
+    pub state: SwimState,
+    /// Its incarnation number.
+    pub incarnation: u32,
+}
+
 /// Why a push/pull or an update was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SwimError {
@@ -352,10 +363,14 @@ impl Swim {
         self.members.iter().map(|record| (&record.node, record.state()))
     }
 
-    /// Looks up a node, its state and its incarnation by name.
-    pub fn find(&self, name: &str) -> Option<(&Node, SwimState, u32)> {
+    /// Looks up a node by name.
+    pub fn find(&self, name: &str) -> Option<KnownNode<'_>> {
         let (_, record) = self.members.by_name(name)?;
-        Some((&record.node, record.state(), record.incarnation))
+        Some(KnownNode {
+            node: &record.node,
+            state: record.state(),
+            incarnation: record.incarnation,
+        })
     }
 
     /// Removes a dead or left node that the layer above has reaped.

@@ -12,10 +12,9 @@ impl Network {
         let mut total = 0;
         for member in &self.members {
             let own_name = &member.swim.own().name;
-            let (_, _, incarnation) =
-                member.swim.find(own_name).expect("every member knows itself");
+            let own = member.swim.find(own_name).expect("every member knows itself");
             // Incarnations start at 1, and in the simulator only a refutation raises them.
-            total += u64::from(incarnation) - 1;
+            total += u64::from(own.incarnation) - 1;
         }
         total
     }

@@ -316,7 +316,7 @@ impl Fixture {
 
     /// Returns the state and incarnation of the node `name`.
     fn state(&self, name: &str) -> Option<(SwimState, u32)> {
-        self.swim.find(name).map(|(_, state, incarnation)| (state, incarnation))
+        self.swim.find(name).map(|known| (known.state, known.incarnation))
     }
 
     fn incarnation(&self, name: &str) -> u32 {

@@ -21,8 +21,7 @@ fn moved(incarnation: u32) -> Message<'static> {
 
 impl Fixture {
     fn address(&self, name: &str) -> SocketAddr {
-        let (node, ..) = self.swim.find(name).unwrap();
-        node.address
+        self.swim.find(name).unwrap().node.address
     }
 
     /// Takes the pending TCP ping, and discards all other actions.

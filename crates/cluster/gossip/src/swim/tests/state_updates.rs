@@ -221,7 +221,7 @@ fn port_0_in_an_alive_message_is_replaced_by_the_local_port() {
     let old = Alive { address: "10.0.0.1:0".parse().unwrap(), ..alive("a", 1) };
     fixture.receive(Message::Alive(old));
 
-    let (added, ..) = fixture.swim.find("a").unwrap();
+    let added = fixture.swim.find("a").unwrap().node;
     assert_eq!(added.address, address_of("a"));
 }
 
