@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 
-use herald_gossip::actions::Actions;
+use herald_gossip::actions::{Actions, OutgoingPacket};
 use herald_gossip::admission::AdmitAll;
 use herald_gossip::keyring::{Key, Keyring};
 use herald_gossip::serf::{self, Input, LocalNode, SavedState, Serf, Tags};
@@ -59,7 +59,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     // Write a push/pull that is not a join (`false`) and that has the full state (`true`).
     pool.write_push_pull(false, true, &mut state);
     StreamMessage::decode(&state).expect("a peer accepts the pool's state");
-    for (_, _, payload) in actions.packets() {
+    for OutgoingPacket { payload, .. } in actions.packets() {
         let opened = CODECS.with_borrow_mut(|[codec, _]| codec.open(payload, &mut |_| {}));
         opened.expect("a peer accepts the pool's packets");
     }

@@ -36,7 +36,18 @@ pub enum StreamRequest {
     },
 }
 
-/// One packet to send; its payload is in the buffer of [`Actions`].
+/// One packet to send.
+#[derive(Clone, Copy, Debug)]
+pub struct OutgoingPacket<'a> {
+    /// The destination.
+    pub to: SocketAddr,
+    /// Whether to add a checksum.
+    pub checksum: bool,
+    /// The encoded messages.
+    pub payload: &'a [u8],
+}
+
+/// A queued packet, whose payload is in the buffer of [`Actions`].
 #[derive(Clone, Debug)]
 struct Packet {
     to: SocketAddr,
@@ -71,11 +82,11 @@ impl Actions {
         self.packets.push(Packet { to, checksum, range });
     }
 
-    /// Iterates over the queued packets in order, as destination, checksum flag and payload.
-    pub fn packets(&self) -> impl Iterator<Item = (SocketAddr, bool, &[u8])> {
+    /// Iterates over the queued packets in order.
+    pub fn packets(&self) -> impl Iterator<Item = OutgoingPacket<'_>> {
         self.packets.iter().map(|packet| {
             let payload = self.bytes.get(packet.range.clone()).unwrap_or_default();
-            (packet.to, packet.checksum, payload)
+            OutgoingPacket { to: packet.to, checksum: packet.checksum, payload }
         })
     }
 

@@ -22,7 +22,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use reachability::{LEADER, UnreachableMarks};
 
-use herald_gossip::actions::{Actions, StreamRequest, Time};
+use herald_gossip::actions::{Actions, OutgoingPacket, StreamRequest, Time};
 use herald_gossip::swim::{Input, Name, Node, Swim, SwimConfig, SwimState};
 use herald_gossip::wire::{Message, StreamMessage, Versions};
 use payload::parts;
@@ -459,7 +459,7 @@ impl Network {
         }
         self.count_deaths(index, &new_deaths);
 
-        for (to, _, payload) in actions.packets() {
+        for OutgoingPacket { to, payload, .. } in actions.packets() {
             self.send(index, index_of(to), payload);
         }
         for request in actions.requests.drain(..) {

@@ -32,7 +32,7 @@ use super::log_limit::{OncePerMinute, ThrottledCounter};
 use super::metrics::{GossipMetrics, PoolDropReason};
 use super::shared::{Command, QueryResponses, Shared};
 use super::{StartError, exchange, inbound, join, keys};
-use crate::actions::{Actions, Time};
+use crate::actions::{Actions, OutgoingPacket, Time};
 use crate::admission::Admission;
 use crate::serf::{Input, Outcome, QueryId, SavedState, Serf, SerfError};
 use crate::snapshot::{Snapshot, SnapshotFile};
@@ -377,7 +377,7 @@ impl Driver {
         loop {
             let shared = &self.shared;
             let sealed = &mut self.send_buffer;
-            for (to, checksum, payload) in self.actions.packets() {
+            for OutgoingPacket { to, checksum, payload } in self.actions.packets() {
                 self.codec.seal(payload, checksum, sealed);
                 match self.datagrams.send(sealed, to) {
                     Ok(()) => shared.metrics.record_sent(sealed.len()),

@@ -15,7 +15,7 @@ use herald_types::MemberStatus;
 use super::layer::SerfLayer;
 use super::message::{self, Message, USER};
 use super::{LamportTime, MemberChange, Notice, SavedState, SerfConfig, Tags, meta};
-use crate::actions::{Actions, Time};
+use crate::actions::{Actions, OutgoingPacket, Time};
 use crate::admission::AdmitAll;
 use crate::swim::{self, Delegate, Event, Node, PacketBudget};
 use crate::wire::Versions;
@@ -144,7 +144,7 @@ impl Harness {
     /// Takes the packets sent since the last call.
     fn take_packets(&mut self) -> Vec<Sent> {
         let mut packets = Vec::new();
-        for (to, checksum, payload) in self.actions.packets() {
+        for OutgoingPacket { to, checksum, payload } in self.actions.packets() {
             assert!(!checksum, "messages to one node carry no checksum");
             assert_eq!(payload[0], USER);
             packets.push(Sent { to, bytes: payload[1..].to_vec() });

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::*;
-use crate::actions::StreamRequest;
+use crate::actions::{OutgoingPacket, StreamRequest};
 use crate::serf::layer::LeaveState;
 use crate::serf::{
     Input, KeyOperation, KeyResponse, LocalNode, Outcome, Query, QueryId, Serf, SerfError,
@@ -106,7 +106,7 @@ impl Network {
         let node = self.nodes.get_mut(&at).unwrap();
         let outcome = node.handle(self.now, input, &mut actions);
 
-        for (to, _, payload) in actions.packets() {
+        for OutgoingPacket { to, payload, .. } in actions.packets() {
             let payload = payload.to_vec();
             self.in_flight.push_back(InFlight { from: at, to, payload });
         }

@@ -86,7 +86,7 @@ impl Fixture {
     /// Takes the pings that this node has sent, and answers them according to `replies`.
     fn reply(&mut self, replies: Replies) {
         let actions = std::mem::take(&mut self.actions);
-        for (to, _, payload) in actions.packets() {
+        for OutgoingPacket { to, payload, .. } in actions.packets() {
             let is_in = |names: &[&str]| names.iter().any(|name| address_of(name) == to);
             let sequence = match Message::decode(parts(payload)[0]).unwrap() {
                 Message::Ping(ping) => ping.sequence,

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::*;
-use crate::actions::StreamRequest;
+use crate::actions::{OutgoingPacket, StreamRequest};
 use crate::admission::Violation;
 use crate::wire::{
     Accusation, Alive, COMPOUND, MessageError, PushPullNode, StreamMessage, Versions,
@@ -288,7 +288,7 @@ impl Fixture {
     /// Takes the packets sent since the last call.
     fn sent(&mut self) -> Vec<Sent> {
         let mut sent = Vec::new();
-        for (to, checksum, payload) in self.actions.packets() {
+        for OutgoingPacket { to, checksum, payload } in self.actions.packets() {
             assert!(payload.len() <= 1_400);
             sent.push(Sent { to, checksum, messages: describe_packet(payload) });
         }
