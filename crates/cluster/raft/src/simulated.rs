@@ -25,7 +25,7 @@ use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 
 use super::network::outcome::{AppendOutcome, AppendRange};
-use super::node::{Node, Transport};
+use super::node::{NetworkParts, Node, Transport};
 use super::peer::{NodeFailure, PeerClient, PeerError, PeerService};
 use super::signals::Signals;
 use super::snapshots::SnapshotImage;
@@ -77,12 +77,8 @@ impl SimulatedNetwork {
         self.0.lock()
     }
 
-    /// Returns the transport for server `id`: openraft's network, the client for other requests to
-    /// peers, and the channel on which the server publishes its cluster ID.
-    pub(super) fn transport_for(
-        &self,
-        id: ServerId,
-    ) -> (Connection, Arc<dyn PeerClient>, watch::Sender<Option<u128>>) {
+    /// Returns the transport for server `id`.
+    pub(super) fn transport_for(&self, id: ServerId) -> NetworkParts<Connection> {
         let connection = Connection {
             network: self.clone(),
             from: id,
@@ -91,7 +87,7 @@ impl SimulatedNetwork {
             signals: Signals::default(),
         };
         let cluster = watch::channel(None).0;
-        (connection.clone(), Arc::new(connection), cluster)
+        NetworkParts { network: connection.clone(), peer_client: Arc::new(connection), cluster }
     }
 
     /// Makes the server reachable.

@@ -38,7 +38,7 @@ pub async fn start(
     let network = network::Network::new(id, cluster_rx, hints, tls, source, metrics, tasks);
 
     let peer_client: Arc<dyn peer::PeerClient> = Arc::new(network.peer_client());
-    let transport = (network, peer_client, cluster);
+    let transport = node::NetworkParts { network, peer_client, cluster };
     node::start(storage, writer, transport, metrics, tasks).await
 }
 

@@ -38,7 +38,7 @@ use super::snapshots::SnapshotStore;
 use super::types::Peer;
 
 pub(super) use super::transport::Transport;
-pub(super) use start::start;
+pub(super) use start::{NetworkParts, start};
 pub use storage::Storage;
 
 /// One server's Raft node.

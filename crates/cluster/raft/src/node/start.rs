@@ -37,9 +37,15 @@ const STARTUP_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum threads for the blocking work of Raft's runtime.
 const MAX_BLOCKING_THREADS: usize = 4;
 
-/// The transport for openraft, the client for other requests, and the channel that tells both which
-/// cluster id to send in handshakes.
-type NetworkParts<N> = (N, Arc<dyn PeerClient>, watch::Sender<Option<u128>>);
+/// The means by which a server reaches the others.
+pub(crate) struct NetworkParts<N> {
+    /// The transport for openraft.
+    pub(crate) network: N,
+    /// The client for other requests.
+    pub(crate) peer_client: Arc<dyn PeerClient>,
+    /// Tells both which cluster id to send in handshakes.
+    pub(crate) cluster: watch::Sender<Option<u128>>,
+}
 
 /// A server that has started, with the thread that monitors it.
 struct RunningServer {
@@ -139,11 +145,12 @@ async fn run(
 async fn open(
     storage: Storage,
     writer: Writer,
-    (network, peer_client, cluster): NetworkParts<impl Transport>,
+    network_parts: NetworkParts<impl Transport>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
     let Storage { config, mut log, snapshots, loaded } = storage;
+    let NetworkParts { network, peer_client, cluster } = network_parts;
     // Publish the stored cluster id before openraft dials any server, or its handshakes would be
     // rejected.
     cluster.send_replace(log.cluster_id());
