@@ -100,7 +100,7 @@ impl Options {
         };
         // `validate` puts its argument before each option name in an error message. With `-`, the
         // names read as flags.
-        selection.validate("-").map_err(anyhow::Error::msg)
+        Ok(selection.validate("-")?)
     }
 }
 

@@ -73,6 +73,15 @@ enum JobError {
     Program(ProcessError),
 }
 
+/// Why the program of a job did not start. The caller receives the message as the job's output.
+#[derive(Debug, thiserror::Error)]
+enum LaunchError {
+    #[error("cannot write the script: {0}")]
+    Script(#[source] std::io::Error),
+    #[error(transparent)]
+    Process(#[from] ProcessError),
+}
+
 /// Runs the jobs that `events` announce to `node`, until the tasks stop.
 pub fn start(
     node: &NodeName,
@@ -168,8 +177,8 @@ impl Worker {
                 self.stream_output(program, &location, interval).await?
             }
             // Report a failure to start as output, so that the caller sees the reason.
-            Err(reason) => {
-                let line = reason + "\n";
+            Err(error) => {
+                let line = format!("{error}\n");
                 self.reply(&location, Reply::Output(0), line.as_bytes()).await?;
                 NOT_STARTED
             }
@@ -260,10 +269,10 @@ async fn read_chunk(
 
 /// Starts a job's program. The returned script file, if any, must not be dropped until the program
 /// exits.
-fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
+fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), LaunchError> {
     let script = match job.script.as_deref().map(ScriptFile::write) {
         Some(Ok(file)) => Some(file),
-        Some(Err(error)) => return Err(format!("cannot write the script: {error}")),
+        Some(Err(error)) => return Err(LaunchError::Script(error)),
         None => None,
     };
     let args = match (&script, &job.args) {
@@ -273,7 +282,7 @@ fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), String> {
         (None, _) => shell_command(&job.command),
     };
     tracing::info!(?args, "starting remote command");
-    let program = Subprocess::spawn(&args, &[], None).map_err(|error| error.to_string())?;
+    let program = Subprocess::spawn(&args, &[], None)?;
     Ok((program, script))
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use herald_document::{Field, Fields, Value, headers};
 use herald_health::subprocess::shell_command;
-use herald_health::{CheckSettings, HttpCheck};
+use herald_health::{CheckSettings, HttpCheck, HttpCheckError};
 use herald_types::TokenSecret;
 
 use super::handler::Handler;
@@ -45,6 +45,25 @@ struct RawHandler {
     command: String,
     timeout: Duration,
     request: Option<CheckSettings>,
+}
+
+/// Why the handler fields of a watch do not define a handler.
+#[derive(Debug, thiserror::Error)]
+enum InvalidHandler {
+    #[error("handler_type={0}: expected script or http")]
+    UnknownType(String),
+    #[error("http_handler_config needs handler_type=http")]
+    UnusedHttpConfig,
+    #[error("a watch takes args or handler, not both")]
+    ArgsAndCommand,
+    #[error("a watch needs args, handler or handler_type=http")]
+    Missing,
+    #[error("args, handler and timeout are not for handler_type=http")]
+    UnusedScriptFields,
+    #[error("handler_type=http needs http_handler_config.path")]
+    MissingPath,
+    #[error("http_handler_config: {0}")]
+    Http(#[source] HttpCheckError),
 }
 
 impl WatchDefinition {
@@ -111,43 +130,43 @@ impl RawHandler {
         }
     }
 
-    fn validate(self) -> Result<Handler, String> {
+    fn validate(self) -> Result<Handler, InvalidHandler> {
         match self.kind.as_deref() {
             None | Some("script") => self.validate_script(),
             Some("http") => self.validate_http(),
-            Some(kind) => Err(format!("handler_type={kind}: expected script or http")),
+            Some(kind) => Err(InvalidHandler::UnknownType(kind.to_owned())),
         }
     }
 
-    fn validate_script(self) -> Result<Handler, String> {
+    fn validate_script(self) -> Result<Handler, InvalidHandler> {
         if self.request.is_some() {
-            return Err("http_handler_config needs handler_type=http".to_owned());
+            return Err(InvalidHandler::UnusedHttpConfig);
         }
         let has_args = !self.args.is_empty();
         let has_command = !self.command.is_empty();
         if has_args && has_command {
-            return Err("a watch takes args or handler, not both".to_owned());
+            return Err(InvalidHandler::ArgsAndCommand);
         }
         if !has_args && !has_command {
-            return Err("a watch needs args, handler or handler_type=http".to_owned());
+            return Err(InvalidHandler::Missing);
         }
 
         let args = if has_args { self.args } else { shell_command(&self.command) };
         Ok(Handler::Script(args, or_default(self.timeout, DEFAULT_SCRIPT_TIMEOUT)))
     }
 
-    fn validate_http(self) -> Result<Handler, String> {
+    fn validate_http(self) -> Result<Handler, InvalidHandler> {
         if !self.args.is_empty() || !self.command.is_empty() || !self.timeout.is_zero() {
-            return Err("args, handler and timeout are not for handler_type=http".to_owned());
+            return Err(InvalidHandler::UnusedScriptFields);
         }
         match self.request {
             Some(settings) if !settings.http.is_empty() => http_handler(settings),
-            _ => Err("handler_type=http needs http_handler_config.path".to_owned()),
+            _ => Err(InvalidHandler::MissingPath),
         }
     }
 }
 
-fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
+fn http_handler(mut settings: CheckSettings) -> Result<Handler, InvalidHandler> {
     if settings.method.is_empty() {
         "POST".clone_into(&mut settings.method);
     }
@@ -162,7 +181,7 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
     header.sort();
     let timeout = or_default(settings.timeout, DEFAULT_HTTP_TIMEOUT);
     let http = HttpCheck::new(settings);
-    http.validate().map_err(|reason| format!("http_handler_config: {reason}"))?;
+    http.validate().map_err(InvalidHandler::Http)?;
     Ok(Handler::Request(http, timeout))
 }
 

@@ -1,9 +1,10 @@
 //! Watch handlers: pass a change to a program or a URL, with a timeout.
 
+use std::process::ExitStatus;
 use std::time::Duration;
 
-use herald_health::subprocess::Subprocess;
-use herald_health::{CheckRunner, HttpCheck, Secrets};
+use herald_health::subprocess::{ProcessError, Subprocess};
+use herald_health::{CheckResult, CheckRunner, HttpCheck, Secrets};
 use herald_types::Status;
 
 use super::watcher::{INDEX_ENV_VAR, WatchUpdate};
@@ -20,20 +21,47 @@ pub(super) enum Handler {
     Request(HttpCheck, Duration),
 }
 
+/// A run of a handler failed. The message is free of the handler's secrets.
+#[derive(derive_more::Debug, thiserror::Error)]
+pub(super) enum HandlerError {
+    #[error("{}", .secrets.mask(&.cause.to_string()))]
+    Script {
+        /// May quote the secrets.
+        #[debug(skip)]
+        cause: ScriptError,
+        #[debug(skip)]
+        secrets: Secrets,
+    },
+    /// There was no response with a 2xx status. The runner has masked the output.
+    #[error("{}", .0.output)]
+    Request(CheckResult),
+}
+
+/// Why the program of a handler failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScriptError {
+    #[error(transparent)]
+    Process(#[from] ProcessError),
+    #[error("killed after {0:?}")]
+    Timeout(Duration),
+    #[error("{status}; output: {output}")]
+    Failed { status: ExitStatus, output: String },
+}
+
 impl Handler {
     /// Runs the handler once. Returns its output, or the reason why it failed.
     pub(super) async fn run(
         &self,
         change: &WatchUpdate,
         runner: &CheckRunner,
-    ) -> Result<String, String> {
+    ) -> Result<String, HandlerError> {
         let index = change.index.to_string();
         match self {
             Self::Script(args, limit) => {
                 let secrets = Secrets::of_arguments(args);
                 match run_script(args, *limit, &index, &change.content).await {
                     Ok(output) => Ok(secrets.mask(&output)),
-                    Err(reason) => Err(secrets.mask(&reason)),
+                    Err(cause) => Err(HandlerError::Script { cause, secrets }),
                 }
             }
             Self::Request(http, limit) => {
@@ -42,7 +70,7 @@ impl Handler {
                 http.header.push(("X-Consul-Index".to_owned(), vec![index]));
                 let result = runner.request(&http, *limit).await;
                 if result.status != Status::Passing {
-                    return Err(result.output.into());
+                    return Err(HandlerError::Request(result));
                 }
                 Ok(result.output.into())
             }
@@ -55,16 +83,15 @@ async fn run_script(
     limit: Duration,
     index: &str,
     input: &str,
-) -> Result<String, String> {
-    let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, index)], None)
-        .map_err(|error| error.to_string())?;
+) -> Result<String, ScriptError> {
+    let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, index)], None)?;
     let exit = program.wait_with_output(input.as_bytes(), MAX_OUTPUT_BYTES);
     // On timeout the future is dropped, which kills the process group.
     let Ok(result) = tokio::time::timeout(limit, exit).await else {
-        return Err(format!("killed after {limit:?}"));
+        return Err(ScriptError::Timeout(limit));
     };
-    let (status, output) = result.map_err(|error| error.to_string())?;
-    if status.success() { Ok(output) } else { Err(format!("{status}; output: {output}")) }
+    let (status, output) = result?;
+    if status.success() { Ok(output) } else { Err(ScriptError::Failed { status, output }) }
 }
 
 #[cfg(test)]
@@ -81,7 +108,8 @@ mod tests {
             let args = args.iter().map(ToString::to_string).collect();
             let handler = Handler::Script(args, Duration::from_secs(60));
 
-            let (Ok(text) | Err(text)) = handler.run(&change, &runner).await;
+            let outcome = handler.run(&change, &runner).await;
+            let text = outcome.unwrap_or_else(|error| error.to_string());
 
             assert!(text.contains("--token xxxxx"), "{text}");
         }

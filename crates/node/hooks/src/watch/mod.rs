@@ -28,7 +28,7 @@ use herald_runtime::metrics::{Metrics, metrics, set_count};
 use herald_runtime::task::Tasks;
 
 pub use definition::WatchDefinition;
-pub use subject::{ReadError, Subject, WatchOptions, to_pretty_json};
+pub use subject::{ReadError, Subject, WatchOptions, WatchOptionsError, to_pretty_json};
 pub use watcher::{INDEX_ENV_VAR, WatchUpdate, Watcher};
 
 // Each row is `field: Type[labels] = "metric name", "help text"`.

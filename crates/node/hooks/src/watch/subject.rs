@@ -1,6 +1,7 @@
 //! The subject of a watch is the query that the watch repeats. This module builds it from the
 //! watch's options, and runs it.
 
+use std::fmt;
 use std::time::Duration;
 
 use data_encoding::BASE64;
@@ -66,6 +67,60 @@ impl Resource {
     }
 }
 
+/// The options of a watch are invalid.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchOptionsError {
+    /// What the message puts before the name of each option.
+    dash: &'static str,
+    problem: OptionsProblem,
+}
+
+/// What is wrong with the options of a watch. A `kind` is the type of the watch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum OptionsProblem {
+    MissingType,
+    UnknownType(String),
+    MissingOption {
+        kind: String,
+        name: &'static str,
+    },
+    ServiceAndState,
+    UnknownState(String),
+    /// The filter `name` is only for the types `kinds`.
+    UnusedFilter {
+        kind: String,
+        name: &'static str,
+        kinds: &'static [&'static str],
+    },
+}
+
+impl fmt::Display for WatchOptionsError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let dash = self.dash;
+        match &self.problem {
+            OptionsProblem::MissingType => write!(formatter, "{dash}type is missing: {TYPES}"),
+            OptionsProblem::UnknownType(kind) => {
+                write!(formatter, "{dash}type={kind}: expected {TYPES}")
+            }
+            OptionsProblem::MissingOption { kind, name } => {
+                write!(formatter, "{dash}type={kind} needs {dash}{name}")
+            }
+            OptionsProblem::ServiceAndState => {
+                write!(formatter, "{dash}type=checks takes {dash}service or {dash}state, not both")
+            }
+            OptionsProblem::UnknownState(state) => {
+                write!(formatter, "{dash}state={state}: expected passing, warning, critical or any")
+            }
+            OptionsProblem::UnusedFilter { kind, name, kinds } => {
+                let supported = kinds.join(" and ");
+                write!(formatter, "{dash}{name} is not for {dash}type={kind}, only for {supported}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for WatchOptionsError {}
+
 /// A read failed. Safe to retry.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
@@ -87,20 +142,21 @@ impl WatchOptions {
     ///
     /// # Errors
     /// An option is missing, or does not fit the type.
-    pub fn validate(&self, dash: &str) -> Result<Subject, String> {
+    pub fn validate(&self, dash: &'static str) -> Result<Subject, WatchOptionsError> {
+        let invalid = |problem| WatchOptionsError { dash, problem };
         let Some(kind) = self.kind.as_deref() else {
-            return Err(format!("{dash}type is missing: {TYPES}"));
+            return Err(invalid(OptionsProblem::MissingType));
         };
-        let resource = self.resource(kind, dash)?;
-        self.reject_unused_filters(kind, dash)?;
+        let resource = self.resource(kind).map_err(invalid)?;
+        self.reject_unused_filters(kind).map_err(invalid)?;
         Ok(Subject { resource, parameters: self.parameters() })
     }
 
     /// Returns what a watch of the type `kind` reads.
-    fn resource(&self, kind: &str, dash: &str) -> Result<Resource, String> {
-        let required = |name: &str, option: &Option<String>| match option {
+    fn resource(&self, kind: &str) -> Result<Resource, OptionsProblem> {
+        let required = |name: &'static str, option: &Option<String>| match option {
             Some(text) if !text.is_empty() => Ok(text.clone()),
-            _ => Err(format!("{dash}type={kind} needs {dash}{name}")),
+            _ => Err(OptionsProblem::MissingOption { kind: kind.to_owned(), name }),
         };
         match kind {
             "key" => {
@@ -117,7 +173,7 @@ impl WatchOptions {
                 Ok(Resource::catalog("/v1/health/service/", &service))
             }
             "checks" if self.service.is_some() && self.state.is_some() => {
-                Err(format!("{dash}type=checks takes {dash}service or {dash}state, not both"))
+                Err(OptionsProblem::ServiceAndState)
             }
             "checks" if self.service.is_some() => {
                 let service = required("service", &self.service)?;
@@ -126,21 +182,20 @@ impl WatchOptions {
             "checks" => {
                 let state = self.state.as_deref().unwrap_or("any");
                 if !matches!(state, "any" | "passing" | "warning" | "critical") {
-                    let states = "passing, warning, critical or any";
-                    return Err(format!("{dash}state={state}: expected {states}"));
+                    return Err(OptionsProblem::UnknownState(state.to_owned()));
                 }
                 Ok(Resource::catalog("/v1/health/state/", state))
             }
             "event" => Ok(Resource::Events),
-            _ => Err(format!("{dash}type={kind}: expected {TYPES}")),
+            _ => Err(OptionsProblem::UnknownType(kind.to_owned())),
         }
     }
 
     /// Rejects filters that the type does not support, rather than silently ignoring them.
-    fn reject_unused_filters(&self, kind: &str, dash: &str) -> Result<(), String> {
+    fn reject_unused_filters(&self, kind: &str) -> Result<(), OptionsProblem> {
         // Each filter's name, whether it is set, and the watch types that support it.
-        let filters = [
-            ("filter", self.filter.is_some(), &["services", "service", "nodes", "checks"][..]),
+        let filters: [(&str, bool, &'static [&str]); 8] = [
+            ("filter", self.filter.is_some(), &["services", "service", "nodes", "checks"]),
             ("key", self.key.is_some(), &["key"]),
             ("name", self.name.is_some(), &["event"]),
             ("passingonly", self.passing_only.is_some(), &["service"]),
@@ -151,8 +206,7 @@ impl WatchOptions {
         ];
         for (name, is_set, kinds) in filters {
             if is_set && !kinds.contains(&kind) {
-                let kinds = kinds.join(" and ");
-                return Err(format!("{dash}{name} is not for {dash}type={kind}, only for {kinds}"));
+                return Err(OptionsProblem::UnusedFilter { kind: kind.to_owned(), name, kinds });
             }
         }
         Ok(())
