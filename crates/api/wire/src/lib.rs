@@ -3,7 +3,8 @@
 //! The `record!` macro defines each type once, for both the msgpack of the agent RPC and the JSON
 //! of HTTP. Rows borrow their strings from the state or from a server's response. A missing or nil
 //! field decodes as its type's zero value, and unknown keys are skipped. Decoding does not validate
-//! the values; the API methods do that.
+//! the values; the API methods do that. `json` has the rules by which fields are written as JSON, and
+//! `from_json` those by which the command line reads them back.
 //!
 //! The `node` and `service` modules define the rows. A registration is parsed from JSON in `body`,
 //! checked in `validate`, and converted to catalog entries in `model`. `stored` has the records of
@@ -21,6 +22,7 @@ mod convert;
 pub mod drain;
 pub mod explanation;
 mod fragment;
+pub mod from_json;
 mod header;
 mod internal;
 pub mod json;

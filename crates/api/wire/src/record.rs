@@ -26,11 +26,13 @@ const FIELDS_CAPACITY: usize = 24;
 ///   Consul 1.8 does not have, and all passthrough fields (those that herald stores only to
 ///   return them).
 /// - `flatten` embeds the fields of another record, as Go does. Such a record has no JSON form.
+/// - `Example<'a>: Deserialize { … }` also reads the record from JSON, with the rules in
+///   [`super::from_json`]. It marks the responses that the command line reads.
 #[macro_export]
 macro_rules! record {
     ($(
         $(#[$attribute:meta])*
-        $name:ident $(<$life:lifetime>)? {
+        $name:ident $(<$life:lifetime>)? $(: $readable:ident)? {
             $($key:literal $field:ident: $kind:ty $([$marker:ident])? $(=> $rule:ident)?,)*
             $(flatten { $part:ident: $part_kind:ty })?
         }
@@ -82,6 +84,7 @@ macro_rules! record {
             }
 
             record!(@write [$($part)?] $name [$($life)?] $($key $field [$($marker)?] [$($rule)?])*);
+            record!(@read [$($readable)?] $name [$($life)?] $($key $field [$($rule)?])*);
         };
     )+};
     // Internal arm for a record with `flatten`: it has only a msgpack encoding.
@@ -138,6 +141,30 @@ macro_rules! record {
             }
         }
     };
+    // Internal arms for reading JSON, which only a record with `: Deserialize` does.
+    (@read [] $($rest:tt)*) => {};
+    (
+        @read [Deserialize] $name:ident [$($life:lifetime)?]
+        $($key:literal $field:ident [$($rule:ident)?])*
+    ) => {
+        impl $(<$life>)? $crate::from_json::JsonFields for $name $(<$life>)? {
+            fn read_field<'de, M: serde::de::MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<bool, M::Error> {
+                match key {
+                    $($key => self.$field = record!(@next_value map, $($rule)?)?,)*
+                    _ => return Ok(false),
+                }
+                Ok(true)
+            }
+        }
+
+        impl<'de $(, $life)?> serde::Deserialize<'de> for $name $(<$life>)? {
+            fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+                $crate::from_json::record(input)
+            }
+        }
+    };
+    (@next_value $map:expr,) => { $crate::from_json::value($map) };
+    (@next_value $map:expr, $rule:ident) => { $crate::from_json::$rule($map) };
     (@is_sent $value:expr,) => { true };
     (@is_sent $value:expr, rpc_omit_zero) => { !Encode::is_zero(&$value) };
     (@shown $value:expr,) => { Some(&$value) };

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The status of a member of the gossip pool. The discriminants are the values used in the API.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr, strum::IntoStaticStr)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::FromRepr, strum::IntoStaticStr,
+)]
 #[strum(serialize_all = "lowercase")]
 pub enum MemberStatus {
     /// Unknown.
