@@ -39,7 +39,7 @@ record! {
     }
 
     /// The callers that the agents have counted, the most recent first.
-    CallerList {
+    CallerList: Deserialize {
         "Callers" callers: Vec<Caller>,
         // How many more there are.
         "Omitted" omitted: u64,
@@ -52,7 +52,7 @@ record! {
 
     /// One client's queries for one name, at all agents. The node and the services are those that have its
     /// address.
-    Caller {
+    Caller: Deserialize {
         "Name" name: String,
         "Client" client: String,
         "Node" node: String,

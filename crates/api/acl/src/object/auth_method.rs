@@ -8,7 +8,7 @@ use super::value::{AnyValue, ContentHash};
 
 record! {
     /// A way to log in. `MaxTokenTTL` is in nanoseconds in the agent RPC. Lists omit `Config`.
-    AuthMethod {
+    AuthMethod: Deserialize {
         "Name" name: String,
         "Type" method_type: String,
         "DisplayName" display_name: String => omit_zero,
@@ -23,7 +23,7 @@ record! {
     }
 
     /// Grants an identity, role, policy or templated policy to the logins whose claims match `Selector`.
-    BindingRule {
+    BindingRule: Deserialize {
         "ID" id: String,
         "Description" description: String,
         "AuthMethod" auth_method: String,

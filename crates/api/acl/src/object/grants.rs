@@ -13,25 +13,25 @@ use crate::template::{self, InvalidVariable, Template, UnknownTemplate};
 
 record! {
     /// A link to a policy or a role. A request needs only one of the two fields.
-    Link {
+    Link: Deserialize {
         "ID" id: String,
         "Name" name: String,
     }
 
     /// Grants the rules of `builtin/service`, in the listed datacenters or else in all.
-    ServiceIdentity {
+    ServiceIdentity: Deserialize {
         "ServiceName" name: String,
         "Datacenters" datacenters: Vec<String> => omit_zero,
     }
 
     /// Grants the rules of `builtin/node` in one datacenter.
-    NodeIdentity {
+    NodeIdentity: Deserialize {
         "NodeName" name: String,
         "Datacenter" datacenter: String,
     }
 
     /// Grants the rules of a template, in the listed datacenters or else in all.
-    TemplatedPolicy {
+    TemplatedPolicy: Deserialize {
         "TemplateID" id: String,
         "TemplateName" template: String,
         "TemplateVariables" variables: Option<TemplateVariables> => omit_zero,
@@ -39,7 +39,7 @@ record! {
     }
 
     /// The variables of a template.
-    TemplateVariables {
+    TemplateVariables: Deserialize {
         "Name" name: String,
     }
 }

@@ -29,7 +29,7 @@ const MAX_ROLE_NAME_BYTES: usize = 256;
 record! {
     /// A named set of rules, which apply in the listed datacenters or else in all. Lists omit
     /// `Rules`.
-    Policy {
+    Policy: Deserialize {
         "ID" id: String,
         "Name" name: String,
         "Description" description: String,
@@ -41,7 +41,7 @@ record! {
     }
 
     /// A named set of policies and identities.
-    Role {
+    Role: Deserialize {
         "ID" id: String,
         "Name" name: String,
         "Description" description: String,

@@ -43,7 +43,7 @@ const EXPANDED_FIELDS: [&str; 7] = [
 record! {
     /// A token. `ExpirationTTL`, in nanoseconds, occurs only in requests, and `Rules` only in those
     /// for Consul's old ACL system, which are rejected.
-    Token {
+    Token: Deserialize {
         "AccessorID" accessor: String,
         "SecretID" secret: String,
         "Name" name: String [rpc_omit_zero] => omit_zero,

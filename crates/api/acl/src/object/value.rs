@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
-use serde::{Serialize, Serializer};
+use serde::de::{Error as _, Unexpected};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use herald_document::from_field;
 use herald_msgpack::{Reader, Writer};
@@ -63,7 +64,7 @@ impl From<Timestamp> for Time {
 pub struct ContentHash(pub Vec<u8>);
 
 /// A value with any structure.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnyValue(pub serde_json::Value);
 
 /// The SHA-256 digest of a token's secret. It displays as hexadecimal digits.
@@ -141,12 +142,27 @@ fn array_at<const N: usize>(bytes: &[u8], start: usize) -> Option<[u8; N]> {
     bytes.get(start..)?.first_chunk::<N>().copied()
 }
 
+/// Formats as RFC 3339.
+impl fmt::Display for Time {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.since_epoch {
+            Duration::ZERO => formatter.write_str("0001-01-01T00:00:00Z"),
+            time => formatter.write_str(&Utc::new(time).to_exact_string(self.offset_minutes)),
+        }
+    }
+}
+
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        match self.since_epoch {
-            Duration::ZERO => out.serialize_str("0001-01-01T00:00:00Z"),
-            time => out.serialize_str(&Utc::new(time).to_exact_string(self.offset_minutes)),
-        }
+        out.serialize_str(&self.to_string())
+    }
+}
+
+impl<'de> Deserialize<'de> for Time {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(input)?;
+        Self::parse(&text)
+            .ok_or_else(|| D::Error::invalid_value(Unexpected::Str(&text), &"an RFC 3339 time"))
     }
 }
 
@@ -165,6 +181,13 @@ impl Decode<'_> for ContentHash {
 impl Serialize for ContentHash {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         out.serialize_str(&data_encoding::BASE64.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for ContentHash {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(input)?;
+        data_encoding::BASE64.decode(text.as_bytes()).map(Self).map_err(D::Error::custom)
     }
 }
 
@@ -249,6 +272,19 @@ mod tests {
     fn zero_time_is_the_year_one_in_both_encodings() {
         assert_eq!(serde_json::json!(Time::default()), "0001-01-01T00:00:00Z");
         assert_eq!(decode(&encode(&Time::default())), Ok(Time::default()));
+    }
+
+    #[test]
+    fn time_and_hash_are_read_from_their_json() {
+        for text in ["0001-01-01T00:00:00Z", "2040-01-01T00:00:00.123456789-03:30"] {
+            let time: Time = serde_json::from_value(text.into()).unwrap();
+            assert_eq!(time.to_string(), text);
+        }
+        let hash: ContentHash = serde_json::from_value("//4=".into()).unwrap();
+        assert_eq!(hash.0, [0xff, 0xfe]);
+
+        assert!(serde_json::from_value::<Time>("tomorrow".into()).is_err());
+        assert!(serde_json::from_value::<ContentHash>("?".into()).is_err());
     }
 
     #[test]

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 record! {
     /// A service name in lower case, and the datacenters that serve it while it has no eligible
     /// local instance, that is, none that DNS would return.
-    FailoverRecord<'a> {
+    FailoverRecord<'a>: Deserialize {
         "Name" name: Text<'a>,
         "Datacenters" datacenters: Text<'a>,
         // The first of these datacenters with an eligible instance. Set only in the response of

@@ -23,7 +23,7 @@ use super::visible::VisibleCatalog;
 record! {
     /// The health of a service. An instance is up unless it is critical. The service is `critical`
     /// if no instance is up, and otherwise `warning` if any instance is not passing.
-    ServiceHealth<'a> {
+    ServiceHealth<'a>: Deserialize {
         "Name" name: Text<'a>,
         "Status" status: Text<'a>,
         "Up" up: u64,

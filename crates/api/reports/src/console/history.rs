@@ -34,7 +34,7 @@ record! {
 
     /// One entry of the change history, converted from the store's [`Entry`]. `Index` is the Raft
     /// index of the change, and `Author` the accessor ID of the token that made it.
-    Change<'a> {
+    Change<'a>: Deserialize {
         "ID" id: u64,
         "Index" index: u64,
         "Time" time: u64 => time,

@@ -18,7 +18,7 @@ mod visible;
 pub use self::health::{
     ListLocks, ListNodes, ListServices, LockHolder, NodeHealth, ServicesRequest,
 };
-pub use self::history::{HistoryRequest, ListChanges};
+pub use self::history::{Change, HistoryRequest, ListChanges};
 pub use self::overview::{GetOverview, Overview};
 pub use self::quorum::{Voter, voters};
 pub use self::summaries::{CatalogSummary, ServiceSummary};

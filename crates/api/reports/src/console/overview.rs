@@ -38,7 +38,7 @@ const MAX_RECENT_OUTPUT_BYTES: usize = 80;
 record! {
     /// The health of a datacenter. A server computes it from the catalog, except for the first five
     /// fields, which the agent that receives the HTTP request fills in.
-    Overview<'a> {
+    Overview<'a>: Deserialize {
         "Headline" headline: String,
         "Status" status: Text<'a>,
         "Leader" leader: String,
@@ -62,13 +62,13 @@ record! {
     }
 
     /// Counts the voting servers.
-    VoterCounts {
+    VoterCounts: Deserialize {
         "Alive" alive: u64,
         "All" all: u64,
     }
 
     /// Counts services.
-    ServiceCounts {
+    ServiceCounts: Deserialize {
         "All" all: u64,
         "Down" down: u64,
         "Degraded" degraded: u64,
@@ -76,7 +76,7 @@ record! {
 
     /// Counts instances. An instance is up unless it is critical, and troubled unless it is
     /// passing, so one with a warning counts as both.
-    InstanceCounts {
+    InstanceCounts: Deserialize {
         "All" all: u64,
         "Up" up: u64,
         "Troubled" troubled: u64,
@@ -84,7 +84,7 @@ record! {
     }
 
     /// Counts nodes. A node is down if one of its own checks is critical.
-    NodeCounts {
+    NodeCounts: Deserialize {
         "All" all: u64,
         "Down" down: u64,
     }
@@ -92,7 +92,7 @@ record! {
     /// A fault (the main reason for being unhealthy) that instances have in common. `Kind` is
     /// `node` if they are on the same unhealthy node, and `output` if their checks have the same
     /// output.
-    Cause<'a> {
+    Cause<'a>: Deserialize {
         "Kind" kind: Text<'a>,
         "Node" node: Text<'a> => omit_zero,
         "Text" text: Text<'a>,
@@ -106,7 +106,7 @@ record! {
     }
 
     /// A service, and how many of its instances have a fault.
-    AffectedService<'a> {
+    AffectedService<'a>: Deserialize {
         "Name" name: Text<'a>,
         "Instances" instances: u64,
     }

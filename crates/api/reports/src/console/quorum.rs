@@ -10,7 +10,7 @@ use herald_wire::record;
 // the JSON if it is zero or empty.
 record! {
     /// A voting server. If it is not a known gossip member, its address is used as its name.
-    Voter {
+    Voter: Deserialize {
         "Name" name: String,
         "Address" address: String,
         "Leader" is_leader: bool,

@@ -5,7 +5,7 @@ use crate::record;
 record! {
     /// The settings of autopilot. The tags and `DisableUpgradeMigration` belong to Consul Enterprise
     /// and have no effect.
-    AutopilotConfig {
+    AutopilotConfig: Deserialize {
         "CleanupDeadServers" cleanup_dead_servers: bool,
         "LastContactThreshold" last_contact_threshold: i64 => duration_or_zero,
         "MaxTrailingLogs" max_trailing_logs: u64,

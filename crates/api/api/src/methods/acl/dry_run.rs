@@ -36,7 +36,7 @@ record! {
     }
 
     /// The rules that a token has used without having them.
-    Suggestion {
+    Suggestion: Deserialize {
         "AccessorID" accessor: String,
         "Description" description: String,
         "Rules" rules: String,

@@ -296,8 +296,15 @@ pub struct Vector {
 impl Vector {
     /// Returns the components. If there were too many, returns an empty slice, so that validation
     /// still rejects the vector for its length.
-    pub(crate) fn as_slice(&self) -> &[f64] {
+    pub fn as_slice(&self) -> &[f64] {
         self.components.get(..self.count).unwrap_or_default()
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Vector {
+    fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let components: Vec<f64> = serde::Deserialize::deserialize(input)?;
+        Ok(components.into_iter().collect())
     }
 }
 
@@ -346,7 +353,7 @@ impl Encode for Vector {
 
 record! {
     /// A coordinate, in seconds.
-    CoordinateRecord {
+    CoordinateRecord: Deserialize {
         "Vec" vector: Vector,
         "Error" error: f64,
         "Adjustment" adjustment: f64,
@@ -354,14 +361,14 @@ record! {
     }
 
     /// A node's coordinate. herald has no network segments, so the segment is always empty.
-    LocationRecord {
+    LocationRecord: Deserialize {
         "Node" node: String,
         "Segment" segment: String,
         "Coord" coordinate: CoordinateRecord,
     }
 
     /// A datacenter with its servers.
-    DatacenterRecord {
+    DatacenterRecord: Deserialize {
         "Datacenter" datacenter: String,
         "AreaID" area: String,
         "Coordinates" servers: Vec<LocationRecord>,

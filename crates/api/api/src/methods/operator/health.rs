@@ -21,7 +21,7 @@ record! {
     /// The health of the servers. `FailureTolerance` is the number of voters that may still fail.
     /// `Removed` names the dead servers that are no longer in the Raft configuration, and `LeftOut`
     /// those that have stood down after a recovery.
-    ClusterHealth {
+    ClusterHealth: Deserialize {
         "Healthy" is_healthy: bool,
         "FailureTolerance" failure_tolerance: i64,
         "Servers" servers: Vec<ServerHealth>,
@@ -31,7 +31,7 @@ record! {
 
     /// The health of one server. `Lag` is the number of log entries by which it trails the leader,
     /// and `Problem` says why it is unhealthy. `Version` is the Consul version that it reports.
-    ServerHealth {
+    ServerHealth: Deserialize {
         "ID" id: String,
         "Name" name: String,
         "Address" address: String,

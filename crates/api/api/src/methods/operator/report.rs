@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 record! {
     /// The state of the servers. `Health` and `Upgrade` come from the leader, and are missing without
     /// one.
-    Summary {
+    Summary: Deserialize {
         "Health" health: Option<ClusterHealth> => omit_zero,
         "Upgrade" upgrade: Option<Upgrade> => omit_zero,
         "Servers" servers: Vec<ServerReport>,
@@ -33,7 +33,7 @@ record! {
     /// What a live server says about itself, or the `Error` with which asking it failed. `ClockOffset`
     /// is the least that its clock is ahead of the asking agent's, in milliseconds. A server is
     /// `Outside` if the leader's Raft configuration or its own lacks it.
-    ServerReport {
+    ServerReport: Deserialize {
         "Name" name: String,
         "Address" address: String,
         "Error" error: String => omit_zero,
@@ -47,14 +47,14 @@ record! {
 
     /// Something that keeps a server from doing its part in the cluster, such as a slow disk, and what
     /// an operator can do about it. `Text` begins with the server's name.
-    ServerProblem {
+    ServerProblem: Deserialize {
         "Text" text: String,
         "Fix" fix: String,
     }
 
     /// The scheduled snapshots of a server. `Error` is that of the last attempt. They are `Overdue` if
     /// none has succeeded for two intervals.
-    Backup {
+    Backup: Deserialize {
         "Interval" interval: i64 => duration,
         "LastSuccess" last_success: u64 => time,
         "Overdue" is_overdue: bool,
@@ -63,7 +63,7 @@ record! {
 
     /// The size of a datacenter's catalog. The billable instances exclude those of the servers,
     /// and proxies and gateways.
-    Usage {
+    Usage: Deserialize {
         "Services" services: u64,
         "ServiceInstances" instances: u64,
         "BillableServiceInstances" billable_instances: u64,
@@ -73,7 +73,7 @@ record! {
     }
 
     /// The instances that were registered for a service mesh, which herald only stores.
-    MeshUsage {
+    MeshUsage: Deserialize {
         "api-gateway" api_gateways: u64,
         "connect-native" native: u64,
         "connect-proxy" proxies: u64,

@@ -35,7 +35,7 @@ record! {
     /// known to read it, and `LatestFormat` that of the leader's release. `Outdated` names the servers
     /// that are not known to read the latter. `FinalizeIn` is the time until the cluster switches to it
     /// by itself.
-    Upgrade {
+    Upgrade: Deserialize {
         "Format" format: u16,
         "Release" release: String => omit_zero,
         "LatestFormat" latest_format: u16,

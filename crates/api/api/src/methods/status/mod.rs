@@ -56,13 +56,13 @@ impl Lookup for Peers {
 record! {
     /// The servers of the cluster. `Index` is always 0, because herald does not track the Raft
     /// index of the last membership change.
-    RaftServers {
+    RaftServers: Deserialize {
         "Servers" servers: Vec<RaftServer>,
         "Index" index: u64,
     }
 
     /// A server of the cluster.
-    RaftServer {
+    RaftServer: Deserialize {
         "ID" id: String,
         "Node" node: String,
         "Address" address: String,
