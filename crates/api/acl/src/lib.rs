@@ -5,7 +5,8 @@
 //! - `permission` names what a call needs. `rule` parses policies, and `permissions` merges the
 //!   rules of one token and evaluates them.
 //! - `object` has tokens, policies, roles, auth methods and binding rules, as Consul encodes them,
-//!   and validates changes to them. `template` has the built-in rules.
+//!   and validates changes to them. `template` has the built-in rules, and `response` the other
+//!   responses of the HTTP API.
 //! - `login` exchanges a JWT for a token.
 //! - [`AccessControl`] is one agent's part: its settings (`config`), its own tokens
 //!   (`agent_tokens`), compiled tokens, the `dry_run` and the `audit` log.
@@ -28,6 +29,7 @@ pub mod login;
 pub mod object;
 mod permission;
 mod permissions;
+pub mod response;
 pub mod rule;
 pub mod template;
 mod unknown_tokens;

@@ -5,10 +5,9 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use serde_json::{Map, Value, json};
 
 use herald_api::methods::operator::{
-    AutopilotChange, AutopilotConfig, GetAutopilot, GetHealth, SetAutopilot,
+    AutopilotChange, AutopilotConfig, AutopilotState, GetAutopilot, GetHealth, SetAutopilot,
 };
 use herald_document::{Dialect, Fields};
 
@@ -78,38 +77,9 @@ async fn health(call: Call) -> ApiResult<Response> {
 ///
 /// # Errors
 /// 500: there is no leader.
-async fn state(call: Call) -> ApiResult<Json<Value>> {
+async fn state(call: Call) -> ApiResult<Json<AutopilotState>> {
     let health = call.app.api.on_leader(&call.context, GetHealth::default()).await?;
-
-    let mut servers = Map::new();
-    for server in &health.servers {
-        let role = if server.is_leader {
-            "leader"
-        } else if server.is_voter {
-            "voter"
-        } else {
-            "non-voter"
-        };
-        let mut row = json!(server);
-        row["NodeStatus"] = row["SerfStatus"].clone();
-        row["Status"] = json!(role);
-        row["NodeType"] = json!("voter");
-        row["ReadReplica"] = json!(false);
-        row["Meta"] = json!({});
-        servers.insert(server.id.clone(), row);
-    }
-
-    let leader = health.servers.iter().find(|server| server.is_leader);
-    let voters: Vec<_> =
-        health.servers.iter().filter(|server| server.is_voter).map(|server| &server.id).collect();
-    Ok(Json(json!({
-        "Healthy": health.is_healthy,
-        "FailureTolerance": health.failure_tolerance,
-        "OptimisticFailureTolerance": health.failure_tolerance,
-        "Servers": servers,
-        "Leader": leader.map(|server| &server.id),
-        "Voters": voters,
-    })))
+    Ok(Json(AutopilotState::from(&health)))
 }
 
 impl ApiBody for AutopilotChange {

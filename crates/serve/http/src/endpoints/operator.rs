@@ -1,15 +1,16 @@
 //! `/v1/operator`: Raft membership, upgrades, and reports about the servers and their catalogs.
 
+use std::collections::BTreeMap;
+
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, post};
 use serde::Serialize;
-use serde_json::{Map, Value, json};
 
 use herald_api::Resource;
 use herald_api::methods::catalog::ListDatacenters;
 use herald_api::methods::operator::{
     FinalizeUpgrade, GetUpgrade, GetUsage, RemovePeerByAddress, RemovePeerById, Summary,
-    TransferLeader, Upgrade,
+    TransferLeader, TransferResponse, Upgrade, UsageResponse,
 };
 use herald_api::methods::status::{Configuration, Leader, RaftServers};
 use herald_gossip::tags;
@@ -92,10 +93,10 @@ async fn remove_peer(call: Call) -> ApiResult<()> {
 ///
 /// # Errors
 /// 500: no such voter responds, or there is no leader.
-async fn transfer_leader(call: Call) -> ApiResult<Json<Value>> {
+async fn transfer_leader(call: Call) -> ApiResult<Json<TransferResponse>> {
     let id = call.query.get("id").unwrap_or_default().to_owned();
     let leader = call.app.api.on_leader(&call.context, TransferLeader { id }).await?;
-    Ok(Json(json!({"Success": true, "Leader": leader})))
+    Ok(Json(TransferResponse { leader, success: true }))
 }
 
 /// `GET /v1/operator/summary?dc`: Reports the servers' health, disks, clocks and backups, and the
@@ -138,25 +139,25 @@ async fn finalize(call: Call) -> ApiResult<Json<Upgrade>> {
 ///
 /// # Errors
 /// 500: the servers of a datacenter do not respond.
-async fn usage(call: Call) -> ApiResult<Json<Value>> {
+async fn usage(call: Call) -> ApiResult<Json<UsageResponse>> {
     let api = &call.app.api;
     let mut context = call.context.clone();
     let requested = api.lookup::<GetUsage>(&context).await?;
     let leader = api.lookup::<Leader>(&context).await?;
 
     let datacenter = context.datacenter.as_ref().unwrap_or(api.datacenter()).to_string();
-    let mut by_datacenter = Map::new();
-    by_datacenter.insert(datacenter, json!(requested));
+    let index = requested.index;
+    let mut by_datacenter = BTreeMap::from([(datacenter, requested)]);
     if call.query.flag("global")? {
         for name in api.lookup::<ListDatacenters>(&context).await? {
             context.datacenter = name.parse().ok();
             let usage = api.lookup::<GetUsage>(&context).await?;
-            by_datacenter.insert(name, json!(usage));
+            by_datacenter.insert(name, usage);
         }
     }
 
     let has_leader = !leader.is_empty();
-    Ok(Json(json!({"Usage": by_datacenter, "Index": requested.index, "KnownLeader": has_leader})))
+    Ok(Json(UsageResponse { index, has_leader, by_datacenter }))
 }
 
 /// `GET /v1/operator/catalog/digest`: Returns a checksum of this server's catalog.

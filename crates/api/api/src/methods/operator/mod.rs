@@ -8,6 +8,7 @@ mod health;
 mod peers;
 mod periodic;
 mod report;
+mod responses;
 mod upgrade;
 
 use std::time::Duration;
@@ -23,6 +24,7 @@ pub use self::health::{ClusterHealth, GetHealth, ServerHealth};
 pub use self::peers::{RemovePeerByAddress, RemovePeerById, TransferLeader};
 pub(super) use self::periodic::start;
 pub use self::report::{Backup, GetReport, GetUsage, ServerReport, Summary, Usage};
+pub use self::responses::{AutopilotState, ServerState, TransferResponse, UsageResponse};
 pub use self::upgrade::{FinalizeUpgrade, GetUpgrade, Upgrade};
 use crate::method::Write;
 use crate::server::Server;

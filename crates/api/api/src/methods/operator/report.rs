@@ -64,11 +64,11 @@ record! {
     /// The size of a datacenter's catalog. The billable instances exclude those of the servers,
     /// and proxies and gateways.
     Usage: Deserialize {
-        "Services" services: u64,
-        "ServiceInstances" instances: u64,
         "BillableServiceInstances" billable_instances: u64,
-        "Nodes" nodes: u64,
         "ConnectServiceInstances" mesh: MeshUsage,
+        "Nodes" nodes: u64,
+        "ServiceInstances" instances: u64,
+        "Services" services: u64,
         "Index" index: u64 => hidden,
     }
 

@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use herald_acl::object::{Policy, TemplateVariables, Token};
+use herald_acl::response::{Decision, TemplateDescription};
 use herald_acl::template::{self, Template};
 use herald_acl::{Access, Permission, Resource, TokenKind};
 use herald_api::methods::acl::{
@@ -167,14 +168,14 @@ async fn explain(LocalCall(call): LocalCall) -> ApiResult<Response> {
 
     let permissions = call.authorize(&[]).await?;
     let rule = permissions.deciding_rule(permission);
-    let explanation = json!({
-        "AccessorID": permissions.accessor,
-        "Allowed": permissions.would_allow(permission),
-        "Rule": rule.map(|(rule, _)| rule.to_string()).unwrap_or_default(),
-        "Source": rule.map_or("", |(_, source)| source),
-        "DefaultPolicy": call.app.api.access().config.default_policy.to_string(),
-    });
-    Ok(Json(explanation).into_response())
+    let decision = Decision {
+        accessor: permissions.accessor.as_deref().map(str::to_owned),
+        is_allowed: permissions.would_allow(permission),
+        default_policy: call.app.api.access().config.default_policy.to_string(),
+        rule: rule.map(|(rule, _)| rule.to_string()).unwrap_or_default(),
+        source: rule.map(|(_, source)| source.to_string()).unwrap_or_default(),
+    };
+    Ok(Json(decision).into_response())
 }
 
 /// `POST /v1/internal/acl/authorize`: Says which of up to 64 permissions the caller's token has.
@@ -267,8 +268,10 @@ async fn reset_findings(call: Call) -> ApiResult<Json<bool>> {
 /// Answer: map of object.
 async fn templates(LocalCall(call): LocalCall) -> ApiResult<Response> {
     call.authorize(&[Resource::Acl.read("")]).await?;
-    let by_name: BTreeMap<_, _> =
-        template::ALL.iter().map(|template| (template.name, describe(template))).collect();
+    let by_name: BTreeMap<_, _> = template::ALL
+        .iter()
+        .map(|template| (template.name, TemplateDescription::from(template)))
+        .collect();
     Ok(Json(by_name).into_response())
 }
 
@@ -282,7 +285,7 @@ async fn template(LocalCall(call): LocalCall) -> ApiResult<Response> {
     call.authorize(&[Resource::Acl.read("")]).await?;
     let template =
         Template::find(&call.tail).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    Ok(Json(describe(template)).into_response())
+    Ok(Json(TemplateDescription::from(template)).into_response())
 }
 
 /// `POST /v1/acl/templated-policy/preview/:name`: Returns the policy that a template gives.
@@ -308,17 +311,6 @@ async fn preview(
         rules: Some(rules),
         ..Policy::default()
     }))
-}
-
-fn describe(template: &Template) -> serde_json::Value {
-    let schema =
-        json!({"type": "object", "properties": {"name": {"type": "string"}}, "required": ["name"]});
-    json!({
-        "TemplateName": template.name,
-        "Description": template.description,
-        "Schema": if template.needs_name() { schema.to_string() } else { String::new() },
-        "Template": template.rules,
-    })
 }
 
 /// `PUT /v1/agent/token/:type`: Sets one of this agent's own tokens, or clears it with an empty one.

@@ -3,10 +3,10 @@
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use serde_json::json;
 
 use herald_acl::AccessDenied;
 use herald_acl::object::{AuthMethod, BindingRule, Object, Policy, Role, Token};
+use herald_acl::response::ExpandedToken;
 use herald_api::methods::acl::{
     self, CloneToken, Delete, List, Methods, ObjectRequest, ReadBatch, Set,
 };
@@ -132,17 +132,21 @@ async fn token(mut get: Get) -> ApiResult<Response> {
     let linked_policies = read_batch::<Policy>(&get, token.policy_ids(&roles)).await?;
 
     let api = &get.app.api;
-    let mut expanded = serde_json::to_value(&token)?;
     let datacenter = get.context.datacenter.as_ref().unwrap_or(api.datacenter());
     let policies = token
         .effective_policies(&roles, &linked_policies, datacenter.as_str())
         .map_err(|error| ApiError::internal(error.to_string()))?;
-    expanded["ExpandedPolicies"] = json!(policies);
-    expanded["ExpandedRoles"] = json!(roles);
-    expanded["AgentACLDefaultPolicy"] = api.access().config.default_policy.to_string().into();
-    expanded["AgentACLDownPolicy"] = api.access().config.down_policy.to_string().into();
-    expanded["ResolvedByAgent"] = get.app.local.node_name().as_str().into();
-    Ok(get.with_read_headers(Json(expanded).into_response(), meta))
+    let expanded = ExpandedToken {
+        token,
+        policies,
+        roles,
+        default_policy: api.access().config.default_policy.to_string(),
+        down_policy: api.access().config.down_policy.to_string(),
+        agent: get.app.local.node_name().as_str().to_owned(),
+    };
+    // This response has its keys sorted at every level, which the conversion does.
+    let sorted = serde_json::to_value(expanded)?;
+    Ok(get.with_read_headers(Json(sorted).into_response(), meta))
 }
 
 /// `PUT /v1/acl/token/:id?dc`: Replaces a token's description and permissions.
