@@ -4,16 +4,17 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use serde::Deserialize;
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use herald_http_client::Method;
+use herald_reports::console::Change;
 use herald_runtime::clock;
 
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::flags::parse_duration;
 use super::table::{row, table};
-use super::text::{Format, truncate_to_seconds};
+use super::text::{Format, format_time};
 use super::{block_on, print};
 
 /// Position of the column `Author` in the table.
@@ -54,19 +55,6 @@ pub(super) struct Options {
     format: Format,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Change {
-    time: String,
-    service: String,
-    text: String,
-    from: String,
-    to: String,
-    output: String,
-    /// The accessor ID of the token that made the change, if any.
-    author: String,
-}
-
 pub(super) fn run(options: &Options) -> Result<()> {
     let client = options.connection.client()?;
     let path = options.path();
@@ -80,7 +68,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         return Ok(());
     }
 
-    let changes = Vec::<Change>::deserialize(response).context(READ_FAILED)?;
+    let changes = Vec::<Change<'_>>::deserialize(response).context(READ_FAILED)?;
     print(&changes_table(&changes));
     let limit = options.limit.get();
     if changes.is_empty() {
@@ -95,11 +83,11 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
 /// Renders `changes` oldest first. The API returns the newest first, but a terminal is read from
 /// the bottom.
-fn changes_table(changes: &[Change]) -> String {
+fn changes_table(changes: &[Change<'_>]) -> String {
     let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Author", "Output"]];
     for change in changes.iter().rev() {
         let Change { service, text, from, to, author, .. } = change;
-        let time = truncate_to_seconds(&change.time);
+        let time = format_time(change.time);
         let output = change.output.lines().next().unwrap_or_default();
         rows.push(row![time, service, text, from, to, author, output]);
     }

@@ -9,6 +9,7 @@ use itertools::Itertools;
 use serde_json::Value;
 
 use herald_runtime::log::is_terminal_control;
+use herald_wire::json;
 
 /// A command's output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -23,6 +24,11 @@ pub(super) fn truncate_to_seconds(time: &str) -> String {
         Some((whole_seconds, _)) => format!("{whole_seconds}Z"),
         None => time.to_owned(),
     }
+}
+
+/// Formats Unix milliseconds as an RFC 3339 time in whole seconds, and zero as nothing.
+pub(super) fn format_time(milliseconds: u64) -> String {
+    truncate_to_seconds(&json::time(&milliseconds).unwrap_or_default())
 }
 
 /// Formats a start time, or `unknown` if there is none.
@@ -131,6 +137,12 @@ fn is_incomplete_character(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn time_is_shown_in_whole_seconds_if_it_is_known() {
+        assert_eq!(format_time(61_999), "1970-01-01T00:01:01Z");
+        assert_eq!(format_time(0), "");
+    }
 
     #[test]
     fn terminal_control_characters_are_escaped() {

@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
+use herald_api::methods::operator::{AutopilotConfig, AutopilotState};
 use herald_http_client::Method;
-use herald_types::duration;
+use herald_wire::json::duration_or_zero;
 
 use super::target::Target;
 use crate::cli::flags::{parse_bool, parse_duration};
 use crate::cli::table::{row, table};
-use crate::cli::text::{Format, escape, plain};
+use crate::cli::text::{Format, escape};
 use crate::cli::{Command, commands, print};
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
@@ -21,21 +23,7 @@ pub(super) const COMMANDS: [Command; 3] = commands! {
 };
 
 const CONFIGURATION: &str = "autopilot/configuration";
-/// The settings, in the order in which Consul prints them.
-const SETTINGS: [&str; 8] = [
-    "CleanupDeadServers",
-    "LastContactThreshold",
-    "MaxTrailingLogs",
-    "MinQuorum",
-    "ServerStabilizationTime",
-    "RedundancyZoneTag",
-    "DisableUpgradeMigration",
-    "UpgradeVersionTag",
-];
-
-/// The fields of a server that `state` prints, which are also the headings of its table.
-const STATE_COLUMNS: [&str; 8] =
-    ["Name", "Address", "Status", "Healthy", "HeraldVersion", "LastContact", "Lag", "Problem"];
+const STATE_FAILED: &str = "Error querying Autopilot state";
 
 /// Shows the settings of autopilot.
 #[derive(Debug, clap::Parser)]
@@ -45,15 +33,28 @@ struct GetOptions {
 }
 
 fn get_config(options: &GetOptions) -> Result<()> {
-    let settings =
-        options.target.get(CONFIGURATION).context("Error querying Autopilot configuration")?;
-    for name in SETTINGS {
-        let value = &settings[name];
-        // A tag is printed as JSON, with its quotes.
-        let text = if name.ends_with("Tag") { value.to_string() } else { plain(value) };
-        print(&format!("{name} = {}\n", escape(&text)));
+    let settings = fetch_settings(&options.target)?;
+    let threshold = duration_or_zero(&settings.last_contact_threshold).unwrap_or_default();
+    let stabilization_time = duration_or_zero(&settings.stabilization_time).unwrap_or_default();
+    // Consul prints the settings in this order, and a tag as JSON, with its quotes.
+    let lines = [
+        format!("CleanupDeadServers = {}", settings.cleanup_dead_servers),
+        format!("LastContactThreshold = {threshold}"),
+        format!("MaxTrailingLogs = {}", settings.max_trailing_logs),
+        format!("MinQuorum = {}", settings.min_quorum),
+        format!("ServerStabilizationTime = {stabilization_time}"),
+        format!("RedundancyZoneTag = {}", json!(settings.redundancy_zone_tag)),
+        format!("DisableUpgradeMigration = {}", settings.disable_upgrade_migration),
+        format!("UpgradeVersionTag = {}", json!(settings.upgrade_version_tag)),
+    ];
+    for line in lines {
+        print(&format!("{}\n", escape(&line)));
     }
     Ok(())
+}
+
+fn fetch_settings(target: &Target) -> Result<AutopilotConfig> {
+    target.get(CONFIGURATION).context("Error querying Autopilot configuration")
 }
 
 /// Changes the given settings of autopilot on all servers. The others keep their values.
@@ -92,42 +93,48 @@ fn parse_bool_setting(text: &str) -> Result<bool, &'static str> {
 }
 
 impl SetOptions {
-    /// Returns each setting with the value of its flag, which is null if the flag is not given.
-    fn changes(&self) -> [(&'static str, Value); 8] {
-        let last_contact_threshold = self.last_contact_threshold.map(duration::format);
-        let stabilization_time = self.server_stabilization_time.map(duration::format);
-        [
-            ("CleanupDeadServers", json!(self.cleanup_dead_servers)),
-            ("LastContactThreshold", json!(last_contact_threshold)),
-            ("MaxTrailingLogs", json!(self.max_trailing_logs)),
-            ("MinQuorum", json!(self.min_quorum)),
-            ("ServerStabilizationTime", json!(stabilization_time)),
-            ("RedundancyZoneTag", json!(self.redundancy_zone_tag)),
-            ("DisableUpgradeMigration", json!(self.disable_upgrade_migration)),
-            ("UpgradeVersionTag", json!(self.upgrade_version_tag)),
-        ]
+    /// Returns the settings `old`, with the value of each flag that is given.
+    fn apply_to(&self, old: AutopilotConfig) -> AutopilotConfig {
+        AutopilotConfig {
+            cleanup_dead_servers: self.cleanup_dead_servers.unwrap_or(old.cleanup_dead_servers),
+            last_contact_threshold: self
+                .last_contact_threshold
+                .map_or(old.last_contact_threshold, nanoseconds),
+            max_trailing_logs: self.max_trailing_logs.unwrap_or(old.max_trailing_logs),
+            min_quorum: self.min_quorum.unwrap_or(old.min_quorum),
+            stabilization_time: self
+                .server_stabilization_time
+                .map_or(old.stabilization_time, nanoseconds),
+            redundancy_zone_tag: self
+                .redundancy_zone_tag
+                .clone()
+                .unwrap_or(old.redundancy_zone_tag),
+            disable_upgrade_migration: self
+                .disable_upgrade_migration
+                .unwrap_or(old.disable_upgrade_migration),
+            upgrade_version_tag: self
+                .upgrade_version_tag
+                .clone()
+                .unwrap_or(old.upgrade_version_tag),
+            create_index: old.create_index,
+            modify_index: old.modify_index,
+        }
     }
+}
+
+fn nanoseconds(duration: Duration) -> i64 {
+    duration.as_nanos().try_into().unwrap_or(i64::MAX)
 }
 
 fn set_config(options: &SetOptions) -> Result<()> {
     // Consul's servers reset what is left out, so send everything, on the condition that it is current.
-    let mut settings =
-        options.target.get(CONFIGURATION).context("Error querying Autopilot configuration")?;
-    for (name, value) in options.changes() {
-        if !value.is_null() {
-            settings[name] = value;
-        }
-    }
-
-    let condition = vec![format!("cas={}", settings["ModifyIndex"])];
-    let response = options
+    let settings = options.apply_to(fetch_settings(&options.target)?);
+    let condition = vec![format!("cas={}", settings.modify_index)];
+    let is_updated: bool = options
         .target
-        .request(Method::PUT, CONFIGURATION, condition, &settings)
+        .request(Method::PUT, CONFIGURATION, condition, &json!(settings))
         .context("Error setting Autopilot configuration")?;
-    anyhow::ensure!(
-        response == true,
-        "Configuration could not be atomically updated, please try again"
-    );
+    anyhow::ensure!(is_updated, "Configuration could not be atomically updated, please try again");
     print("Configuration updated!\n");
     Ok(())
 }
@@ -143,29 +150,47 @@ struct StateOptions {
 }
 
 fn state(options: &StateOptions) -> Result<()> {
-    let state = options.target.get("autopilot/state").context("Error querying Autopilot state")?;
+    let body: Value = options.target.get("autopilot/state").context(STATE_FAILED)?;
     if options.format == Format::Json {
-        print(&format!("{state:#}\n"));
+        print(&format!("{body:#}\n"));
         return Ok(());
     }
 
+    let state = AutopilotState::deserialize(body).context(STATE_FAILED)?;
     print(&table(&[
-        row!["Healthy:", state["Healthy"]],
-        row!["Failure Tolerance:", state["FailureTolerance"]],
+        row!["Healthy:", state.is_healthy],
+        row!["Failure Tolerance:", state.failure_tolerance],
     ]));
     print(&format!("\n{}", servers_table(&state)));
     Ok(())
 }
 
 /// Renders the servers in autopilot's `state`, sorted by name.
-fn servers_table(state: &Value) -> String {
+fn servers_table(state: &AutopilotState) -> String {
     let mut rows = Vec::new();
-    if let Some(servers) = state["Servers"].as_object() {
-        for server in servers.values() {
-            rows.push(STATE_COLUMNS.map(|field| plain(&server[field])));
-        }
+    for server in state.servers.values() {
+        rows.push(row![
+            server.name,
+            server.address,
+            server.role,
+            server.is_healthy,
+            server.herald_version,
+            server.last_contact,
+            server.lag.map(|lag| lag.to_string()).unwrap_or_default(),
+            server.problem
+        ]);
     }
     rows.sort();
-    rows.insert(0, STATE_COLUMNS.map(str::to_owned));
+    let header = row![
+        "Name",
+        "Address",
+        "Status",
+        "Healthy",
+        "HeraldVersion",
+        "LastContact",
+        "Lag",
+        "Problem"
+    ];
+    rows.insert(0, header);
     table(&rows)
 }

@@ -6,16 +6,16 @@ mod target;
 pub(super) mod upgrade;
 
 use anyhow::{Context, Result, bail};
-use serde::Deserialize;
 use serde_json::Value;
 
+use herald_api::methods::operator::{AutopilotState, TransferResponse, UsageResponse};
+use herald_api::methods::status::{RaftServer, RaftServers};
 use herald_http_client::Method;
 
 use self::target::Target;
 use super::connection::parameter;
 use super::members::Member;
 use super::table::{row, table};
-use super::text::plain;
 use super::{Command, block_on, commands, print};
 
 // An entry is either `"name" => [its subcommands, "heading of its help"]: "summary"` or
@@ -64,29 +64,11 @@ struct RemoveOptions {
     id: Option<String>,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Configuration {
-    servers: Vec<Server>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Server {
-    #[serde(rename = "ID")]
-    id: String,
-    node: String,
-    address: String,
-    leader: bool,
-    protocol_version: String,
-    voter: bool,
-}
-
 fn list_peers(options: &ListOptions) -> Result<()> {
     let target = &options.target;
     let client = target.connection.client()?;
-    let response = target.get("raft/configuration").context("Error getting the servers")?;
-    let configuration = Configuration::deserialize(response)?;
+    let configuration: RaftServers =
+        target.get("raft/configuration").context("Error getting the servers")?;
     if configuration.servers.is_empty() {
         bail!("Error getting the servers: this server is not in a cluster yet");
     }
@@ -99,17 +81,17 @@ fn list_peers(options: &ListOptions) -> Result<()> {
         block_on(client.get(&format!("/v1/agent/members{pool}")))?.unwrap_or_default();
 
     // Only a leader knows how far the others are behind, and without one the request would wait.
-    let has_leader = configuration.servers.iter().any(|server| server.leader);
-    let autopilot =
-        if has_leader { target.get("autopilot/state").unwrap_or_default() } else { Value::Null };
-    print(&table(&rows(configuration, &members, &autopilot)));
+    let has_leader = configuration.servers.iter().any(|server| server.is_leader);
+    let autopilot: Option<AutopilotState> =
+        if has_leader { target.get("autopilot/state").ok() } else { None };
+    print(&table(&rows(configuration, &members, autopilot.as_ref())));
     Ok(())
 }
 
 /// Returns a server's state according to Raft and gossip. Live servers are `leader` or `follower`,
 /// as scripts expect.
-fn state(server: &Server, members: &[Member]) -> &'static str {
-    if server.leader {
+fn state(server: &RaftServer, members: &[Member]) -> &'static str {
+    if server.is_leader {
         return "leader";
     }
     // Without gossip information, assume that a non-leader is a follower.
@@ -126,37 +108,44 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
     statuses.first().copied().unwrap_or("unknown")
 }
 
-/// Builds the table. It has two more columns if `autopilot` is the state of autopilot, and not null.
-fn rows(configuration: Configuration, members: &[Member], autopilot: &Value) -> Vec<Vec<String>> {
+/// Builds the table. It has two more columns if the state of `autopilot` is known.
+fn rows(
+    configuration: RaftServers,
+    members: &[Member],
+    autopilot: Option<&AutopilotState>,
+) -> Vec<Vec<String>> {
     let mut header = row!["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
-    if !autopilot.is_null() {
+    if autopilot.is_some() {
         header.extend(row!["Commit Index", "Trails Leader By"]);
     }
 
     let mut rows = vec![header];
     for server in configuration.servers {
-        let health = &autopilot["Servers"][&server.id];
-        rows.push(row![
+        let mut cells = row![
             server.node,
             server.id,
             server.address,
             state(&server, members),
-            server.voter,
-            server.protocol_version,
-            plain(&health["LastIndex"]),
-            format_lag(&server, health)
-        ]);
+            server.is_voter,
+            server.protocol_version
+        ];
+        if let Some(autopilot) = autopilot
+            && let Some(health) = autopilot.servers.get(&server.id)
+        {
+            cells.extend(row![health.last_index, format_lag(&server, health.lag)]);
+        }
+        rows.push(cells);
     }
     rows
 }
 
-/// Formats how far `server` trails the leader, according to autopilot's report of its `health`.
-fn format_lag(server: &Server, health: &Value) -> String {
-    match health["Lag"].as_u64() {
+/// Formats how far `server` trails the leader, if autopilot reports that.
+fn format_lag(server: &RaftServer, lag: Option<u64>) -> String {
+    match lag {
         None => String::new(),
-        Some(_) if server.leader => "-".to_owned(),
+        Some(_) if server.is_leader => "-".to_owned(),
         Some(1) => "1 commit".to_owned(),
-        Some(lag) => format!("{lag} commits"),
+        Some(count) => format!("{count} commits"),
     }
 }
 
@@ -176,7 +165,7 @@ fn remove_peer(options: &RemoveOptions) -> Result<()> {
 
     options
         .target
-        .request(Method::DELETE, "raft/peer", parameters, &Value::Null)
+        .send(Method::DELETE, "raft/peer", parameters, &Value::Null)
         .context("Error removing peer")?;
     print(&format!("Removed peer with {key} {value:?}\n"));
     Ok(())
@@ -194,11 +183,10 @@ struct TransferOptions {
 
 fn transfer_leader(options: &TransferOptions) -> Result<()> {
     let parameters = parameter("id", options.id.as_slice());
-    let response = options
+    let TransferResponse { leader, .. } = options
         .target
         .request(Method::POST, "raft/transfer-leader", parameters, &Value::Null)
         .context("Error transferring leadership")?;
-    let leader = plain(&response["Leader"]);
     // A table escapes its cells.
     print(&table(&[row![format!("Success: the leader is {leader}")]]));
     Ok(())
@@ -219,16 +207,14 @@ fn usage(options: &UsageOptions) -> Result<()> {
     if options.all_datacenters {
         parameters.push("global".to_owned());
     }
-    let response = options
+    let response: UsageResponse = options
         .target
         .request(Method::GET, "usage", parameters, &Value::Null)
         .context("Error fetching usage information")?;
 
     let mut rows = vec![row!["Datacenter", "Nodes", "Services", "Instances"]];
-    if let Some(datacenters) = response["Usage"].as_object() {
-        for (name, counts) in datacenters {
-            rows.push(row![name, counts["Nodes"], counts["Services"], counts["ServiceInstances"]]);
-        }
+    for (name, counts) in &response.by_datacenter {
+        rows.push(row![name, counts.nodes, counts.services, counts.instances]);
     }
     print(&table(&rows));
     Ok(())
@@ -250,7 +236,7 @@ mod tests {
         let servers = [server(1, true), server(2, false), server(3, false)].join(",");
         let text = format!(r#"{{"Servers": [{servers}], "Index": 0}}"#);
         let members: Vec<Member> = serde_json::from_str(members).unwrap();
-        table(&rows(serde_json::from_str(&text).unwrap(), &members, &Value::Null))
+        table(&rows(serde_json::from_str(&text).unwrap(), &members, None))
     }
 
     #[test]

@@ -1,14 +1,14 @@
 //! `herald operator upgrade`: whether the servers can go back to the previous release.
 
 use anyhow::{Context, Result};
-use itertools::Itertools as _;
 use serde_json::Value;
 
+use herald_api::methods::operator::Upgrade;
 use herald_http_client::Method;
+use herald_wire::json;
 
 use super::target::Target;
 use crate::cli::table::{row, table};
-use crate::cli::text::{items, plain};
 use crate::cli::{Command, commands, print};
 
 pub(super) const COMMANDS: [Command; 2] = commands! {
@@ -24,7 +24,8 @@ struct StatusOptions {
 }
 
 fn status(options: &StatusOptions) -> Result<()> {
-    let upgrade = options.target.get("upgrade").context("Error reading the upgrade's status")?;
+    let upgrade: Upgrade =
+        options.target.get("upgrade").context("Error reading the upgrade's status")?;
     print_upgrade(&upgrade);
     Ok(())
 }
@@ -39,7 +40,7 @@ struct FinalizeOptions {
 }
 
 fn finalize(options: &FinalizeOptions) -> Result<()> {
-    let upgrade = options
+    let upgrade: Upgrade = options
         .target
         .request(Method::PUT, "upgrade/finalize", Vec::new(), &Value::Null)
         .context("Error finalizing the upgrade")?;
@@ -47,25 +48,23 @@ fn finalize(options: &FinalizeOptions) -> Result<()> {
     Ok(())
 }
 
-fn print_upgrade(upgrade: &Value) {
+fn print_upgrade(upgrade: &Upgrade) {
     print(&table(&[
-        row!["Format:", upgrade["Format"]],
-        row!["Latest format:", upgrade["LatestFormat"]],
+        row!["Format:", upgrade.format],
+        row!["Latest format:", upgrade.latest_format],
         row!["Rollback:", describe(upgrade)],
     ]));
 }
 
 /// Says whether the servers can go back to the previous release, and until when.
-pub(in crate::cli) fn describe(upgrade: &Value) -> String {
-    let outdated = items(&upgrade["Outdated"]);
-    let delay = plain(&upgrade["FinalizeIn"]);
-    if upgrade["CanGoBack"] != true {
-        format!("not possible, the data needs herald {} or later", plain(&upgrade["Release"]))
-    } else if !outdated.is_empty() {
-        format!("possible; not upgraded yet: {}", outdated.iter().map(plain).join(", "))
-    } else if delay.is_empty() {
-        "possible until `herald operator upgrade finalize`".to_owned()
-    } else {
+pub(in crate::cli) fn describe(upgrade: &Upgrade) -> String {
+    if !upgrade.can_go_back {
+        format!("not possible, the data needs herald {} or later", upgrade.release)
+    } else if !upgrade.outdated.is_empty() {
+        format!("possible; not upgraded yet: {}", upgrade.outdated.join(", "))
+    } else if let Some(delay) = json::duration(&upgrade.finalize_in) {
         format!("possible for {delay} or until `herald operator upgrade finalize`")
+    } else {
+        "possible until `herald operator upgrade finalize`".to_owned()
     }
 }

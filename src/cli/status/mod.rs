@@ -2,15 +2,20 @@
 
 mod servers;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use itertools::Itertools as _;
-use serde::Deserialize;
+use serde::Deserialize as _;
 use serde_json::Value;
 
+use herald_api::methods::operator::Summary;
 use herald_http_client::{HttpClient, Method, RequestError};
+use herald_reports::console::Overview;
 use herald_runtime::clock;
+use herald_types::Status;
+use herald_wire::json;
 
 use super::connection::{ConnectionFlags, FIRST_CLIENT};
 use super::exit::Exit;
@@ -66,72 +71,8 @@ pub(super) struct Options {
 struct OverviewResponse {
     /// The `X-Consul-Index` header, for the next blocking query.
     index: u64,
+    /// `-format=json` prints this, including the fields that this release does not know.
     body: Value,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Overview {
-    headline: String,
-    status: String,
-    leader: String,
-    servers: Vec<Server>,
-    services: HealthCounts,
-    instances: HealthCounts,
-    nodes: HealthCounts,
-    /// The total number of causes (reasons why instances are down). `causes` may list fewer.
-    cause_count: usize,
-    causes: Vec<Cause>,
-    /// The services that are down or degraded.
-    troubled: Vec<Service>,
-    #[serde(default)]
-    failing_over: Vec<Failover>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Failover {
-    name: String,
-    datacenters: String,
-    answered_by: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct HealthCounts {
-    all: usize,
-    up: usize,
-    down: usize,
-    degraded: usize,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Server {
-    name: String,
-    alive: bool,
-}
-
-/// One reason why instances are down.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Cause {
-    text: String,
-    instances: usize,
-    since: Option<String>,
-    services: Vec<Service>,
-    /// The number of affected services that are not listed in `services`.
-    more: usize,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Service {
-    name: String,
-    up: usize,
-    all: usize,
-    since: Option<String>,
-    output: String,
 }
 
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
@@ -148,12 +89,13 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let response = block_on(fetch_overview(&client, 0))?.context(READ_FAILED)?;
     let summary = block_on(servers::fetch(&client))?;
     let overview = response.decode()?;
-    print(&render(&response, &overview, &summary, options.format));
+    print(&render(&response, &overview, summary.as_ref(), options.format));
     block_on(report_guard(&client))?;
 
-    match overview.status.as_str() {
-        "passing" if !has_mismatches && !servers::is_degraded(&summary) => Ok(()),
-        "passing" | "warning" => Err(Exit::Code(EXIT_DEGRADED)),
+    let is_degraded = has_mismatches || summary.as_ref().is_some_and(servers::is_degraded);
+    match overview.status.parse::<Status>() {
+        Ok(Status::Passing) if !is_degraded => Ok(()),
+        Ok(Status::Passing | Status::Warning) => Err(Exit::Code(EXIT_DEGRADED)),
         _ => Err(Exit::Code(EXIT_OUTAGE)),
     }
 }
@@ -177,7 +119,7 @@ pub(super) fn explain_missing_leader() {
         eprintln!(
             "Servers: {}.\nStart the missing servers. If they are lost for good, see `herald operator raft recover -h`.\n\
              Reads and `snapshot save` still work with -stale.",
-            escape(&overview.quorum())
+            escape(&quorum(&overview))
         );
     }
 }
@@ -204,13 +146,10 @@ async fn report_security(client: &HttpClient) -> bool {
 /// Prints the services whose critical instances the agent keeps in DNS answers.
 async fn report_guard(client: &HttpClient) {
     // The agent may have no DNS.
-    let guarded: serde_json::Map<String, Value> =
+    let guarded: BTreeMap<String, String> =
         client.get("/v1/agent/dns/guarded").await.unwrap_or_default();
     for (service, reason) in guarded {
-        let text = format!(
-            "{service}: {}, so DNS still answers with some of them",
-            reason.as_str().unwrap_or_default()
-        );
+        let text = format!("{service}: {reason}, so DNS still answers with some of them");
         print(&format!("Guard: {}\n", escape(&text)));
     }
 }
@@ -226,7 +165,7 @@ async fn fetch_overview(client: &HttpClient, index: u64) -> Result<OverviewRespo
 }
 
 impl OverviewResponse {
-    fn decode(&self) -> Result<Overview> {
+    fn decode(&self) -> Result<Overview<'static>> {
         Overview::deserialize(&self.body).context(READ_FAILED)
     }
 }
@@ -252,7 +191,7 @@ async fn print_changes(client: &HttpClient, format: Format) -> Result<()> {
             Ok(response) => {
                 let summary = servers::fetch(client).await;
                 let overview = response.decode()?;
-                (response.index, render(&response, &overview, &summary, format))
+                (response.index, render(&response, &overview, summary.as_ref(), format))
             }
             // Later errors are shown and retried. An index of 0 makes the next read non-blocking.
             Err(error) => (0, describe_error(&error, format)),
@@ -284,8 +223,8 @@ fn describe_error(error: &RequestError, format: Format) -> String {
 /// Renders `response` as JSON, or as text from its decoded `overview` and the servers' `summary`.
 fn render(
     response: &OverviewResponse,
-    overview: &Overview,
-    summary: &Value,
+    overview: &Overview<'_>,
+    summary: Option<&Summary>,
     format: Format,
 ) -> String {
     if format == Format::Json {
@@ -295,110 +234,113 @@ fn render(
     if overview.servers.is_empty() {
         return format!("{}\n", escape(&overview.headline));
     }
-    [overview.summary(summary), overview.causes(), overview.services(), overview.failovers()]
+    [counts(overview, summary), causes(overview), troubled_services(overview), failovers(overview)]
         .concat()
 }
 
-impl Overview {
-    /// Renders the headline and the counts. `servers` is the summary of the servers.
-    fn summary(&self, servers: &Value) -> String {
-        let Self { services, instances, nodes, .. } = self;
-        let has_leader = !self.leader.is_empty();
-        // Without a leader, the health of instances in the catalog cannot change. Whether a node is
-        // up is still known from gossip.
-        let staleness_note = if has_leader { "" } else { " (as of the last leader)" };
-        let services_line = format!(
-            "{} down, {} degraded, {} total{staleness_note}",
-            services.down, services.degraded, services.all
-        );
-        let instances_line = if has_leader {
-            format!("{} of {} up", instances.up, instances.all)
-        } else {
-            let down = instances.all.saturating_sub(instances.up);
-            format!("{down} down, {} total{staleness_note}", instances.all)
-        };
-        let nodes_up = nodes.all.saturating_sub(nodes.down);
+/// Renders the headline, the counts, and what `summary` says about the servers.
+fn counts(overview: &Overview<'_>, summary: Option<&Summary>) -> String {
+    let Overview { services, instances, nodes, .. } = overview;
+    let has_leader = !overview.leader.is_empty();
+    // Without a leader, the health of instances in the catalog cannot change. Whether a node is
+    // up is still known from gossip.
+    let staleness_note = if has_leader { "" } else { " (as of the last leader)" };
+    let services_line = format!(
+        "{} down, {} degraded, {} total{staleness_note}",
+        services.down, services.degraded, services.all
+    );
+    let instances_line = if has_leader {
+        format!("{} of {} up", instances.up, instances.all)
+    } else {
+        let down = instances.all.saturating_sub(instances.up);
+        format!("{down} down, {} total{staleness_note}", instances.all)
+    };
+    let nodes_up = nodes.all.saturating_sub(nodes.down);
 
-        let mut rows = vec![
-            row!["Servers:", self.quorum()],
-            row!["Services:", services_line],
-            row!["Instances:", instances_line],
-            row!["Nodes:", format!("{nodes_up} of {} up", nodes.all)],
-        ];
-        rows.extend(servers::rows(servers));
-        if !has_leader {
-            let works = "DNS and stale reads, with the state shown here";
-            let fails = "writes and other reads: catalog, keys, sessions, locks";
-            rows.extend([row!["Works:", works], row!["Fails:", fails]]);
+    let mut rows = vec![
+        row!["Servers:", quorum(overview)],
+        row!["Services:", services_line],
+        row!["Instances:", instances_line],
+        row!["Nodes:", format!("{nodes_up} of {} up", nodes.all)],
+    ];
+    if let Some(summary) = summary {
+        rows.extend(servers::rows(summary));
+    }
+    if !has_leader {
+        let works = "DNS and stale reads, with the state shown here";
+        let fails = "writes and other reads: catalog, keys, sessions, locks";
+        rows.extend([row!["Works:", works], row!["Fails:", fails]]);
+    }
+    format!("{}\n\n{}", escape(&overview.headline), table(&rows))
+}
+
+/// Describes how many servers are alive, the size of the quorum, and the leader.
+fn quorum(overview: &Overview<'_>) -> String {
+    let not_alive = overview
+        .servers
+        .iter()
+        .filter(|server| !server.is_alive)
+        .map(|server| &server.name)
+        .collect_vec();
+    let total = overview.servers.len();
+    let needed = total / 2 + 1;
+    let leader = match overview.leader.as_str() {
+        "" => "no leader".to_owned(),
+        leader => format!("leader is {leader}"),
+    };
+    let alive = total - not_alive.len();
+
+    let text = format!("{alive} of {total} alive, quorum is {needed}, {leader}");
+    if not_alive.is_empty() {
+        return text;
+    }
+    format!("{text}; not alive: {}", not_alive.iter().join(", "))
+}
+
+fn causes(overview: &Overview<'_>) -> String {
+    let rows = overview.causes.iter().map(|cause| {
+        let mut names = cause.services.iter().map(|service| &service.name).join(", ");
+        if cause.more > 0 {
+            names = format!("{names} and {} more", cause.more);
         }
-        format!("{}\n\n{}", escape(&self.headline), table(&rows))
-    }
+        let since = format_since(json::time(&cause.since).as_deref());
+        row![cause.text, cause.instances, since, names]
+    });
+    let header = row!["Cause", "Instances", "Since", "Services"];
+    section(header, rows, overview.cause_count)
+}
 
-    /// Describes how many servers are alive, the size of the quorum, and the leader.
-    fn quorum(&self) -> String {
-        let not_alive = self
-            .servers
-            .iter()
-            .filter(|server| !server.alive)
-            .map(|server| &server.name)
-            .collect_vec();
-        let total = self.servers.len();
-        let needed = total / 2 + 1;
-        let leader = match self.leader.as_str() {
-            "" => "no leader".to_owned(),
-            leader => format!("leader is {leader}"),
+fn troubled_services(overview: &Overview<'_>) -> String {
+    let rows = overview.troubled.iter().map(|service| {
+        let state = if service.up == 0 { "down" } else { "degraded" };
+        let up = format!("{} of {}", service.up, service.all);
+        let since = format_since(json::time(&service.since).as_deref());
+        row![service.name, state, up, since, service.output]
+    });
+    let troubled_count = overview.services.down.saturating_add(overview.services.degraded);
+    section(row!["Service", "State", "Up", "Since", "Why"], rows, troubled_count)
+}
+
+fn failovers(overview: &Overview<'_>) -> String {
+    let rows = overview.failing_over.iter().map(|failover| {
+        let answered_by = match failover.answered_by.as_str() {
+            "" => "none",
+            datacenter => datacenter,
         };
-        let alive = total - not_alive.len();
-
-        let text = format!("{alive} of {total} alive, quorum is {needed}, {leader}");
-        if not_alive.is_empty() {
-            return text;
-        }
-        format!("{text}; not alive: {}", not_alive.iter().join(", "))
-    }
-
-    fn causes(&self) -> String {
-        let rows = self.causes.iter().map(|cause| {
-            let mut names = cause.services.iter().map(|service| &service.name).join(", ");
-            if cause.more > 0 {
-                names = format!("{names} and {} more", cause.more);
-            }
-            let since = format_since(cause.since.as_deref());
-            row![cause.text, cause.instances, since, names]
-        });
-        let header = row!["Cause", "Instances", "Since", "Services"];
-        section(header, rows, self.cause_count)
-    }
-
-    fn services(&self) -> String {
-        let rows = self.troubled.iter().map(|service| {
-            let state = if service.up == 0 { "down" } else { "degraded" };
-            let up = format!("{} of {}", service.up, service.all);
-            let since = format_since(service.since.as_deref());
-            row![service.name, state, up, since, service.output]
-        });
-        let troubled_count = self.services.down.saturating_add(self.services.degraded);
-        section(row!["Service", "State", "Up", "Since", "Why"], rows, troubled_count)
-    }
-
-    fn failovers(&self) -> String {
-        let rows = self.failing_over.iter().map(|failover| {
-            let answered_by = failover.answered_by.as_deref().unwrap_or("none");
-            row![failover.name, answered_by, failover.datacenters]
-        });
-        let header = row!["Failing over", "Answered by", "Datacenters"];
-        section(header, rows, self.failing_over.len())
-    }
+        row![failover.name, answered_by, failover.datacenters]
+    });
+    let header = row!["Failing over", "Answered by", "Datacenters"];
+    section(header, rows, overview.failing_over.len() as u64)
 }
 
 /// Renders a table after a blank line. `total` is the number of entries: if `rows` has fewer, a
 /// last line says how many are omitted.
-fn section(header: Vec<String>, rows: impl Iterator<Item = Vec<String>>, total: usize) -> String {
+fn section(header: Vec<String>, rows: impl Iterator<Item = Vec<String>>, total: u64) -> String {
     if total == 0 {
         return String::new();
     }
     let mut lines = rows.collect_vec();
-    let omitted = total.saturating_sub(lines.len());
+    let omitted = total.saturating_sub(lines.len() as u64);
     lines.insert(0, header);
 
     if omitted == 0 {

@@ -4,76 +4,75 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use itertools::Itertools as _;
-use serde_json::Value;
 
+use herald_api::methods::operator::{AutopilotState, Backup, ServerReport, ServerState, Summary};
 use herald_http_client::{HttpClient, RequestError};
 use herald_runtime::clock;
 
 use crate::cli::operator::upgrade;
 use crate::cli::print;
 use crate::cli::table::row;
-use crate::cli::text::{escape, items, plain, truncate_to_seconds};
+use crate::cli::text::{escape, format_time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the servers must stay healthy. One that has just stopped looks healthy for a moment.
 const STABLE_TIME: Duration = Duration::from_secs(1);
 
-/// Fetches the summary. It is null if the agent cannot provide one.
-pub(super) async fn fetch(client: &HttpClient) -> Value {
-    client.get("/v1/operator/summary").await.unwrap_or_default()
+/// The scheduled snapshots of the server named `server`.
+struct ServerBackup<'a> {
+    server: &'a str,
+    backup: &'a Backup,
 }
 
-/// Returns the names of the servers whose report has `flag` set.
-fn flagged(summary: &Value, flag: &str) -> String {
-    items(&summary["Servers"])
+/// Fetches the summary. Returns `None` if the agent cannot provide one.
+pub(super) async fn fetch(client: &HttpClient) -> Option<Summary> {
+    client.get("/v1/operator/summary").await.ok()
+}
+
+/// Returns the names of the servers whose report satisfies `is_affected`.
+fn affected(summary: &Summary, is_affected: fn(&ServerReport) -> bool) -> String {
+    summary
+        .servers
         .iter()
-        .filter(|server| server[flag] == true)
-        .map(|server| plain(&server["Name"]))
+        .filter(|server| is_affected(server))
+        .map(|server| &server.name)
         .join(", ")
 }
 
-/// Returns the report of the server that has the newest scheduled snapshot.
-fn newest_backup(summary: &Value) -> Option<&Value> {
-    items(&summary["Servers"])
+/// Returns the scheduled snapshots of the server that has the newest one.
+fn newest_backup(summary: &Summary) -> Option<ServerBackup<'_>> {
+    summary
+        .servers
         .iter()
-        .filter(|server| server["Backup"].is_object())
-        .max_by_key(|server| server["Backup"]["LastSuccess"].as_str().and_then(clock::Utc::parse))
-}
-
-/// Describes the problems that the servers report about themselves.
-fn problems(summary: &Value) -> Vec<String> {
-    items(&summary["Servers"])
-        .iter()
-        .flat_map(|server| items(&server["Problems"]))
-        .map(|problem| format!("{}; {}", plain(&problem["Text"]), plain(&problem["Fix"])))
-        .collect()
+        .filter_map(|report| {
+            Some(ServerBackup { server: &report.name, backup: report.backup.as_ref()? })
+        })
+        .max_by_key(|candidate| candidate.backup.last_success)
 }
 
 /// Returns whether the servers need attention, although they work.
-pub(super) fn is_degraded(summary: &Value) -> bool {
-    summary["Health"]["Healthy"] == false
-        || !items(&summary["Health"]["LeftOut"]).is_empty()
-        || !problems(summary).is_empty()
-        || newest_backup(summary).is_some_and(|server| server["Backup"]["Overdue"] == true)
-        || !flagged(summary, "DiskLow").is_empty()
-        || !flagged(summary, "Outside").is_empty()
+pub(super) fn is_degraded(summary: &Summary) -> bool {
+    let needs_attention = |server: &ServerReport| {
+        server.is_disk_low || server.is_outside || !server.problems.is_empty()
+    };
+    summary.health.as_ref().is_some_and(|health| !health.is_healthy || !health.left_out.is_empty())
+        || summary.servers.iter().any(needs_attention)
+        || newest_backup(summary).is_some_and(|newest| newest.backup.is_overdue)
 }
 
 /// Returns the rows that the summary adds to the status table.
-pub(super) fn rows(summary: &Value) -> Vec<Vec<String>> {
-    let health = &summary["Health"];
+pub(super) fn rows(summary: &Summary) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
-    if health.is_object() {
-        rows.push(row!["Tolerance:", tolerance(health, items(&health["Servers"]))]);
+    if let Some(health) = &summary.health {
+        let servers = health.servers.iter().map(ServerState::from).collect_vec();
+        rows.push(row!["Tolerance:", tolerance(health.failure_tolerance, &servers)]);
     }
-    if summary.is_object() {
-        match newest_backup(summary) {
-            Some(server) => rows.push(row!["Backup:", backup(server)]),
-            None => rows.push(row!["Backup:", "none is scheduled"]),
-        }
+    match newest_backup(summary) {
+        Some(newest) => rows.push(row!["Backup:", newest.describe()]),
+        None => rows.push(row!["Backup:", "none is scheduled"]),
     }
-    if summary["Upgrade"].is_object() {
-        rows.push(row!["Rollback:", upgrade::describe(&summary["Upgrade"])]);
+    if let Some(progress) = &summary.upgrade {
+        rows.push(row!["Rollback:", upgrade::describe(progress)]);
     }
 
     let mut list_servers = |label: &str, names: &str, consequence: &str| {
@@ -81,68 +80,63 @@ pub(super) fn rows(summary: &Value) -> Vec<Vec<String>> {
             rows.push(row![label, format!("{names}: {consequence}")]);
         }
     };
-    list_servers("Disk full:", &flagged(summary, "DiskLow"), "new data is rejected");
+    list_servers(
+        "Disk full:",
+        &affected(summary, |server| server.is_disk_low),
+        "new data is rejected",
+    );
     list_servers(
         "Outside:",
-        &flagged(summary, "Outside"),
+        &affected(summary, |server| server.is_outside),
         "not in the Raft configuration, so its data is outdated; the leader's log says why",
     );
-    list_servers(
-        "Left out:",
-        &join_names(&health["LeftOut"]),
-        "not in the Raft configuration since the recovery; its log says how to add it",
-    );
-    list_servers("Removed:", &join_names(&health["Removed"]), "dead, and no longer a voter");
+    if let Some(health) = &summary.health {
+        list_servers(
+            "Left out:",
+            &health.left_out.join(", "),
+            "not in the Raft configuration since the recovery; its log says how to add it",
+        );
+        list_servers("Removed:", &health.removed.join(", "), "dead, and no longer a voter");
+    }
 
-    for problem in problems(summary) {
-        rows.push(row!["Problem:", problem]);
+    for problem in summary.servers.iter().flat_map(|server| &server.problems) {
+        rows.push(row!["Problem:", format!("{}; {}", problem.text, problem.fix)]);
     }
     rows
 }
 
-fn join_names(names: &Value) -> String {
-    items(names).iter().map(plain).join(", ")
-}
-
 /// Describes how many of `servers` are healthy, how many may fail, and what is wrong with the others.
-fn tolerance(health: &Value, servers: &[Value]) -> String {
-    let unhealthy = servers.iter().filter(|server| server["Healthy"] != true).collect_vec();
+fn tolerance(failure_tolerance: i64, servers: &[ServerState]) -> String {
+    let unhealthy = servers.iter().filter(|server| !server.is_healthy).collect_vec();
     let healthy_count = servers.len() - unhealthy.len();
-    let spare = match failure_tolerance(health) {
-        0 => "none".to_owned(),
+    let spare = match failure_tolerance {
+        ..=0 => "none".to_owned(),
         count => count.to_string(),
     };
 
     let mut parts = vec![format!("{healthy_count} of {} servers, {spare} may fail", servers.len())];
     for server in unhealthy {
-        parts.push(format!("{}: {}", plain(&server["Name"]), plain(&server["Problem"])));
+        parts.push(format!("{}: {}", server.name, server.problem));
     }
     parts.join("; ")
 }
 
-/// Returns the number of servers that may fail without the loss of the quorum.
-fn failure_tolerance(health: &Value) -> u64 {
-    health["FailureTolerance"].as_u64().unwrap_or(0)
-}
+impl ServerBackup<'_> {
+    fn describe(&self) -> String {
+        let last_success = match self.backup.last_success {
+            0 => "none saved yet".to_owned(),
+            time => format!("saved by {} at {}", self.server, format_time(time)),
+        };
 
-/// Describes the scheduled snapshots of one server.
-fn backup(server: &Value) -> String {
-    let backup = &server["Backup"];
-    let last_success = match backup["LastSuccess"].as_str() {
-        Some(time) => {
-            format!("saved by {} at {}", plain(&server["Name"]), truncate_to_seconds(time))
+        let mut parts = vec![last_success.as_str()];
+        if self.backup.is_overdue {
+            parts.push("overdue");
         }
-        None => "none saved yet".to_owned(),
-    };
-
-    let mut parts = vec![last_success.as_str()];
-    if backup["Overdue"] == true {
-        parts.push("overdue");
+        if !self.backup.error.is_empty() {
+            parts.push(&self.backup.error);
+        }
+        parts.join("; ")
     }
-    if let Some(error) = backup["Error"].as_str() {
-        parts.push(error);
-    }
-    parts.join("; ")
 }
 
 /// Waits until a server may be stopped, and prints on standard error what it is waiting for.
@@ -151,8 +145,8 @@ pub(super) async fn wait_until_safe(client: &HttpClient, timeout: Duration) -> R
     let mut safe_since = None;
     let mut last_reason = String::new();
     loop {
-        let unsafe_reason = match reason_not_to_stop(client).await {
-            Ok(reason) => reason,
+        let unsafe_reason = match client.get("/v1/operator/autopilot/state").await {
+            Ok(state) => reason_not_to_stop(state),
             // A missing permission is permanent.
             Err(error) if is_forbidden(&error) => return Err(error.into()),
             // Other errors are retried, because an agent that is restarting cannot be reached.
@@ -186,15 +180,84 @@ fn is_forbidden(error: &RequestError) -> bool {
 }
 
 /// Returns why no server should be stopped now, if there is a reason.
-async fn reason_not_to_stop(client: &HttpClient) -> Result<Option<String>, RequestError> {
-    let health: Value = client.get("/v1/operator/autopilot/state").await?;
-    if health["Healthy"] == true && failure_tolerance(&health) > 0 {
-        return Ok(None);
+fn reason_not_to_stop(state: AutopilotState) -> Option<String> {
+    if state.is_healthy && state.failure_tolerance > 0 {
+        return None;
     }
-    // This endpoint has the servers by ID, where the summary has a list.
-    let servers: Vec<Value> = match health["Servers"].as_object() {
-        Some(by_id) => by_id.values().cloned().collect(),
-        None => Vec::new(),
-    };
-    Ok(Some(tolerance(&health, &servers)))
+    let servers = state.servers.into_values().collect_vec();
+    Some(tolerance(state.failure_tolerance, &servers))
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_api::methods::operator::{ClusterHealth, ServerHealth};
+
+    use super::*;
+
+    /// Returns the health of the servers `s1` and `s2`, of which the latter may have a `problem`.
+    fn health(failure_tolerance: i64, problem: &str) -> ClusterHealth {
+        let server = |name: &str, problem: &str| ServerHealth {
+            id: name.to_owned(),
+            name: name.to_owned(),
+            is_healthy: problem.is_empty(),
+            problem: problem.to_owned(),
+            ..ServerHealth::default()
+        };
+        ClusterHealth {
+            is_healthy: problem.is_empty(),
+            failure_tolerance,
+            servers: vec![server("s1", ""), server("s2", problem)],
+            ..ClusterHealth::default()
+        }
+    }
+
+    fn with_backup(name: &str, last_success: u64, is_overdue: bool) -> ServerReport {
+        let backup = Backup { last_success, is_overdue, ..Backup::default() };
+        ServerReport { name: name.to_owned(), backup: Some(backup), ..ServerReport::default() }
+    }
+
+    #[test]
+    fn server_may_be_stopped_only_if_all_are_healthy_and_one_may_fail() {
+        for (failure_tolerance, problem, expected) in [
+            (1, "", None),
+            (0, "", Some("2 of 2 servers, none may fail")),
+            (1, "it has failed", Some("1 of 2 servers, 1 may fail; s2: it has failed")),
+        ] {
+            let state = AutopilotState::from(&health(failure_tolerance, problem));
+            assert_eq!(reason_not_to_stop(state).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn response_without_the_expected_fields_is_not_safe() {
+        assert!(reason_not_to_stop(serde_json::from_str("{}").unwrap()).is_some());
+    }
+
+    #[test]
+    fn only_the_newest_backup_counts() {
+        let servers = vec![with_backup("s1", 2_000, false), with_backup("s2", 1_000, true)];
+        let mut summary = Summary { servers, ..Summary::default() };
+        assert!(!is_degraded(&summary));
+        assert_eq!(rows(&summary), [["Backup:", "saved by s1 at 1970-01-01T00:00:02Z"]]);
+
+        summary.servers.remove(0);
+        assert!(is_degraded(&summary));
+        assert_eq!(rows(&summary), [["Backup:", "saved by s2 at 1970-01-01T00:00:01Z; overdue"]]);
+    }
+
+    #[test]
+    fn servers_are_degraded_by_any_trouble_but_not_by_a_lack_of_spares() {
+        let with_health = |health| Summary { health: Some(health), ..Summary::default() };
+        let with_report = |report| Summary { servers: vec![report], ..Summary::default() };
+        assert!(!is_degraded(&with_health(health(0, ""))));
+
+        for summary in [
+            with_health(health(1, "it has failed")),
+            with_health(ClusterHealth { left_out: vec!["s3".to_owned()], ..health(1, "") }),
+            with_report(ServerReport { is_disk_low: true, ..ServerReport::default() }),
+            with_report(ServerReport { is_outside: true, ..ServerReport::default() }),
+        ] {
+            assert!(is_degraded(&summary), "{summary:?}");
+        }
+    }
 }
