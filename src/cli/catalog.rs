@@ -65,14 +65,14 @@ struct NodesOptions {
     service: Option<String>,
 }
 
-/// A node as returned by both `catalog/nodes` and `catalog/service`.
+/// A node as returned by `catalog/nodes`, `catalog/service` and `health/service`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Node {
+pub(super) struct Node {
     #[serde(rename = "ID")]
     id: String,
     #[serde(rename = "Node")]
-    name: String,
+    pub(super) name: String,
     address: String,
     datacenter: String,
     tagged_addresses: Option<BTreeMap<String, String>>,

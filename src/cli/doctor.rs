@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use herald_http_client::HttpClient;
 use herald_operator::doctor::{Finding, Status};
 use herald_types::SERVERS_SERVICE;
 
+use super::agent_self::AgentSelf;
 use super::connection::ConnectionFlags;
 use super::exit::Exit;
 use super::table::{row, table};
@@ -86,8 +87,8 @@ async fn resolve(name: &str) -> Option<IpAddr> {
 /// Looks up the servers as a program on this host would.
 async fn check_resolver(client: &HttpClient) -> Finding {
     const CHECK: &str = "resolver";
-    let agent: Value = client.get("/v1/agent/self").await.unwrap_or_default();
-    let domain = agent["DebugConfig"]["DNSDomain"].as_str().unwrap_or("consul");
+    let agent: AgentSelf = client.get("/v1/agent/self").await.unwrap_or_default();
+    let domain = agent.settings.dns_domain.as_deref().unwrap_or("consul");
     // The final dot stops the resolver from appending search domains.
     let name = format!("{SERVERS_SERVICE}.service.{}.", domain.trim_end_matches('.'));
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use data_encoding::BASE64;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
 use herald_client::kv::{BlockingQuery, Condition, KvClient};
 use herald_client::session::{Behavior, Session, SessionClient};
@@ -18,6 +19,7 @@ use herald_local::events::REMOTE_EXEC_EVENT;
 use herald_runtime::clock;
 use herald_types::duration::{self, SignedDuration};
 
+use super::catalog::Node;
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::event::Recipients;
 use super::exit::Exit;
@@ -64,6 +66,13 @@ pub(super) struct Options {
     /// Command with its arguments, or - to read a script from standard input.
     #[arg(trailing_var_arg = true, value_hint = clap::ValueHint::CommandWithArguments)]
     command: Vec<String>,
+}
+
+/// An item of `/v1/health/service/consul`.
+#[derive(Deserialize)]
+struct HealthyServer {
+    #[serde(rename = "Node")]
+    node: Node,
 }
 
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
@@ -145,13 +154,12 @@ impl Options {
         let mut parameters = self.read.parameters();
         parameters.push("passing=1".to_owned());
         let path = with_query("/v1/health/service/consul", &parameters);
-        let servers: Value = client.get(&path).await?;
-        let node =
-            servers[0]["Node"]["Node"].as_str().context("the datacenter has no healthy server")?;
+        let servers: Vec<HealthyServer> = client.get(&path).await?;
+        let server = servers.first().context("the datacenter has no healthy server")?;
 
         let body = json!({
             "Name": SESSION_NAME,
-            "Node": node,
+            "Node": server.node.name,
             "Checks": [],
             "Behavior": Behavior::Delete,
             "TTL": duration::format(SESSION_TTL),

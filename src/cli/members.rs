@@ -21,7 +21,7 @@ use super::{block_on, print};
 pub(super) const STATUS_ALIVE: u8 = 1;
 const STATUS_LEAVING: u8 = 2;
 const STATUS_LEFT: u8 = 3;
-pub(super) const STATUS_FAILED: u8 = 4;
+const STATUS_FAILED: u8 = 4;
 
 /// Exit code if no member is listed, as in Consul.
 const EXIT_NO_MEMBERS: u8 = 2;
@@ -51,7 +51,7 @@ pub(super) struct Options {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Member {
-    name: String,
+    pub(super) name: String,
     addr: String,
     port: u16,
     tags: BTreeMap<String, String>,
@@ -131,8 +131,12 @@ impl Member {
         }
     }
 
-    fn is_alive(&self) -> bool {
+    pub(super) fn is_alive(&self) -> bool {
         self.status == STATUS_ALIVE
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.status == STATUS_FAILED
     }
 
     fn address(&self) -> Target {

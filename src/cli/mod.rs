@@ -9,6 +9,7 @@
 
 mod acl;
 mod agent;
+mod agent_self;
 mod catalog;
 mod completion;
 mod connection;

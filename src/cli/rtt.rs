@@ -1,11 +1,12 @@
 //! `herald rtt`: estimates the round-trip time between two nodes.
 
 use anyhow::{Context, Result, bail};
-use serde::Deserialize;
 
+use herald_api::methods::coordinate::{DatacenterRecord, LocationRecord};
 use herald_http_client::HttpClient;
 use herald_types::Coordinate;
 
+use super::agent_self::{AgentSelf, Identity};
 use super::connection::ConnectionFlags;
 use super::text::escape;
 use super::{block_on, print};
@@ -21,45 +22,6 @@ pub(super) struct Options {
     wan: bool,
     /// Names of one or two nodes, as shown by `members`.
     nodes: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Entry {
-    node: String,
-    coord: RawCoordinate,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RawCoordinate {
-    vec: Vec<f64>,
-    error: f64,
-    adjustment: f64,
-    height: f64,
-}
-
-/// The coordinates of one datacenter's servers in one network area, such as the WAN pool.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Area {
-    datacenter: String,
-    #[serde(rename = "AreaID")]
-    id: String,
-    coordinates: Option<Vec<Entry>>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct AgentSelf {
-    config: Config,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Config {
-    node_name: String,
-    datacenter: String,
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
@@ -95,37 +57,37 @@ pub(super) fn run(options: &Options) -> Result<()> {
 fn local_node_name(client: &HttpClient, options: &Options) -> Result<String> {
     let agent: AgentSelf =
         block_on(client.get("/v1/agent/self"))?.context("Unable to look up agent info")?;
-    let Config { node_name, datacenter } = agent.config;
+    let Identity { node_name, datacenter, .. } = agent.identity;
     Ok(if options.wan { format!("{node_name}.{datacenter}") } else { node_name })
 }
 
-fn lan_coordinates(client: &HttpClient) -> Result<Vec<Entry>> {
-    let entries: Vec<Entry> = block_on(client.get("/v1/coordinate/nodes"))??;
+fn lan_coordinates(client: &HttpClient) -> Result<Vec<LocationRecord>> {
+    let entries: Vec<LocationRecord> = block_on(client.get("/v1/coordinate/nodes"))??;
     Ok(entries)
 }
 
 /// Returns the servers' coordinates under their WAN pool names.
-fn wan_coordinates(client: &HttpClient) -> Result<Vec<Entry>> {
-    let areas: Vec<Area> = block_on(client.get("/v1/coordinate/datacenters"))??;
+fn wan_coordinates(client: &HttpClient) -> Result<Vec<LocationRecord>> {
+    let records: Vec<DatacenterRecord> = block_on(client.get("/v1/coordinate/datacenters"))??;
     let mut entries = Vec::new();
-    for area in areas {
+    for record in records {
         // Consul Enterprise has other network areas, whose coordinates are not comparable.
-        if area.id != "wan" {
+        if record.area != "wan" {
             continue;
         }
-        for entry in area.coordinates.unwrap_or_default() {
-            let node = format!("{}.{}", entry.node, area.datacenter);
-            entries.push(Entry { node, coord: entry.coord });
+        for server in record.servers {
+            let node = format!("{}.{}", server.node, record.datacenter);
+            entries.push(LocationRecord { node, ..server });
         }
     }
     Ok(entries)
 }
 
-fn find(coordinates: &[Entry], node: &str) -> Result<Coordinate> {
-    let is_node = |entry: &&Entry| entry.node.eq_ignore_ascii_case(node);
-    let Some(Entry { coord, .. }) = coordinates.iter().find(is_node) else {
+fn find(coordinates: &[LocationRecord], node: &str) -> Result<Coordinate> {
+    let is_node = |entry: &&LocationRecord| entry.node.eq_ignore_ascii_case(node);
+    let Some(LocationRecord { coordinate: found, .. }) = coordinates.iter().find(is_node) else {
         bail!("Could not find a coordinate for node {node:?}");
     };
-    Coordinate::new(&coord.vec, coord.error, coord.adjustment, coord.height)
+    Coordinate::new(found.vector.as_slice(), found.error, found.adjustment, found.height)
         .with_context(|| format!("invalid coordinate of node {node:?}"))
 }

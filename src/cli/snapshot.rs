@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
 
 use herald_acl::object::{MANAGEMENT_POLICY_ID, Object as _, Token};
 use herald_http_client::HttpClient;
@@ -172,7 +171,7 @@ fn restore(options: &RestoreOptions) -> Result<()> {
     let file = options.file.open()?;
     let client = options.connection.client()?;
     // This read fails without ACLs.
-    let own_token = block_on(client.get::<Value>("/v1/acl/token/self"))?.ok();
+    let own_token = block_on(client.get::<Token>("/v1/acl/token/self"))?.ok();
     warn_about_losses(&options.file, own_token.as_ref());
 
     let mut progress = Progress::new("Sent", Some(file.metadata()?.len()));
@@ -195,7 +194,7 @@ fn restore(options: &RestoreOptions) -> Result<()> {
 
 /// Says on standard error what a restore of `file` leaves out, and whether it replaces `own_token`.
 /// Prints nothing if the file is unusable, because the leader will say why.
-fn warn_about_losses(file: &FileArgument, own_token: Option<&Value>) {
+fn warn_about_losses(file: &FileArgument, own_token: Option<&Token>) {
     let Ok(contents) = file.read() else {
         return;
     };
@@ -210,12 +209,12 @@ fn warn_about_losses(file: &FileArgument, own_token: Option<&Value>) {
 
     eprint!("{}", left_out_notice(&left_out));
     if let Some(token) = own_token {
-        eprint!("{}", token_notice(&state, &token["SecretID"]));
+        eprint!("{}", token_notice(&state, &token.secret));
     }
 }
 
 /// Says which tokens will manage the cluster once `state` is restored, unless `secret` is one of them.
-fn token_notice(state: &State, secret: &Value) -> String {
+fn token_notice(state: &State, secret: &str) -> String {
     let is_management =
         |token: &Token| token.policies.iter().any(|policy| policy.id == MANAGEMENT_POLICY_ID);
     let managers: Vec<Token> = state
@@ -224,7 +223,7 @@ fn token_notice(state: &State, secret: &Value) -> String {
         .map(|row| Token::from_row(&state.acl, row))
         .filter(is_management)
         .collect();
-    if managers.iter().any(|token| *secret == json!(token.secret)) {
+    if managers.iter().any(|token| token.secret == secret) {
         return String::new();
     }
 

@@ -3,11 +3,14 @@
 //! The candidates come from the catalog API, because the DNS server of a client agent knows only
 //! the names that it has been queried for.
 
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 
 use herald_document::closest_match;
 use herald_http_client::{HttpClient, RequestError};
 use herald_wire::explanation::Explanation;
+
+use super::agent_self::AgentSelf;
+use super::catalog::Node;
 
 /// Adds a note with a similar name if the explained name does not exist. Does nothing if a request
 /// fails.
@@ -33,18 +36,18 @@ struct KnownNames {
 
 impl KnownNames {
     async fn fetch(client: &HttpClient) -> Result<Self, RequestError> {
-        let agent: Value = client.get("/v1/agent/self").await?;
+        let agent: AgentSelf = client.get("/v1/agent/self").await?;
         // Stale reads also work without a leader.
-        let services: Map<String, Value> = client.get("/v1/catalog/services?stale=").await?;
-        let nodes: Vec<Value> = client.get("/v1/catalog/nodes?stale=").await?;
+        let services: BTreeMap<String, Option<Vec<String>>> =
+            client.get("/v1/catalog/services?stale=").await?;
+        let nodes: Vec<Node> = client.get("/v1/catalog/nodes?stale=").await?;
 
-        let lowercase = |value: &Value| value.as_str().unwrap_or_default().to_ascii_lowercase();
-        let domain = lowercase(&agent["DebugConfig"]["DNSDomain"]);
+        let domain = agent.settings.dns_domain.unwrap_or_default();
         Ok(Self {
-            domain: domain.trim_end_matches('.').to_owned(),
-            datacenter: lowercase(&agent["Config"]["Datacenter"]),
+            domain: domain.trim_end_matches('.').to_ascii_lowercase(),
+            datacenter: agent.identity.datacenter.to_ascii_lowercase(),
             services: services.keys().map(|name| name.to_ascii_lowercase()).collect(),
-            nodes: nodes.iter().map(|node| lowercase(&node["Node"])).collect(),
+            nodes: nodes.iter().map(|node| node.name.to_ascii_lowercase()).collect(),
         })
     }
 

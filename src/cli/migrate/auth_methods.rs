@@ -1,29 +1,18 @@
 //! Compares the auth methods that Consul has with those that herald would have. Some releases of
 //! Consul write only the first one into a snapshot, so the files alone do not tell what is missing.
 
-use serde::Deserialize;
-use serde_json::Value;
-
 use herald_acl::object::{AuthMethod, Object as _};
 use herald_operator::doctor::{Finding, Status};
 use herald_store::acl::Acl;
 
+use crate::cli::members::Member;
+
 pub(super) const CHECK: &str = "auth methods";
 
-/// An item of `/v1/acl/auth-methods`.
-#[derive(Deserialize)]
-pub(super) struct ListedMethod {
-    #[serde(rename = "Name")]
-    name: String,
-    #[serde(rename = "Type")]
-    method_type: String,
-}
-
 /// Returns a warning if a snapshot of one of the servers among `members` would lack some of `listed`.
-pub(super) fn snapshot_warning(listed: &[ListedMethod], members: &[Value]) -> Option<Finding> {
-    let is_affected = |member: &Value| {
-        let tags = &member["Tags"];
-        tags["role"] == "consul" && tags["build"].as_str().is_some_and(saves_only_the_first)
+pub(super) fn snapshot_warning(listed: &[AuthMethod], members: &[Member]) -> Option<Finding> {
+    let is_affected = |member: &Member| {
+        member.tag("role") == "consul" && saves_only_the_first(member.tag("build"))
     };
     if listed.len() < 2 || !members.iter().any(is_affected) {
         return None;
@@ -49,9 +38,9 @@ fn saves_only_the_first(build: &str) -> bool {
 }
 
 /// Names each method that only one of `listed` and `imported` has.
-pub(super) fn compare(listed: &[ListedMethod], imported: &Acl) -> Vec<Finding> {
+pub(super) fn compare(listed: &[AuthMethod], imported: &Acl) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for ListedMethod { name, method_type } in listed {
+    for AuthMethod { name, method_type, .. } in listed {
         if AuthMethod::find(imported, name).is_some() {
             continue;
         }
@@ -96,7 +85,11 @@ mod tests {
 
     #[test]
     fn method_that_no_file_has_is_named_with_the_cure() {
-        let listed = [ListedMethod { name: "second".to_owned(), method_type: "jwt".to_owned() }];
+        let listed = [AuthMethod {
+            name: "second".to_owned(),
+            method_type: "jwt".to_owned(),
+            ..AuthMethod::default()
+        }];
         let findings = compare(&listed, &Acl::default());
         assert_eq!(findings.len(), 1);
         assert!(findings[0].fix.contains("auth-method update -name second"));

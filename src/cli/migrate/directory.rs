@@ -2,22 +2,22 @@
 
 use std::path::Path;
 
-use serde_json::Value;
-
 use herald_config::{ASSUMED_DATA_DIR, Config};
 use herald_import::{AgentFiles, Directory, ImportError, Takeover};
 use herald_operator::doctor::{Finding, Status};
+
+use crate::cli::agent_self::Settings;
 
 const CHECK: &str = "data directory";
 const RUN_THERE: &str =
     "run this command on the agent's machine, as its user and in its working directory";
 
-/// Reads what the takeover would, for the agent with these `settings` (its `DebugConfig`).
+/// Reads what the takeover would, for the agent with these `settings`.
 ///
 /// # Errors
 /// The finding that says why the directory was not read, or why the takeover would fail.
-pub(super) fn rehearse(settings: &Value) -> Result<Takeover, Finding> {
-    let path = settings["DataDir"].as_str().unwrap_or_default();
+pub(super) fn rehearse(settings: &Settings) -> Result<Takeover, Finding> {
+    let path = settings.data_dir.as_deref().unwrap_or_default();
     let not_examined = |reason: &str| {
         let text = format!("{path:?} was not examined: {reason}");
         Status::Warning.finding(CHECK, text, RUN_THERE)
@@ -33,21 +33,20 @@ pub(super) fn rehearse(settings: &Value) -> Result<Takeover, Finding> {
         Err(error) => return Err(not_examined(&describe(&error))),
     }
 
-    let is_server = settings["ServerMode"] == true;
-    directory.rehearse(is_server).map_err(|error| {
+    directory.rehearse(settings.is_server).map_err(|error| {
         let text = format!("herald would not start: {}", describe(&error));
         Status::Failure.finding(CHECK, text, "")
     })
 }
 
 /// Warns if herald, started with `config`, would not open the directory of the running agent.
-pub(super) fn compare(config: &Config, settings: &Value) -> Option<Finding> {
+pub(super) fn compare(config: &Config, settings: &Settings) -> Option<Finding> {
     let identity = &config.identity;
     let configured = match &identity.consul_directory {
         Some(directory) => directory.path(),
         None => identity.data_dir.as_deref()?,
     };
-    let running = Path::new(settings["DataDir"].as_str()?).canonicalize().ok()?;
+    let running = Path::new(settings.data_dir.as_deref()?).canonicalize().ok()?;
 
     // Files without `data_dir` have a warning of their own.
     let is_missing = configured == Path::new(ASSUMED_DATA_DIR);
@@ -68,7 +67,7 @@ pub(super) fn compare(config: &Config, settings: &Value) -> Option<Finding> {
 pub(super) fn check(
     files: Option<&AgentFiles>,
     config: Option<&Config>,
-    settings: &Value,
+    settings: &Settings,
 ) -> Vec<Finding> {
     let Some(files) = files else {
         let text = "herald would go on with its own files from an earlier takeover";
@@ -80,12 +79,11 @@ pub(super) fn check(
     if let Some(config) = config {
         let mut limits = config.local.limits.clone();
         // A flag may set this, and the files do not show it.
-        if settings["EnableRemoteScriptChecks"] == true {
+        if settings.enable_remote_script_checks {
             limits.enable_script_checks = true;
         }
-        let is_server = settings["ServerMode"] == true;
         let node = config.identity.node.clone();
-        losses.extend(files.registrations.refusals(limits, is_server, node));
+        losses.extend(files.registrations.refusals(limits, settings.is_server, node));
     }
     let warn = |loss| Status::Warning.finding(CHECK, format!("would be left out: {loss}"), "");
     losses.iter().map(warn).collect()

@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use itertools::Itertools as _;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
-use herald_acl::object::{Object as _, Policy};
+use herald_acl::object::{AuthMethod, Object as _, Policy};
 use herald_api::wire::NodeService;
 use herald_config::{Config, Flags};
 use herald_http_client::HttpClient;
@@ -25,11 +25,11 @@ use herald_store::State;
 use herald_store::archive::{self, MAX_STATE_BYTES};
 use herald_store::catalog::Instance;
 
-use self::auth_methods::ListedMethod;
+use super::agent_self::{AgentSelf, Settings};
 use super::connection::ConnectionFlags;
 use super::exit::Exit;
-use super::members::{STATUS_ALIVE, STATUS_FAILED};
-use super::text::{Format, items};
+use super::members::Member;
+use super::text::Format;
 use super::{Command, block_on, commands, doctor, validate};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
@@ -61,15 +61,14 @@ struct Options {
 
 fn check(options: &Options) -> Result<(), Exit> {
     let client = options.connection.client()?;
-    let agent = query_consul(&client, "/v1/agent/self")?;
-    let member_list = query_consul(&client, "/v1/agent/members")?;
-    let members = items(&member_list);
-    let settings = &agent["DebugConfig"];
+    let agent: AgentSelf = query_consul(&client, "/v1/agent/self")?;
+    let members: Vec<Member> = query_consul(&client, "/v1/agent/members")?;
+    let settings = &agent.settings;
 
-    let mut findings = check_members(&agent, members);
+    let mut findings = check_members(&agent, &members);
     findings.extend(check_agent(settings));
     let methods = list_auth_methods(&client, settings, &mut findings)?;
-    let snapshot_warning = auth_methods::snapshot_warning(&methods, members);
+    let snapshot_warning = auth_methods::snapshot_warning(&methods, &members);
 
     let mut takeover = directory::rehearse(settings);
     let mut imported = match &mut takeover {
@@ -78,7 +77,6 @@ fn check(options: &Options) -> Result<(), Exit> {
     };
     // Do not request a snapshot that loses auth methods: the leader keeps the snapshot that it
     // sends, and would restart from it.
-
     if imported.is_none() && snapshot_warning.is_none() {
         imported = Some(fetch_state(&client)?);
     }
@@ -108,21 +106,20 @@ fn check(options: &Options) -> Result<(), Exit> {
     doctor::report(&findings, options.format)
 }
 
-fn query_consul(client: &HttpClient, path: &str) -> Result<Value> {
-    block_on(client.get::<Value>(path))?
-        .with_context(|| format!("Error querying Consul for {path}"))
+fn query_consul<T: DeserializeOwned>(client: &HttpClient, path: &str) -> Result<T> {
+    block_on(client.get::<T>(path))?.with_context(|| format!("Error querying Consul for {path}"))
 }
 
 /// Returns Consul's auth methods, or adds a finding that says why it cannot.
 fn list_auth_methods(
     client: &HttpClient,
-    settings: &Value,
+    settings: &Settings,
     findings: &mut Vec<Finding>,
-) -> Result<Vec<ListedMethod>> {
-    if settings["ACLsEnabled"] != true {
+) -> Result<Vec<AuthMethod>> {
+    if !settings.acls_enabled {
         return Ok(Vec::new());
     }
-    match block_on(client.get::<Option<Vec<ListedMethod>>>("/v1/acl/auth-methods"))? {
+    match block_on(client.get::<Option<Vec<AuthMethod>>>("/v1/acl/auth-methods"))? {
         Ok(methods) => Ok(methods.unwrap_or_default()),
         // A secondary datacenter refuses this unless it replicates tokens, and then has none.
         Err(error) => {
@@ -161,13 +158,13 @@ fn some_of<T: std::fmt::Display>(names: &[T]) -> String {
     }
 }
 
-fn check_members(agent: &Value, members: &[Value]) -> Vec<Finding> {
+fn check_members(agent: &AgentSelf, members: &[Member]) -> Vec<Finding> {
     const CHECK: &str = "members";
     // The role of a server is `consul`, and that of a client agent is `node`.
-    let servers = member_names(members, "consul", STATUS_ALIVE);
-    let failed_servers = member_names(members, "consul", STATUS_FAILED);
-    let client_count = member_names(members, "node", STATUS_ALIVE).len();
-    let version = agent["Config"]["Version"].as_str().unwrap_or_default();
+    let servers = member_names(members, "consul", Member::is_alive);
+    let failed_servers = member_names(members, "consul", Member::has_failed);
+    let client_count = member_names(members, "node", Member::is_alive).len();
+    let version = &agent.identity.version;
 
     let summary = format!(
         "Consul {version} has {} servers ({}) and {client_count} client agents",
@@ -182,9 +179,7 @@ fn check_members(agent: &Value, members: &[Value]) -> Vec<Finding> {
         findings.push(Status::Warning.finding(CHECK, text, fix));
     }
 
-    let is_enterprise =
-        version.contains("+ent") || agent["Stats"]["build"]["version_metadata"] == "ent";
-    if is_enterprise || members.iter().any(is_in_segment_or_partition) {
+    if agent.is_enterprise() || members.iter().any(is_in_segment_or_partition) {
         let text = "herald has no namespaces, admin partitions or network segments";
         let fix = "move to Consul's community edition first";
         findings.push(Status::Failure.finding(CHECK, text, fix));
@@ -192,30 +187,29 @@ fn check_members(agent: &Value, members: &[Value]) -> Vec<Finding> {
     findings
 }
 
-/// Returns the names of the members that have this `role` and `status`.
-fn member_names<'a>(members: &'a [Value], role: &str, status: u8) -> Vec<&'a str> {
+/// Returns the names of the members that have this `role`, and satisfy `has_status`.
+fn member_names<'a>(
+    members: &'a [Member],
+    role: &str,
+    has_status: fn(&Member) -> bool,
+) -> Vec<&'a str> {
     members
         .iter()
-        .filter(|member| tag(member, "role") == role && member["Status"] == status)
-        .map(|member| member["Name"].as_str().unwrap_or_default())
+        .filter(|member| member.tag("role") == role && has_status(member))
+        .map(|member| member.name.as_str())
         .collect()
 }
 
 /// Returns whether a member is in a network segment or an admin partition other than the default.
-fn is_in_segment_or_partition(member: &Value) -> bool {
-    let is_in_default_partition = matches!(tag(member, "ap"), "" | "default");
-    !tag(member, "segment").is_empty() || !is_in_default_partition
-}
-
-fn tag<'a>(member: &'a Value, name: &str) -> &'a str {
-    member["Tags"][name].as_str().unwrap_or_default()
+fn is_in_segment_or_partition(member: &Member) -> bool {
+    let is_in_default_partition = matches!(member.tag("ap"), "" | "default");
+    !member.tag("segment").is_empty() || !is_in_default_partition
 }
 
 /// Checks the settings that the agent runs with, which include its flags.
-fn check_agent(settings: &Value) -> Option<Finding> {
-    let is_server = settings["ServerMode"] == true;
-    let can_bootstrap = settings["Bootstrap"] == true || settings["BootstrapExpect"] != 0;
-    if !is_server || can_bootstrap {
+fn check_agent(settings: &Settings) -> Option<Finding> {
+    let can_bootstrap = settings.bootstrap || settings.bootstrap_expect != 0;
+    if !settings.is_server || can_bootstrap {
         return None;
     }
     let text =

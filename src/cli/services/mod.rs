@@ -4,9 +4,11 @@
 
 mod drain;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use herald_config::{self as config, ServiceFile};
@@ -77,6 +79,13 @@ struct DeregisterOptions {
     files: Vec<String>,
 }
 
+/// An item of `/v1/agent/services`.
+#[derive(Deserialize)]
+struct RegisteredInstance {
+    #[serde(rename = "Service")]
+    service: String,
+}
+
 fn register(options: &RegisterOptions) -> Result<()> {
     let services = match (&options.name, options.files.as_slice()) {
         (Some(_), [_, ..]) => bail!(FLAGS_AND_FILES),
@@ -135,11 +144,11 @@ fn deregister(options: &DeregisterOptions) -> Result<(), Exit> {
 
 /// Returns the hint to append to the error message about `unknown`, an ID that the agent does not
 /// have. `registered` holds the agent's services by ID.
-fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
+fn suggest_id(unknown: &str, registered: &BTreeMap<String, RegisteredInstance>) -> String {
     // A common error is to give the service name instead of an instance ID.
     let by_name = registered
         .iter()
-        .find(|(_, instance)| instance["Service"] == unknown)
+        .find(|(_, instance)| instance.service == unknown)
         .map(|(id, _)| id.as_str());
     let ids: Vec<&str> = registered.keys().map(String::as_str).collect();
     match by_name.or_else(|| herald_document::closest_match(unknown, &ids)) {
