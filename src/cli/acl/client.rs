@@ -7,7 +7,8 @@ use serde_json::Value;
 use herald_acl::object::{ANONYMOUS_ID, is_uuid};
 use herald_http_client::{HttpClient, Method, RequestError, encode};
 
-use super::kind::{Kind, POLICY, ROLE, TOKEN};
+use super::kind::{AUTH_METHOD, Kind, POLICY, ROLE, TOKEN};
+use super::layout::Layout;
 use crate::cli::block_on;
 use crate::cli::connection::{ConnectionFlags, ReadFlags, with_query};
 use crate::cli::text::items;
@@ -97,7 +98,7 @@ impl AclClient {
         let subpath = match key {
             Key::Id(prefix) => encode(&self.complete_id(kind, prefix)?),
             // An auth method is identified by its name.
-            Key::Name(name) if kind.id == "Name" => encode(name),
+            Key::Name(name) if kind.path == AUTH_METHOD.path => encode(name),
             Key::Name(name) => format!("name/{}", encode(name)),
         };
         match self.get(&format!("{}/{subpath}", kind.path)) {
@@ -121,9 +122,11 @@ impl AclClient {
         }
 
         let list = self.list(kind)?;
-        let ids = items(&list).iter().filter_map(|object| object[kind.id].as_str());
+        let layouts: Vec<Layout> =
+            items(&list).iter().map(|object| kind.layout(object)).try_collect()?;
+        let ids = layouts.iter().map(|layout| &layout.id);
         match ids.filter(|id| id.starts_with(&prefix)).at_most_one() {
-            Ok(Some(id)) => Ok(id.to_owned()),
+            Ok(Some(id)) => Ok(id.clone()),
             Ok(None) => bail!("No such {noun} ID with prefix: {prefix}"),
             Err(_) => bail!("Partial {noun} ID is not unique: {prefix}"),
         }

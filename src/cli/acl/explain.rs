@@ -5,14 +5,16 @@ use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_acl::Resource;
+use herald_acl::response::Decision;
+use herald_api::methods::acl::Suggestion;
 use herald_http_client::{HttpClient, Method, encode};
 
 use super::client::AclFlags;
-use super::format::{FormatFlag, text};
-use super::kind::TOKEN;
+use super::format::FormatFlag;
+use super::kind::{TOKEN, decode};
 use crate::cli::exit::Exit;
 use crate::cli::table::{row, table};
-use crate::cli::text::items;
+use crate::cli::text::{escape, items};
 use crate::cli::{block_on, print};
 
 /// Exit code if the token does not have the permission.
@@ -37,10 +39,11 @@ pub(super) struct ExplainOptions {
 pub(super) fn explain(options: &ExplainOptions) -> Result<(), Exit> {
     let parameters = options.parameters()?;
     let client = options.acl.client()?.with_parameters(parameters);
-    let decision = client.get("explain").context("Error explaining")?;
+    let response = client.get("explain").context("Error explaining")?;
+    let decision: Decision = decode(&response).context("Error explaining")?;
 
-    options.format.print(&decision, || describe_decision(&decision))?;
-    if is_allowed(&decision) { Ok(()) } else { Err(Exit::Code(EXIT_DENIED)) }
+    options.format.print(&response, || Ok(describe_decision(&decision)))?;
+    if decision.is_allowed { Ok(()) } else { Err(Exit::Code(EXIT_DENIED)) }
 }
 
 impl ExplainOptions {
@@ -72,27 +75,22 @@ impl ExplainOptions {
     }
 }
 
-fn is_allowed(decision: &Value) -> bool {
-    decision["Allowed"] == true
-}
-
 /// Formats a decision as a table, with the rule or the default policy that made it.
-fn describe_decision(decision: &Value) -> String {
-    let verdict = if is_allowed(decision) { "allowed" } else { "denied" };
-    let mut rows =
-        vec![row!["Decision:", verdict], row!["AccessorID:", text(&decision["AccessorID"])]];
+fn describe_decision(decision: &Decision) -> String {
+    let verdict = if decision.is_allowed { "allowed" } else { "denied" };
+    let accessor = decision.accessor.as_deref().unwrap_or_default();
+    let mut rows = vec![row!["Decision:", verdict], row!["AccessorID:", accessor]];
 
-    let rule = text(&decision["Rule"]);
-    if rule.is_empty() {
-        let default_policy = text(&decision["DefaultPolicy"]);
+    if decision.rule.is_empty() {
+        let default_policy = &decision.default_policy;
         // Without the remark, `allow` next to `denied` would look like a contradiction.
-        let is_exempt = default_policy == "allow" && !is_allowed(decision);
+        let is_exempt = default_policy == "allow" && !decision.is_allowed;
         let remark = if is_exempt { ", which never grants this" } else { "" };
         rows.push(row!["Rule:", "none applies"]);
         rows.push(row!["Source:", format!("default policy {default_policy:?}{remark}")]);
     } else {
-        rows.push(row!["Rule:", rule]);
-        rows.push(row!["Source:", text(&decision["Source"])]);
+        rows.push(row!["Rule:", decision.rule]);
+        rows.push(row!["Source:", decision.source]);
     }
     table(&rows).trim_end().to_owned()
 }
@@ -116,10 +114,10 @@ pub(in crate::cli) fn report_missing_permission(client: &HttpClient, permissions
 /// request fails.
 fn is_denied_on_some_names(client: &HttpClient, permission: &str) -> bool {
     let path = format!("/v1/acl/explain?permission={permission}&prefix");
-    let Ok(Ok(decision)) = block_on(client.get::<Value>(&path)) else {
+    let Ok(Ok(decision)) = block_on(client.get::<Decision>(&path)) else {
         return false;
     };
-    decision["Allowed"] == false
+    !decision.is_allowed
 }
 
 /// Prints, for each token, the rules that it has used without having them. Agents record these while
@@ -155,9 +153,14 @@ pub(super) fn suggest(options: &SuggestOptions) -> Result<()> {
         None => None,
     };
     let response = client.get("dry-run").context("Error reading the dry run")?;
-    let mut findings = items(&response).to_vec();
-    if let Some(id) = &selected_id {
-        findings.retain(|finding| finding[TOKEN.id] == *id);
+    let mut findings = Vec::new();
+    let mut json_findings = Vec::new();
+    for json in items(&response) {
+        let finding: Suggestion = decode(json).context("Error reading the dry run")?;
+        if selected_id.as_ref().is_none_or(|id| finding.accessor == *id) {
+            findings.push(finding);
+            json_findings.push(json.clone());
+        }
     }
     if findings.is_empty() {
         eprintln!("No missing permission has been recorded.");
@@ -165,16 +168,16 @@ pub(super) fn suggest(options: &SuggestOptions) -> Result<()> {
 
     let describe = if selected_id.is_some() { rules } else { rules_with_heading };
     let pretty = findings.iter().map(describe).join("\n\n");
-    options.format.print(&Value::Array(findings), || pretty)
+    options.format.print(&Value::Array(json_findings), || Ok(pretty))
 }
 
 /// Returns the rules that one token has used without having them.
-fn rules(finding: &Value) -> String {
-    finding["Rules"].as_str().unwrap_or_default().trim_end().to_owned()
+fn rules(finding: &Suggestion) -> String {
+    finding.rules.trim_end().to_owned()
 }
 
 /// Like [`rules`], after a comment that names the token.
-fn rules_with_heading(finding: &Value) -> String {
-    let heading = format!("# {} {}", text(&finding[TOKEN.id]), text(&finding["Description"]));
+fn rules_with_heading(finding: &Suggestion) -> String {
+    let heading = format!("# {} {}", escape(&finding.accessor), escape(&finding.description));
     format!("{}\n{}", heading.trim_end(), rules(finding))
 }

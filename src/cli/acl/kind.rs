@@ -1,4 +1,12 @@
-//! The five kinds of object: their paths in the API, and their layout as Consul prints it.
+//! The five kinds of object: their paths in the API, and the types that the server sends for them.
+
+use anyhow::{Context as _, Result};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use herald_acl::object::{AuthMethod, BindingRule, Policy, Role, Token};
+
+use super::layout::Layout;
 
 /// One kind of object.
 pub(super) struct Kind {
@@ -8,114 +16,52 @@ pub(super) struct Kind {
     pub(super) path: &'static str,
     /// The path of the list.
     pub(super) list_path: &'static str,
-    /// The field that identifies an object.
-    pub(super) id: &'static str,
-    /// The field whose value heads an object in a list, if there is a heading.
-    pub(super) heading: Option<&'static str>,
-    /// The column at which values start.
-    pub(super) width: usize,
-    /// The single-line fields, in the order in which they are printed.
-    pub(super) lines: &'static [Line],
-}
-
-/// A field that is printed on one line.
-pub(super) struct Line {
-    /// The text before the value.
-    pub(super) label: &'static str,
-    /// The name of the field in JSON.
-    pub(super) field: &'static str,
-    pub(super) is_shown_if_empty: bool,
-}
-
-impl Line {
-    /// Creates a line that is printed even if the field is empty.
-    pub(super) const fn always(label: &'static str, field: &'static str) -> Self {
-        Self { label, field, is_shown_if_empty: true }
-    }
-
-    /// Creates a line that is omitted if the field is empty.
-    pub(super) const fn if_set(label: &'static str, field: &'static str) -> Self {
-        Self { label, field, is_shown_if_empty: false }
-    }
+    to_layout: fn(&Value) -> Result<Layout>,
 }
 
 pub(super) const TOKEN: Kind = Kind {
     noun: "token",
     path: "token",
     list_path: "tokens",
-    id: "AccessorID",
-    heading: None,
-    width: 18,
-    lines: &[
-        Line::always("AccessorID", "AccessorID"),
-        Line::if_set("SecretID", "SecretID"),
-        Line::if_set("Name", "Name"),
-        Line::always("Description", "Description"),
-        Line::always("Local", "Local"),
-        Line::if_set("Auth Method", "AuthMethod"),
-        Line::always("Create Time", "CreateTime"),
-        Line::if_set("Expiration Time", "ExpirationTime"),
-    ],
+    to_layout: |json| Ok(Layout::from(&decode::<Token>(json)?)),
 };
 
 pub(super) const POLICY: Kind = Kind {
     noun: "policy",
     path: "policy",
     list_path: "policies",
-    id: "ID",
-    heading: Some("Name"),
-    width: 14,
-    lines: &[
-        Line::always("ID", "ID"),
-        Line::always("Name", "Name"),
-        Line::always("Description", "Description"),
-        Line::always("Datacenters", "Datacenters"),
-    ],
+    to_layout: |json| Ok(Layout::from(&decode::<Policy>(json)?)),
 };
 
 pub(super) const ROLE: Kind = Kind {
     noun: "role",
     path: "role",
     list_path: "roles",
-    lines: &[
-        Line::always("ID", "ID"),
-        Line::always("Name", "Name"),
-        Line::always("Description", "Description"),
-    ],
-    ..POLICY
+    to_layout: |json| Ok(Layout::from(&decode::<Role>(json)?)),
 };
 
 pub(super) const AUTH_METHOD: Kind = Kind {
     noun: "auth method",
     path: "auth-method",
     list_path: "auth-methods",
-    id: "Name",
-    heading: Some("Name"),
-    width: 15,
-    lines: &[
-        Line::always("Name", "Name"),
-        Line::always("Type", "Type"),
-        Line::if_set("DisplayName", "DisplayName"),
-        Line::always("Description", "Description"),
-        Line::if_set("MaxTokenTTL", "MaxTokenTTL"),
-        Line::if_set("TokenLocality", "TokenLocality"),
-    ],
+    to_layout: |json| Ok(Layout::from(&decode::<AuthMethod>(json)?)),
 };
 
 pub(super) const BINDING_RULE: Kind = Kind {
     noun: "binding rule",
     path: "binding-rule",
     list_path: "binding-rules",
-    id: "ID",
-    heading: Some("ID"),
-    width: 14,
-    lines: &[
-        Line::always("ID", "ID"),
-        Line::always("AuthMethod", "AuthMethod"),
-        Line::always("Description", "Description"),
-        Line::always("BindType", "BindType"),
-        Line::always("BindName", "BindName"),
-        Line::if_set("BindVars", "BindVars"),
-        Line::always("Selector", "Selector"),
-    ],
+    to_layout: |json| Ok(Layout::from(&decode::<BindingRule>(json)?)),
 };
+
+impl Kind {
+    /// Decodes an object of this kind, and returns its layout.
+    pub(super) fn layout(&self, json: &Value) -> Result<Layout> {
+        (self.to_layout)(json)
+    }
+}
+
+/// Decodes a response as the type that the server has serialized.
+pub(super) fn decode<T: DeserializeOwned>(json: &Value) -> Result<T> {
+    T::deserialize(json).context("cannot decode the response")
+}

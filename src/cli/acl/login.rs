@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Map, Value, json};
 
+use herald_acl::object::Token;
 use herald_http_client::Method;
 use herald_runtime::private_file;
 
 use super::client::AclFlags;
 use super::fields::load_secret;
+use super::kind::decode;
 
 /// Exchanges a JWT for a new token, and writes the token's secret to a file that only its owner can
 /// read. Other commands accept that file as -token-file. The login itself needs no token.
@@ -50,14 +52,14 @@ pub(in crate::cli) fn login(options: &LoginOptions) -> Result<()> {
 
     // The token file in the environment is often the sink, which does not exist yet.
     let client = options.acl.client_with_token(None)?;
-    let token = client.send(Method::POST, "login", &body).context("Error logging in")?;
-    let secret =
-        token["SecretID"].as_str().context("Error logging in: the response has no secret")?;
+    let response = client.send(Method::POST, "login", &body).context("Error logging in")?;
+    let Token { secret, .. } = decode(&response).context("Error logging in")?;
+    ensure!(!secret.is_empty(), "Error logging in: the response has no secret");
 
     let written = private_file::replace(sink, secret.as_bytes());
     if written.is_err() {
         // Log out now: nobody else knows the secret, so nobody could do so later.
-        let client = options.acl.client_with_token(Some(secret.to_owned()))?;
+        let client = options.acl.client_with_token(Some(secret))?;
         drop(client.send(Method::POST, "logout", &Value::Null));
     }
     written.with_context(|| format!("Error writing the token to {}", sink.display()))

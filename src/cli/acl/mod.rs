@@ -1,8 +1,9 @@
 //! `herald acl`, `herald login` and `herald logout`.
 //!
-//! Objects are handled as JSON values, so an update retains the fields that this version does not
-//! know. `kind` has a table for each kind of object. The commands in `objects` are generic over the
-//! flags of a kind, which `fields` and `token` define.
+//! Objects are edited and printed with `-format=json` as JSON values, which retains the fields that this
+//! version does not know. For any other use they are decoded as the server's types, which `kind` names
+//! and `layout` converts to text. The commands in `objects` are generic over the flags of a kind, which
+//! `fields` and `token` define.
 //!
 //! **Invariant**: a secret is printed only as part of a requested token, never in an error.
 
@@ -12,6 +13,7 @@ mod fields;
 mod format;
 mod grants;
 mod kind;
+mod layout;
 mod login;
 mod objects;
 mod setup;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use herald_http_client::{Method, encode};
 
 use super::client::{AclFlags, Key};
-use super::format::{OutputFlags, text};
+use super::format::OutputFlags;
 use super::kind::{BINDING_RULE, Kind};
 use crate::cli::connection::parameter;
 use crate::cli::print;
@@ -114,19 +114,20 @@ pub(super) fn update<F: Fields>(options: &Update<F>) -> Result<()> {
     let noun = F::KIND.noun;
     let client = options.acl.client()?;
     let key = key::<F>(&options.id, options.fields.name())?;
-    let Some(Value::Object(mut old)) = client.find(&F::KIND, key)? else {
+    let Some(mut object) = client.find(&F::KIND, key)? else {
         bail!("No such {noun} with {key}");
     };
+    let id = F::KIND.layout(&object)?.id;
 
-    // The server retains the secret, so it need not cross the network again.
-    old.remove("SecretID");
-    if options.no_merge {
-        old.retain(|name, _| PERMANENT.contains(&name.as_str()));
+    if let Some(fields) = object.as_object_mut() {
+        // The server retains the secret, so it need not cross the network again.
+        fields.remove("SecretID");
+        if options.no_merge {
+            fields.retain(|name, _| PERMANENT.contains(&name.as_str()));
+        }
     }
-    let mut object = Value::Object(old);
     options.fields.apply(&mut object)?;
 
-    let id = text(&object[F::KIND.id]);
     let updated = client
         .put(&path(&F::KIND, &id), object)
         .with_context(|| format!("Error updating {noun} {id:?}"))?;
@@ -154,7 +155,7 @@ pub(super) fn delete<F: Fields>(options: &Delete<F>) -> Result<()> {
         bail!("Cannot find {noun} to delete: No such {noun} with {key}");
     };
 
-    let id = text(&object[F::KIND.id]);
+    let id = F::KIND.layout(&object)?.id;
     client
         .send(Method::DELETE, &path(&F::KIND, &id), &Value::Null)
         .with_context(|| format!("Error deleting {noun} {id:?}"))?;

@@ -1,15 +1,19 @@
 //! `herald acl templated-policy`: the built-in rules that tokens and roles can be granted.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde_json::{Value, json};
 
+use herald_acl::response::TemplateDescription;
 use herald_http_client::{Method, encode};
 
 use super::client::AclFlags;
-use super::format::{FormatFlag, OutputFlags, text};
+use super::format::{FormatFlag, OutputFlags};
 use super::grants::variables;
-use super::kind::POLICY;
+use super::kind::{POLICY, decode};
+use crate::cli::text::escape;
 use crate::cli::{Command, commands};
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
@@ -33,11 +37,9 @@ fn list(options: &ListOptions) -> Result<()> {
     let client = options.acl.client()?;
     let templates =
         client.get("templated-policies").context("Failed to retrieve the templated policy list")?;
-    options.format.print(&templates, || match templates.as_object() {
-        Some(by_name) => {
-            by_name.values().map(|template| text(&template["TemplateName"])).join("\n")
-        }
-        None => String::new(),
+    options.format.print(&templates, || {
+        let by_name: BTreeMap<String, TemplateDescription> = decode(&templates)?;
+        Ok(by_name.values().map(|template| escape(&template.name)).join("\n"))
     })
 }
 
@@ -58,13 +60,13 @@ fn read(options: &ReadOptions) -> Result<()> {
     let path = format!("templated-policy/name/{}", encode(name));
     let client = options.acl.client()?;
     let template = client.get(&path).context("Error reading the templated policy")?;
-    options.format.print(&template, || describe(&template))
+    options.format.print(&template, || Ok(describe(&decode::<TemplateDescription>(&template)?)))
 }
 
-fn describe(template: &Value) -> String {
-    let name = text(&template["TemplateName"]);
-    let description = text(&template["Description"]);
-    let rules = template["Template"].as_str().unwrap_or_default().trim();
+fn describe(template: &TemplateDescription) -> String {
+    let name = escape(&template.name);
+    let description = escape(&template.description);
+    let rules = template.rules.trim();
     let variables =
         if rules.contains("{{.Name}}") { "name (required, as in -var name:web)" } else { "none" };
     format!(

@@ -3,15 +3,17 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use herald_http_client::Method;
+use herald_acl::response::ExpandedToken;
+use herald_http_client::{Method, encode};
 
 use super::client::AclFlags;
 use super::fields::{NoFlag, load_secret, set};
-use super::format::{OutputFlags, text};
+use super::format::OutputFlags;
 use super::grants::{self, GrantFlags, GrantList};
-use super::kind::{Kind, POLICY, ROLE, TOKEN};
+use super::kind::{Kind, TOKEN, decode};
+use super::layout::Layout;
 use super::objects::{Fields, Selector, key};
-use crate::cli::text::items;
+use crate::cli::text::escape;
 
 #[derive(clap::Args)]
 pub(super) struct ByAccessor {
@@ -225,24 +227,29 @@ pub(super) fn read(options: &ReadOptions) -> Result<()> {
     }
 
     // `token/self` cannot be expanded, so this is always a second read.
-    let path = format!("token/{}", text(&token[TOKEN.id]));
-    let expanded = client
+    let path = format!("token/{}", encode(&TOKEN.layout(&token)?.id));
+    let response = client
         .with_parameters(vec!["expanded=true".to_owned()])
         .get(&path)
         .context("Error reading the token")?;
-    options.output.format.print(&expanded, || describe_expanded(&options.output, &expanded))
+    options.output.format.print(&response, || {
+        let expanded: ExpandedToken = decode(&response)?;
+        Ok(describe_expanded(&options.output, &expanded))
+    })
 }
 
 /// Formats a token, followed by its roles, its policies and the default policy.
-fn describe_expanded(output: &OutputFlags, token: &Value) -> String {
-    let mut sections = vec![output.describe(&TOKEN, token)];
-    for role in items(&token["ExpandedRoles"]) {
-        sections.push(format!("=== Role ===\n{}\n", output.describe(&ROLE, role).trim()));
+fn describe_expanded(output: &OutputFlags, expanded: &ExpandedToken) -> String {
+    let mut sections = vec![output.describe(&Layout::from(&expanded.token))];
+    for role in &expanded.roles {
+        let text = output.describe(&Layout::from(role));
+        sections.push(format!("=== Role ===\n{}\n", text.trim()));
     }
-    for policy in items(&token["ExpandedPolicies"]) {
-        sections.push(format!("=== Policy ===\n{}\n", output.describe(&POLICY, policy).trim()));
+    for policy in &expanded.policies {
+        let text = output.describe(&Layout::from(policy));
+        sections.push(format!("=== Policy ===\n{}\n", text.trim()));
     }
-    sections.push(format!("Default Policy: {}", text(&token["AgentACLDefaultPolicy"])));
+    sections.push(format!("Default Policy: {}", escape(&expanded.default_policy)));
     sections.join("\n")
 }
 
