@@ -5,8 +5,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use rustls::{AlertDescription, CertificateError};
 
-use herald_tls::{TlsClient, TlsSettings};
+use herald_tls::{TlsClient, TlsSettings, tls_cause};
 
 use super::environment::{ADDRESS_FILE, switch, value, variable};
 pub(super) use herald_http_client::with_query;
@@ -185,15 +186,17 @@ impl ReadFlags {
     }
 }
 
-/// Returns a hint at the flags that fix the TLS failure in an error `message`, or an empty string.
-/// An alert can arrive at any step of a request, so only the text identifies it.
-pub(super) fn tls_hint(message: &str) -> &'static str {
-    if message.contains("alert: CertificateRequired") {
-        "; pass -client-cert and -client-key, or set HERALD_CLIENT_CERT and HERALD_CLIENT_KEY"
-    } else if message.ends_with("not trusted here") {
-        "; pass -ca-file, or set HERALD_CACERT"
-    } else {
-        ""
+/// Returns a hint at the flags that fix the TLS failure behind `error`, or an empty string.
+pub(super) fn tls_hint(error: &anyhow::Error) -> &'static str {
+    // An alert can arrive at any step of a request, so every cause is examined.
+    match error.chain().find_map(|cause| tls_cause(cause.downcast_ref()?)) {
+        Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
+            "; pass -client-cert and -client-key, or set HERALD_CLIENT_CERT and HERALD_CLIENT_KEY"
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            "; pass -ca-file, or set HERALD_CACERT"
+        }
+        _ => "",
     }
 }
 
@@ -225,4 +228,29 @@ fn rpc_address(text: &str) -> Result<HttpAddress> {
          HTTP. Use -http-addr={address} to avoid this notice."
     );
     Ok(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use herald_tls::explain_handshake_error;
+
+    use super::*;
+
+    fn hint(cause: io::Error) -> &'static str {
+        tls_hint(&anyhow::Error::new(cause).context("Error querying agent"))
+    }
+
+    #[test]
+    fn hint_names_the_flag_for_the_tls_error() {
+        let alert = rustls::Error::AlertReceived(AlertDescription::CertificateRequired);
+        assert!(hint(io::Error::other(alert)).contains("-client-cert"));
+
+        let untrusted = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        assert!(hint(explain_handshake_error(&io::Error::other(untrusted))).contains("-ca-file"));
+
+        assert_eq!(hint(io::Error::other(rustls::Error::DecryptError)), "");
+        assert_eq!(hint(io::Error::other("not trusted here")), "");
+    }
 }

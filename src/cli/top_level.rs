@@ -1,5 +1,7 @@
 //! The table of top-level commands, and the function that runs one of them.
 
+use herald_client::refusal::Refusal;
+
 use super::exit::{EXIT_UNKNOWN_COMMAND, Exit};
 use super::{
     Command, acl, agent, catalog, commands, completion, connection, container, debug, demo, dns,
@@ -73,13 +75,19 @@ pub fn run(arguments: &[String]) -> u8 {
         Err(Exit::Error(error)) => {
             // The message may quote untrusted text from an agent.
             let message = format_error(&error);
-            eprintln!("{}{}", text::escape_lines(&message), connection::tls_hint(&message));
-            if message.contains("No cluster leader") {
+            eprintln!("{}{}", text::escape_lines(&message), connection::tls_hint(&error));
+            if lacks_leader(&error) {
                 status::explain_missing_leader();
             }
             1
         }
     }
+}
+
+/// Returns whether a request has failed because the servers have no leader.
+fn lacks_leader(error: &anyhow::Error) -> bool {
+    let refusal = error.chain().find_map(|cause| Refusal::of(cause.downcast_ref()?));
+    refusal == Some(Refusal::NoLeader)
 }
 
 fn dispatch(arguments: &[String]) -> Result<(), Exit> {
@@ -115,4 +123,33 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
 fn overview() -> String {
     let usage = "Usage: herald [--version] [--help] <command> [<args>]\n\n";
     format!("{usage}Available commands are:\n{}\n", list(&COMMANDS))
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_hooks::watch::ReadError;
+    use herald_http_client::RequestError;
+
+    use super::*;
+
+    fn response(text: &str) -> RequestError {
+        RequestError::Status { status: 500_u16.try_into().unwrap(), text: text.to_owned() }
+    }
+
+    #[test]
+    fn missing_leader_is_found_among_the_causes() {
+        let of_watch = ReadError::from(response("No cluster leader"));
+        let error = anyhow::Error::new(of_watch).context("Error querying agent");
+        assert!(lacks_leader(&error));
+        assert_eq!(
+            format_error(&error),
+            "Error querying agent: Unexpected response code: 500 (No cluster leader)"
+        );
+    }
+
+    #[test]
+    fn text_outside_the_response_is_not_a_missing_leader() {
+        let error = anyhow::Error::new(response("other")).context("key \"No cluster leader\"");
+        assert!(!lacks_leader(&error));
+    }
 }

@@ -5,6 +5,7 @@ use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_acl::object::{ANONYMOUS_ID, is_uuid};
+use herald_client::refusal::Refusal;
 use herald_http_client::{HttpClient, Method, RequestError, encode};
 
 use super::kind::{AUTH_METHOD, Kind, POLICY, ROLE, TOKEN};
@@ -135,7 +136,8 @@ impl AclClient {
 
 /// Returns whether a read failed because the object does not exist.
 fn is_missing(error: &RequestError) -> bool {
-    // A missing token is a 403, which only its text distinguishes from an unknown caller.
-    matches!(error, RequestError::Status { status, text }
-        if status.as_u16() == 404 || text.starts_with("token does not exist"))
+    let is_not_found =
+        matches!(error, RequestError::Status { status, .. } if status.as_u16() == 404);
+    // A missing token is a 403, like an unknown caller.
+    is_not_found || Refusal::of(error) == Some(Refusal::NoSuchToken)
 }

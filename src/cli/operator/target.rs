@@ -4,6 +4,7 @@ use anyhow::{Result, bail};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use herald_client::refusal::Refusal;
 use herald_http_client::{HttpResponse, Method};
 
 use crate::cli::block_on;
@@ -33,7 +34,7 @@ impl Target {
 
         match block_on(client.send_json(method, &path, body))? {
             Ok(response) => Ok(response),
-            Err(error) if error.to_string().contains("rpc: can't find ") => {
+            Err(error) if Refusal::of(&error) == Some(Refusal::UnknownMethod) => {
                 bail!("the leader runs an earlier release, which does not have this")
             }
             Err(error) => Err(error.into()),

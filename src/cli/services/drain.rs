@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use itertools::Itertools as _;
 
+use herald_client::refusal::Refusal;
 use herald_http_client::{Method, RequestError, encode};
 use herald_types::duration::{self, SignedDuration};
 use herald_wire::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
@@ -19,9 +20,6 @@ const EXIT_UNCONFIRMED: u8 = 2;
 
 /// How much longer than `-wait` the request may take.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
-
-/// The start of the agent's error message for an instance that it does not have.
-const UNKNOWN_INSTANCE: &str = "No service registered";
 
 /// Removes a service instance registered with this agent from lookups, and returns once every live
 /// server has confirmed the removal.
@@ -57,12 +55,12 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     match block_on(client.send_and_decode(Method::PUT, &path, String::new()))? {
         Ok((_headers, report)) => print_report(&report, options),
         // When a systemd unit first starts, `-undo` runs before the service is registered.
-        Err(error) if options.undo && is_not_found(&error, UNKNOWN_INSTANCE) => {
+        Err(error) if options.undo && is_unknown_instance(&error) => {
             let message = format!("Service is not registered, so not drained: {id}");
             print(&format!("{}\n", escape(&message)));
             Ok(())
         }
-        Err(error) if is_not_found(&error, UNKNOWN_INSTANCE) => {
+        Err(error) if is_unknown_instance(&error) => {
             let hint = "Use -http-addr to select the agent where it is registered.";
             Err(anyhow!("This agent has no instance with ID {id:?}. {hint}").into())
         }
@@ -102,9 +100,6 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Returns whether `error` is a 404 whose text starts with `message`. A 404 with any other text
-/// means that the endpoint itself does not exist.
-pub(super) fn is_not_found(error: &RequestError, message: &str) -> bool {
-    matches!(error, RequestError::Status { status, text }
-        if status.as_u16() == 404 && text.starts_with(message))
+pub(super) fn is_unknown_instance(error: &RequestError) -> bool {
+    Refusal::of(error) == Some(Refusal::NoSuchInstance)
 }

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use herald_config::{self as config, ServiceFile};
 use herald_http_client::encode;
 
-use self::drain::is_not_found;
+use self::drain::is_unknown_instance;
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::exit::Exit;
 use super::text::escape;
@@ -125,7 +125,7 @@ fn deregister(options: &DeregisterOptions) -> Result<(), Exit> {
         let endpoint = format!("/v1/agent/service/deregister/{}", encode(&id));
         let path = with_query(&endpoint, &options.read.parameters());
         match block_on(client.put(&path, &Value::Null))? {
-            Err(error) if is_not_found(&error, "Unknown service ID") => {
+            Err(error) if is_unknown_instance(&error) => {
                 // The hint is optional, so a failure to list the services is not reported.
                 let registered = block_on(client.get("/v1/agent/services"))?.unwrap_or_default();
                 let hint = suggest_id(&id, &registered);

@@ -42,9 +42,29 @@ pub enum TlsError {
     Versions(rustls::Error),
 }
 
+/// A failed handshake, in words for operators.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+struct ExplainedError {
+    text: String,
+    /// Not the error's source, because a report would then repeat the wording that `text` replaces.
+    original: Option<Error>,
+}
+
 /// Rewords a handshake error for operators.
 pub fn explain_handshake_error(error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), describe(error))
+    let explained = ExplainedError { text: describe(error), original: tls_cause(error).cloned() };
+    io::Error::new(error.kind(), explained)
+}
+
+/// Returns the TLS error behind the failure of a handshake, a read or a write, even if
+/// [`explain_handshake_error`] has reworded it.
+pub fn tls_cause(error: &io::Error) -> Option<&Error> {
+    let inner = error.get_ref()?;
+    match inner.downcast_ref::<ExplainedError>() {
+        Some(explained) => explained.original.as_ref(),
+        None => inner.downcast_ref::<Error>(),
+    }
 }
 
 /// Returns the rustls message, except for errors whose wording is cryptic.
@@ -53,7 +73,7 @@ fn describe(error: &io::Error) -> String {
     const NO_CIPHER: &str = "the peer has no cipher suite in common with herald, which needs ECDHE \
                              with AES-GCM or ChaCha20";
 
-    let Some(cause) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
+    let Some(cause) = tls_cause(error) else {
         if matches!(error.kind(), UnexpectedEof | ConnectionReset) {
             return "the peer closed the connection during the TLS handshake; it may have no \
                     certificate, not use TLS, or have no cipher suite in common with herald"

@@ -10,6 +10,7 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 use serde_json::value::RawValue;
 
 use herald_client::kv::{BlockingQuery, Entry, Indexed, KvClient};
+use herald_client::refusal::Refusal;
 use herald_http_client::{HttpClient, Method, RequestError, encode, with_query};
 
 /// The wait time of a blocking query.
@@ -125,7 +126,8 @@ impl std::error::Error for WatchOptionsError {}
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The request failed.
-    #[error(transparent)]
+    // Not `transparent`, which would hide the `RequestError` from the chain of causes.
+    #[error("{0}")]
     Request(#[from] RequestError),
     /// The response cannot be followed by a blocking query.
     #[error("the response has no X-Consul-Index")]
@@ -133,6 +135,16 @@ pub enum ReadError {
     /// The response cannot be decoded.
     #[error("the response is not the expected JSON: {0}")]
     Json(#[from] serde_json::Error),
+}
+
+impl ReadError {
+    /// Returns whether the server has no leader, or the agent is stopping.
+    pub(super) fn is_transient(&self) -> bool {
+        let Self::Request(error) = self else {
+            return false;
+        };
+        matches!(Refusal::of(error), Some(Refusal::NoLeader | Refusal::Stopping))
+    }
 }
 
 impl WatchOptions {

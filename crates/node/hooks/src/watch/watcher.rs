@@ -48,10 +48,7 @@ impl Watcher {
                     // The backoff does not grow for them, because that would delay changes by up to
                     // a minute. Retrying is cheap, since a server without a leader rejects a read
                     // immediately.
-                    let message = error.to_string();
-                    if message.contains("No cluster leader")
-                        || message.contains("agent is stopping")
-                    {
+                    if error.is_transient() {
                         backoff.reset();
                     }
                     let delay = backoff.next_delay();
