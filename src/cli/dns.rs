@@ -5,22 +5,26 @@ use std::ops::ControlFlow;
 
 use anyhow::{Context as _, Result, bail};
 use itertools::Itertools as _;
+use serde::Deserialize as _;
 use serde_json::Value;
 
-use herald_dns_tap::Line;
+use herald_dns_tap::{Line, LossNotice};
 use herald_http_client::{HttpClient, encode};
+use herald_reports::callers::{Caller, CallerList};
 
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;
-use super::members::STATUS_ALIVE;
+use super::members::Member;
 use super::table::{row, table};
-use super::text::{Format, escape, items, plain, truncate_to_seconds};
+use super::text::{Format, escape, format_time};
 use super::{Command, block_on, commands, print};
 
 pub(super) const COMMANDS: [Command; 2] = commands! {
     "callers" => callers(CallersOptions): "Lists the clients that ask for a service",
     "tail" => tail(TailOptions): "Streams an agent's DNS answers",
 };
+
+const CALLERS_FAILED: &str = "Error listing the callers";
 
 /// Prints a line for each DNS answer of one agent, until interrupted. With ACLs, the command needs the same
 /// permission as `herald monitor`.
@@ -98,10 +102,10 @@ fn take_complete_lines(buffer: &mut Vec<u8>) -> String {
 fn describe(json: &str) -> String {
     let Ok(line) = serde_json::from_str::<Line>(json) else {
         // Any other line counts the answers that the agent has dropped.
-        let notice = serde_json::from_str::<Value>(json).unwrap_or_default();
+        let notice = serde_json::from_str::<LossNotice>(json).unwrap_or_default();
         return format!(
             "--- {} answers are missing here, because they were not read in time\n",
-            notice["Lost"]
+            notice.lost
         );
     };
 
@@ -138,50 +142,51 @@ fn callers(options: &CallersOptions) -> Result<()> {
     let client = options.connection.client()?;
     let service = encode(options.service.as_deref().unwrap_or_default());
     let path = format!("/v1/dns/callers?service={service}&missing={}", options.missing);
-    let report: Value = block_on(client.get(&path))?.context("Error listing the callers")?;
+    let body: Value = block_on(client.get(&path))?.context(CALLERS_FAILED)?;
     if options.format == Format::Json {
-        print(&format!("{report:#}\n"));
+        print(&format!("{body:#}\n"));
         return Ok(());
     }
-    let counting_agents = &report["Agents"];
-    if *counting_agents == 0 {
+    let report = CallerList::deserialize(body).context(CALLERS_FAILED)?;
+    let counting_agents = report.agents;
+    if counting_agents == 0 {
         bail!("No agent counts its callers: set dns_config.callers.enabled.");
     }
 
-    print(&callers_table(items(&report["Callers"])));
-    if report["Omitted"] != 0 {
-        print(&format!("{} earlier callers are not listed.\n", report["Omitted"]));
+    print(&callers_table(&report.callers));
+    if report.omitted != 0 {
+        print(&format!("{} earlier callers are not listed.\n", report.omitted));
     }
-    if report["Incomplete"] == true {
+    if report.is_incomplete {
         print(
             "Callers may be missing, because there were too many: see dns_config.callers.max_entries.\n",
         );
     }
 
     // Show the total as well, because an agent that does not count may have callers too.
-    let members: Vec<Value> = block_on(client.get("/v1/agent/members"))?.unwrap_or_default();
-    let alive = members.iter().filter(|member| member["Status"] == STATUS_ALIVE).count();
-    let since = truncate_to_seconds(&plain(&report["Since"]));
+    let members: Vec<Member> = block_on(client.get("/v1/agent/members"))?.unwrap_or_default();
+    let alive = members.iter().filter(|member| member.is_alive()).count();
+    let since = format_time(report.since);
     print(&format!(
         "\nCounted by {counting_agents} of {alive} agents, since {since} or earlier.\n"
     ));
     Ok(())
 }
 
-fn callers_table(callers: &[Value]) -> String {
+fn callers_table(callers: &[Caller]) -> String {
     if callers.is_empty() {
         return "No query was counted.\n".to_owned();
     }
     let mut rows = vec![row!["Name", "Client", "Node", "Services", "Queries", "Last query"]];
     for caller in callers {
-        let services = items(&caller["Services"]).iter().map(plain).join(",");
-        let last_seen = truncate_to_seconds(&plain(&caller["LastSeen"]));
+        let services = caller.services.join(",");
+        let last_seen = format_time(caller.last_seen);
         rows.push(row![
-            plain(&caller["Name"]),
-            plain(&caller["Client"]),
-            plain(&caller["Node"]),
+            caller.name,
+            caller.client,
+            caller.node,
             services,
-            caller["Queries"],
+            caller.queries,
             last_seen
         ]);
     }

@@ -18,7 +18,7 @@ use super::text::format_pairs;
 use super::{block_on, print};
 
 // Serf's numeric member states, as in the field `Status` of `/v1/agent/members`.
-pub(super) const STATUS_ALIVE: u8 = 1;
+const STATUS_ALIVE: u8 = 1;
 const STATUS_LEAVING: u8 = 2;
 const STATUS_LEFT: u8 = 3;
 const STATUS_FAILED: u8 = 4;

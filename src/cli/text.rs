@@ -36,15 +36,6 @@ pub(super) fn format_since(time: Option<&str>) -> String {
     time.map_or_else(|| "unknown".to_owned(), truncate_to_seconds)
 }
 
-/// Formats a JSON value for a table: a string without its quotes, and null as nothing.
-pub(super) fn plain(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Null => String::new(),
-        other => other.to_string(),
-    }
-}
-
 /// Returns the items of a JSON list, or none if `value` is not a list.
 pub(super) fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)

@@ -244,6 +244,14 @@ pub struct Line {
     pub microseconds: u32,
 }
 
+/// A line of the query log that stands for answers which were dropped.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LossNotice {
+    /// The number of answers.
+    pub lost: u64,
+}
+
 impl From<Answer<'_>> for Line {
     fn from(answer: Answer<'_>) -> Self {
         let message = answer.message;

@@ -1,12 +1,11 @@
 //! An outlet formats the answers that it selects, and queues them for its reader.
 
-use std::io::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
 
-use crate::answer::{Answer, Filter, Line};
+use crate::answer::{Answer, Filter, Line, LossNotice};
 use crate::dnstap::encoder::Encoder;
 
 /// The size from which a chunk of formatted answers is queued, and the number of chunks in a queue.
@@ -16,7 +15,7 @@ const MAX_CHUNKS: usize = 64;
 /// How an outlet writes an answer.
 #[derive(Debug)]
 pub(crate) enum Format {
-    /// As a [`Line`]. Answers that were lost are reported as `{"Lost": COUNT}`.
+    /// As a [`Line`]. Answers that were lost are reported as a [`LossNotice`].
     Json,
     /// As a frame of dnstap, with this identity.
     Dnstap(String),
@@ -116,7 +115,8 @@ impl Outlet {
         let lost = self.unreported.swap(0, Ordering::Relaxed);
         if lost > 0 && matches!(self.format, Format::Json) {
             // Writing to a vector cannot fail.
-            drop(writeln!(chunk.bytes, r#"{{"Lost":{lost}}}"#));
+            drop(serde_json::to_writer(&mut chunk.bytes, &LossNotice { lost }));
+            chunk.bytes.push(b'\n');
         }
         chunk
     }
