@@ -117,9 +117,11 @@ pub(crate) struct ThreadPriority {
 impl ThreadPriority {
     /// Raises the priority by `levels`. Returns `None` if the priority cannot change.
     pub(crate) fn raise(levels: u8, wants_realtime: bool) -> Option<Self> {
-        let normal = rustix::process::getpriority_process(None)
-            .ok()
-            .filter(|_| cfg!(target_os = "linux"))?;
+        // Only Linux gives each thread a nice value of its own.
+        if !cfg!(target_os = "linux") {
+            return None;
+        }
+        let normal = rustix::process::getpriority_process(None).ok()?;
         let may_be_realtime = wants_realtime && set_realtime(true);
         if wants_realtime && !may_be_realtime {
             tracing::warn!(
