@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::ValueEnum as _;
 use itertools::Itertools;
 
-use herald_document::{parse_domain, parse_name_server, parse_tsig_secret};
+use herald_document::{NameServerError, parse_domain, parse_name_server, parse_tsig_secret};
 use herald_types::Network;
 
 use self::agent::Protocol;
@@ -227,7 +227,7 @@ fn read_tsig_secret(path: &Path) -> Result<String> {
 }
 
 /// Checks an address, but returns its text, because the default port depends on `-tls`.
-fn validate_server(text: &str) -> Result<String, &'static str> {
+fn validate_server(text: &str) -> Result<String, NameServerError> {
     parse_name_server(text, DEFAULT_DNS_PORT)?;
     Ok(text.to_owned())
 }

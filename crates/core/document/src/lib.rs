@@ -31,7 +31,8 @@ pub use fields::{Field, Fields, FromField, MAX_LIST_LENGTH, read};
 pub use problem::{Problem, closest_match, escape_truncated, quote_truncated};
 pub use tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
 pub use values::{
-    domain, headers, name_servers, parse_domain, parse_name_server, parse_tsig_secret,
+    InvalidDomain, NameServerError, TsigSecretError, domain, headers, name_servers, parse_domain,
+    parse_name_server, parse_tsig_secret,
 };
 
 #[cfg(any(test, feature = "test-support"))]

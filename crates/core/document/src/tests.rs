@@ -1,23 +1,28 @@
 //! Tests of reading fields from request bodies. Most tests of configuration files are in the
 //! crate `herald-config`.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use super::Dialect::{LenientBody, StrictBody};
 use super::*;
 
-/// Parses `text` as JSON and runs `reader` on it. Returns the value, or the message of the first
-/// problem.
+/// Parses `text` as JSON and runs `reader` on it. Returns the value, or the first problem.
 fn read<T>(
     text: &str,
     dialect: Dialect,
     reader: impl FnOnce(&mut Fields<'_>) -> T,
-) -> Result<T, String> {
+) -> Result<T, Problem> {
     let node = json::parse_body(text.as_bytes()).unwrap();
     match super::read(node, dialect, reader) {
         Ok((value, _note)) => Ok(value),
-        Err(problems) => Err(problems[0].to_http_message()),
+        Err(mut problems) => Err(problems.remove(0)),
     }
+}
+
+/// Returns the message that an HTTP client gets for `result`, which must be an error.
+fn message<T: Debug>(result: Result<T, Problem>) -> String {
+    result.unwrap_err().to_http_message()
 }
 
 #[test]
@@ -27,7 +32,7 @@ fn lists_are_bounded() {
         read(&body, StrictBody, |fields| fields.get::<Vec<String>>("Tags"))
     };
     assert!(read_tags(MAX_LIST_LENGTH).is_ok());
-    let error = read_tags(MAX_LIST_LENGTH + 1).unwrap_err();
+    let error = message(read_tags(MAX_LIST_LENGTH + 1));
     assert_eq!(error, "field Tags: 1025 elements, at most 1024 are allowed");
 }
 
@@ -60,7 +65,7 @@ fn keys_ignore_case_and_the_later_one_wins() {
 fn null_counts_as_absent_but_an_unknown_null_field_is_rejected() {
     let name = |text| read(text, StrictBody, |fields| fields.get::<Option<String>>("Name"));
     assert_eq!(name(r#"{"Name":null}"#), Ok(None));
-    assert_eq!(name(r#"{"Bogus":null}"#), Err("json: unknown field \"Bogus\"".to_owned()));
+    assert_eq!(message(name(r#"{"Bogus":null}"#)), "json: unknown field \"Bogus\"");
     let ignored =
         read(r#"{"Bogus":1}"#, LenientBody, |fields| fields.get::<Option<String>>("Name"));
     assert_eq!(ignored, Ok(None));
@@ -73,7 +78,7 @@ fn unknown_fields_are_found_at_every_level() {
             checks.list(|item| item.object(|check| check.get::<Option<Duration>>("TTL")))
         })
     });
-    assert_eq!(deep, Err("json: unknown field \"Checks[1].X\"".to_owned()));
+    assert_eq!(message(deep), "json: unknown field \"Checks[1].X\"");
 }
 
 #[test]
@@ -92,7 +97,7 @@ fn invalid_number_error_names_the_field_value_and_range() {
         });
         let expected =
             format!("field Service.Port: expected an integer of 0 to 65535, got {shown}");
-        assert_eq!(error, Err(expected));
+        assert_eq!(message(error), expected);
     }
 }
 
@@ -106,9 +111,9 @@ fn durations_are_strings_or_nanoseconds() {
     assert_eq!(duration("\"15.0s\""), Ok(Some(Duration::from_secs(15))));
     assert_eq!(duration("1000000000"), Ok(Some(Duration::from_secs(1))));
     assert_eq!(duration("null"), Ok(None));
-    assert_eq!(duration("\"\""), Err("field TTL: time: invalid duration \"\"".to_owned()));
+    assert_eq!(message(duration("\"\"")), "field TTL: time: invalid duration \"\"");
     for bad in ["-1", "\"-1s\"", "1.5", "true", "9223372036854775808"] {
-        assert!(duration(bad).unwrap_err().starts_with("field TTL: "), "{bad}");
+        assert!(message(duration(bad)).starts_with("field TTL: "), "{bad}");
     }
 }
 
@@ -138,4 +143,17 @@ fn maps_preserve_order() {
     assert_eq!(meta, Some(vec![(text("b"), text("1")), (text("a"), String::new())]));
     let header = header.unwrap();
     assert_eq!(header.first(), Some(&(text("X"), vec![text("1"), text("2")])));
+}
+
+#[test]
+fn invalid_dns_values_are_rejected_with_their_cause() {
+    assert_eq!(parse_domain(&"a.".repeat(65)), Err(InvalidDomain::TooLong(129)));
+    assert_eq!(parse_domain("a..b"), Err(InvalidDomain::Label("a..b".to_owned())));
+
+    assert_eq!(parse_name_server("ns.example", 53), Err(NameServerError::Syntax));
+    assert_eq!(parse_name_server("10.0.0.1:0", 53), Err(NameServerError::Unspecified));
+    assert_eq!(parse_name_server("[fe80::1%1]:53", 53), Err(NameServerError::Scoped));
+
+    assert_eq!(parse_tsig_secret("?"), Err(TsigSecretError::Base64));
+    assert_eq!(parse_tsig_secret("AAAA"), Err(TsigSecretError::TooShort(3)));
 }

@@ -29,6 +29,9 @@ const MAX_LABEL_BYTES: usize = 63;
 /// The port of a name server whose address has none.
 const DNS_PORT: u16 = 53;
 
+/// Minimum size of a TSIG secret: half the size of a SHA-256 digest.
+const MIN_SECRET_BYTES: usize = 16;
+
 impl Field<'_> {
     /// Reads a string and converts it with `parse`. In a file, a type error names `expected` as the
     /// expected type.
@@ -103,20 +106,29 @@ pub fn domain(field: &mut Field<'_>) -> Option<String> {
     field.parse("a domain as a string", parse_domain)
 }
 
+/// The string is not a valid domain.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidDomain {
+    /// It has this many bytes, which is more than 128.
+    #[error("domain has {0} bytes, at most {MAX_DOMAIN_BYTES} are allowed")]
+    TooLong(usize),
+    /// A label of this domain is empty, is too long or has an invalid character.
+    #[error("domain {0:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'")]
+    Label(String),
+}
+
 /// Validates a DNS domain and returns it in lower case, without a trailing dot.
 ///
 /// # Errors
 /// The domain is too long or has an invalid label.
-pub fn parse_domain(text: &str) -> Result<String, String> {
+pub fn parse_domain(text: &str) -> Result<String, InvalidDomain> {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let bytes = bare.len();
     if bytes > MAX_DOMAIN_BYTES {
-        return Err(format!("domain has {bytes} bytes, at most {MAX_DOMAIN_BYTES} are allowed"));
+        return Err(InvalidDomain::TooLong(bytes));
     }
     if !bare.split('.').all(is_valid_label) {
-        return Err(format!(
-            "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
-        ));
+        return Err(InvalidDomain::Label(text.to_owned()));
     }
     Ok(bare.to_lowercase())
 }
@@ -134,46 +146,62 @@ pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
     Some(servers.into_iter().unique().collect())
 }
 
+/// The string is not the address of a name server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameServerError {
+    /// It is not an IP address with an optional port.
+    #[error("a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53")]
+    Syntax,
+    /// The address or the port is unspecified.
+    #[error("a name server cannot have a wildcard address or port 0")]
+    Unspecified,
+    /// The address has an IPv6 zone.
+    #[error("use an address that needs no interface")]
+    Scoped,
+}
+
 /// Parses the IP address of a name server, using `port` unless the string has one.
 ///
 /// # Errors
 /// The text is not an IP address, is a wildcard address, has port 0 or names an interface.
-pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static str> {
+pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, NameServerError> {
     let parsed = match text.parse::<IpAddr>() {
         Ok(ip) => Ok(SocketAddr::new(ip, port)),
         Err(_) => text.parse::<SocketAddr>(),
     };
-    let Ok(server) = parsed else {
-        return Err(
-            "a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53",
-        );
-    };
+    let server = parsed.map_err(|_| NameServerError::Syntax)?;
 
     if server.ip().is_unspecified() || server.port() == 0 {
-        return Err("a name server cannot have a wildcard address or port 0");
+        return Err(NameServerError::Unspecified);
     }
     // `%` introduces an IPv6 zone, which names an interface of one machine.
     if text.contains('%') {
-        return Err("use an address that needs no interface");
+        return Err(NameServerError::Scoped);
     }
     Ok(server)
 }
 
-/// Decodes the secret of a TSIG key. The error never includes the secret.
+/// The string is not a usable TSIG secret. No variant includes the secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TsigSecretError {
+    /// It is not base64.
+    #[error("the secret is not base64")]
+    Base64,
+    /// It decodes to this many bytes, which is fewer than 16.
+    #[error("the secret has {0} bytes, at least {MIN_SECRET_BYTES} are needed")]
+    TooShort(usize),
+}
+
+/// Decodes the secret of a TSIG key.
 ///
 /// # Errors
 /// The secret is not base64, or has fewer than 16 bytes.
-pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
-    /// Half the size of a SHA-256 digest.
-    const MIN_SECRET_BYTES: usize = 16;
-
+pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, TsigSecretError> {
     let decoded = data_encoding::BASE64.decode(text.as_bytes());
-    let secret = decoded.map_err(|_| "the secret is not base64")?;
+    let secret = decoded.map_err(|_| TsigSecretError::Base64)?;
     let bytes = secret.len();
     if bytes < MIN_SECRET_BYTES {
-        return Err(format!(
-            "the secret has {bytes} bytes, at least {MIN_SECRET_BYTES} are needed"
-        ));
+        return Err(TsigSecretError::TooShort(bytes));
     }
     Ok(secret)
 }
@@ -184,6 +212,13 @@ pub fn headers<T: FromField>(field: &mut Field<'_>) -> Option<Vec<(String, Vec<T
         Value::List(_) | Value::Null => values.get(),
         _ => values.reject("expected a list of strings"),
     })
+}
+
+/// The string is not an address with a prefix length.
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is not a network such as \"10.0.0.0/8\"")]
+struct InvalidNetwork {
+    text: String,
 }
 
 /// Implements [`FromField`] for each type by the expression beside it.
@@ -234,7 +269,7 @@ from_field! {
     // networks it would lock out all other addresses.
     Network => |field| field.parse("a network such as \"10.0.0.0/8\"", |text| {
         let network = text.parse().map(Self::truncated);
-        network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
+        network.map_err(|_| InvalidNetwork { text: text.to_owned() })
     }),
 }
 
