@@ -93,7 +93,7 @@ impl Parser<'_> {
             return Ok(next);
         }
         let scanned = self.scanner.next_token();
-        scanned.map_err(|error| self.problem(error.line, error.message))
+        scanned.map_err(|error| self.problem(error.line, error.kind.to_string()))
     }
 
     /// Consumes the next token if it equals `expected`.

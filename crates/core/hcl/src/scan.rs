@@ -38,12 +38,37 @@ pub(super) struct Scanned {
 /// The input is not a valid token.
 pub(super) struct ScanError {
     pub(super) line: usize,
-    pub(super) message: String,
+    pub(super) kind: ScanErrorKind,
 }
 
-impl ScanError {
-    fn new(line: usize, message: impl Into<String>) -> Self {
-        Self { line, message: message.into() }
+/// Why the input is not a valid token.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScanErrorKind {
+    #[error("found :, write key = value")]
+    Colon,
+    #[error("unexpected {0:?}")]
+    Unexpected(char),
+    #[error("unterminated /* comment")]
+    UnterminatedComment,
+    #[error("newline in string: write \\n or a heredoc")]
+    NewlineInString,
+    #[error("unterminated string")]
+    UnterminatedString,
+    #[error("${{ has no closing }}")]
+    UnterminatedInterpolation,
+    #[error("\\{} is not a valid escape", .after_backslash.escape_debug())]
+    Escape { after_backslash: String },
+    #[error("{opener:?} does not start a heredoc: write <<EOF")]
+    HeredocOpener { opener: String },
+    #[error("unterminated heredoc <<{marker}")]
+    UnterminatedHeredoc { marker: String },
+    #[error("{text:?} is not a number that fits 64 bits")]
+    Number { text: String },
+}
+
+impl ScanErrorKind {
+    fn at(self, line: usize) -> ScanError {
+        ScanError { line, kind: self }
     }
 }
 
@@ -85,8 +110,8 @@ impl<'a> Scanner<'a> {
                 Token::Word(self.take_while(is_word_char).to_owned())
             }
             // This is probably JSON or YAML syntax, so give a specific hint.
-            ':' => return Err(ScanError::new(line, "found :, write key = value")),
-            other => return Err(ScanError::new(line, format!("unexpected {other:?}"))),
+            ':' => return Err(ScanErrorKind::Colon.at(line)),
+            other => return Err(ScanErrorKind::Unexpected(other).at(line)),
         };
         Ok(Scanned { token, line })
     }
@@ -137,7 +162,7 @@ impl<'a> Scanner<'a> {
         // The opening star cannot also close the comment: `/*/` only opens one.
         let after_opener = self.rest.strip_prefix("/*").unwrap_or(self.rest);
         let Some((comment, rest)) = after_opener.split_once("*/") else {
-            return Err(ScanError::new(self.line, "unterminated /* comment"));
+            return Err(ScanErrorKind::UnterminatedComment.at(self.line));
         };
         self.line += comment.matches('\n').count();
         self.rest = rest;
@@ -156,12 +181,9 @@ impl<'a> Scanner<'a> {
                     text.push('$');
                     self.interpolation(&mut text, line)?;
                 }
-                Some('\n') => {
-                    let message = "newline in string: write \\n or a heredoc";
-                    return Err(ScanError::new(line, message));
-                }
+                Some('\n') => return Err(ScanErrorKind::NewlineInString.at(line)),
                 Some(ch) => text.push(ch),
-                None => return Err(ScanError::new(line, "unterminated string")),
+                None => return Err(ScanErrorKind::UnterminatedString.at(line)),
             }
         }
     }
@@ -180,7 +202,7 @@ impl<'a> Scanner<'a> {
                 _ => {}
             }
         }
-        Err(ScanError::new(line, "${ has no closing }"))
+        Err(ScanErrorKind::UnterminatedInterpolation.at(line))
     }
 
     /// Scans an escape sequence after its backslash, and returns the character that it denotes.
@@ -240,14 +262,13 @@ impl<'a> Scanner<'a> {
         let opener = self.take_while(|ch| ch != '\n');
         self.next_char();
         let Some(after_arrows) = opener.strip_prefix("<<") else {
-            return Err(ScanError::new(line, "unexpected '<'"));
+            return Err(ScanErrorKind::Unexpected('<').at(line));
         };
         let strips_indent = after_arrows.starts_with('-');
         let marker = after_arrows.strip_prefix('-').unwrap_or(after_arrows);
         let is_word = |ch: char| ch.is_alphanumeric() || ch == '_';
         if marker.is_empty() || !marker.chars().all(is_word) {
-            let message = format!("{opener:?} does not start a heredoc: write <<EOF");
-            return Err(ScanError::new(line, message));
+            return Err(ScanErrorKind::HeredocOpener { opener: opener.to_owned() }.at(line));
         }
 
         let mut lines = Vec::new();
@@ -261,7 +282,7 @@ impl<'a> Scanner<'a> {
             self.next_char();
             lines.push(current_line);
         }
-        Err(ScanError::new(line, format!("unterminated heredoc <<{marker}")))
+        Err(ScanErrorKind::UnterminatedHeredoc { marker: marker.to_owned() }.at(line))
     }
 
     fn number(&mut self, line: usize) -> Result<Token, ScanError> {
@@ -282,9 +303,7 @@ impl<'a> Scanner<'a> {
 
         match parse_integer(text).or_else(|| parse_float(text)) {
             Some(number) => Ok(Token::Number(number)),
-            None => {
-                Err(ScanError::new(line, format!("{text:?} is not a number that fits 64 bits")))
-            }
+            None => Err(ScanErrorKind::Number { text: text.to_owned() }.at(line)),
         }
     }
 }
@@ -309,8 +328,7 @@ fn join_lines(lines: &[&str], indent: &str) -> String {
 }
 
 fn bad_escape(line: usize, text: &str) -> ScanError {
-    let message = format!("\\{} is not a valid escape", text.escape_debug());
-    ScanError { line, message }
+    ScanErrorKind::Escape { after_backslash: text.to_owned() }.at(line)
 }
 
 /// Converts an escape's digits to a character, if all `count` digits are present.
