@@ -72,7 +72,7 @@ impl TlsClient {
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
         let roots = Authorities::from_parsable(certificates.filter_map(Result::ok));
         if roots.is_empty() {
-            return Err(TlsError::Combination("the CA is not a certificate in PEM format"));
+            return Err(TlsError::InvalidAuthority);
         }
         let config = Trust::MatchingName(Arc::new(roots)).client_config(None)?;
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), server_name: None })
@@ -102,9 +102,8 @@ fn parse_server_name(text: &str) -> Result<ServerName<'static>, TlsError> {
 
 /// Loads the configured CAs, or else the system's.
 fn load_roots(settings: &TlsSettings) -> Result<Authorities, TlsError> {
-    let conflict_message = "specify either a CA file or a CA directory, not both";
     match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
-        (Some(_), Some(_)) => Err(TlsError::Combination(conflict_message)),
+        (Some(_), Some(_)) => Err(TlsError::CaFileAndDirectory),
         (None, None) => system_roots(),
         (file, directory) => Ok(credentials::load_roots(file, directory)?),
     }
@@ -115,8 +114,6 @@ fn load_identity(settings: &TlsSettings) -> Result<Option<Arc<CertifiedKey>>, Tl
     match (&settings.client_cert, &settings.client_key) {
         (None, None) => Ok(None),
         (Some(certificate), Some(key)) => Ok(Some(credentials::read_identity(certificate, key)?)),
-        _ => Err(TlsError::Combination(
-            "a client certificate and its key must be specified together",
-        )),
+        _ => Err(TlsError::IncompleteIdentity),
     }
 }

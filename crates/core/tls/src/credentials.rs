@@ -1,6 +1,6 @@
 //! Loads and validates certificates, keys and CAs from PEM files, for all TLS clients and servers.
 
-use std::fmt::Display;
+use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,7 +24,14 @@ pub enum CredentialsError {
         /// The file or directory.
         path: PathBuf,
         /// What is wrong.
-        reason: String,
+        reason: Box<dyn Error + Send + Sync>,
+    },
+    /// The key file has no key that can be read. The parser's error is left out, because it can
+    /// quote a line of the key.
+    #[error("cannot read key {}: it has no unencrypted key in PEM format", path.display())]
+    NoKey {
+        /// Path to the key file.
+        path: PathBuf,
     },
     /// The file or directory has none of the expected content.
     #[error("no {kind} in {}", path.display())]
@@ -84,8 +91,7 @@ pub(super) fn read_identity(
 fn read_key(path: &Path) -> Result<Arc<dyn SigningKey>, CredentialsError> {
     let der = PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
         pem::Error::Io(error) => read_error("key", path, error),
-        // The parser's error is left out, because it can quote a line of the key.
-        _ => read_error("key", path, "it has no unencrypted key in PEM format"),
+        _ => CredentialsError::NoKey { path: path.to_owned() },
     })?;
     load_key(&der).ok_or_else(|| CredentialsError::KeyType { path: path.to_owned() })
 }
@@ -147,6 +153,10 @@ fn read_certificates(
     Ok(certificates)
 }
 
-fn read_error(kind: &'static str, path: &Path, error: impl Display) -> CredentialsError {
-    CredentialsError::File { kind, path: path.to_owned(), reason: error.to_string() }
+fn read_error(
+    kind: &'static str,
+    path: &Path,
+    error: impl Error + Send + Sync + 'static,
+) -> CredentialsError {
+    CredentialsError::File { kind, path: path.to_owned(), reason: Box::new(error) }
 }

@@ -14,9 +14,15 @@ pub enum TlsError {
     /// A file cannot be used.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// Two settings conflict, or one requires the other.
-    #[error("{0}")]
-    Combination(&'static str),
+    /// The text that was given as a CA has no usable certificate.
+    #[error("the CA is not a certificate in PEM format")]
+    InvalidAuthority,
+    /// Both a CA file and a CA directory are set.
+    #[error("specify either a CA file or a CA directory, not both")]
+    CaFileAndDirectory,
+    /// Only one of a client certificate and its key is set.
+    #[error("a client certificate and its key must be specified together")]
+    IncompleteIdentity,
     /// A setting requires another one.
     #[error("{setting} needs {lacking}")]
     MissingSetting {

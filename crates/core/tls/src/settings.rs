@@ -187,6 +187,13 @@ impl AgentTlsConfig {
     }
 }
 
+/// The string names no version of TLS.
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is neither TLSv1_2 nor TLSv1_3")]
+struct UnknownVersion {
+    text: String,
+}
+
 impl FromField for TlsVersion {
     fn from_field(field: &mut Field<'_>) -> Option<Self> {
         let expected = "a TLS version as a string";
@@ -198,7 +205,7 @@ impl FromField for TlsVersion {
             }
             "TLS_AUTO" | "TLSv1_2" | "tls12" => Ok(Self::Tls12),
             "TLSv1_3" | "tls13" => Ok(Self::Tls13),
-            _ => Err(format!("{text:?} is neither TLSv1_2 nor TLSv1_3")),
+            _ => Err(UnknownVersion { text: text.to_owned() }),
         });
         if is_too_old {
             field.warn("herald has no version before TLS 1.2, so peers need at least that");

@@ -98,7 +98,7 @@ fn load_error(config: &TlsConfig) -> String {
 }
 
 /// Performs a handshake and sends a byte each way. Returns the server's and the client's result.
-async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [Result<(), String>; 2] {
+async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [io::Result<()>; 2] {
     let server = load(server);
     let client = load(client);
     let (server_io, client_io) = tokio::io::duplex(65_536);
@@ -116,17 +116,20 @@ async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [Result<(), String
         Ok(())
     };
     let (at_server, at_client): (io::Result<()>, io::Result<()>) = tokio::join!(serve, request);
-    [at_server, at_client].map(|result| result.map_err(|error| error.to_string()))
+    [at_server, at_client]
 }
 
-const BOTH_OK: [Result<(), String>; 2] = [Ok(()), Ok(())];
+#[track_caller]
+fn assert_both_ok(results: &[io::Result<()>; 2]) {
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+}
 
 #[tokio::test]
 async fn without_verification_any_peer_is_accepted() {
     let authority = Authority::new("a");
     let server = authority.sign("anything");
     assert!(server.accepts_tls() && !TlsConfig::default().accepts_tls());
-    assert_eq!(handshake(&server, &TlsConfig::default()).await, BOTH_OK);
+    assert_both_ok(&handshake(&server, &TlsConfig::default()).await);
 }
 
 #[tokio::test]
@@ -134,11 +137,11 @@ async fn verify_outgoing_checks_ca_but_not_name() {
     let own_ca = Authority::new("own");
     let other_ca = Authority::new("foreign");
     let server = own_ca.sign("10.0.0.1");
-    assert_eq!(handshake(&server, &own_ca.trusting_client()).await, BOTH_OK);
+    assert_both_ok(&handshake(&server, &own_ca.trusting_client()).await);
 
     let [_, client] = handshake(&server, &other_ca.trusting_client()).await;
     let expected = "certificate is signed by an authority that is not trusted here";
-    assert_eq!(client.unwrap_err(), expected);
+    assert_eq!(client.unwrap_err().to_string(), expected);
 }
 
 #[tokio::test]
@@ -150,10 +153,10 @@ async fn verify_server_hostname_checks_name() {
         ..authority.trusting_client()
     };
     assert!(strict.verifies_servers());
-    assert_eq!(handshake(&authority.sign(NAME), &strict).await, BOTH_OK);
+    assert_both_ok(&handshake(&authority.sign(NAME), &strict).await);
 
     let [_, client] = handshake(&authority.sign("server.dc2.consul"), &strict).await;
-    let reason = client.unwrap_err();
+    let reason = client.unwrap_err().to_string();
     assert!(reason.contains("not valid for name"), "{reason}");
 
     let [_, client] = handshake(&authority.sign("client.dc1.consul"), &strict).await;
@@ -166,15 +169,15 @@ async fn verify_incoming_requires_client_certificate_from_ca() {
     let other_ca = Authority::new("foreign");
     let server =
         TlsConfig { ca_file: Some(own_ca.file()), verify_incoming: true, ..own_ca.sign(NAME) };
-    assert_eq!(handshake(&server, &own_ca.sign("client")).await, BOTH_OK);
+    assert_both_ok(&handshake(&server, &own_ca.sign("client")).await);
 
     let [server_result, client] = handshake(&server, &TlsConfig::default()).await;
-    assert!(server_result.unwrap_err().contains("no certificates"));
+    assert!(server_result.unwrap_err().to_string().contains("no certificates"));
     assert!(client.is_err());
 
     let [server_result, client] = handshake(&server, &other_ca.sign("client")).await;
     let expected = "certificate is signed by an authority that is not trusted here";
-    assert_eq!(server_result.unwrap_err(), expected);
+    assert_eq!(server_result.unwrap_err().to_string(), expected);
     assert!(client.is_err());
 }
 
@@ -202,7 +205,7 @@ async fn expired_certificate_is_rejected() {
     let authority = Authority::new("a");
     let expired = authority.sign_for("old", [2_000, 2_001]);
     let [_, client] = handshake(&expired, &authority.trusting_client()).await;
-    let reason = client.unwrap_err();
+    let reason = client.unwrap_err().to_string();
     assert!(reason.contains("certificate expired"), "{reason}");
 }
 
@@ -244,7 +247,7 @@ async fn certificate_of_a_ca_is_verified_like_any_other() {
     };
 
     let valid = server(&authority, ca_parameters("own", 4_000));
-    assert_eq!(handshake(&valid, &valid).await, BOTH_OK);
+    assert_both_ok(&handshake(&valid, &valid).await);
 
     // Its clients could present their certificates as signed by an intermediate CA.
     let delegating = TlsConfig { accepts_delegated: true, ..valid };
@@ -259,7 +262,7 @@ async fn certificate_of_a_ca_is_verified_like_any_other() {
     ] {
         let config = server(issuer, parameters);
         let [_, client] = handshake(&config, &config).await;
-        assert!(client.as_ref().unwrap_err().contains(reason), "{client:?}");
+        assert!(client.as_ref().unwrap_err().to_string().contains(reason), "{client:?}");
     }
 }
 
@@ -290,7 +293,7 @@ async fn only_the_certificates_that_a_peer_needs_can_expire() {
     assert!(tls.flaw().is_none());
     assert_eq!(tls.expiry(), Some(start_of(3_000)));
     assert_eq!(tls.authority_expiry(), Some(start_of(3_500)));
-    assert_eq!(handshake(&config, &config).await, BOTH_OK);
+    assert_both_ok(&handshake(&config, &config).await);
 
     for (middle_expiry, root_expiry) in [(2_001, 3_500), (3_000, 2_001)] {
         let config = server(&[middle(middle_expiry)], &[root(root_expiry)]);
@@ -299,7 +302,7 @@ async fn only_the_certificates_that_a_peer_needs_can_expire() {
         assert_eq!(tls.expiry(), Some(start_of(middle_expiry)));
         assert_eq!(tls.authority_expiry(), Some(start_of(root_expiry)));
         let [_, client] = handshake(&config, &config).await;
-        let reason = client.unwrap_err();
+        let reason = client.unwrap_err().to_string();
         assert!(reason.contains("CA certificate that expired at 2001"), "{reason}");
     }
 }
@@ -398,8 +401,8 @@ async fn only_a_valid_server_can_sign_for_a_client() {
     let directory = Directory::new();
 
     let client = delegate(&server, "client", &directory);
-    assert_eq!(handshake(&server, &client).await, BOTH_OK);
-    assert_eq!(handshake(&server, &own.sign("client")).await, BOTH_OK);
+    assert_both_ok(&handshake(&server, &client).await);
+    assert_both_ok(&handshake(&server, &own.sign("client")).await);
 
     let without_setting = TlsConfig { accepts_delegated: false, ..server.clone() };
     assert!(handshake(&without_setting, &client).await[0].is_err());
@@ -485,7 +488,7 @@ async fn all_files_in_ca_path_are_trusted() {
         ..TlsConfig::default()
     };
     for authority in [first, second] {
-        assert_eq!(handshake(&authority.sign("x"), &client).await, BOTH_OK);
+        assert_both_ok(&handshake(&authority.sign("x"), &client).await);
     }
 }
 
@@ -611,7 +614,7 @@ async fn peers_need_a_curve_in_common() {
     let mut server = authority.sign("anything");
     server.curves = Some(Curves(vec![secp384r1]));
     let mut client = TlsConfig::default();
-    assert_eq!(handshake(&server, &client).await, BOTH_OK);
+    assert_both_ok(&handshake(&server, &client).await);
 
     client.curves = Some(Curves(vec![X25519]));
     let [at_server, at_client] = handshake(&server, &client).await;
