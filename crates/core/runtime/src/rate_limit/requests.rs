@@ -38,10 +38,16 @@ keys! {
     }
 }
 
+/// The string is not a [`Mode`].
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is not disabled, permissive or enforcing")]
+struct UnknownMode {
+    text: String,
+}
+
 fn read_mode(field: &mut Field<'_>) -> Option<Mode> {
     field.parse("a mode as a string", |text| {
-        text.parse::<Mode>()
-            .map_err(|_| format!("{text:?} is not disabled, permissive or enforcing"))
+        text.parse::<Mode>().map_err(|_| UnknownMode { text: text.to_owned() })
     })
 }
 
