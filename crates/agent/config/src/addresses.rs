@@ -13,7 +13,21 @@ use herald_document::keys::{Key, key_with};
 use herald_gossip::pool::JoinTarget;
 use herald_runtime::listen::has_ipv6;
 
-use super::{interfaces, template};
+use super::interfaces;
+use super::template::{self, NO_ADDRESS, TemplateError};
+
+/// The string is not an address, or a list of addresses, of the expected kind.
+#[derive(Debug, thiserror::Error)]
+enum AddressError {
+    #[error(transparent)]
+    Template(#[from] TemplateError),
+    #[error("{text:?} is not an IP address")]
+    NotAnIp { text: String },
+    #[error("only addresses.http can be a Unix socket, such as {path:?}")]
+    SocketNotAllowed { path: String },
+    #[error("unix:// needs a path")]
+    NoSocketPath,
+}
 
 /// Reads an IP address, or a template that yields one.
 pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
@@ -56,7 +70,7 @@ pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
 pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
     let expected = "IP addresses as a string, separated by spaces";
     let list = field.parse(expected, |text| match text.strip_prefix("unix://") {
-        Some(path) => Err(format!("only addresses.http can be a Unix socket, such as {path:?}")),
+        Some(path) => Err(AddressError::SocketNotAllowed { path: path.to_owned() }),
         None => expand(text)?.split_whitespace().map(read_ip).collect(),
     });
     list.map(bindable).filter(|list| !list.is_empty())
@@ -87,12 +101,12 @@ pub(super) fn ips_and_sockets(field: &mut Field<'_>) -> Option<HttpAddresses> {
     Some(addresses)
 }
 
-fn read_ips_and_sockets(text: &str) -> Result<HttpAddresses, String> {
+fn read_ips_and_sockets(text: &str) -> Result<HttpAddresses, AddressError> {
     let mut ips = Vec::new();
     let mut sockets = Vec::new();
     for word in expand(text)?.split_whitespace() {
         match word.strip_prefix("unix://") {
-            Some("") => return Err("unix:// needs a path".to_owned()),
+            Some("") => return Err(AddressError::NoSocketPath),
             Some(path) => sockets.push(path.into()),
             None => ips.push(read_ip(word)?),
         }
@@ -111,8 +125,30 @@ pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
     Some(lists.concat())
 }
 
-fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
-    if Source::parse(text).map_err(|error| error.to_string())?.is_some() {
+/// An entry in a list of join targets is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum TargetError {
+    #[error(transparent)]
+    Discovery(#[from] herald_discover::ParseError),
+    #[error(transparent)]
+    Template(#[from] TemplateError),
+    #[error("{target:?} is not a valid join address: {reason}")]
+    Malformed { target: String, reason: MalformedTarget },
+}
+
+/// Why a join target is not a host with an optional port.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum MalformedTarget {
+    #[error("the brackets must contain an IP address")]
+    Brackets,
+    #[error("expected a name or address with an optional port")]
+    Host,
+    #[error("its port is not a number from 1 to 65535")]
+    Port,
+}
+
+fn read_targets(text: &str) -> Result<Vec<JoinTarget>, TargetError> {
+    if Source::parse(text)?.is_some() {
         return Ok(vec![text.to_owned()]);
     }
     let validated = |target: &str| validate_target(target).map(|()| target.to_owned());
@@ -124,10 +160,10 @@ fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
     }
 }
 
-fn read_ip(text: &str) -> Result<IpAddr, String> {
+fn read_ip(text: &str) -> Result<IpAddr, AddressError> {
     let expanded = expand(text)?;
     let Ok(address) = without_brackets(&expanded).parse::<IpAddr>() else {
-        return Err(format!("{expanded:?} is not an IP address"));
+        return Err(AddressError::NotAnIp { text: expanded.into_owned() });
     };
     // As in Go, `::ffff:10.0.0.1` is an IPv4 address.
     Ok(address.to_canonical())
@@ -138,14 +174,12 @@ pub(super) fn without_brackets(host: &str) -> &str {
     host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host)
 }
 
-const NO_ADDRESS: &str = "no address of this machine matches";
-
 /// Expands the address templates in `text` for this machine. An individual template may yield
 /// nothing, but it is an error if the whole result is empty.
-pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
+pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, TemplateError> {
     match expand_or_empty(text)? {
         Cow::Owned(addresses) if addresses.is_empty() => {
-            Err(format!("address template {text:?}: {NO_ADDRESS}"))
+            Err(TemplateError::NoAddress { text: text.to_owned() })
         }
         expanded => Ok(expanded),
     }
@@ -153,7 +187,7 @@ pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
 
 /// Expands the address templates in `text`, possibly to an empty string. The result is borrowed
 /// exactly if `text` has no template.
-fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, String> {
+fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, TemplateError> {
     if text.contains("{{") {
         let expanded = template::expand(text, &interfaces::all())?;
         return Ok(Cow::Owned(expanded.trim().to_owned()));
@@ -164,8 +198,8 @@ fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, String> {
 /// Maximum length of a host name, in bytes (RFC 1035 §2.3.4).
 const MAX_HOST_BYTES: usize = 253;
 
-fn validate_target(target: &str) -> Result<(), String> {
-    let reject = |reason: &str| Err(format!("{target:?} is not a valid join address: {reason}"));
+fn validate_target(target: &str) -> Result<(), TargetError> {
+    let reject = |reason| Err(TargetError::Malformed { target: target.to_owned(), reason });
     // Check this first, because the colons of a bare IPv6 address would look like a port.
     if target.parse::<IpAddr>().is_ok() {
         return Ok(());
@@ -173,12 +207,12 @@ fn validate_target(target: &str) -> Result<(), String> {
     let port_suffix = if let Some(rest) = target.strip_prefix('[') {
         match rest.split_once(']') {
             Some((host, port_suffix)) if host.parse::<IpAddr>().is_ok() => port_suffix,
-            _ => return reject("the brackets must contain an IP address"),
+            _ => return reject(MalformedTarget::Brackets),
         }
     } else {
         let (host, port_suffix) = target.split_at(target.find(':').unwrap_or(target.len()));
         if !is_host(host) {
-            return reject("expected a name or address with an optional port");
+            return reject(MalformedTarget::Host);
         }
         port_suffix
     };
@@ -189,7 +223,7 @@ fn validate_target(target: &str) -> Result<(), String> {
     let port = port_suffix.strip_prefix(':').and_then(|digits| digits.parse::<u16>().ok());
     match port {
         Some(1..) => Ok(()),
-        _ => reject("its port is not a number from 1 to 65535"),
+        _ => reject(MalformedTarget::Port),
     }
 }
 
@@ -206,7 +240,7 @@ mod tests {
     fn template_that_matches_nothing_is_allowed_next_to_another_address() {
         let nothing = r#"{{ GetInterfaceIP "no-such-link" }}"#;
         assert_eq!(expand(&format!("{nothing} 127.0.0.1")).unwrap(), "127.0.0.1");
-        assert!(expand(nothing).unwrap_err().ends_with(NO_ADDRESS));
+        assert!(expand(nothing).unwrap_err().to_string().ends_with(NO_ADDRESS));
         assert_eq!(read_targets(nothing), Ok(Vec::new()));
     }
 

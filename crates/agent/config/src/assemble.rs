@@ -80,7 +80,7 @@ pub(super) fn assemble(
     validate_domains(&config.dns_options)?;
     config.dns_options.recursors.addresses =
         recursors::resolve(&config.dns_options.recursors.entries)
-            .map_err(|reason| tree.problem("recursors", &reason))?;
+            .map_err(|error| tree.problem("recursors", &error.to_string()))?;
     validate_recursors(&config, tree)?;
     // Build the DNS settings only to validate them, so that a conflict is a configuration error.
     dns::Settings::new(config.dns_options.clone())?;

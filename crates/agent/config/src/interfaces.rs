@@ -157,12 +157,19 @@ impl Interface {
     }
 }
 
+/// The string is neither a network nor an address.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?} is not a network such as \"10.0.0.0/8\"")]
+pub(super) struct NetworkError {
+    text: String,
+}
+
 /// Parses a network. A bare address is a single-host network.
-pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
+pub(super) fn parse_network(text: &str) -> Result<IpNet, NetworkError> {
     if let Ok(address) = text.parse::<IpAddr>() {
         return Ok(IpNet::from(address));
     }
-    text.parse::<IpNet>().map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
+    text.parse::<IpNet>().map_err(|_| NetworkError { text: text.to_owned() })
 }
 
 /// Returns the networks that an RFC reserves, or `None` for an unknown RFC.

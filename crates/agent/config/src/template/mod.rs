@@ -6,6 +6,7 @@
 //! that an agent keeps its address when herald replaces Consul.
 
 mod attributes;
+mod error;
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -15,34 +16,27 @@ use nix::net::if_::InterfaceFlags;
 
 use herald_types::Pattern;
 
+use self::error::{MAX_SELECTED, MAX_TEMPLATE_BYTES, PipelineError};
+pub(super) use self::error::{NO_ADDRESS, TemplateError};
 use super::interfaces::{Interface, parse_network, rfc_networks};
-
-/// Maximum length of a template, in bytes.
-const MAX_TEMPLATE_BYTES: usize = 4_096;
-
-/// Maximum length of a selection. Each filter with alternatives can multiply the length.
-const MAX_SELECTED: usize = 100_000;
 
 /// Replaces every `{{ … }}` in `text` with what it selects from `interfaces`, which may be nothing.
 ///
 /// # Errors
-/// Returns a message that names the invalid part.
-pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, String> {
+/// [`TemplateError`], which names the invalid part.
+pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, TemplateError> {
     if text.len() > MAX_TEMPLATE_BYTES {
-        let bytes = text.len();
-        return Err(format!(
-            "address template of {bytes} bytes, at most {MAX_TEMPLATE_BYTES} are allowed"
-        ));
+        return Err(TemplateError::TooLong { bytes: text.len() });
     }
     let mut expanded = String::new();
     let mut rest = text;
     while let Some((before, after_opening)) = rest.split_once("{{") {
         let (template, after) = after_opening
             .split_once("}}")
-            .ok_or_else(|| format!("address template {text:?} has no closing }}}}"))?;
+            .ok_or_else(|| TemplateError::Unclosed { text: text.to_owned() })?;
         expanded.push_str(before);
         let selected = evaluate(template, interfaces)
-            .map_err(|reason| format!("address template {text:?}: {reason}"))?;
+            .map_err(|reason| TemplateError::Pipeline { text: text.to_owned(), reason })?;
         expanded.push_str(&selected);
         rest = after;
     }
@@ -56,29 +50,27 @@ enum PipeValue {
     Text(String),
 }
 
-fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> {
+fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, PipelineError> {
     let mut piped = None;
     for words in parse_stages(template)? {
         let Some((name, arguments)) = words.split_first() else {
-            return Err("a pipeline stage is empty".to_owned());
+            return Err(PipelineError::EmptyStage);
         };
         let Word::Name(name) = name else {
-            return Err(format!("{name} is not a function name"));
+            return Err(PipelineError::NotAFunction(name.to_string()));
         };
         // The first stage is a source of interfaces; later ones filter or format them.
         piped = Some(match piped {
             None => evaluate_source(name, arguments, interfaces)?,
             Some(PipeValue::Interfaces(selection)) => evaluate_stage(name, arguments, selection)?,
             Some(PipeValue::Text(_)) => {
-                return Err(format!("{name} takes interfaces, not a string"));
+                return Err(PipelineError::StringInput(name.clone()));
             }
         });
     }
     match piped {
-        None => Err("the template is empty".to_owned()),
-        Some(PipeValue::Interfaces(_)) => {
-            Err("it yields interfaces, not an address: add | attr \"address\"".to_owned())
-        }
+        None => Err(PipelineError::Empty),
+        Some(PipeValue::Interfaces(_)) => Err(PipelineError::YieldsInterfaces),
         Some(PipeValue::Text(text)) => Ok(text),
     }
 }
@@ -92,7 +84,7 @@ enum Word {
 }
 
 /// Tokenizes a template and splits it into pipeline stages at `|`.
-fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
+fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, PipelineError> {
     let mut stages = vec![Vec::new()];
     // Drop Go's whitespace trim markers, as in `{{- … -}}`.
     let mut chars = template.trim_matches('-').chars().peekable();
@@ -108,7 +100,7 @@ fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
                 let rest = chars.peeking_take_while(|ch| ch.is_alphanumeric());
                 Word::Name(std::iter::once(first).chain(rest).collect())
             }
-            other => return Err(format!("{other:?} is not supported")),
+            other => return Err(PipelineError::Character(other)),
         };
         if let Some(words) = stages.last_mut() {
             words.push(word);
@@ -118,7 +110,7 @@ fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
 }
 
 /// Reads a string up to its closing `quote`. The opening quote has already been consumed.
-fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String, String> {
+fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String, PipelineError> {
     let mut text = String::new();
     while let Some(ch) = chars.next() {
         match ch {
@@ -126,19 +118,20 @@ fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String,
             // As in Go, a string in backticks has no escapes.
             '\\' if quote == '"' => match chars.next() {
                 Some(escaped @ ('\\' | '"')) => text.push(escaped),
-                other => {
-                    let escaped = String::from_iter(other);
-                    return Err(format!("\\{escaped} is not a valid escape"));
-                }
+                other => return Err(PipelineError::Escape(String::from_iter(other))),
             },
             ch => text.push(ch),
         }
     }
-    Err(format!("{text:?} has no closing quote"))
+    Err(PipelineError::UnclosedQuote(text))
 }
 
 /// Evaluates the first stage of a pipeline.
-fn evaluate_source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<PipeValue, String> {
+fn evaluate_source(
+    name: &str,
+    arguments: &[Word],
+    all: &[Interface],
+) -> Result<PipeValue, PipelineError> {
     let interfaces = |selection| Ok(PipeValue::Interfaces(selection));
     match (name, arguments) {
         ("GetAllInterfaces" | ".", []) => interfaces(all.to_vec()),
@@ -179,7 +172,7 @@ fn evaluate_stage(
     name: &str,
     arguments: &[Word],
     mut selection: Vec<Interface>,
-) -> Result<PipeValue, String> {
+) -> Result<PipeValue, PipelineError> {
     match (name, arguments) {
         ("include" | "exclude", [Word::Text(by), Word::Text(value)]) => {
             let include = name == "include";
@@ -218,21 +211,21 @@ fn evaluate_stage(
     Ok(PipeValue::Interfaces(selection))
 }
 
-fn unsupported(name: &str, arguments: &[Word]) -> String {
+fn unsupported(name: &str, arguments: &[Word]) -> PipelineError {
     let call = format!("{name} {}", arguments.iter().join(" "));
-    format!("{} is not supported here", call.trim_end())
+    PipelineError::UnsupportedCall(call.trim_end().to_owned())
 }
 
-fn number(text: &str) -> Result<usize, String> {
-    text.parse().map_err(|_| format!("{text} is not a count"))
+fn number(text: &str) -> Result<usize, PipelineError> {
+    text.parse().map_err(|_| PipelineError::Count(text.to_owned()))
 }
 
 /// Returns the position that `count` names among `length` addresses. A negative count is taken from
 /// the end.
-fn offset(count: &str, length: usize) -> Result<usize, String> {
+fn offset(count: &str, length: usize) -> Result<usize, PipelineError> {
     let distance = number(count.strip_prefix('-').unwrap_or(count))?;
     if distance > length {
-        return Err(format!("offset {count} exceeds the {length} addresses"));
+        return Err(PipelineError::Offset { count: count.to_owned(), length });
     }
     let is_from_end = count.starts_with('-') && distance > 0;
     Ok(if is_from_end { length - distance } else { distance })
@@ -258,7 +251,7 @@ fn usable(all: &[Interface], is_wanted: fn(&Interface) -> bool) -> Vec<Interface
 
 /// Returns the addresses of the interfaces whose name matches `pattern`. IPv4 comes before IPv6,
 /// then larger networks before smaller ones.
-fn matching_interfaces(all: &[Interface], pattern: &str) -> Result<Vec<Interface>, String> {
+fn matching_interfaces(all: &[Interface], pattern: &str) -> Result<Vec<Interface>, PipelineError> {
     let pattern = compile_regex(pattern)?;
     let matches = |iface: &&Interface| pattern.is_match(&iface.name);
     let mut selection: Vec<Interface> = all.iter().filter(matches).cloned().collect();
@@ -277,14 +270,14 @@ fn first_address(selection: &[Interface]) -> PipeValue {
 }
 
 /// Joins the attribute `name` of each interface with `separator`.
-fn join(selection: &[Interface], name: &str, separator: &str) -> Result<PipeValue, String> {
+fn join(selection: &[Interface], name: &str, separator: &str) -> Result<PipeValue, PipelineError> {
     let values: Vec<String> =
         selection.iter().map(|iface| attribute(iface, name)).collect::<Result<_, _>>()?;
     Ok(PipeValue::Text(values.join(separator)))
 }
 
-fn attribute(iface: &Interface, name: &str) -> Result<String, String> {
-    attributes::get(iface, name).ok_or_else(|| format!("attribute {name:?} is not supported"))
+fn attribute(iface: &Interface, name: &str) -> Result<String, PipelineError> {
+    attributes::get(iface, name).ok_or_else(|| PipelineError::UnknownAttribute(name.to_owned()))
 }
 
 type Filter = Box<dyn Fn(&Interface) -> bool>;
@@ -298,7 +291,7 @@ fn select(
     by: &str,
     value: &str,
     include: bool,
-) -> Result<Vec<Interface>, String> {
+) -> Result<Vec<Interface>, PipelineError> {
     let by = by.to_ascii_lowercase();
     let filters: Vec<Filter> = match by.as_str() {
         "network" | "rfc" | "rfcs" | "type" => {
@@ -307,7 +300,7 @@ fn select(
         _ => vec![filter(&by, value)?],
     };
     if all.len() * filters.len() > MAX_SELECTED {
-        return Err(format!("it selects more than {MAX_SELECTED} addresses"));
+        return Err(PipelineError::TooManySelected);
     }
     let mut selection = Vec::new();
     if by == "type" {
@@ -325,7 +318,7 @@ fn select(
 }
 
 /// Builds the predicate for one alternative. `by` is in lower case.
-fn filter(by: &str, value: &str) -> Result<Filter, String> {
+fn filter(by: &str, value: &str) -> Result<Filter, PipelineError> {
     Ok(match by {
         "name" => {
             let pattern = compile_regex(value)?;
@@ -346,9 +339,7 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
         }
         "flag" | "flags" => flags(value)?,
         "size" => {
-            let prefix = value
-                .parse::<u8>()
-                .map_err(|_| format!("size {value:?} is not a prefix length"))?;
+            let prefix = value.parse::<u8>().map_err(|_| PipelineError::Size(value.to_owned()))?;
             Box::new(move |iface| iface.prefix == prefix)
         }
         "rfc" | "rfcs" => {
@@ -360,20 +351,20 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
             "unix" => Box::new(|_| false),
             "ipv4" => Box::new(|iface| iface.address.is_ipv4()),
             "ipv6" => Box::new(|iface| iface.address.is_ipv6()),
-            _ => return Err(format!("type {value:?} is not supported")),
+            _ => return Err(PipelineError::UnknownType(value.to_owned())),
         },
-        _ => return Err(format!("filter {by:?} is not supported")),
+        _ => return Err(PipelineError::UnknownFilter(by.to_owned())),
     })
 }
 
-fn rfc(text: &str) -> Result<&'static [&'static str], String> {
+fn rfc(text: &str) -> Result<&'static [&'static str], PipelineError> {
     let networks = text.parse().ok().and_then(rfc_networks);
-    networks.ok_or_else(|| format!("RFC {text:?} is not supported"))
+    networks.ok_or_else(|| PipelineError::UnknownRfc(text.to_owned()))
 }
 
 /// Builds the predicate for `names`, which are separated by `|`. An address matches if its interface
 /// has all the named flags of interfaces, or if it has any of the named properties of addresses.
-fn flags(names: &str) -> Result<Filter, String> {
+fn flags(names: &str) -> Result<Filter, PipelineError> {
     // This stays `None` unless a flag of interfaces is named.
     let mut required: Option<InterfaceFlags> = None;
     let mut properties: Vec<fn(&Interface) -> bool> = Vec::new();
@@ -389,7 +380,7 @@ fn flags(names: &str) -> Result<Filter, String> {
         } else if let Some(flag) = interface_flag(name) {
             required = Some(before | flag);
         } else if property.is_none() {
-            return Err(format!("flag {name:?} is not supported"));
+            return Err(PipelineError::UnknownFlag(name.to_owned()));
         }
     }
     Ok(Box::new(move |iface| {
@@ -435,8 +426,8 @@ fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-fn compile_regex(pattern: &str) -> Result<Pattern, String> {
-    Pattern::new(pattern).map_err(|_| format!("{pattern:?} is not a regular expression"))
+fn compile_regex(pattern: &str) -> Result<Pattern, PipelineError> {
+    Pattern::new(pattern).map_err(|_| PipelineError::Regex(pattern.to_owned()))
 }
 
 /// One key of a `sort` stage.
@@ -446,7 +437,7 @@ struct SortKey {
 }
 
 /// Sorts by several keys, most significant first. A leading `-` reverses a key.
-fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, String> {
+fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, PipelineError> {
     let mut order = Vec::new();
     for key in keys.split(',').map(str::trim) {
         let name = key.trim_start_matches(['+', '-']).to_ascii_lowercase();
@@ -458,7 +449,7 @@ fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, String> {
             "port" => |_, _| Ordering::Equal,
             "type" => Interface::compare_type,
             "size" => Interface::compare_size,
-            _ => return Err(format!("sort key {key:?} is not supported")),
+            _ => return Err(PipelineError::UnknownSortKey(key.to_owned())),
         };
         order.push(SortKey { compare, is_descending: key.starts_with('-') });
     }

@@ -39,7 +39,7 @@ fn machine() -> Vec<Interface> {
     ]
 }
 
-fn expand_on_test_machine(template: &str) -> Result<String, String> {
+fn expand_on_test_machine(template: &str) -> Result<String, TemplateError> {
     expand(template, &machine())
 }
 
@@ -129,14 +129,14 @@ const INVALID_TEMPLATES: &[(&str, &str)] = &[
 #[test]
 fn errors_name_the_unsupported_construct() {
     for (template, part) in INVALID_TEMPLATES {
-        let reason = expand_on_test_machine(template).unwrap_err();
+        let reason = expand_on_test_machine(template).unwrap_err().to_string();
         assert!(
             reason.contains(part) && reason.starts_with("address template \""),
             "{template}: {reason}"
         );
     }
     let long = format!("{{{{ {} }}}}", "x".repeat(MAX_TEMPLATE_BYTES));
-    assert!(expand_on_test_machine(&long).unwrap_err().contains("at most 4096"));
+    assert!(expand_on_test_machine(&long).unwrap_err().to_string().contains("at most 4096"));
 }
 
 proptest! {
