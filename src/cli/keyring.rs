@@ -117,7 +117,7 @@ fn change_key(
 ) -> Result<()> {
     // Resolve `@file` before printing progress, so that if the file is unreadable, the error is the
     // only output.
-    let key = resolve_key_argument(argument).map_err(anyhow::Error::msg)?;
+    let key = resolve_key_argument(argument)?;
     print(&format!("==> {verb} gossip encryption key...\n"));
     block_on(client.send_json(method, path, &json!({"Key": key})))?.context("error")?;
     Ok(())

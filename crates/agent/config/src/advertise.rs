@@ -5,8 +5,49 @@ use std::net::{IpAddr, Ipv4Addr};
 use itertools::Itertools as _;
 use nix::net::if_::InterfaceFlags;
 
-use super::error::ConfigError;
 use super::interfaces;
+
+/// What an operator can do if no address can be chosen.
+const ADVICE: &str = "Please configure one with 'bind' and/or 'advertise'";
+
+/// The advertise address cannot be determined.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AdvertiseError {
+    /// The configured address is a wildcard.
+    #[error("{key} {address} is a wildcard address: specify a single address")]
+    Wildcard {
+        /// The name of the setting.
+        key: &'static str,
+        /// Its value.
+        address: IpAddr,
+    },
+    /// The machine has no address of the family, apart from loopback.
+    #[error("No {kind} address found. {ADVICE}.")]
+    NoCandidates {
+        /// The kind of address that is needed, such as `private IPv4`.
+        kind: &'static str,
+    },
+    /// No address of the machine is of the kind that is needed.
+    #[error("No {kind} address found among {}. {ADVICE}.", .candidates.iter().join(", "))]
+    NoneSuitable {
+        /// The kind of address that is needed.
+        kind: &'static str,
+        /// The machine's addresses.
+        candidates: Vec<Candidate>,
+    },
+    /// Several addresses are of the kind that is needed.
+    #[error(
+        "Multiple {kind} addresses found: {}. {ADVICE}, as in {}.",
+        .suitable.iter().join(", "),
+        .suitable.first().map(example_flags).unwrap_or_default()
+    )]
+    Ambiguous {
+        /// The kind of address that is needed.
+        kind: &'static str,
+        /// Those addresses, sorted.
+        suitable: Vec<Candidate>,
+    },
+}
 
 /// Returns the address to connect to servers from, so that they see the `advertised` address and
 /// recognise this agent. `None` lets the system choose. `local` are this machine's addresses.
@@ -27,7 +68,7 @@ pub(super) fn source(bind: IpAddr, advertised: IpAddr, local: &[IpAddr]) -> Opti
 ///
 /// # Errors
 /// Fails if there is no such address or more than one. The message lists the candidates.
-pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, ConfigError> {
+pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, AdvertiseError> {
     match reject_wildcard("advertise_addr", advertise)? {
         Some(address) => Ok(address),
         None if !bind.is_unspecified() => Ok(bind),
@@ -37,9 +78,9 @@ pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, 
 }
 
 /// An address that could be advertised.
-#[derive(PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 #[display("{address} ({interface})")]
-struct Candidate {
+pub struct Candidate {
     address: IpAddr,
     /// The name of the interface that has the address.
     interface: String,
@@ -50,21 +91,23 @@ struct Candidate {
 ///
 /// # Errors
 /// Fails if `advertise` is the unspecified address.
-pub(super) fn choose_wan(advertise: Option<IpAddr>, lan: IpAddr) -> Result<IpAddr, ConfigError> {
+pub(super) fn choose_wan(advertise: Option<IpAddr>, lan: IpAddr) -> Result<IpAddr, AdvertiseError> {
     Ok(reject_wildcard("advertise_addr_wan", advertise)?.unwrap_or(lan))
 }
 
 /// Returns `address`, the value of the setting `key`, unless it is a wildcard address.
-fn reject_wildcard(key: &str, address: Option<IpAddr>) -> Result<Option<IpAddr>, ConfigError> {
+fn reject_wildcard(
+    key: &'static str,
+    address: Option<IpAddr>,
+) -> Result<Option<IpAddr>, AdvertiseError> {
     if let Some(address) = address.filter(IpAddr::is_unspecified) {
-        let reason = format!("{key} {address} is a wildcard address: specify a single address");
-        return Err(ConfigError::Advertise { reason });
+        return Err(AdvertiseError::Wildcard { key, address });
     }
     Ok(address)
 }
 
 /// Returns the only private address among `candidates`. Fails if there is none or more than one.
-fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
+fn only_private(candidates: &[Candidate]) -> Result<IpAddr, AdvertiseError> {
     let is_private =
         |address: IpAddr| matches!(address, IpAddr::V4(ip) if ip.is_private() || is_shared(ip));
     only("private IPv4", candidates, is_private)
@@ -72,7 +115,7 @@ fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
 
 /// Returns the only public IPv6 address among `candidates`. Where Consul would fail for lack of one,
 /// returns the only unique local address (RFC 4193).
-fn only_ipv6(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
+fn only_ipv6(candidates: &[Candidate]) -> Result<IpAddr, AdvertiseError> {
     // Global unicast is 2000::/3, of which 2001:db8::/32 is for documentation.
     let is_public = |address: IpAddr| match address {
         IpAddr::V4(_) => false,
@@ -91,10 +134,10 @@ fn only_ipv6(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
 
 /// Returns the only suitable address among `candidates`. `kind` describes those in the error.
 fn only(
-    kind: &str,
+    kind: &'static str,
     candidates: &[Candidate],
     is_suitable: impl Fn(IpAddr) -> bool,
-) -> Result<IpAddr, ConfigError> {
+) -> Result<IpAddr, AdvertiseError> {
     let mut suitable: Vec<&Candidate> =
         candidates.iter().filter(|candidate| is_suitable(candidate.address)).collect();
     // Sort, because `dedup_by_key` needs that, and so that the message is deterministic.
@@ -102,18 +145,15 @@ fn only(
     // One address on several interfaces is still a single candidate.
     suitable.dedup_by_key(|candidate| candidate.address);
 
-    let advice = "Please configure one with 'bind' and/or 'advertise'";
-    let reason = match suitable.as_slice() {
-        [candidate] => return Ok(candidate.address),
-        [] if candidates.is_empty() => format!("No {kind} address found. {advice}."),
-        [] => format!("No {kind} address found among {}. {advice}.", candidates.iter().join(", ")),
-        [first, ..] => format!(
-            "Multiple {kind} addresses found: {}. {advice}, as in {}.",
-            suitable.iter().join(", "),
-            example_flags(first)
-        ),
-    };
-    Err(ConfigError::Advertise { reason })
+    match suitable.as_slice() {
+        [candidate] => Ok(candidate.address),
+        [] if candidates.is_empty() => Err(AdvertiseError::NoCandidates { kind }),
+        [] => Err(AdvertiseError::NoneSuitable { kind, candidates: candidates.to_vec() }),
+        _ => Err(AdvertiseError::Ambiguous {
+            kind,
+            suitable: suitable.into_iter().cloned().collect(),
+        }),
+    }
 }
 
 /// Returns the command-line flags that would select `candidate`.

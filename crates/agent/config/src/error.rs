@@ -7,6 +7,8 @@ use itertools::Itertools as _;
 
 use herald_document::Problem;
 
+use super::advertise::AdvertiseError;
+
 /// The configuration was rejected. Nothing was started or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -61,11 +63,8 @@ pub enum ConfigError {
         source: herald_types::NodeIdError,
     },
     /// The advertise address cannot be determined.
-    #[error("{reason}")]
-    Advertise {
-        /// The message, which lists the candidate addresses and the flags that select one.
-        reason: String,
-    },
+    #[error(transparent)]
+    Advertise(#[from] AdvertiseError),
 }
 
 impl From<Problem> for ConfigError {

@@ -36,14 +36,19 @@ pub enum Format {
     Hcl,
 }
 
+/// The string is not a [`Format`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected hcl or json")]
+pub struct UnknownFormat;
+
 impl FromStr for Format {
-    type Err = &'static str;
+    type Err = UnknownFormat;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "json" => Ok(Self::Json),
             "hcl" => Ok(Self::Hcl),
-            _ => Err("expected hcl or json"),
+            _ => Err(UnknownFormat),
         }
     }
 }

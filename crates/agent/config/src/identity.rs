@@ -358,9 +358,14 @@ pub fn raft_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("raft")
 }
 
+/// The string is not a version.
+#[derive(Debug, thiserror::Error)]
+#[error("a version has three numbers, as in 1.21.5")]
+struct InvalidVersion;
+
 /// Parses a Consul version. A prefix such as `v` and a suffix such as `-dev` are dropped.
-fn parse_version(text: &str) -> Result<Build, &'static str> {
-    Build::find(text).ok_or("a version has three numbers, as in 1.21.5")
+fn parse_version(text: &str) -> Result<Build, InvalidVersion> {
+    Build::find(text).ok_or(InvalidVersion)
 }
 
 fn host_name() -> Result<NodeName, Problem> {

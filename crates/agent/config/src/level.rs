@@ -28,8 +28,13 @@ from_field! {
     Level => |field| field.non_empty()?.parse("a log level as a string", parse),
 }
 
-fn parse(text: &str) -> Result<Level, String> {
-    text.parse().map_err(|_| {
-        format!("invalid log level {text:?}, expected one of trace, debug, info, warn, error")
-    })
+/// The string is not a [`Level`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid log level {text:?}, expected one of trace, debug, info, warn, error")]
+struct UnknownLevel {
+    text: String,
+}
+
+fn parse(text: &str) -> Result<Level, UnknownLevel> {
+    text.parse().map_err(|_| UnknownLevel { text: text.to_owned() })
 }

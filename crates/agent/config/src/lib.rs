@@ -94,8 +94,9 @@ use herald_runtime::rate_limit::RequestLimits;
 use herald_tls::{AgentTlsConfig, Protocol, Tls};
 use herald_types::Network;
 
+pub use advertise::{AdvertiseError, Candidate};
 pub use error::ConfigError;
-pub use flags::{FileVersions, Flags, Format, Setting, SettingValue};
+pub use flags::{FileVersions, Flags, Format, Setting, SettingValue, UnknownFormat};
 pub use herald_document::Problem;
 use identity::HostSettings;
 pub use identity::Identity;
@@ -104,8 +105,8 @@ pub use level::Level;
 #[cfg(fuzzing)]
 pub use load::parse_hcl;
 pub use load::{ASSUMED_DATA_DIR, ServiceFile, read_services, read_services_to_remove};
-pub use membership::resolve_key_argument;
 pub use membership::{Gossip, Join, Pool};
+pub use membership::{KeyFileError, resolve_key_argument};
 pub use node_id::NodeIdFileError;
 pub use restart_keys::RestartKeys;
 pub use security::closed_cluster_store;
@@ -238,8 +239,15 @@ keys! {
     }
 }
 
+/// The string names no syslog facility that programs may use.
+#[derive(Debug, thiserror::Error)]
+#[error("{name:?} is not USER, MAIL, DAEMON, AUTH, SYSLOG, LPR, NEWS, UUCP, or LOCAL0 to LOCAL7")]
+struct UnknownFacility {
+    name: String,
+}
+
 /// Parses the name of a syslog facility (RFC 5424 §6.2.1) that programs may use.
-fn parse_facility(name: &str) -> Result<Facility, String> {
+fn parse_facility(name: &str) -> Result<Facility, UnknownFacility> {
     Ok(match &*name.to_ascii_uppercase() {
         "USER" => Facility::LOG_USER,
         "MAIL" => Facility::LOG_MAIL,
@@ -257,11 +265,7 @@ fn parse_facility(name: &str) -> Result<Facility, String> {
         "LOCAL5" => Facility::LOG_LOCAL5,
         "LOCAL6" => Facility::LOG_LOCAL6,
         "LOCAL7" => Facility::LOG_LOCAL7,
-        _ => {
-            return Err(format!(
-                "{name:?} is not USER, MAIL, DAEMON, AUTH, SYSLOG, LPR, NEWS, UUCP, or LOCAL0 to LOCAL7"
-            ));
-        }
+        _ => return Err(UnknownFacility { name: name.to_owned() }),
     })
 }
 

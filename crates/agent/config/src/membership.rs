@@ -13,7 +13,7 @@ use std::time::Duration;
 use herald_document::Field;
 use herald_document::keys;
 use herald_document::keys::Keys;
-use herald_gossip::keyring::Key as GossipKey;
+use herald_gossip::keyring::{Key as GossipKey, KeyError};
 use herald_gossip::pool::JoinTarget;
 use herald_gossip::{serf, swim};
 use herald_types::Network;
@@ -181,26 +181,52 @@ fn gossip_key(field: &mut Field<'_>) -> Option<GossipKey> {
     field.non_empty()?.parse(expected, read_key)
 }
 
+/// The setting yields no gossip key.
+#[derive(Debug, thiserror::Error)]
+enum GossipKeyError {
+    #[error(transparent)]
+    File(#[from] KeyFileError),
+    #[error(transparent)]
+    Invalid(#[from] KeyError),
+}
+
 /// Parses a gossip key, or reads it from a file for `@path`.
-fn read_key(text: &str) -> Result<GossipKey, String> {
-    let key = resolve_key_argument(text)?.parse::<GossipKey>();
-    key.map_err(|error| error.to_string())
+fn read_key(text: &str) -> Result<GossipKey, GossipKeyError> {
+    Ok(resolve_key_argument(text)?.parse::<GossipKey>()?)
+}
+
+/// The file that `@path` names yields no key.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyFileError {
+    /// The file cannot be read.
+    #[error("cannot read the key in {path}: {}", describe_io_error(.error))]
+    Read {
+        /// The path as given.
+        path: String,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The file has nothing but whitespace.
+    #[error("cannot read the key in {path}: the file is empty")]
+    Empty {
+        /// The path as given.
+        path: String,
+    },
 }
 
 /// Returns `text`, or for `@path` the content of that file.
 ///
 /// # Errors
 /// The file cannot be read, or is empty.
-pub fn resolve_key_argument(text: &str) -> Result<String, String> {
+pub fn resolve_key_argument(text: &str) -> Result<String, KeyFileError> {
     let Some(path) = text.strip_prefix('@') else {
         return Ok(text.to_owned());
     };
-    let reason = match read_key_file(path) {
-        Ok(key) if key.is_empty() => "the file is empty".to_owned(),
-        Ok(key) => return Ok(key),
-        Err(error) => describe_io_error(&error),
-    };
-    Err(format!("cannot read the key in {path}: {reason}"))
+    match read_key_file(path) {
+        Ok(key) if key.is_empty() => Err(KeyFileError::Empty { path: path.to_owned() }),
+        Ok(key) => Ok(key),
+        Err(error) => Err(KeyFileError::Read { path: path.to_owned(), error }),
+    }
 }
 
 /// Maximum number of bytes read from a key file.

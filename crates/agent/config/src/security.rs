@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use herald_document::{Field, keys};
-use herald_pki::{JoinSecret, Store};
+use herald_pki::{JoinSecret, SecretError, Store};
 
-use super::membership::{pool_file, resolve_key_argument};
+use super::membership::{KeyFileError, pool_file, resolve_key_argument};
 
 keys! {
     /// How an agent gets into a closed cluster.
@@ -61,8 +61,19 @@ pub(crate) fn store(data_dir: &Path, name: &str) -> Store {
 }
 
 fn join_secret(field: &mut Field<'_>) -> Option<JoinSecret> {
-    field.non_empty()?.parse("a join secret as a string", |text| {
-        let secret = resolve_key_argument(text)?.parse::<JoinSecret>();
-        secret.map_err(|error| error.to_string())
-    })
+    field.non_empty()?.parse("a join secret as a string", read_join_secret)
+}
+
+/// The setting yields no join secret.
+#[derive(Debug, thiserror::Error)]
+enum JoinSecretError {
+    #[error(transparent)]
+    File(#[from] KeyFileError),
+    #[error(transparent)]
+    Invalid(#[from] SecretError),
+}
+
+/// Parses a join secret, or reads it from a file for `@path`.
+fn read_join_secret(text: &str) -> Result<JoinSecret, JoinSecretError> {
+    Ok(resolve_key_argument(text)?.parse::<JoinSecret>()?)
 }
