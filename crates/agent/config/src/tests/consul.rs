@@ -143,9 +143,9 @@ fn every_consul_setting_is_stored_refused_or_warned_about() {
         let settings = key.rsplit('.').fold(json!(0.5), |value, name| json!({name: value}));
         match read(&settings.to_string()) {
             Ok(config) => assert!(!config.warnings.is_empty(), "{key} is dropped silently"),
-            Err(error) if error.contains(UNSUPPORTED) => {}
+            Err(error) if error.to_string().contains(UNSUPPORTED) => {}
             Err(error) => {
-                assert!(!error.contains("invalid config key"), "{error}");
+                assert!(!error.to_string().contains("invalid config key"), "{error}");
                 assert!(declared.contains(&declared_name(key)), "{key} is not stored");
             }
         }

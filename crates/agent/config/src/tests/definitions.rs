@@ -84,7 +84,7 @@ fn invalid_address_is_rejected_with_location() {
             format!(r#""tagged_addresses":{{"wan":{{"address":"{address}"}}}}"#),
         ] {
             let text = format!(r#"{{"service":{{"name":"web",{fields}}}}}"#);
-            let error = read(&text).unwrap_err();
+            let error = load_error(&text);
             assert!(error.contains("address") && error.contains(address), "{error}");
         }
     }

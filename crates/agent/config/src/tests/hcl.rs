@@ -7,13 +7,13 @@ use herald_hcl::parse;
 use super::*;
 
 /// Parses HCL and converts it to JSON.
-fn read_hcl(text: &str) -> Result<serde_json::Value, String> {
-    parse("c.hcl", text).map(|node| node.to_json()).map_err(|problem| problem.to_string())
+fn read_hcl(text: &str) -> Result<serde_json::Value, Problem> {
+    parse("c.hcl", text).map(|node| node.to_json())
 }
 
 /// Asserts that `text` is rejected with the error `error`.
 fn assert_rejected(text: &str, error: &str) {
-    assert_eq!(read_hcl(text).unwrap_err(), error, "{text}");
+    assert_eq!(read_hcl(text).unwrap_err().to_string(), error, "{text}");
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn slash_star_slash_only_opens_a_comment() {
 #[test]
 fn input_starting_with_brace_is_json() {
     assert_eq!(read_hcl(" \n{\"a\": [1]}").unwrap(), json!({"a": [1]}));
-    assert!(read_hcl("{a = 1}").unwrap_err().contains("not valid JSON"));
+    assert!(read_hcl("{a = 1}").unwrap_err().to_string().contains("not valid JSON"));
     assert_eq!(read_hcl("").unwrap(), json!({}));
 }
 
@@ -215,7 +215,7 @@ fn syntax_errors_have_line_numbers() {
 fn nesting_depth_is_limited() {
     let labels = format!("a {} {{}}", "\"b\" ".repeat(100_000));
     for text in ["a {".repeat(100_000), format!("a = {}", "[".repeat(100_000)), labels] {
-        let error = read_hcl(&text).unwrap_err();
+        let error = read_hcl(&text).unwrap_err().to_string();
         assert!(error.ends_with("nested deeper than 32 levels"), "{error:.200}");
     }
 }

@@ -252,21 +252,21 @@ fn provider_is_shown_without_its_arguments() {
 fn node_id_is_loaded_from_data_dir() {
     let directory = TempDirectory::new();
     let text = format!(r#"{{"data_dir": "{}"}}"#, directory.0.display());
-    let id = |text: &str| read(text).map(|config| config.identity.node_id.to_string());
+    let id = |text: &str| read(text).unwrap().identity.node_id.to_string();
     // Loading does not save the generated ID, so each load generates a different one.
     assert_ne!(id(&text), id(&text));
 
     let saved = "11111111-2222-3333-4444-555555555555";
     let file = directory.write("node-id", &format!("{saved}\n"));
-    assert_eq!(id(&text), Ok(saved.to_owned()));
+    assert_eq!(id(&text), saved);
 
     let explicit = "99999999-2222-3333-4444-555555555555";
     let with_explicit_id = text.replace('{', &format!("{{\"node_id\": \"{explicit}\", "));
-    assert_eq!(id(&with_explicit_id), Ok(explicit.to_owned()));
+    assert_eq!(id(&with_explicit_id), explicit);
 
     // A corrupt file is an error.
     directory.write("node-id", "x");
-    let error = id(&text).unwrap_err();
+    let error = load_error(&text);
     let expected_prefix = format!("{}: node id \"x\" is not a UUID", file.display());
     assert!(error.starts_with(&expected_prefix), "{error}");
 }

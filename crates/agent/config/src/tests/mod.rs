@@ -50,20 +50,32 @@ fn load(files: &[&Path], settings: Vec<Setting>) -> Result<Config, ConfigError> 
     })
 }
 
+/// An error in a file of a temporary directory. Its message omits the directory, because that name
+/// differs from run to run.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .error.to_string().replace(.prefix.as_str(), ""))]
+struct LoadError {
+    error: Box<ConfigError>,
+    /// The directory's path, with a trailing slash.
+    prefix: String,
+}
+
+impl LoadError {
+    fn new(error: ConfigError, directory: &TempDirectory) -> Self {
+        Self { error: Box::new(error), prefix: format!("{}/", directory.0.display()) }
+    }
+}
+
 /// Loads `text` as the file `c.json` in development mode.
-fn read(text: &str) -> Result<Config, String> {
+fn read(text: &str) -> Result<Config, LoadError> {
     let directory = TempDirectory::new();
     let file = directory.write("c.json", text);
-    load(&[&file], Vec::new()).map_err(|error| {
-        // Remove the temporary directory from the message, because its name differs from run to
-        // run.
-        error.to_string().replace(&format!("{}/", directory.0.display()), "")
-    })
+    load(&[&file], Vec::new()).map_err(|error| LoadError::new(error, &directory))
 }
 
 /// Loads `text` like `read`, and returns the error that it must cause.
 fn load_error(text: &str) -> String {
-    read(text).unwrap_err()
+    read(text).unwrap_err().to_string()
 }
 
 /// Builds the setting that results when the command-line flag `flag` sets `key` to `value`.
@@ -628,7 +640,7 @@ fn every_consul_setting_is_recognized() {
     {
         // Only the key matters here, so the value is arbitrary and usually invalid.
         if let Err(error) = read(&format!("{{\"{key}\": [[1]]}}")) {
-            assert!(!error.contains("invalid config key"), "{error}");
+            assert!(!error.to_string().contains("invalid config key"), "{error}");
         }
     }
 }

@@ -6,7 +6,7 @@ use herald_store::cluster::Autopilot;
 use super::*;
 
 /// Loads `text` as the file `c.json`, outside development mode.
-fn server(text: &str) -> Result<Config, String> {
+fn server(text: &str) -> Result<Config, LoadError> {
     let directory = TempDirectory::new();
     let file = directory.write("c.json", text);
     let setting =
@@ -21,10 +21,7 @@ fn server(text: &str) -> Result<Config, String> {
         ],
         ..Flags::default()
     });
-    loaded.map_err(|error| {
-        let prefix = format!("{}/", directory.0.display());
-        error.to_string().replace(&prefix, "")
-    })
+    loaded.map_err(|error| LoadError::new(error, &directory))
 }
 
 #[test]
@@ -61,7 +58,7 @@ fn conflicting_bootstrap_settings_are_rejected() {
             "c.json:1: bootstrap: only a server can bootstrap a cluster: add -server",
         ),
     ] {
-        assert_eq!(server(text).unwrap_err(), expected);
+        assert_eq!(server(text).unwrap_err().to_string(), expected);
     }
     // Unlike the helper `server`, the helper `load_error` loads its text in development mode.
     assert_eq!(
@@ -90,12 +87,12 @@ fn raft_timers_default_to_consul_values() {
 fn autopilot_defaults_to_consul_values() {
     let rules = |keys: &str| {
         let text = format!(r#"{{"server": true, "autopilot": {{{keys}}}}}"#);
-        server(&text).map(|config| config.api.autopilot)
+        server(&text).unwrap().api.autopilot
     };
     let defaults = Autopilot::default();
     assert_eq!(defaults.stabilization_time, Duration::from_secs(10));
-    assert_eq!(rules(""), Ok(defaults.clone()));
-    assert_eq!(rules(r#""min_quorum": 0"#), Ok(defaults));
+    assert_eq!(rules(""), defaults);
+    assert_eq!(rules(r#""min_quorum": 0"#), defaults);
 
     let configured = r#""cleanup_dead_servers": false, "min_quorum": 5,
         "server_stabilization_time": "1m", "max_trailing_logs": 7, "last_contact_threshold": "1s""#;
@@ -107,11 +104,11 @@ fn autopilot_defaults_to_consul_values() {
         last_contact_threshold: Duration::from_secs(1),
         ..Autopilot::default()
     };
-    assert_eq!(rules(configured), Ok(expected));
+    assert_eq!(rules(configured), expected);
 
     let harmless = r#""min_quorum": 2, "max_trailing_logs": 0, "redundancy_zone_tag": "zone",
         "disable_upgrade_migration": true, "upgrade_version_tag": "build""#;
-    let settings = rules(harmless).unwrap();
+    let settings = rules(harmless);
     assert_eq!(settings.min_quorum, 2);
     assert_eq!(settings.min_voters(), 3);
     assert_eq!(settings.max_lag(), 250);

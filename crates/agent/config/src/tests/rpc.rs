@@ -19,7 +19,7 @@ fn certificates() -> TempDirectory {
 }
 
 /// Loads JSON configuration, after replacing each `D/` in it with the path of `directory`.
-fn read_in(directory: &TempDirectory, text: &str) -> Result<Config, String> {
+fn read_in(directory: &TempDirectory, text: &str) -> Result<Config, LoadError> {
     read(&text.replace("D/", &format!("{}/", directory.0.display())))
 }
 
@@ -226,13 +226,13 @@ fn tls_setting_that_needs_another_is_named_in_the_error_as_it_was_written() {
 fn unusable_certificate_files_are_named_in_error() {
     let directory = certificates();
     let missing = r#"{"cert_file": "D/c.pem", "key_file": "D/nowhere.pem"}"#;
-    let text = read_in(&directory, missing).unwrap_err();
+    let text = read_in(&directory, missing).unwrap_err().to_string();
     let expected = format!("config: cannot read key {}/nowhere.pem: ", directory.0.display());
     assert!(text.starts_with(&expected), "{text}");
 
     directory.write("other.pem", &KeyPair::generate().unwrap().serialize_pem());
     let other = r#"{"server": false, "cert_file": "D/c.pem", "key_file": "D/other.pem"}"#;
-    let text = read_in(&directory, other).unwrap_err();
+    let text = read_in(&directory, other).unwrap_err().to_string();
     let path = directory.0.display();
     let expected =
         format!("config: key {path}/other.pem does not belong to certificate {path}/c.pem");

@@ -15,7 +15,7 @@ fn cluster() -> (TempDirectory, Store) {
     (directory, store)
 }
 
-fn read_json(settings: &Value) -> Result<Config, String> {
+fn read_json(settings: &Value) -> Result<Config, LoadError> {
     read(&settings.to_string())
 }
 
@@ -41,7 +41,7 @@ fn conflicting_settings_are_rejected_and_create_no_file() {
         (json!({"auto_encrypt": {"dns_san": [{}]}}), "auto_encrypt.dns_san"),
     ] {
         settings.as_object_mut().unwrap().entry("data_dir").or_insert(json!(empty.0));
-        let error = read_json(&settings).unwrap_err();
+        let error = read_json(&settings).unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("hunter2"), "{settings}: {error}");
     }
 
@@ -92,7 +92,7 @@ fn missing_ca_file_is_an_error_with_auto_encrypt() {
     let mut for_rpc = auto_encrypt_client(&store, &empty);
     for_rpc["ca_file"] = missing;
     for settings in [for_https, for_rpc] {
-        let error = read_json(&settings).unwrap_err();
+        let error = read_json(&settings).unwrap_err().to_string();
         assert!(error.contains("missing.pem"), "{settings}: {error}");
     }
 }
