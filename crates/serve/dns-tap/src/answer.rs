@@ -124,15 +124,29 @@ pub struct Filter {
     rcode: Option<u8>,
 }
 
+/// A part of a [`Filter`] is invalid. Each message begins with the name of that part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FilterError {
+    /// The pattern is longer than any name.
+    #[error("name is longer than {MAX_NAME_BYTES} bytes")]
+    Name,
+    /// The client cannot be parsed.
+    #[error("client is neither an address nor a network such as 10.0.0.0/8")]
+    Client,
+    /// The status is not the name of an RCODE.
+    #[error("status is not one such as noerror, nxdomain, servfail or refused")]
+    Status,
+}
+
 impl Filter {
     /// Parses a pattern for the name with `*` and `?`, an address or a network, and a status such as
     /// `nxdomain`. An empty one selects all.
     ///
     /// # Errors
     /// One of them is invalid.
-    pub fn parse(name: &str, client: &str, status: &str) -> Result<Self, &'static str> {
+    pub fn parse(name: &str, client: &str, status: &str) -> Result<Self, FilterError> {
         if name.len() > MAX_NAME_BYTES {
-            return Err("name is longer than 255 bytes");
+            return Err(FilterError::Name);
         }
         let mut filter = Self::default();
         if !name.is_empty() {
@@ -140,13 +154,11 @@ impl Filter {
             filter.name = Some(WildMatch::new(&pattern));
         }
         if !client.is_empty() {
-            let network = parse_network(client)
-                .ok_or("client is neither an address nor a network such as 10.0.0.0/8")?;
+            let network = parse_network(client).ok_or(FilterError::Client)?;
             filter.client = Some(network);
         }
         if !status.is_empty() {
-            let rcode = parse_status(status)
-                .ok_or("status is not one such as noerror, nxdomain, servfail or refused")?;
+            let rcode = parse_status(status).ok_or(FilterError::Status)?;
             filter.rcode = Some(rcode);
         }
         Ok(filter)

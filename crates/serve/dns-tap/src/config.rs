@@ -29,6 +29,13 @@ keys! {
     }
 }
 
+/// The string is not the address of a dnstap reader.
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is neither an absolute path nor host:port")]
+struct InvalidSocket {
+    text: String,
+}
+
 /// Reads the absolute path or the `host:port` of a dnstap reader.
 fn socket(field: &mut Field<'_>) -> Option<String> {
     field.non_empty()?.parse("a string", |text| {
@@ -38,7 +45,7 @@ fn socket(field: &mut Field<'_>) -> Option<String> {
         if text.starts_with('/') || is_address {
             Ok(text.to_owned())
         } else {
-            Err(format!("{text:?} is neither an absolute path nor host:port"))
+            Err(InvalidSocket { text: text.to_owned() })
         }
     })
 }

@@ -43,7 +43,7 @@ use herald_runtime::task::Tasks;
 use herald_store::Reader;
 use herald_types::{NodeName, Transport};
 
-pub use self::answer::{Filter, Line, LossNotice, Sent};
+pub use self::answer::{Filter, FilterError, Line, LossNotice, Sent};
 use self::buffer::Shard;
 pub use self::callers::Called;
 use self::callers::{Callers, Leader, ReportError};
