@@ -9,9 +9,20 @@ pub enum StartError {
     /// The kernel did not accept the program.
     #[error("cannot load the program, which needs Linux 6.6, CAP_BPF and CAP_NET_ADMIN: {0}")]
     Load(String),
-    /// The program cannot run on this interface, for this reason.
-    #[error("cannot attach the program to {0}: {1}")]
-    Attach(String, String),
+    /// No interface has this name.
+    #[error("cannot attach the program to {0}: there is no such interface")]
+    NoInterface(String),
+    /// The program cannot parse the frames of the interface with this name.
+    #[error("cannot attach the program to {0}: it is neither Ethernet nor loopback")]
+    InterfaceType(String),
+    /// The kernel did not attach the program.
+    #[error("cannot attach the program to {interface}: {reason}; this needs Linux 6.6")]
+    Attach {
+        /// The name of the interface.
+        interface: String,
+        /// The message of the kernel, or of the library that calls it.
+        reason: String,
+    },
     /// The thread cannot be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),

@@ -39,8 +39,8 @@ impl Program {
             let classifier = classifier(&mut program.attached);
             if let Err(error) = classifier.attach_with_options(name, TcAttachType::Ingress, options)
             {
-                let reason = format!("{}; this needs Linux 6.6", describe(&error));
-                return Err(StartError::Attach(name.clone(), reason));
+                let reason = describe(&error);
+                return Err(StartError::Attach { interface: name.clone(), reason });
             }
         }
         Ok(program)
@@ -71,12 +71,11 @@ fn check_interface(name: &str) -> Result<(), StartError> {
     let hardware_type =
         entries.iter().find_map(|entry| Some(entry.address?.as_link_addr()?.hatype()));
 
-    let reason = match hardware_type {
-        Some(ARPHRD_ETHER | ARPHRD_LOOPBACK) => return Ok(()),
-        None if entries.is_empty() => "there is no such interface",
-        _ => "it is neither Ethernet nor loopback",
-    };
-    Err(StartError::Attach(name.to_owned(), reason.to_owned()))
+    match hardware_type {
+        Some(ARPHRD_ETHER | ARPHRD_LOOPBACK) => Ok(()),
+        None if entries.is_empty() => Err(StartError::NoInterface(name.to_owned())),
+        _ => Err(StartError::InterfaceType(name.to_owned())),
+    }
 }
 
 fn classifier(ebpf: &mut Ebpf) -> &mut SchedClassifier {
