@@ -54,10 +54,7 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
             Some(Candidate { node, instance })
         })
     };
-    let eligible = || {
-        candidates()
-            .filter_map(|candidate| question.eligible_view(candidate.node, candidate.instance).ok())
-    };
+    let eligible = || candidates().filter_map(|candidate| question.eligible_view(candidate).ok());
 
     // One instance with an address rules out a CNAME for the whole service (RFC 2181 §10.1).
     let has_addresses = eligible().any(|view| view.family() != Family::Host);
@@ -84,6 +81,46 @@ pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<
     Some(instances)
 }
 
+/// Why an instance is not in the answer.
+#[derive(Debug, thiserror::Error)]
+enum Excluded<'a> {
+    #[error("hidden: the agent's DNS token may not read it")]
+    Hidden,
+    #[error("tag: no {missing}, it has no tags")]
+    NoTags { missing: String },
+    #[error("tag: no {missing} among {tags}")]
+    MissingTag { missing: String, tags: String },
+    #[error("{}", describe_exclusion(*.exclusion, .node, .instance))]
+    Ineligible { exclusion: Exclusion, node: &'a NodeEntry, instance: &'a Instance },
+    #[error("port: none is named {name}")]
+    MissingPort { name: String },
+    #[error("only_passing: warning: {}", describe_checks(.node, .instance, Status::Warning))]
+    Warning { node: &'a NodeEntry, instance: &'a Instance },
+    #[error("locality: {locality}, and there are enough nearer ones")]
+    Distant { locality: String },
+    #[error("unreachable: {UNREACHABLE_REASON}, so other instances are preferred")]
+    Unreachable,
+    #[error(transparent)]
+    NoRecord(NoRecord),
+    #[error("same record as {first}: {record}")]
+    Duplicate { first: Candidate<'a>, record: Record },
+}
+
+/// Why an eligible instance has no record of the queried type.
+#[derive(Debug, thiserror::Error)]
+enum NoRecord {
+    #[error("only SRV records have this name, {type_name} was queried")]
+    OnlySrv { type_name: String },
+    #[error("address is the host name {host}, and others have addresses (RFC 2181 section 10.1)")]
+    HostAmongAddresses { host: String },
+    #[error("address is IPv4 but AAAA was queried")]
+    OnlyIpv4,
+    #[error("address is IPv6 but A was queried")]
+    OnlyIpv6,
+    #[error("instances have no {type_name} records")]
+    OtherType { type_name: String },
+}
+
 /// Decides for one instance after another whether the answer includes it.
 struct Inclusion<'a> {
     question: &'a ServiceQuestion<'a>,
@@ -97,17 +134,15 @@ struct Inclusion<'a> {
 
 impl<'a> Inclusion<'a> {
     /// Describes the record of `candidate`, or else the reason why it is excluded.
-    fn decide(&mut self, candidate: Candidate<'a>) -> Result<String, String> {
-        let view = self.question.eligible_view(candidate.node, candidate.instance)?;
+    fn decide(&mut self, candidate: Candidate<'a>) -> Result<String, Excluded<'a>> {
+        let view = self.question.eligible_view(candidate)?;
         if view.unreachable && self.has_reachable {
-            return Err(format!(
-                "unreachable: {UNREACHABLE_REASON}, so other instances are preferred"
-            ));
+            return Err(Excluded::Unreachable);
         }
-        let record = self.question.record(&view, self.has_addresses)?;
+        let record = self.question.record(&view, self.has_addresses).map_err(Excluded::NoRecord)?;
         // Answers contain each record once, so only its first instance counts as included.
         if let Some(first) = self.first_by_record.get(&record) {
-            return Err(format!("same record as {first}: {record}"));
+            return Err(Excluded::Duplicate { first: *first, record });
         }
 
         let description = candidate.describe_included(&view, &record);
@@ -117,7 +152,7 @@ impl<'a> Inclusion<'a> {
 }
 
 /// An instance on its node.
-#[derive(Clone, Copy, derive_more::Display)]
+#[derive(Clone, Copy, Debug, derive_more::Display)]
 #[display("{} on {}", instance.service.id, instance.node)]
 struct Candidate<'a> {
     node: &'a NodeEntry,
@@ -153,7 +188,7 @@ impl Candidate<'_> {
 
     /// Builds the report. `result` describes the instance's record, or the reason why it is
     /// excluded.
-    fn report(self, result: Result<String, String>) -> InstanceReport {
+    fn report(self, result: Result<String, Excluded<'_>>) -> InstanceReport {
         let service = &self.instance.service;
         let address =
             if service.address.is_none() { &self.node.node.address } else { &service.address };
@@ -170,7 +205,7 @@ impl Candidate<'_> {
             address: truncate(address.to_string()),
             port: service.port,
             included: result.is_ok(),
-            reason: truncate(result.unwrap_or_else(|reason| reason)),
+            reason: truncate(result.unwrap_or_else(|reason| reason.to_string())),
         }
     }
 }
@@ -195,24 +230,24 @@ enum Record {
 impl ServiceQuestion<'_> {
     /// Returns the view of an instance if it matches the name and is eligible, or else the reason
     /// why not.
-    fn eligible_view(
+    fn eligible_view<'c>(
         &self,
-        node: &NodeEntry,
-        instance: &Instance,
-    ) -> Result<Arc<InstanceView>, String> {
+        candidate: Candidate<'c>,
+    ) -> Result<Arc<InstanceView>, Excluded<'c>> {
+        let Candidate { node, instance } = candidate;
         // The servers of a remote datacenter have applied the token already.
         if !self.settings.is_remote
             && self.settings.access.hides(&instance.service.name, &node.node.name)
         {
-            return Err("hidden: the agent's DNS token may not read it".to_owned());
+            return Err(Excluded::Hidden);
         }
         let is_missing = |tag: &&String| !instance.service.has_tag(tag);
-        if let Some(missing) = self.service.tags.iter().find(is_missing) {
+        if let Some(missing) = self.service.tags.iter().find(is_missing).cloned() {
             let tags = instance.service.tags.join(", ");
-            return Err(match tags.as_str() {
-                "" => format!("tag: no {missing}, it has no tags"),
-                tags => format!("tag: no {missing} among {tags}"),
-            });
+            if tags.is_empty() {
+                return Err(Excluded::NoTags { missing });
+            }
+            return Err(Excluded::MissingTag { missing, tags });
         }
 
         let added_by_guard = self
@@ -222,38 +257,39 @@ impl ServiceQuestion<'_> {
             .find(|view| view.id == instance.service.id && view.node.name == instance.node);
         let mut view = match added_by_guard {
             Some(view) => Arc::clone(view),
-            None => eligibility(node, instance)
-                .map_err(|exclusion| describe_exclusion(exclusion, node, instance))?,
+            None => eligibility(node, instance).map_err(|exclusion| Excluded::Ineligible {
+                exclusion,
+                node,
+                instance,
+            })?,
         };
 
         if let Some(name) = &self.service.port {
             let ports = NamedPort::list(&instance.service);
             let Some(port) = ports.iter().find(|port| port.name == *name) else {
-                return Err(format!("port: none is named {}", name.escape_ascii()));
+                return Err(Excluded::MissingPort { name: name.escape_ascii().to_string() });
             };
             Arc::make_mut(&mut view).port = port.number;
         }
         if view.warning && self.settings.only_passing {
-            let warnings = describe_checks(node, instance, Status::Warning);
-            return Err(format!("only_passing: warning: {warnings}"));
+            return Err(Excluded::Warning { node, instance });
         }
         let key = (instance.node.clone(), instance.service.id.clone());
         if self.routed.near.as_ref().is_some_and(|near| !near.contains(&key)) {
             let locality = view.locality.as_ref().map_or("unknown".to_owned(), ToString::to_string);
-            return Err(format!("locality: {locality}, and there are enough nearer ones"));
+            return Err(Excluded::Distant { locality });
         }
         Ok(view)
     }
 
     /// Returns the record that an eligible instance produces for the query type, or the reason why
     /// it has none. `has_addresses` is whether any eligible instance has an IP address.
-    fn record(&self, view: &InstanceView, has_addresses: bool) -> Result<Record, String> {
-        let type_name = &self.type_name;
+    fn record(&self, view: &InstanceView, has_addresses: bool) -> Result<Record, NoRecord> {
         if self.qtype == rtype::SRV {
             return Ok(service_record(view));
         }
         if self.service.implied {
-            return Err(format!("only SRV records have this name, {type_name} was queried"));
+            return Err(NoRecord::OnlySrv { type_name: self.type_name.clone() });
         }
 
         let ip = match self.qtype {
@@ -267,17 +303,10 @@ impl ServiceQuestion<'_> {
         }
         match (view.host(), view.v4, view.v6) {
             (Some(host), None, None) if !has_addresses => Ok(Record::Alias(dotted(host))),
-            (Some(host), None, None) => Err(format!(
-                "address is the host name {}, and others have addresses (RFC 2181 section 10.1)",
-                dotted(host)
-            )),
-            (_, Some(_), None) if self.qtype == rtype::AAAA => {
-                Err("address is IPv4 but AAAA was queried".to_owned())
-            }
-            (_, None, Some(_)) if self.qtype == rtype::A => {
-                Err("address is IPv6 but A was queried".to_owned())
-            }
-            _ => Err(format!("instances have no {type_name} records")),
+            (Some(host), None, None) => Err(NoRecord::HostAmongAddresses { host: dotted(host) }),
+            (_, Some(_), None) if self.qtype == rtype::AAAA => Err(NoRecord::OnlyIpv4),
+            (_, None, Some(_)) if self.qtype == rtype::A => Err(NoRecord::OnlyIpv6),
+            _ => Err(NoRecord::OtherType { type_name: self.type_name.clone() }),
         }
     }
 }
