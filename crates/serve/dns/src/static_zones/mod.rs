@@ -8,6 +8,7 @@
 //! file is a startup error, never a panic.
 
 use std::collections::HashMap;
+use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -19,7 +20,7 @@ use hickory_proto::rr::{Name, RecordType};
 use super::handler::{Action, ReceivedQuery};
 use crate::config::settings::{Settings, ZoneMatch};
 use crate::wire::response::{self, TcPolicy};
-use entries::ZoneFileError;
+use records::ZoneFileError;
 use zone::Zone;
 
 mod entries;
@@ -63,7 +64,7 @@ pub enum ZonesError {
         /// The offending line, counted from 1, or `None` if the error concerns the whole file.
         line: Option<usize>,
         /// What is wrong with it.
-        reason: String,
+        reason: Box<dyn Error + Send + Sync>,
     },
 }
 
@@ -175,15 +176,14 @@ impl StaticZones {
 
 /// Loads the zone file at `path`, whose name gives the origin.
 fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
-    let invalid = |ZoneFileError { line, reason }| ZonesError::Invalid {
+    let invalid = |error: ZoneFileError| ZonesError::Invalid {
         path: path.to_owned(),
-        line,
-        reason,
+        line: error.line(),
+        reason: Box::new(error),
     };
     let size = std::fs::metadata(path).map_err(read_error(path))?.len();
     if size > MAX_FILE_BYTES {
-        let reason = format!("{size} bytes long, at most {MAX_FILE_BYTES} are allowed");
-        return Err(invalid(ZoneFileError::whole_file(reason)));
+        return Err(invalid(ZoneFileError::TooLarge { size, max: MAX_FILE_BYTES }));
     }
 
     let origin = origin_of(path).map_err(invalid)?;
@@ -195,10 +195,11 @@ fn load_file(path: &Path) -> Result<(Name, Zone), ZonesError> {
 /// Derives the zone's name from the name of its file.
 fn origin_of(path: &Path) -> Result<Name, ZoneFileError> {
     let Some(stem) = path.file_stem().and_then(|stem| stem.to_str()) else {
-        return Err(ZoneFileError::whole_file("the file name is not valid UTF-8"));
+        return Err(ZoneFileError::NameNotUtf8);
     };
-    let name = Name::from_str(stem).map_err(|error| {
-        ZoneFileError::whole_file(format!("{stem:?} is not a domain name: {error}"))
+    let name = Name::from_str(stem).map_err(|error| ZoneFileError::BadName {
+        stem: stem.to_owned(),
+        reason: error.to_string(),
     })?;
     let mut origin = name.to_lowercase();
     origin.set_fqdn(true);

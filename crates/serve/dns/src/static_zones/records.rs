@@ -16,12 +16,40 @@ use hickory_proto::serialize::txt::{ParseError, Parser, parse_ttl};
 use hickory_server::store::in_memory::InMemoryZoneHandler;
 use hickory_server::zone_handler::{AxfrPolicy, ZoneType};
 
-use super::entries::{self, Entry, ZoneFileError};
+use super::entries::{self, Entry, LineError, SyntaxError};
 use super::zone::Zone;
 
+/// Why a file is not a valid zone.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ZoneFileError {
+    #[error("the file name is not valid UTF-8")]
+    NameNotUtf8,
+    /// `reason` is hickory's message.
+    #[error("{stem:?} is not a domain name: {reason}")]
+    BadName { stem: String, reason: String },
+    #[error("{size} bytes long, at most {max} are allowed")]
+    TooLarge { size: u64, max: u64 },
+    #[error("{reason}")]
+    Entry { line: usize, reason: EntryError },
+    #[error("an SOA record must be present at {apex}")]
+    NoSoa { apex: String },
+}
+
+impl ZoneFileError {
+    /// Returns the offending line, counted from 1, or `None` if the error concerns the whole file.
+    pub(super) fn line(&self) -> Option<usize> {
+        match self {
+            Self::Entry { line, .. } => Some(*line),
+            _ => None,
+        }
+    }
+}
+
 /// Why a directive or record is invalid. The whole file is rejected.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EntryError {
+    #[error(transparent)]
+    Syntax(#[from] SyntaxError),
     #[error("the parser failed on it")]
     ParserPanicked,
     #[error("the parser found no record")]
@@ -54,6 +82,9 @@ pub(super) enum EntryError {
     AnameUnsupported,
     #[error("the {0} record has no data")]
     NoData(RecordType),
+    #[error("bad {record_type} record {data:?}: {extra:?} is one field too many")]
+    ExtraField { record_type: RecordType, data: String, extra: String },
+    /// `reason` describes hickory's error.
     #[error("bad {record_type} record {data:?}: {reason}")]
     BadData { record_type: RecordType, data: String, reason: String },
 
@@ -80,12 +111,12 @@ pub(super) fn parse_zone(apex: &Name, file: &[u8]) -> Result<Zone, ZoneFileError
         // hickory has panicked on bad input before.
         catch_unwind(AssertUnwindSafe(|| builder.add_entry(entry)))
             .unwrap_or(Err(EntryError::ParserPanicked))
-    })?;
+    })
+    .map_err(|LineError { line, reason }| ZoneFileError::Entry { line, reason })?;
 
     let soa = RrKey::new(apex.into(), RecordType::SOA);
     if !builder.zone.records_get_mut().contains_key(&soa) {
-        let reason = format!("an SOA record must be present at {apex}");
-        return Err(ZoneFileError::whole_file(reason));
+        return Err(ZoneFileError::NoSoa { apex: apex.to_string() });
     }
 
     // Move the records into herald's own `Zone`, because hickory's lookup deviates from the RFCs
@@ -254,7 +285,8 @@ fn parse_rdata(
     if let Some(count) = max_fields(record_type)
         && let Some(extra) = fields.get(count)
     {
-        return Err(bad_data(format!("{extra:?} is one field too many")));
+        let extra = (*extra).to_owned();
+        return Err(EntryError::ExtraField { record_type, data: fields.join(" "), extra });
     }
 
     let line = hickory_line(record_type, fields, origin);

@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use hickory_proto::rr::Record;
 
+use super::entries::SyntaxError;
 use super::records::EntryError;
 use super::*;
 
@@ -21,8 +22,8 @@ fn assert_rejected(cases: &[(&str, usize, &str)]) {
     for (text, line, reason) in cases {
         let file = format!("{HEAD}{text}\nlast IN TXT \"fine\"\n");
         let error = read(file.as_bytes()).expect_err(text);
-        assert_eq!(error.line, Some(*line), "{text}: {error:?}");
-        assert!(error.reason.contains(reason), "{text}: {error:?}");
+        assert_eq!(error.line(), Some(*line), "{text}: {error:?}");
+        assert!(error.to_string().contains(reason), "{text}: {error:?}");
     }
 }
 
@@ -72,9 +73,12 @@ fn bad_record_error_has_the_line_number() {
     ]);
 
     let error = |text: &str| read(text.as_bytes()).err().unwrap();
-    assert_eq!(error("\n@ A 192.0.2.1"), ZoneFileError::at(2, EntryError::NoTtl));
+    assert_eq!(
+        error("\n@ A 192.0.2.1"),
+        ZoneFileError::Entry { line: 2, reason: EntryError::NoTtl }
+    );
     let nameless = error(" 60 A 192.0.2.1");
-    assert_eq!(nameless, ZoneFileError::at(1, EntryError::NoName));
+    assert_eq!(nameless, ZoneFileError::Entry { line: 1, reason: EntryError::NoName });
 }
 
 #[test]
@@ -142,7 +146,7 @@ fn incomplete_or_surplus_data_is_rejected_not_ignored() {
 fn overlong_or_non_utf8_line_is_reported_with_its_number() {
     assert_rejected(&[(&";".repeat(4_096), 4, "4096 bytes, at most 4095")]);
     let error = read(&[HEAD.as_bytes(), b"; caf\xe9\n"].concat()).err();
-    assert_eq!(error, Some(ZoneFileError::at(4, "the line is not UTF-8")));
+    assert_eq!(error, Some(ZoneFileError::Entry { line: 4, reason: SyntaxError::NotUtf8.into() }));
 }
 
 #[test]
@@ -179,5 +183,5 @@ fn line_number_is_correct_at_the_end_of_a_large_file() {
         writeln!(text, "h{host} A 192.0.2.1").unwrap();
     }
     text.push_str("bad A x");
-    assert_eq!(read(text.as_bytes()).err().unwrap().line, Some(100_000));
+    assert_eq!(read(text.as_bytes()).err().unwrap().line(), Some(100_000));
 }

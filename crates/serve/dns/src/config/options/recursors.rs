@@ -7,6 +7,13 @@ use std::time::Duration;
 use herald_document::keys;
 use herald_types::Network;
 
+/// The string is not a [`Strategy`].
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is neither sequential nor random")]
+struct UnknownStrategy {
+    text: String,
+}
+
 keys! {
     /// The name servers that answer for names outside herald's zones.
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +33,7 @@ keys! {
         /// tried last until it responds again.
         strategy: Strategy => key_with("dns_config.recursor_strategy", |field| {
             field.parse("a strategy as a string", |text| {
-                text.parse().map_err(|_| format!("{text:?} is neither sequential nor random"))
+                text.parse().map_err(|_| UnknownStrategy { text: text.to_owned() })
             })
         })
         .reloads().shown_as("DNSRecursorStrategy", as_string),
