@@ -8,6 +8,7 @@ use serde_json::json;
 use herald_agent::Agent;
 use herald_config::{Config, Flags};
 use herald_document::page::{assert_sections, table};
+use herald_runtime::metrics::Description;
 use herald_testkit::Directory;
 
 #[tokio::test]
@@ -28,7 +29,7 @@ async fn metrics_page_is_current() {
         };
         let agent = Agent::start(&Config::load(&flags).unwrap()).await.unwrap();
 
-        for (name, kind, help) in agent.metrics().descriptions() {
+        for Description { name, kind, help } in agent.metrics().descriptions() {
             // Use the names and types that the Prometheus text format shows.
             let (suffix, kind) = match kind.as_str() {
                 "counter" => ("_total", "counter"),

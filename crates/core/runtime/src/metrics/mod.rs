@@ -33,6 +33,18 @@ pub struct Metrics {
     shared: Arc<Shared>,
 }
 
+/// A registered metric, for the reference documentation.
+#[cfg(feature = "test-support")]
+#[derive(Clone, Debug)]
+pub struct Description {
+    /// The name, without a suffix such as `_total`.
+    pub name: String,
+    /// The type.
+    pub kind: MetricType,
+    /// The help text.
+    pub help: String,
+}
+
 #[derive(derive_more::Debug)]
 #[debug("Shared")]
 struct Shared {
@@ -45,7 +57,7 @@ struct Shared {
     sets: Mutex<HashMap<TypeId, Box<dyn Any + Send>>>,
     start: Instant,
     #[cfg(feature = "test-support")]
-    descriptions: Mutex<Vec<(String, MetricType, String)>>,
+    descriptions: Mutex<Vec<Description>>,
 }
 
 impl Default for Metrics {
@@ -208,16 +220,19 @@ impl Metrics {
         families
     }
 
-    /// Returns the name, type and help text of each metric, including those that have no sample
-    /// yet.
+    /// Describes each metric, including those that have no sample yet.
     #[cfg(feature = "test-support")]
-    pub fn descriptions(&self) -> Vec<(String, MetricType, String)> {
+    pub fn descriptions(&self) -> Vec<Description> {
         self.shared.descriptions.lock().clone()
     }
 
     fn add(&self, name: String, help: &str, metric: impl Metric) {
         #[cfg(feature = "test-support")]
-        self.shared.descriptions.lock().push((name.clone(), metric.metric_type(), help.to_owned()));
+        self.shared.descriptions.lock().push(Description {
+            name: name.clone(),
+            kind: metric.metric_type(),
+            help: help.to_owned(),
+        });
         if self.shared.naming.allows(&name) {
             self.shared.registry.lock().register(name, help, metric);
         } else {
