@@ -29,7 +29,7 @@ pub(super) struct Values {
 
 /// Reads all settings in `tree`, or returns every error in it.
 pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
-    let (values, _) = document::read(tree.clone(), Dialect::File, |fields| {
+    let decoded = document::read(tree.clone(), Dialect::File, |fields| {
         unsupported::consume(fields);
         // The `load` module renames these settings to their legacy names before it merges
         // files. Read them here only to check their types, and so that they do not count as
@@ -46,7 +46,7 @@ pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
             reloadable: source.reloadable,
         }
     })?;
-    Ok(values)
+    Ok(decoded.value)
 }
 
 /// Builds the configuration from `tree`. `load_warnings` are the warnings from loading its files.

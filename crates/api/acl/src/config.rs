@@ -198,7 +198,7 @@ mod tests {
         let result = document::read(node, Dialect::File, |fields| {
             Config::read(&mut Source { fields, is_wan: false, reloadable: Vec::new() })
         });
-        let (apply, _) = result.map_err(|mut problems| problems.remove(0))?;
+        let apply = result.map_err(|mut problems| problems.remove(0))?.value;
         let mut config = Config::default();
         apply(&mut config);
         Ok(config)

@@ -24,8 +24,7 @@ pub(crate) fn assert_error<T>(result: Result<T, impl Display>, expected: &str) {
 /// Reads an object as from a request body.
 pub(crate) fn try_read<T: Object>(body: &Value) -> Result<T, Vec<Problem>> {
     let node = document::json::parse_body(body.to_string().as_bytes()).unwrap();
-    let (object, _) = document::read(node, Dialect::StrictBody, T::from_fields)?;
-    Ok(object)
+    Ok(document::read(node, Dialect::StrictBody, T::from_fields)?.value)
 }
 
 /// Reads an object from a valid request body.

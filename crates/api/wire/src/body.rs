@@ -381,9 +381,9 @@ mod tests {
     fn registration(service: &Value) -> Registration {
         let body = json!({"Node": "n1", "Address": "10.0.0.1", "Service": service});
         let tree = document::json::parse_body(body.to_string().as_bytes()).unwrap();
-        let (request, _) =
+        let decoded =
             document::read(tree, Dialect::LenientBody, RegisterRequest::from_fields).unwrap();
-        let (_, registration) = request.validate().unwrap();
+        let (_, registration) = decoded.value.validate().unwrap();
         registration
     }
 

@@ -27,9 +27,17 @@ pub trait FromField: Sized {
     fn from_field(field: &mut Field<'_>) -> Option<Self>;
 }
 
-/// Reads a document with `reader`. Returns the value, and a note about one field that was ignored,
-/// if any was. The note has the field's path, and either the most similar known name or the reason
-/// given to [`Field::note_ignored`].
+/// What [`read`] has made of a document.
+#[derive(Debug)]
+pub struct Decoded<T> {
+    /// What the reader returned.
+    pub value: T,
+    /// A note about one field that was ignored, if any was. It has the field's path, and either the
+    /// most similar known name or the reason given to [`Field::note_ignored`].
+    pub ignored: Option<String>,
+}
+
+/// Reads a document with `reader`.
 ///
 /// # Errors
 /// One or more problems: sorted by line for a file, otherwise in the order found.
@@ -37,7 +45,7 @@ pub fn read<T>(
     node: Node,
     dialect: Dialect,
     reader: impl FnOnce(&mut Fields<'_>) -> T,
-) -> Result<(T, Option<String>), Vec<Problem>> {
+) -> Result<Decoded<T>, Vec<Problem>> {
     let report = Report::new(dialect);
     let mut fields = report.field("", PathSegment::Key("".into()), node).open(&report);
     let value = reader(&mut fields);
@@ -45,7 +53,7 @@ pub fn read<T>(
 
     let mut problems = report.problems.take();
     if problems.is_empty() {
-        return Ok((value, report.ignored_note.take()));
+        return Ok(Decoded { value, ignored: report.ignored_note.take() });
     }
     // Readers visit keys in their own order, but an operator reads a file from the top.
     if dialect == Dialect::File {

@@ -27,7 +27,7 @@ mod values;
 
 pub use case::snake_case;
 pub use dialect::Dialect;
-pub use fields::{Field, Fields, FromField, MAX_LIST_LENGTH, read};
+pub use fields::{Decoded, Field, Fields, FromField, MAX_LIST_LENGTH, read};
 pub use problem::{Problem, closest_match, escape_truncated, quote_truncated};
 pub use tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
 pub use values::{

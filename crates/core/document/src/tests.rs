@@ -15,7 +15,7 @@ fn read<T>(
 ) -> Result<T, Problem> {
     let node = json::parse_body(text.as_bytes()).unwrap();
     match super::read(node, dialect, reader) {
-        Ok((value, _note)) => Ok(value),
+        Ok(decoded) => Ok(decoded.value),
         Err(mut problems) => Err(problems.remove(0)),
     }
 }

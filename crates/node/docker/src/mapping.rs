@@ -450,9 +450,9 @@ fn validate(body: &Value) -> Result<ServiceDefinition, SkipReason> {
     let text = body.to_string();
     let tree = document::json::parse_body(text.as_bytes())
         .map_err(|problem| SkipReason::Values(vec![problem]))?;
-    let (raw, _) = document::read(tree, Dialect::StrictBody, RawService::from_fields)
+    let decoded = document::read(tree, Dialect::StrictBody, RawService::from_fields)
         .map_err(SkipReason::Values)?;
-    Ok(raw.validate()?)
+    Ok(decoded.value.validate()?)
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ mod tests {
         let body = serde_json::json!({ "socket": text }).to_string();
         let node = json::parse_body(body.as_bytes()).unwrap();
         let read = document::read(node, Dialect::File, |fields| fields.get_with("socket", socket));
-        read.ok().map(|(value, _)| value)
+        read.ok().map(|decoded| decoded.value)
     }
 
     #[test]

@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use herald_api::{Api, MethodError, TokenKind, Write};
-use herald_document::Problem;
+use herald_document::{Decoded, Problem};
 use herald_types::duration::{self, SignedDuration};
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
@@ -140,7 +140,7 @@ impl<T: ApiBody> FromRequest<SharedApp> for ApiJson<T> {
         let uri = request.uri().clone();
         let caller = Caller(request.extensions().get().copied());
         let RawBody(bytes) = RawBody::from_request(request, app).await?;
-        let (body, ignored) = decode_body_with_unknown(&bytes)?;
+        let Decoded { value: body, ignored } = decode_body_with_unknown(&bytes)?;
         app.rejection_log.log_ignored_field(uri.path(), caller, ignored);
         Ok(Self(body))
     }
@@ -158,7 +158,7 @@ impl FromRequest<SharedApp> for RawBody {
 /// # Errors
 /// 400 `Request decode failed: …`, naming the field, value and limit.
 pub(crate) fn decode_body<T: ApiBody>(bytes: &[u8]) -> ApiResult<T> {
-    decode_body_with_unknown(bytes).map(|(body, _)| body)
+    decode_body_with_unknown(bytes).map(|decoded| decoded.value)
 }
 
 impl From<Problem> for ApiError {

@@ -1,6 +1,6 @@
 //! Decodes request bodies that have been read.
 
-use herald_document::{self as document, Dialect, Fields, Node, Problem};
+use herald_document::{self as document, Decoded, Dialect, Fields, Node, Problem};
 
 use crate::error::ApiResult;
 
@@ -21,13 +21,13 @@ pub(crate) struct RawBody(pub(crate) Vec<u8>);
 ///
 /// # Errors
 /// As `decode_body`.
-pub(crate) fn decode_body_with_unknown<T: ApiBody>(bytes: &[u8]) -> ApiResult<(T, Option<String>)> {
+pub(crate) fn decode_body_with_unknown<T: ApiBody>(bytes: &[u8]) -> ApiResult<Decoded<T>> {
     let body = document::json::parse_body(bytes)?;
     Ok(read_body(body)?)
 }
 
 /// Like [`decode_body_with_unknown`], for a body that is already parsed.
-pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<(T, Option<String>), Problem> {
+pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<Decoded<T>, Problem> {
     // Only the first error is reported.
     document::read(body, T::DIALECT, T::READER).map_err(|mut problems| problems.remove(0))
 }

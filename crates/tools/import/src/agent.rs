@@ -292,9 +292,9 @@ fn is_maintenance(id: &CheckId) -> bool {
 /// Reads `value` as the agent API would read a request.
 fn parse<T>(value: &Value, reader: fn(&mut Fields<'_>) -> T) -> Result<T, ContentError> {
     let node = document::json::parse(value.to_string().as_bytes(), usize::MAX)?;
-    let (parsed, _) = document::read(node, Dialect::LenientBody, reader)
+    let decoded = document::read(node, Dialect::LenientBody, reader)
         .map_err(|mut problems| problems.remove(0))?;
-    Ok(parsed)
+    Ok(decoded.value)
 }
 
 fn token(secret: String) -> Option<TokenSecret> {

@@ -130,9 +130,9 @@ impl JwtConfig {
     pub fn new(config: &AnyValue) -> Result<Self, JwtConfigError> {
         let text = config.0.to_string();
         let node = document::json::parse_body(text.as_bytes()).map_err(JwtConfigError::Field)?;
-        let (validated, _) = document::read(node, Dialect::StrictBody, Self::from_fields)
+        let decoded = document::read(node, Dialect::StrictBody, Self::from_fields)
             .map_err(|mut problems| JwtConfigError::Field(problems.remove(0)))?;
-        validated.ok_or(JwtConfigError::KeySources)
+        decoded.value.ok_or(JwtConfigError::KeySources)
     }
 
     /// Checks that the keys can be fetched, if they come from a URL.

@@ -296,9 +296,7 @@ mod tests {
     fn misspelt_field_is_reported_as_unknown_but_unused_consul_fields_are_not() {
         // Returns the unknown field that decoding ignored, if any.
         let skipped = |body: &str| {
-            let (_, unknown_field) =
-                decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes()).unwrap();
-            unknown_field
+            decode_body_with_unknown::<RegisterRequest<'_>>(body.as_bytes()).unwrap().ignored
         };
 
         let misspelt = r#"{"Node":"n","Service":{"Service":"web","Prot":80}}"#;

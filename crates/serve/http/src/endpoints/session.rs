@@ -12,7 +12,7 @@ use herald_api::methods::session::{
 };
 use herald_api::wire::{ServiceRequest, Text, discard_common_fields, nanoseconds};
 use herald_api::{HealthFilter, MethodError, RowIter, Write as _};
-use herald_document::{self as document, Dialect, Field, Fields, Value};
+use herald_document::{self as document, Decoded, Dialect, Field, Fields, Value};
 use herald_types::{Consistency, RequestContext, SERF_HEALTH, SERVERS_SERVICE};
 
 use crate::SharedApp;
@@ -123,7 +123,7 @@ fn read_session(call: &Call, bytes: &[u8]) -> ApiResult<SessionBody> {
         }
     }
 
-    let (session, ignored) = read_body(body)?;
+    let Decoded { value: session, ignored } = read_body(body)?;
     let log = &call.app.rejection_log;
     log.log_ignored_field(call.uri.path(), call.caller, ignored);
     Ok(session)

@@ -13,7 +13,7 @@ use herald_api::methods::txn::{
 };
 use herald_api::wire::Encoded;
 use herald_api::{MethodError, Write as _};
-use herald_document::{self as document, Dialect, Entry, Fields, Node, Problem, Value};
+use herald_document::{self as document, Decoded, Dialect, Entry, Fields, Node, Problem, Value};
 use herald_types::Consistency;
 
 use crate::error::{ApiError, ApiResult};
@@ -46,7 +46,7 @@ fn read_operations(call: &Call, bytes: &[u8]) -> Result<TxnBody, Problem> {
         replaces: None,
     }]);
     let body = Node { value, ..Node::default() };
-    let (operations, ignored) = read_body(body)?;
+    let Decoded { value: operations, ignored } = read_body(body)?;
     let log = &call.app.rejection_log;
     log.log_ignored_field(call.uri.path(), call.caller, ignored);
     Ok(operations)

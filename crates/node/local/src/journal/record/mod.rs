@@ -92,9 +92,9 @@ pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
     };
     let mut records = Vec::with_capacity(items.len());
     for item in items {
-        let (record, _) = document::read(item, Dialect::Journal, Record::read)
+        let decoded = document::read(item, Dialect::Journal, Record::read)
             .map_err(|mut problems| problems.remove(0))?;
-        records.push(record.ok_or(LineError::Unknown)?);
+        records.push(decoded.value.ok_or(LineError::Unknown)?);
     }
     Ok(records)
 }

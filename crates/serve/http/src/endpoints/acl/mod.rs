@@ -234,8 +234,7 @@ fn decode_authorize_items(body: &[u8]) -> ApiResult<Vec<AuthorizeItem>> {
         fields.get_with("Items", |items| items.list(|item| item.object(AuthorizeItem::from_fields)))
     });
     // Only the first error is reported.
-    let (items, _) = decoded.map_err(|mut problems| problems.remove(0))?;
-    Ok(items)
+    Ok(decoded.map_err(|mut problems| problems.remove(0))?.value)
 }
 
 fn parse_permission<'a>(resource: &str, access: &str, name: &'a str) -> ApiResult<Permission<'a>> {

@@ -6,7 +6,7 @@ use std::fmt;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use herald_document::{Value, json};
+use herald_document::{Decoded, Value, json};
 use herald_runtime::clock;
 use herald_runtime::log::{OncePerHour, OncePerMinute};
 
@@ -89,7 +89,7 @@ impl RejectionLog {
         };
 
         let (result, unknown_field) = match decode_body_with_unknown(&bytes) {
-            Ok((body, unknown_field)) => (register(body).await, unknown_field),
+            Ok(Decoded { value, ignored }) => (register(value).await, ignored),
             Err(error) => (Err(error), None),
         };
         if result.is_ok() && unknown_field.is_none() {
