@@ -24,7 +24,7 @@ use herald_dns::{
     self as dns, Action, Config, Freshness, Handler, Options, ReceivedQuery, Responder,
     ResponseLimiter, Settings, Sources, StaticZones,
 };
-use herald_dns_tap::Tap;
+use herald_dns_tap::{Sent, Tap};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store::catalog::{Operation, Registration};
@@ -240,7 +240,8 @@ fn tap_does_not_allocate() {
     answer[2] = QR_BIT | AA_BIT;
     let record = |number: usize| {
         let client = (std::net::Ipv4Addr::from_bits(number.try_into().unwrap()), 53).into();
-        producer.batch().unwrap().record((&answer, &client, Duration::ZERO), Duration::ZERO);
+        let sent = Sent { message: &answer, client: &client, arrived: Duration::ZERO };
+        producer.batch().unwrap().record(sent, Duration::ZERO);
     };
     record(0);
 

@@ -30,8 +30,16 @@ const MAX_RCODE: u8 = 15;
 /// Maximum size of a name (RFC 1035 §2.3.4).
 pub(crate) const MAX_NAME_BYTES: usize = 255;
 
-/// An answer, its client, and when its query arrived.
-pub type Sent<'a> = (&'a [u8], &'a SocketAddr, Duration);
+/// An answer that a server has sent.
+#[derive(Clone, Copy, Debug)]
+pub struct Sent<'a> {
+    /// The encoded answer.
+    pub message: &'a [u8],
+    /// The address that it was sent to.
+    pub client: &'a SocketAddr,
+    /// When its query arrived, since the Unix epoch.
+    pub arrived: Duration,
+}
 
 /// An answer, with its client and its timing.
 #[derive(Clone, Copy, Debug)]

@@ -165,7 +165,8 @@ impl Tap {
             let now = clock::since_epoch();
             let arrived = now.saturating_sub(latency);
             let mut buffer = self.0.common.0[0].lock();
-            self.0.record(&mut buffer, (answer, &client, arrived), transport, now);
+            let sent = Sent { message: answer, client: &client, arrived };
+            self.0.record(&mut buffer, sent, transport, now);
         }
     }
 
@@ -281,7 +282,8 @@ mod tests {
         let mut all = tap.tail(Filter::default());
         let mut web = tap.tail(Filter::parse("web", "", "").unwrap());
         let message = response(FOUND, "web");
-        tap.producer().batch().unwrap().record((&message, &CLIENT, Duration::ZERO), Duration::ZERO);
+        let sent = Sent { message: &message, client: &CLIENT, arrived: Duration::ZERO };
+        tap.producer().batch().unwrap().record(sent, Duration::ZERO);
         record(&tap, "db");
         for _ in 0..3 {
             tap.drain().await;

@@ -128,7 +128,8 @@ mod tests {
         let mut batch = producer.batch().unwrap();
         for number in clients {
             let client = SocketAddr::from((number.to_be_bytes(), 53));
-            batch.record((message, &client, Duration::ZERO), Duration::ZERO);
+            batch
+                .record(Sent { message, client: &client, arrived: Duration::ZERO }, Duration::ZERO);
         }
     }
 
@@ -145,7 +146,8 @@ mod tests {
         other.extend([7; 16]);
         for (message, port) in [(response(FOUND, "web.consul"), 1), (other, 2)] {
             let client = SocketAddr::new(CLIENT.ip(), port);
-            producer.batch().unwrap().record((&message, &client, Duration::ZERO), Duration::ZERO);
+            let sent = Sent { message: &message, client: &client, arrived: Duration::ZERO };
+            producer.batch().unwrap().record(sent, Duration::ZERO);
         }
         assert_eq!(drain(&producer).counts, ["10.0.0.1 web.consul found 2"]);
     }
@@ -180,7 +182,8 @@ mod tests {
         let message = response(FOUND, "web");
         for address in ["::ffff:10.0.0.1", "fd00::1", "fd00::2", "fd01::1"] {
             let client = SocketAddr::new(address.parse().unwrap(), 53);
-            producer.batch().unwrap().record((&message, &client, Duration::ZERO), Duration::ZERO);
+            let sent = Sent { message: &message, client: &client, arrived: Duration::ZERO };
+            producer.batch().unwrap().record(sent, Duration::ZERO);
         }
         let clients = ["10.0.0.1", "fd00::1", "fd00::2", "fd01::1"];
         assert_eq!(drain(&producer).counts, clients.map(|client| format!("{client} web found 1")));
@@ -214,7 +217,8 @@ mod tests {
         let arrived = Duration::from_micros(100);
         for (name, sent_micros) in [("web", 130), ("db", 140), ("web", 50), ("web", 1 << 40)] {
             let time = Duration::from_micros(sent_micros);
-            producer.batch().unwrap().record((&response(FOUND, name), &CLIENT, arrived), time);
+            let sent = Sent { message: &response(FOUND, name), client: &CLIENT, arrived };
+            producer.batch().unwrap().record(sent, time);
         }
         let drained = drain(&producer);
         assert_eq!(drained.micros, [30, 0, u32::MAX]);

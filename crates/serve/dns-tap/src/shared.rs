@@ -60,7 +60,7 @@ impl Shared {
         transport: Transport,
         time: Duration,
     ) {
-        let (message, client, arrived) = sent;
+        let Sent { message, client, arrived } = sent;
         if self.is_counting.load(Ordering::Relaxed)
             && message.len() >= HEADER_BYTES
             && is_authoritative(message)

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::runtime::RuntimeMetrics;
 
-use herald_dns_tap::Producer;
+use herald_dns_tap::{Producer, Sent};
 use herald_runtime::clock;
 
 use self::batch::{Batch, BatchIo, Slot, Wait};
@@ -230,7 +230,8 @@ impl<H: Handler> WorkerLoop<'_, H> {
             let latency = end.saturating_sub(slot.received);
             self.shard.record_answer(bytes, latency, ShardCounter::add);
             if let Some(tap) = &mut tap {
-                tap.record((&bytes[..slot.reply_length], &slot.source, slot.received), end);
+                let message = &bytes[..slot.reply_length];
+                tap.record(Sent { message, client: &slot.source, arrived: slot.received }, end);
             }
         }
         drop(tap);
