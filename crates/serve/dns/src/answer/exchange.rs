@@ -7,7 +7,7 @@ use crate::config::settings::{Settings, Zone};
 use crate::handler::{Action, ReceivedQuery, Transport};
 use crate::upstream::UpstreamResults;
 use crate::upstream::freshness::Freshness;
-use crate::wire::edns::{EdeCode, EdeText, Edns};
+use crate::wire::edns::{EdeCode, EdeText, Edns, ExtendedError};
 use crate::wire::encode::{Rcode, ResponseHeader};
 use crate::wire::message::Message;
 use crate::wire::name::Name;
@@ -86,7 +86,7 @@ impl Exchange<'_> {
         let length = if self.edns.is_none() || codes == [None, None] {
             message.finish(header, self.edns, &[])
         } else {
-            let with_text = |code| (code, error_text(code, &state.query));
+            let with_text = |code| ExtendedError { code, text: error_text(code, &state.query) };
             let errors = codes.map(|code| code.map(with_text));
             message.finish(header, self.edns, &errors)
         };

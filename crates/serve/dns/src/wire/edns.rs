@@ -160,6 +160,12 @@ pub(crate) enum EdeCode {
 /// The human-readable EXTRA-TEXT of an extended error.
 pub(crate) type EdeText = InlineString<MAX_TEXT_BYTES>;
 
+/// An extended error (RFC 8914 §2).
+pub(crate) struct ExtendedError {
+    pub(crate) code: EdeCode,
+    pub(crate) text: Option<EdeText>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

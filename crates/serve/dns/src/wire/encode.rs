@@ -10,7 +10,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::compress::{NameParts, NameSpan, UncompressedName};
-use super::edns::{EdeCode, EdeText, Edns, OPTION_EXTENDED_ERROR, OPTION_SUBNET};
+use super::edns::{EdeText, Edns, ExtendedError, OPTION_EXTENDED_ERROR, OPTION_SUBNET};
 use super::flags;
 use super::message::{Message, Section, WriteError};
 use super::question::{CLASS_IN, HEADER_BYTES, TYPE_OPT};
@@ -210,7 +210,7 @@ impl Message<'_> {
         &mut self,
         response: ResponseHeader,
         edns: Option<&Edns>,
-        errors: &[Option<(EdeCode, Option<EdeText>)>],
+        errors: &[Option<ExtendedError>],
     ) -> usize {
         // The low four bits of the RCODE go into the header, and the rest into the OPT record.
         let rcode_low = response.rcode as u8 & flags::RCODE_MASK;
@@ -252,7 +252,7 @@ impl Message<'_> {
         &mut self,
         edns: &Edns,
         rcode_high: u8,
-        errors: &[Option<(EdeCode, Option<EdeText>)>],
+        errors: &[Option<ExtendedError>],
     ) -> Result<(), WriteError> {
         let [t0, t1] = TYPE_OPT.to_be_bytes();
         let [s0, s1] = self.settings.edns_size.to_be_bytes();
@@ -264,7 +264,7 @@ impl Message<'_> {
         if let Some(subnet) = &edns.subnet {
             self.write_option(OPTION_SUBNET, &[], subnet.as_bytes())?;
         }
-        for (code, text) in errors.iter().flatten() {
+        for ExtendedError { code, text } in errors.iter().flatten() {
             let code_bytes = (*code as u16).to_be_bytes();
             let text_bytes = text.as_ref().map(EdeText::as_bytes).unwrap_or_default();
             if self.write_option(OPTION_EXTENDED_ERROR, &code_bytes, text_bytes).is_err() {
