@@ -12,7 +12,8 @@ use super::completeness::CatalogMode;
 use super::instances::lookup::ServiceMatch;
 use super::records::{service, zone};
 use super::state::{Context, Outcome, WorkerState};
-use crate::config::settings::{MAX_TTL_SECONDS, Settings};
+use crate::config::options::MAX_TTL_SECONDS;
+use crate::config::settings::Settings;
 use crate::upstream::{LookupMiss, PreparedQueryCall, UpstreamResults};
 use crate::wire::compress::NameParts;
 use crate::wire::encode::Rcode;
@@ -113,7 +114,7 @@ pub(crate) fn prepared_query_name(name: &Name, labels: usize) -> Option<String> 
 /// the TTL of its service.
 pub(crate) fn ttl(settings: &Settings, catalog: &Reader, selected: &QueryInstances) -> u32 {
     if let Some(ttl) = selected.ttl {
-        return ttl.as_secs().min(MAX_TTL_SECONDS).try_into().unwrap_or(0);
+        return u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX).min(MAX_TTL_SECONDS);
     }
     let Some(service) = &selected.service else {
         return 0;

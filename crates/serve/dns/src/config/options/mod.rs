@@ -132,7 +132,7 @@ keys! {
 }
 
 /// Maximum TTL, in seconds (RFC 2181 §8).
-const MAX_TTL_SECONDS: u32 = 2_147_483_647;
+pub(crate) const MAX_TTL_SECONDS: u32 = 2_147_483_647;
 
 /// Reads an integer number of seconds, up to the maximum TTL.
 fn seconds(field: &mut Field<'_>) -> Option<Duration> {

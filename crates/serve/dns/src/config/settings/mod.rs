@@ -19,13 +19,13 @@ use self::zones::{
     ADDRESS_LABELS_BYTES, catalog_zones, parents, parse_static_zones, reverse_zones,
 };
 pub(crate) use self::zones::{Zone, ZoneMatch};
-use super::options::{Options, RecursorOptions, RoutingOptions, SettingsError, TransferOptions};
+use super::options::{
+    MAX_TTL_SECONDS, Options, RecursorOptions, RoutingOptions, SettingsError, TransferOptions,
+};
 use super::ttls::ServiceTtls;
 use crate::Access;
 use crate::wire::name::{MAX_NAME_BYTES, Name, count_labels};
 
-/// Maximum TTL, in seconds (RFC 2181 §8).
-pub(crate) const MAX_TTL_SECONDS: u64 = 0x7fff_ffff;
 /// The UDP payload size that every client must accept (RFC 1035 §4.2.1, RFC 6891 §6.2.3).
 pub(crate) const MIN_UDP_BYTES: u16 = 512;
 /// Maximum size of a UDP reply.
@@ -375,7 +375,7 @@ fn seconds_or(key: &str, time: Option<Duration>, default: u32) -> Result<u32, Se
 /// Converts the setting `key` to whole seconds, which must not exceed the maximum TTL.
 fn seconds(key: &str, time: Duration) -> Result<u32, SettingsError> {
     match u32::try_from(time.as_secs()) {
-        Ok(seconds) if time.as_secs() <= MAX_TTL_SECONDS => Ok(seconds),
+        Ok(seconds) if seconds <= MAX_TTL_SECONDS => Ok(seconds),
         _ => Err(SettingsError::Seconds { key: key.to_owned(), seconds: time.as_secs() }),
     }
 }
