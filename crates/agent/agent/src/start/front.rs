@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use herald_api::RpcService;
-use herald_hooks::watch;
+use herald_hooks::{exec, watch};
 use herald_http as http;
 use herald_leader as leader;
 use herald_local::Local;
@@ -74,14 +74,8 @@ pub(super) async fn start_http(
     // Watches and remote exec use the HTTP API through an in-process client.
     let watches = watch::start(&config.watches, http.client(), core.metrics, tasks);
     if !config.disable_remote_exec {
-        let node = &config.identity.node;
-        herald_hooks::exec::start(
-            node,
-            events,
-            (http.client(), &config.api.access),
-            core.metrics,
-            tasks,
-        );
+        let dependencies = exec::Dependencies { client: http.client(), access: &config.api.access };
+        exec::start(&config.identity.node, events, dependencies, core.metrics, tasks);
     }
 
     management.reloader.set_started(http.clone(), watches);

@@ -18,7 +18,7 @@ mod worker;
 
 use serde::{Deserialize, Serialize};
 
-pub use worker::start;
+pub use worker::{Dependencies, start};
 
 /// The location of a job in the KV store. This is the payload of the event that announces the job.
 #[derive(Debug, Serialize, Deserialize)]

@@ -82,18 +82,27 @@ enum LaunchError {
     Process(#[from] ProcessError),
 }
 
+/// The parts of the agent through which jobs are read and answered.
+#[derive(Clone, Copy, Debug)]
+pub struct Dependencies<'a> {
+    /// A client of the agent's own HTTP API.
+    pub client: &'a HttpClient,
+    /// Has the token for the requests of that client.
+    pub access: &'a Arc<AccessControl>,
+}
+
 /// Runs the jobs that `events` announce to `node`, until the tasks stop.
 pub fn start(
     node: &NodeName,
     events: &Events,
-    (client, access): (&HttpClient, &Arc<AccessControl>),
+    dependencies: Dependencies<'_>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) {
     let worker = Arc::new(Worker {
         node: node.clone(),
-        client: client.clone(),
-        access: Arc::clone(access),
+        client: dependencies.client.clone(),
+        access: Arc::clone(dependencies.access),
         metrics: ExecMetrics::new(metrics),
         permits: Semaphore::new(MAX_JOBS),
     });
