@@ -47,6 +47,15 @@ pub type DnsPermissions = Option<Result<Arc<Permissions>, MethodError>>;
 #[derive(Debug, Default)]
 pub(super) struct Initialized(pub(super) SetOnce<()>);
 
+/// What an entry of the audit log is about.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AuditedAction<'a> {
+    /// The name of the method, such as `Catalog.Apply`.
+    pub(super) operation: &'a str,
+    /// What the method has changed. It may be empty.
+    pub(super) subject: &'a str,
+}
+
 impl Api {
     /// Returns this agent's part of access control.
     pub fn access(&self) -> &Arc<AccessControl> {
@@ -300,7 +309,7 @@ impl Server {
     pub(super) async fn audit(
         &self,
         context: &RequestContext,
-        (operation, subject): (&str, &str),
+        action: AuditedAction<'_>,
         permissions: &[String],
         error: Option<&str>,
     ) {
@@ -319,8 +328,8 @@ impl Server {
         let event = AuditEvent {
             accessor: accessor.as_deref(),
             client: context.source,
-            operation,
-            subject,
+            operation: action.operation,
+            subject: action.subject,
             permissions,
             status: None,
             error,

@@ -11,6 +11,7 @@ use herald_store::State;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{CheckId, Index, NodeId, NodeName, RequestContext, ServiceId};
 
+use super::authorize::AuditedAction;
 use super::call::write::{describe, with_author};
 use super::call::{Api, Route};
 use super::error::MethodError;
@@ -167,7 +168,8 @@ impl Api {
         };
         if let Some(permissions) = audited_permissions {
             let error = result.as_ref().err().map(ToString::to_string);
-            server.audit(context, ("Catalog.Apply", ""), &permissions, error.as_deref()).await;
+            let action = AuditedAction { operation: "Catalog.Apply", subject: "" };
+            server.audit(context, action, &permissions, error.as_deref()).await;
         }
         let (index, _) = result?;
         Ok(index)

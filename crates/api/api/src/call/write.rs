@@ -10,6 +10,7 @@ use herald_rpc::BoxFuture;
 use herald_types::RequestContext;
 
 use super::{Api, Route};
+use crate::authorize::AuditedAction;
 use crate::error::MethodError;
 use crate::forward::Forwarder;
 use crate::method::{AnyWrite, Enforcement, Write};
@@ -42,8 +43,8 @@ impl AuditEntry {
         error: Option<String>,
     ) {
         let subject = format!("{} {created_id}", self.subject);
-        let operation = (self.method, subject.trim());
-        server.audit(context, operation, &self.permissions, error.as_deref()).await;
+        let action = AuditedAction { operation: self.method, subject: subject.trim() };
+        server.audit(context, action, &self.permissions, error.as_deref()).await;
     }
 }
 

@@ -25,6 +25,7 @@ use herald_store::cluster::{self, Operation};
 use herald_store::{Phase, State, snapshot};
 use herald_types::{Consistency, Index, RequestContext};
 
+use crate::authorize::AuditedAction;
 use crate::call::Route;
 use crate::call::write::describe;
 use crate::forward::Forwarder;
@@ -306,7 +307,8 @@ impl Server {
         error: Option<MethodError>,
     ) {
         let message = error.map(|error| error.to_string());
-        self.audit(context, (operation, ""), &describe(&permissions()), message.as_deref()).await;
+        let action = AuditedAction { operation, subject: "" };
+        self.audit(context, action, &describe(&permissions()), message.as_deref()).await;
     }
 }
 
