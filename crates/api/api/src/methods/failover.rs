@@ -35,7 +35,7 @@ record! {
 
 impl<'a> FailoverRecord<'a> {
     /// Creates the record for a service name and its policy, without `answered_by`.
-    pub fn new((name, failover): (&'a str, &Failover)) -> Self {
+    pub fn new(name: &'a str, failover: &Failover) -> Self {
         Self {
             name: name.into(),
             datacenters: failover.to_string().into(),
@@ -142,6 +142,6 @@ impl Read for List {
         _: &'a Datacenter,
         _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.failovers.enabled().map(FailoverRecord::new)
+        state.failovers.enabled().map(|(name, failover)| FailoverRecord::new(name, failover))
     }
 }

@@ -221,7 +221,7 @@ impl Read for Get {
         _: &'a Viewer,
     ) -> impl Iterator<Item = KeyRecord<'a>> {
         let row = state.kv.entries.get(&self.0);
-        row.map(|row| KeyRecord::new((&self.0, row))).into_iter()
+        row.map(|row| KeyRecord::new(&self.0, row)).into_iter()
     }
 }
 
@@ -270,7 +270,7 @@ impl Read for List {
         _: &'a Datacenter,
         _: &'a Viewer,
     ) -> impl Iterator<Item = KeyRecord<'a>> {
-        state.kv.entries.list(&self.0).map(KeyRecord::new)
+        state.kv.entries.list(&self.0).map(|(key, row)| KeyRecord::new(key, row))
     }
 }
 

@@ -372,7 +372,7 @@ fn services_failing_over<'a>(
         .enabled()
         .filter(|(name, _)| !is_registered(name) || is_down(name))
         .filter(|(name, _)| can_read_service(viewer, name))
-        .map(FailoverRecord::new)
+        .map(|(name, failover)| FailoverRecord::new(name, failover))
         .take(MAX_CAUSES)
         .collect()
 }

@@ -38,7 +38,7 @@ pub enum InvalidKeyRecord {
 
 impl<'a> KeyRecord<'a> {
     /// Creates the record for a stored entry.
-    pub fn new((key, row): (&'a str, &'a store::Row<Entry>)) -> Self {
+    pub fn new(key: &'a str, row: &'a store::Row<Entry>) -> Self {
         let entry = &row.value;
         Self {
             lock_index: entry.lock_index,

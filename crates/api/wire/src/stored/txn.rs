@@ -286,10 +286,12 @@ fn id_or_name<'a>(
 impl<'a> TxnResult<'a> {
     /// Returns the rows of one step's result.
     pub fn from_step_result(step_result: &'a StepResult, datacenter: &'a Datacenter) -> Vec<Self> {
-        let key_result = |row| Self { key: Some(KeyRecord::new(row)), ..Self::default() };
+        let key_result = |key, row| Self { key: Some(KeyRecord::new(key, row)), ..Self::default() };
         match step_result {
-            StepResult::Key(name, row) => vec![key_result((&**name, row))],
-            StepResult::Tree(prefix, entries) => entries.list(prefix).map(key_result).collect(),
+            StepResult::Key(name, row) => vec![key_result(&**name, row)],
+            StepResult::Tree(prefix, entries) => {
+                entries.list(prefix).map(|(key, row)| key_result(key, row)).collect()
+            }
             StepResult::Catalog(entry, node) => {
                 Vec::from_iter(Self::from_catalog(entry, node, datacenter))
             }
