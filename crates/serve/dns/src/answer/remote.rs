@@ -10,7 +10,7 @@ use herald_types::{Datacenter, Failover};
 
 use super::exchange::{Exchange, STALE_AFTER};
 use crate::answer::query_name::{QueryName, datacenter_label};
-use crate::answer::state::{WhenEmpty, WorkerState};
+use crate::answer::state::{QueryState, WhenEmpty, WorkerState};
 use crate::config::settings::Zone;
 use crate::handler::Action;
 use crate::upstream::remote_dc::{RemoteLookup, RemoteState, RemoteStates};
@@ -252,9 +252,7 @@ impl Exchange<'_> {
             Action::FailOver => return Attempt::Empty,
             Action::SlowPath => {}
             action => {
-                state.query.stale = remote_state.query.stale;
-                state.query.is_partial = remote_state.query.is_partial;
-                state.query.pending_alias = remote_state.query.pending_alias;
+                adopt_answer(&mut state.query, &remote_state.query);
                 return Attempt::Done(action);
             }
         }
@@ -276,5 +274,41 @@ impl Exchange<'_> {
             }
             _ => Attempt::Done(Action::SlowPath),
         }
+    }
+}
+
+/// Copies what the metrics and the slow path need to know about an answer from `remote` to `local`.
+#[inline]
+fn adopt_answer(local: &mut QueryState, remote: &QueryState) {
+    local.stale = remote.stale;
+    local.is_partial = remote.is_partial;
+    local.guard = remote.guard;
+    local.pending_alias = remote.pending_alias;
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_types::Status;
+
+    use super::{Action, QueryState, adopt_answer};
+    use crate::answer::summarize;
+    use crate::tests::fixture::{Fixture, meta, new_query};
+    use crate::wire::encode::rtype;
+
+    #[test]
+    fn guarded_answer_of_another_datacenter_counts_as_guarded() {
+        let mut remote = Fixture::new();
+        remote
+            .node("n1", "10.0.0.1")
+            .instance("n1", "web", |service| service.meta = meta(&[("dns-min-healthy", "1")]))
+            .check("n1", "alive", Some("web"), Status::Passing)
+            .check("n1", "alive", Some("web"), Status::Critical);
+        let answer = remote.send(&new_query("web.service.consul", "A"));
+        assert_eq!(answer.answers().len(), 1);
+
+        let mut local = QueryState::default();
+        adopt_answer(&mut local, &remote.responder.state.query);
+
+        assert!(summarize(rtype::A, &local, Action::Send(answer.bytes.len())).guarded);
     }
 }
