@@ -7,7 +7,8 @@ use crate::wire::flags::{
     CHECKING_DISABLED, OPCODE_MASK, RECURSION_AVAILABLE, RECURSION_DESIRED, RESPONSE,
 };
 use crate::wire::name::MAX_LABEL_BYTES;
-use crate::wire::question::{HEADER_BYTES, QUESTION_TAIL_BYTES};
+use crate::wire::question::{HEADER_BYTES, QUESTION_TAIL_BYTES, TYPE_OPT};
+use crate::wire::scan::{SectionCounts, read_u16, record_end, skip_name};
 
 /// Size of an OPT record whose only option is an extended error without text.
 pub(super) const ERROR_OPT_BYTES: usize = 17;
@@ -24,7 +25,7 @@ pub(super) fn write_servfail(
     let question_end = find_question_end(query);
     let has_edns = match action {
         Action::Alias { has_edns, .. } => has_edns,
-        _ => question_end.is_some_and(|end| has_opt(query, end)),
+        _ => question_end.is_some_and(|end| find_opt(query, end).is_some()),
     };
 
     let [_, _, flags_high, flags_low, after_flags @ ..] = buffer else {
@@ -88,10 +89,61 @@ fn find_question_end(query: &[u8]) -> Option<usize> {
     (end <= query.len()).then_some(end)
 }
 
-/// Returns whether the only record after the question is an OPT record.
-fn has_opt(query: &[u8], question_end: usize) -> bool {
-    let record_counts = query.get(6..HEADER_BYTES);
-    let name_and_type = query.get(question_end..question_end + 3);
-    // No answer or authority records, and one additional record with the root name and type 41.
-    record_counts == Some(&[0, 0, 0, 0, 0, 1]) && name_and_type == Some(&[0, 0, 41])
+/// Returns the offset of the OPT record, if the query has one. A query may also have a TSIG record,
+/// and for IXFR an SOA record.
+fn find_opt(query: &[u8], question_end: usize) -> Option<usize> {
+    let mut offset = question_end;
+    for _ in 0..SectionCounts::read(query)?.records() {
+        let fields_start = skip_name(query, offset)?;
+        if read_u16(query, fields_start)? == usize::from(TYPE_OPT) {
+            return Some(offset);
+        }
+        offset = record_end(query, fields_start)?;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::op::ResponseCode;
+
+    use super::{Action, ERROR_OPT_BYTES, EdeCode, write_servfail};
+    use crate::tests::fixture::{Answer, new_query};
+
+    // Each record has an owner, a type, a class, a TTL, and the length of its data. The data of
+    // the SOA and TSIG records is a placeholder.
+    const OPT: &[u8] = b"\0\0\x29\x04\xd0\0\0\0\0\0\0";
+    const SOA: &[u8] = b"\xc0\x0c\0\x06\0\x01\0\0\0\0\0\x02\0\0";
+    const TSIG: &[u8] = b"\x03key\0\0\xfa\0\xff\0\0\0\0\0\x02\0\0";
+
+    /// Returns the SERVFAIL for a query with these authority and additional records.
+    fn servfail(authority: &[&[u8]], additional: &[&[u8]]) -> Answer {
+        let mut buffer = new_query("consul", "IXFR").without_edns().encode();
+        // The low bytes of the two counts in the header.
+        buffer[9] = u8::try_from(authority.len()).unwrap();
+        buffer[11] = u8::try_from(additional.len()).unwrap();
+        buffer.extend(authority.concat());
+        buffer.extend(additional.concat());
+
+        let query_length = buffer.len();
+        buffer.resize(query_length + ERROR_OPT_BYTES, 0);
+        let length = write_servfail(&mut buffer, query_length, Action::SlowPath, EdeCode::NotReady);
+        let answer = Answer::decode(&buffer[..length]);
+        assert_eq!(answer.rcode(), ResponseCode::ServFail);
+        answer
+    }
+
+    #[test]
+    fn query_with_opt_gets_the_extended_error_whatever_else_it_has() {
+        let not_ready = [(14, String::new())];
+        assert_eq!(servfail(&[], &[OPT]).errors(), not_ready);
+        assert_eq!(servfail(&[], &[OPT, TSIG]).errors(), not_ready);
+        assert_eq!(servfail(&[SOA], &[OPT, TSIG]).errors(), not_ready);
+    }
+
+    #[test]
+    fn query_without_opt_gets_no_opt() {
+        assert!(servfail(&[], &[]).message.edns.is_none());
+        assert!(servfail(&[SOA], &[TSIG]).message.edns.is_none());
+    }
 }
