@@ -4,7 +4,7 @@
 use itertools::Itertools as _;
 
 use herald_acl::object::{Object as _, Token};
-use herald_acl::rule::{self, Rule};
+use herald_acl::rule::{self, MAX_RULES_BYTES, Rule};
 use herald_acl::{
     Access, AccessControl, DRY_RUN_REPORT_INTERVAL, DefaultPolicy, Permission, Resource,
     suggest_rules,
@@ -48,6 +48,13 @@ record! {
 #[derive(Debug)]
 pub(super) struct Report(Vec<Rule>);
 
+/// A report exceeds the size limit. None of its findings were stored.
+#[derive(Debug, thiserror::Error)]
+#[error("the report has {bytes} bytes, at most {MAX_RULES_BYTES} are allowed")]
+struct ReportTooLarge {
+    bytes: usize,
+}
+
 impl Write for Report {
     const METHOD: &'static str = "ACL.DryRunReport";
     const CHANGES_STATE: bool = false;
@@ -55,15 +62,18 @@ impl Write for Report {
     type Reply = ();
 
     fn new(request: ReportRequest) -> Result<Self, MethodError> {
-        // An oversized report counts as an empty one.
-        let is_oversized = request.rules.len() > rule::MAX_RULES_BYTES;
-        let text = if is_oversized { "" } else { request.rules.as_str() };
-        let parsed = rule::parse(text).map_err(MethodError::invalid)?;
+        let bytes = request.rules.len();
+        if bytes > MAX_RULES_BYTES {
+            return Err(MethodError::invalid(ReportTooLarge { bytes }));
+        }
+        let parsed = rule::parse(&request.rules).map_err(MethodError::invalid)?;
         Ok(Self(parsed.rules))
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        encode(&ReportRequest { rules: self.0.iter().join("\n") })
+        // The leader would discard the other rules, whose names can make the report too large.
+        let mut findings = self.0.iter().filter(|rule| is_possible_finding(rule));
+        encode(&ReportRequest { rules: findings.join("\n") })
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
@@ -242,5 +252,38 @@ pub(super) async fn report_findings(api: Api) {
                 tracing::debug!("failed to report findings of the dry run: {error}");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::decode;
+
+    fn service_write(name: &str) -> Rule {
+        Rule {
+            resource: Resource::Service,
+            is_prefix: false,
+            name: name.into(),
+            access: Access::Write,
+        }
+    }
+
+    #[test]
+    fn overlong_name_does_not_cost_a_forwarded_report_its_findings() {
+        let overlong = service_write(&"a".repeat(MAX_RULES_BYTES));
+        let request = Report(vec![overlong, service_write("web")]).encode_request();
+
+        let received = Report::new(decode(&request).unwrap()).unwrap();
+
+        assert_eq!(received.0, [service_write("web")]);
+    }
+
+    #[test]
+    fn oversized_report_is_rejected() {
+        let report = |bytes| Report::new(ReportRequest { rules: " ".repeat(bytes) });
+        assert!(report(MAX_RULES_BYTES).is_ok());
+        let message = report(MAX_RULES_BYTES + 1).unwrap_err().to_string();
+        assert_eq!(message, "the report has 262145 bytes, at most 262144 are allowed");
     }
 }
