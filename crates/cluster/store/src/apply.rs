@@ -20,13 +20,18 @@ impl State {
         changes: &mut Changes,
     ) -> Result<Option<Reply>, ApplyError<StoreError>> {
         let ctx = &mut ApplyContext { index: self.latest_index(), changed: &mut changes.names };
+        // The nodes that gain or lose a session, whose session checks `react` must update.
         let mut session_nodes = BTreeSet::new();
         match operation {
-            // A follower may propose this before it has applied the announcement of the restart.
+            // A restarting node is not marked unreachable. The mark can still reach the log,
+            // because a follower may propose it before it has applied the announcement of the
+            // restart.
             Operation::Catalog(catalog::Operation::SetUnreachable(node, true))
                 if self.cluster.is_restarting(node.as_str()) => {}
             Operation::Catalog(mut operation) => {
                 self.sessions.set_check_statuses(&mut operation);
+                // An instance that an operator has removed is blocked. `admit` enforces the block,
+                // and `readmit` lifts it once the catalog has accepted a change of that instance.
                 self.cluster.admit(&operation).map_err(ApplyError::rejected)?;
                 let readmitted = self.cluster.readmitted_by(&operation);
                 // Copy-on-write: readers may still hold this catalog.
@@ -66,6 +71,8 @@ impl State {
                 return Ok(Some(Reply::Transaction(results)));
             }
             Operation::Cluster(operation) => {
+                // Cluster operations change the catalog only through this function too, so no
+                // reaction is left to run.
                 cluster::apply(self, operation, published, changes)?;
                 return Ok(None);
             }
@@ -119,8 +126,9 @@ impl State {
         changes: &mut Changes,
     ) -> Result<(), ApplyError<StoreError>> {
         let index = self.latest_index();
-        // A session check that turns critical invalidates further sessions. This ends, because no
-        // reaction creates one.
+        // A check of the type `session` follows the sessions of its node. If such a check turns
+        // critical, it invalidates further sessions. The loop ends, because no reaction creates a
+        // session.
         loop {
             let ctx = &mut ApplyContext { index, changed: &mut changes.names };
             for transition in changes.catalog.transitions.drain(..) {
@@ -131,7 +139,8 @@ impl State {
                 for id in self.sessions.invalidated_by(&event) {
                     session_nodes.extend(self.invalidate_session(id, ctx));
                 }
-                // A renamed node keeps its checks, but not its sessions.
+                // A renamed node keeps its checks, but not its sessions, so its session checks must
+                // be updated under the new name.
                 if let NodeEvent::Renamed { to, .. } = event {
                     session_nodes.insert(to);
                 }

@@ -29,8 +29,8 @@ const WARN_AT_TENTHS: u64 = 8;
 const REARM_BELOW_TENTHS: u64 = 7;
 
 /// A table has no capacity for a new entry. No state changed; a retry succeeds once entries are
-/// removed or the limit is raised. Client agents receive only the message, and recognize this error
-/// by its prefix and by the setting at its end.
+/// removed or the limit is raised. Client agents receive only the message. They recognize this
+/// error by the prefix `failed inserting` and by the name of the setting at the end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableFullError {
     /// The table has reached its memory limit.
@@ -48,7 +48,8 @@ pub enum TableFullError {
         /// The limit, in bytes.
         limit: u64,
     },
-    /// Only the reserve is left on the disk, so no table accepts this new entry.
+    /// The free disk space has fallen to `limits.disk_reserve_bytes`, so no table accepts new
+    /// entries. The field describes the rejected entry.
     #[error(
         "failed inserting {0}: the disk of this server is full except for its reserve; free some space \
          (limits.disk_reserve_bytes)"
@@ -72,10 +73,13 @@ pub struct Capacity {
 pub struct TableBudget {
     /// The table's name in its setting, metrics and errors.
     table: &'static str,
+    /// Reads the table's current size from a state.
     stored_bytes: fn(&State) -> u64,
+    /// The limit; 0 means unlimited.
     max_bytes: AtomicU64,
     /// Bytes that writes in flight will add.
     in_flight_bytes: AtomicU64,
+    /// Whether the warning about a nearly full table has been logged and not rearmed since.
     has_warned: AtomicBool,
     is_disk_low: AtomicBool,
 }
@@ -118,7 +122,8 @@ impl Capacity {
         }
     }
 
-    /// Sets whether only the reserve is left on the disk. All tables are then treated as full.
+    /// Sets whether the free disk space has fallen to its reserve. All tables are then treated as
+    /// full.
     pub fn set_disk_low(&self, is_low: bool) {
         for budget in [&self.catalog, &self.kv, &self.sessions] {
             budget.is_disk_low.store(is_low, Ordering::Relaxed);
@@ -275,7 +280,7 @@ impl TableBudget {
             return Err(TableFullError::Disk(entry.to_owned()));
         }
 
-        let in_flight_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
+        let other_writes_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
         // Create the permit first, so that a rejection releases the reservation by dropping it.
         let permit = CapacityPermit { budget: Arc::clone(self), bytes };
         // Read the stored size after the in-flight bytes: a write may then be counted twice, but is
@@ -291,7 +296,7 @@ impl TableBudget {
             );
         }
 
-        let total_bytes = used_bytes.saturating_add(in_flight_bytes).saturating_add(bytes);
+        let total_bytes = used_bytes.saturating_add(other_writes_bytes).saturating_add(bytes);
         if limit == 0 || total_bytes <= limit {
             return Ok(permit);
         }
@@ -343,6 +348,7 @@ fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
             }
             // An existing check with the same status carries no status change to preserve.
             Some(_) => {}
+            // The only new checks that get here are maintenance checks, whose reason is in `notes`.
             None => check.notes = truncate_utf8(&check.notes, REASON_BYTES).into(),
         }
     }
@@ -382,10 +388,7 @@ mod tests {
     use crate::open_server;
     use herald_types::{Address, Index, Meta, Node};
 
-    fn registration() -> Registration {
-        node("n1")
-    }
-
+    /// Returns the registration of a node without services and checks.
     fn node(name: &str) -> Registration {
         let node = Node {
             id: None,
@@ -402,9 +405,9 @@ mod tests {
     fn in_flight_writes_count_against_the_limit() {
         let (_writer, reader) = open_server();
         let capacity = Arc::new(Capacity::default());
-        let mut operations = [Operation::from(registration()).into()];
+        let mut operations = [Operation::from(node("n1")).into()];
         // The limit has room for one such registration, but not for two.
-        capacity.catalog.set_max_bytes(registration().bytes() * 3 / 2);
+        capacity.catalog.set_max_bytes(node("n1").bytes() * 3 / 2);
         let first = capacity.admit(&reader, &mut operations).unwrap();
         assert!(capacity.admit(&reader, &mut operations).is_err());
         drop(first);
@@ -414,15 +417,14 @@ mod tests {
     #[test]
     fn in_flight_updates_do_not_count_against_the_limit() {
         let (mut writer, reader) = open_server();
-        let command = crate::Command::new(0, [Operation::from(registration())]);
+        let command = crate::Command::new(0, [Operation::from(node("n1"))]);
         writer.apply(vec![(Index(1), command)]).unwrap();
         let capacity = Arc::new(Capacity::default());
         let mut register_n2 = [Operation::from(node("n2")).into()];
         // The limit has room for exactly one more node.
         capacity.catalog.set_max_bytes(reader.catalog().bytes() + node("n2").bytes());
         // Registering `n1` again adds no bytes, so this write in flight leaves the room for `n2`.
-        let _update =
-            capacity.admit(&reader, &mut [Operation::from(registration()).into()]).unwrap();
+        let _update = capacity.admit(&reader, &mut [Operation::from(node("n1")).into()]).unwrap();
         assert!(capacity.admit(&reader, &mut register_n2).is_ok());
     }
 

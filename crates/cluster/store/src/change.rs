@@ -47,6 +47,7 @@ impl NameScope {
 /// The context of the command being applied.
 #[derive(Debug)]
 pub(super) struct ApplyContext<'a> {
+    /// The query index that the command's changes get.
     pub(super) index: Index,
     /// The names whose watchers must be woken.
     pub(super) changed: &'a mut Vec<NameScope>,
@@ -58,7 +59,9 @@ pub struct InvariantViolation(pub &'static str);
 
 /// Why an operation was not applied.
 pub enum ApplyError<R> {
+    /// The operation is not valid in the current state. The command fails, and the server goes on.
     Rejected(R),
+    /// The state is corrupt, so the writer must stop.
     Invariant(InvariantViolation),
 }
 
@@ -69,7 +72,7 @@ impl<R> ApplyError<R> {
     }
 
     /// Converts a table's own error into a more general error type.
-    pub(super) fn widen<Any: From<R>>(self) -> ApplyError<Any> {
+    pub(super) fn widen<General: From<R>>(self) -> ApplyError<General> {
         match self {
             Self::Rejected(error) => ApplyError::Rejected(error.into()),
             Self::Invariant(violation) => ApplyError::Invariant(violation),

@@ -37,8 +37,9 @@ impl Command {
         Self { request, operations: operations.into_iter().map(Into::into).collect() }
     }
 
-    /// Returns whether applying this takes a few milliseconds at most, however large the state is.
-    /// Removals do not qualify, because one can take a whole tree or node with it.
+    /// Returns whether applying this command takes a few milliseconds at most, however large the
+    /// state is. The deletion of a tree of keys and removals from the catalog do not qualify,
+    /// because they can remove any number of rows.
     pub fn is_quick(&self) -> bool {
         self.operations.iter().all(|operation| match operation {
             Operation::Key(operation) => operation.verb != kv::Verb::DeleteTree,
@@ -60,7 +61,8 @@ impl Command {
             .any(|operation| matches!(operation, Operation::Cluster(Restore(..) | Import(..))))
     }
 
-    /// Names the token behind the command, by accessor ID, if the history records the command.
+    /// Adds the accessor ID of the token that sent the command, so that the history can name the
+    /// author. A command that the history does not record is returned unchanged.
     #[must_use]
     pub fn with_author(mut self, accessor: Option<Arc<str>>) -> Self {
         if let Some(accessor) = accessor

@@ -1,7 +1,8 @@
 //! Builds a state from the rows and commands of another cluster, whose indexes it keeps.
 //!
-//! Rows arrive in any order of their indexes, so the indexes of tables and names mean nothing here.
-//! The result is meant for `cluster::Operation::Import`, which raises all but those of keys.
+//! Rows do not arrive in the order of their indexes, so the query indexes of the resulting state
+//! mean nothing. The state is meant for `cluster::Operation::Import`, which raises all query
+//! indexes except those of keys.
 
 use herald_types::Index;
 
@@ -33,7 +34,7 @@ pub enum ImportRejection {
     /// A table rejected it. Nothing changed.
     #[error(transparent)]
     Refused(StoreError),
-    /// This invariant of the state did not hold.
+    /// An invariant of the state did not hold. The text describes it.
     #[error("{0}")]
     Invariant(&'static str),
 }
@@ -116,8 +117,8 @@ impl Import {
         // To a table, index 0 means that it has never been used.
         self.state.applied = index.max(Index(1));
         let outcome = apply_all(&mut self.state, operations, &self.empty, &mut changes);
-        // The other cluster enforced lock-delays before it logged a command, so they must not
-        // reject the next one.
+        // The other cluster enforced lock-delays before it logged a command, so a lock-delay that
+        // this command has started must not reject the next command.
         if self.state.kv.delays.count() > 0 {
             self.state.kv.delays = kv::LockDelays::default();
         }

@@ -181,7 +181,9 @@ impl Operation {
         }
     }
 
-    /// Returns whether an operation of this kind can add entries to the history.
+    /// Returns whether an operation of this kind can add entries to the history. Callers pass the
+    /// kind of a whole command, which is the highest among its operations, so the list also has the
+    /// kinds that accompany a recorded operation, such as that of `Author`.
     fn is_recorded(kind: u16) -> bool {
         catalog::Operation::KINDS.contains(&kind)
             || matches!(
@@ -331,14 +333,14 @@ impl State {
         self.applied
     }
 
-    /// Returns the query index of the last applied entry. It is above the entry's log index if a
-    /// snapshot with higher indexes has been restored.
+    /// Returns the query index of the last applied entry. The query index is higher than the
+    /// entry's log index if a snapshot with higher indexes has been restored.
     pub fn latest_index(&self) -> Index {
         Index(self.applied.0.saturating_add(self.cluster.index_offset()))
     }
 
-    /// Returns the Raft index of a read that depends on `scopes`. It is never 0, which clients would
-    /// take for "no index", and stop blocking.
+    /// Returns the query index of a read that depends on `scopes`. The index is never 0, because
+    /// clients take 0 for "no index" and then stop blocking.
     pub fn read_index(&self, scopes: &[Scope]) -> Index {
         let indexes = scopes.iter().map(|scope| self.index_of(scope));
         indexes.max().unwrap_or(Index(1))
@@ -347,7 +349,9 @@ impl State {
     /// Returns the last index that changed `scope`; at least 1. A restore changes every scope but
     /// that of an existing key.
     pub fn index_of(&self, scope: &Scope) -> Index {
-        // Programs pass the index of a read as `cas`, and wait with a key's `ModifyIndex`.
+        // An existing key reports exactly its modify index, even after a restore. Clients use the
+        // two interchangeably: they pass the index of a read as `cas`, and they block with a key's
+        // `ModifyIndex`.
         if let Scope::Names(names) = scope
             && let Some(row) = self.kv.entries.row_of(names)
         {
@@ -434,7 +438,7 @@ struct Changes {
     catalog: catalog::Changes,
     /// The changed rows of the tables other than the catalog.
     names: Vec<NameScope>,
-    /// The accessor ID of the token behind the command being applied, or empty.
+    /// The accessor ID of the token that sent the command being applied, or empty.
     author: Arc<str>,
     /// Whether the state was replaced, so that the other fields no longer say what has changed.
     is_restore: bool,

@@ -1,5 +1,6 @@
 //! What is known about the names of a partial catalog: one that holds only the names that have been
-//! looked up, as on a client agent. The agent's cache finds this out, and DNS reads it.
+//! looked up, as on a client agent. The agent's cache asks the servers whether a name exists, and
+//! DNS reads the result.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Whether a server's state is complete. It is not while a new cluster replaces another one whose
-//! agents keep running. Clients would then cache a false "no such service".
+//! Whether a server's state is complete. The state is incomplete while a new cluster replaces an
+//! old one whose agents keep running. If the server answered as usual then, clients would cache a
+//! false "no such service".
 
 /// How complete the state is. Each server decides that for itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

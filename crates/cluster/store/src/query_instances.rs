@@ -16,7 +16,7 @@ pub struct QueryInstances {
     pub datacenter: Option<Datacenter>,
     /// The query's own TTL.
     pub ttl: Option<Duration>,
-    /// The shortest `dns-ttl` of the instances, in seconds.
+    /// The shortest TTL that an instance states in its `dns-ttl` metadata, in seconds.
     pub stated_ttl: Option<u32>,
     /// The DNS data of each instance, in the query's order. Instances that cannot be encoded as DNS
     /// records are omitted.

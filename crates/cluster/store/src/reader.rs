@@ -72,7 +72,8 @@ impl Reader {
     }
 
     /// Returns whether a read of `scopes` from `state` may wrongly suggest that a service does not
-    /// exist. Reads of nodes never do, which lets agents find out what they have to register.
+    /// exist. A read of nodes never counts as incomplete, because agents need such reads to find
+    /// out what they have to register.
     pub fn may_be_incomplete(&self, state: &State, scopes: &[Scope]) -> bool {
         let lacks_services = |scope: &Scope| match scope {
             Scope::Catalog(WatchKey::Services | WatchKey::Checks) => true,

@@ -25,18 +25,21 @@ use super::stored::{Decoder, Encoder, Record, Stored, StoredError};
 const ROW_OVERHEAD_BYTES: u64 = 192;
 
 /// Values by name. `NUMBER` identifies the table in snapshots and in scopes (the names that a
-/// blocking query watches), and is never reused.
+/// blocking query watches), and is never reused. `MAX_TOMBSTONES` is the number of removals that
+/// the table remembers by name.
 #[derive(Clone, derive_more::Debug, SmartDefault)]
 pub struct Table<const NUMBER: u16, V, const MAX_TOMBSTONES: usize = 0> {
     rows: OrdMap<Arc<str>, Arc<Row<V>>>,
     tombstones: OrdMap<Arc<str>, Index>,
     /// Index of the last change.
     pub(super) last_change: Index,
-    /// The name that was changed last. It only saves scans, so snapshots do not store it.
+    /// The name that was changed last. It only lets `index_of` skip a scan, so snapshots do not
+    /// store it.
     #[debug(skip)]
     last_changed_name: Option<Arc<str>>,
     /// Index of the last removal that has no tombstone.
     pub(super) last_pruned: Index,
+    /// The estimated memory of the rows.
     bytes: u64,
 }
 
@@ -284,7 +287,9 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
         }
 
         // A prefix that covers the last change needs no scan. That is the usual case for a blocking
-        // query that has just been woken. If the name is unknown, only the empty prefix is sure to.
+        // query that has just been woken. After a snapshot has been loaded, the last changed name
+        // is unknown. It then counts as empty, so that only the empty prefix, which covers every
+        // name, skips the scan.
         let last_changed_name = self.last_changed_name.as_deref().unwrap_or_default();
         if last_changed_name.starts_with(name) {
             return self.last_change;
@@ -297,6 +302,8 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
     }
 
     fn save(&self, out: &mut EntrySink<'_>) -> io::Result<()> {
+        // The first entry holds the indexes and tombstones. A table that was never changed omits
+        // it.
         if self.last_change != Index::ZERO {
             let tombstones: Vec<_> = self.tombstones.clone().into_iter().collect();
             out(&|fields| {
@@ -318,6 +325,7 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {
         entry.record("bytes after the last field of a row", |fields| {
             // The first entry of a section holds the indexes and tombstones; the rest are rows.
+            // `last_change` is 0 only until that entry has been read.
             if self.last_change == Index::ZERO {
                 self.last_change = fields.required()?;
                 self.last_pruned = fields.required()?;
@@ -356,8 +364,8 @@ mod tests {
     fn remove(table: &mut Numbers, name: &str) -> Vec<NameScope> {
         let mut changed = Vec::new();
         table.remove(name, &mut ApplyContext { index: Index(9), changed: &mut changed });
-        // The watched prefixes, as (table number, prefix length). Neither table 15 nor a prefix
-        // longer than the name may be woken.
+        // The watched prefixes, as (table number, prefix length). `Numbers` is table 16. Neither
+        // table 15 nor a prefix longer than the name may be woken.
         let shapes = [(15, 1), (16, 0), (16, 1), (16, 2), (16, 3), (16, 4)]
             .map(|(table, length)| PrefixShape { table, length });
         changed.iter().flat_map(|scope| scope.enclosing(&shapes)).collect()
@@ -436,7 +444,7 @@ mod tests {
             let mut table = WithTombstones::default();
             let scope = WithTombstones::prefix_scope(&prefix);
             for (number, (name, is_put)) in (2..).zip(changes) {
-                // Every index makes two changes, as a transaction does.
+                // Two consecutive changes share an index, as the steps of a transaction do.
                 let ctx = &mut ApplyContext { index: Index(number / 2), changed: &mut Vec::new() };
                 if is_put {
                     table.put(&name, 0, ctx);

@@ -1,11 +1,11 @@
-//! Wakes exactly the blocking queries that watch a changed key, without scanning all watchers. A
-//! key here is not a KV key but a `Scope`: the part of the state that a query watches.
+//! Wakes exactly the blocking queries that watch a changed `Scope`, without scanning all watchers.
+//! A scope is the part of the state that a query watches.
 //!
-//! **Invariant**: a key is registered if and only if it has a watcher.
+//! **Invariant**: a scope is registered if and only if it has a watcher.
 //!
 //! **Invariant**: the writer publishes a state before waking watchers, and a watcher is registered
 //! before its owner reads the state. A change is therefore either in the state that was read or
-//! causes a wake-up. Both sides take the lock of the key's shard, which orders them.
+//! causes a wake-up. Both sides take the lock of the scope's shard, which orders them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use super::Scope;
 use super::change::PrefixShape;
 
-/// The registry of watched keys.
+/// The registry of watched scopes.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     lists: DashMap<Scope, Arc<WaitList>>,
@@ -27,7 +27,7 @@ pub(super) struct Watches {
     shapes: Mutex<BTreeMap<PrefixShape, usize>>,
 }
 
-/// The state that the watchers of one key share.
+/// The state that the watchers of one scope share.
 #[derive(Debug, Default)]
 struct WaitList {
     watchers: AtomicUsize,
@@ -37,13 +37,13 @@ struct WaitList {
 }
 
 impl Watches {
-    /// Registers a watcher for `key`.
-    pub(super) fn watch(self: &Arc<Self>, key: &Scope) -> Watcher {
-        if let Some(shape) = key.shape() {
+    /// Registers a watcher for `scope`.
+    pub(super) fn watch(self: &Arc<Self>, scope: &Scope) -> Watcher {
+        if let Some(shape) = scope.shape() {
             *self.shapes.lock().entry(shape).or_default() += 1;
         }
         let wait_list = {
-            let entry = self.lists.entry(key.clone()).or_default();
+            let entry = self.lists.entry(scope.clone()).or_default();
             // Increment under the shard lock, so that the entry cannot be removed in between.
             entry.watchers.fetch_add(1, Ordering::Relaxed);
             Arc::clone(&entry)
@@ -52,17 +52,17 @@ impl Watches {
             seen: wait_list.changes.load(Ordering::Acquire),
             wait_list,
             watches: Arc::clone(self),
-            key: key.clone(),
+            scope: scope.clone(),
         }
     }
 
-    /// Wakes the watchers of `key` if `has_changed` returns true. `has_changed` is only called if
-    /// the key has watchers.
-    pub(super) fn wake_if(&self, key: &Scope, has_changed: impl FnOnce(&Scope) -> bool) {
+    /// Wakes the watchers of `scope` if `has_changed` returns true. `has_changed` is only called if
+    /// the scope has watchers.
+    pub(super) fn wake_if(&self, scope: &Scope, has_changed: impl FnOnce(&Scope) -> bool) {
         // Clone the wait list out of the map, so that the predicate runs without the shard lock.
-        let wait_list = self.lists.get(key).map(|entry| Arc::clone(&entry));
+        let wait_list = self.lists.get(scope).map(|entry| Arc::clone(&entry));
         if let Some(wait_list) = wait_list
-            && has_changed(key)
+            && has_changed(scope)
         {
             wait_list.changes.fetch_add(1, Ordering::Release);
             wait_list.changed.notify_waiters();
@@ -74,8 +74,8 @@ impl Watches {
         self.lists.is_empty()
     }
 
-    /// Returns all watched keys, for when it is not known which of them changed.
-    pub(super) fn keys(&self) -> Vec<Scope> {
+    /// Returns all watched scopes, for when it is not known which of them changed.
+    pub(super) fn scopes(&self) -> Vec<Scope> {
         self.lists.iter().map(|entry| entry.key().clone()).collect()
     }
 
@@ -95,15 +95,15 @@ impl Watches {
 #[derive(Debug)]
 pub struct Watcher {
     watches: Arc<Watches>,
-    key: Scope,
+    scope: Scope,
     wait_list: Arc<WaitList>,
     /// The value of `WaitList::changes` that this watcher last saw.
     seen: u64,
 }
 
 impl Watcher {
-    /// Waits until the key has changed since the previous call, or since this watcher was created.
-    /// Cancel-safe.
+    /// Waits until the scope has changed since the previous call, or since this watcher was
+    /// created. Cancel-safe.
     pub async fn changed(&mut self) {
         loop {
             // Create the future before reading the counter, so that a wake-up in between is not
@@ -126,9 +126,9 @@ impl Drop for Watcher {
         let unused = |_: &Scope, wait_list: &mut Arc<WaitList>| {
             wait_list.watchers.load(Ordering::Relaxed) == 0
         };
-        self.watches.lists.remove_if_mut(&self.key, unused);
+        self.watches.lists.remove_if_mut(&self.scope, unused);
 
-        if let Some(shape) = self.key.shape() {
+        if let Some(shape) = self.scope.shape() {
             let mut shapes = self.watches.shapes.lock();
             // The last watcher of a shape removes it, so that writes stop looking up that prefix
             // length.
@@ -147,28 +147,28 @@ mod tests {
     use crate::catalog::WatchKey;
 
     impl Watches {
-        fn wake(&self, key: &Scope) {
-            self.wake_if(key, |_| true);
+        fn wake(&self, scope: &Scope) {
+            self.wake_if(scope, |_| true);
         }
     }
 
-    fn key(service: &str) -> Scope {
+    fn health_of(service: &str) -> Scope {
         WatchKey::ServiceHealth(service.parse().unwrap()).into()
     }
 
     #[tokio::test]
     async fn a_change_before_the_wait_is_not_missed() {
         let watches = Arc::new(Watches::default());
-        let mut web = watches.watch(&key("web"));
+        let mut web = watches.watch(&health_of("web"));
         // Service names are case-insensitive.
-        watches.wake(&key("WEB"));
+        watches.wake(&health_of("WEB"));
         web.changed().await;
     }
 
     #[tokio::test]
     async fn other_keys_do_not_wake() {
         let watches = Arc::new(Watches::default());
-        let mut web = watches.watch(&key("web"));
+        let mut web = watches.watch(&health_of("web"));
         let mut all = watches.watch(&WatchKey::Services.into());
         watches.wake(&WatchKey::Services.into());
         tokio::select! {
@@ -181,8 +181,8 @@ mod tests {
     #[tokio::test]
     async fn entry_is_removed_with_its_last_watcher() {
         let watches = Arc::new(Watches::default());
-        let first = watches.watch(&key("web"));
-        let second = watches.watch(&key("web"));
+        let first = watches.watch(&health_of("web"));
+        let second = watches.watch(&health_of("web"));
 
         drop(first);
         assert_eq!(watches.len(), 1);
@@ -193,13 +193,14 @@ mod tests {
     #[tokio::test]
     async fn cancelled_wait_can_be_resumed() {
         let watches = Arc::new(Watches::default());
-        let mut web = watches.watch(&key("web"));
+        let mut web = watches.watch(&health_of("web"));
         tokio::select! {
             biased;
             () = web.changed() => panic!("nothing changed"),
+            // This branch wins, which cancels the wait above after it has been polled once.
             () = std::future::ready(()) => {}
         }
-        watches.wake(&key("web"));
+        watches.wake(&health_of("web"));
         web.changed().await;
     }
 }

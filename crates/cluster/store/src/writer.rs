@@ -37,6 +37,7 @@ pub struct CorruptState {
 /// The single writer of the state.
 #[derive(Debug)]
 pub struct Writer {
+    /// The working state, to which commands are applied.
     state: State,
     /// The state that readers see: `state` as it was before the current batch.
     published: Arc<State>,
@@ -96,10 +97,11 @@ impl Writer {
             return Ok(outcomes);
         }
         let old_state = self.publish(&changes)?;
-        // A watcher that registers after this check loads the state that was just published.
+        // Without watchers, there is nobody to wake. A watcher that registers after this check
+        // misses nothing, because it then loads the state that was just published.
         if !self.shared.watches.is_empty() {
-            let keys = changes.catalog.watch_keys.into_iter().map(Scope::Catalog);
-            self.wake(&old_state, keys.collect::<HashSet<_>>());
+            let scopes = changes.catalog.watch_keys.into_iter().map(Scope::Catalog);
+            self.wake(&old_state, scopes.collect::<HashSet<_>>());
             self.wake_names(&changes.names);
         }
         Ok(outcomes)
@@ -142,7 +144,7 @@ impl Writer {
         let old_state = self.publish(&changes)?;
         // A snapshot does not say what changed, so compare, for every watched scope, the Raft index
         // that last changed it.
-        self.wake(&old_state, self.shared.watches.keys());
+        self.wake(&old_state, self.shared.watches.scopes());
         Ok(())
     }
 
@@ -224,6 +226,7 @@ impl Writer {
         let shapes = watches.shapes();
         let mut woken = HashSet::new();
         for names in changed.iter().flat_map(|name| name.enclosing(&shapes)) {
+            // `insert` returns false for a scope that has been woken already.
             // The closure runs only for scopes that have watchers, so no others are cloned.
             watches.wake_if(&names.into(), |scope| woken.insert(scope.clone()));
         }
@@ -276,9 +279,10 @@ pub(super) fn apply_all(
     changes: &mut Changes,
 ) -> Result<Outcome, InvariantViolation> {
     // A single step is rejected before it mutates anything, so only a command with several steps
-    // needs a copy of the state to roll back to.
-    let mutating = operations.iter().skip_while(|operation| operation.is_read_only());
-    let step_count: usize = mutating.map(Operation::step_count).sum();
+    // needs a copy of the state to roll back to. Read-only operations count only after the first
+    // mutation, because a rejection before it has nothing to undo.
+    let from_first_mutation = operations.iter().skip_while(|operation| operation.is_read_only());
+    let step_count: usize = from_first_mutation.map(Operation::step_count).sum();
     let rollback_state = (step_count > 1).then(|| state.clone());
     let old_names_len = changes.names.len();
 

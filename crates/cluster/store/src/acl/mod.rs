@@ -25,7 +25,8 @@ const NAMES: u16 = 31;
 /// The row that is rewritten whenever a policy or a role changes, so that one lookup shows whether
 /// any token's rules may have changed.
 const RULES_MARKER: &str = "rules";
-/// The row that exists once a management token has been created. Its index is the reset index.
+/// The row that exists once a management token has been created. Its modify index is the reset
+/// index: the number that an operator must supply to bootstrap again.
 const BOOTSTRAP_MARKER: &str = "bootstrap";
 
 type Objects = Table<KIND, Created<Object>>;
@@ -55,8 +56,9 @@ pub enum Kind {
     AuthMethod,
     /// A binding rule.
     BindingRule,
-    /// A permission that a token used during a dry run without having it. Its ID starts with the
-    /// token's ID and a slash, and it is deleted with the token.
+    /// A permission that a token lacked but used during a dry run, in which missing permissions are
+    /// only recorded. A finding's ID starts with the token's ID and a slash. The finding is deleted
+    /// with the token.
     Finding,
 }
 
@@ -100,8 +102,9 @@ pub enum Operation {
     Delete(Kind, Arc<str>),
     /// Deletes all findings.
     ClearFindings,
-    /// Records that a management token exists. With a reset index, this is rejected if one was
-    /// already recorded at another index.
+    /// Records that a management token exists. The first such operation always succeeds. A later
+    /// one does nothing if it has `None`, and is rejected if it has an index other than the reset
+    /// index.
     Bootstrap(Option<Index>),
 }
 
@@ -180,11 +183,13 @@ impl Acl {
 
     /// Iterates over the objects of a kind, in ID order.
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = &ObjectRow> {
+        // The prefix needs no slash, because no kind's name is a prefix of another kind or a
+        // marker.
         self.objects.list(kind.into()).map(|(_, row)| row)
     }
 
-    /// Makes compiled tokens obsolete after a restore. They are cached by indexes, which another
-    /// cluster may have used for other rules.
+    /// Invalidates the cached permissions of tokens after a restore. The cache detects changes by
+    /// index, and the snapshot's cluster may have used the same indexes for other rules.
     pub(super) fn mark_restored(&mut self, ctx: &mut ApplyContext<'_>) {
         if self.last_change() != Index::ZERO {
             self.mark(RULES_MARKER, ctx);
@@ -232,6 +237,7 @@ impl Acl {
         ctx: &mut ApplyContext<'_>,
     ) -> Result<(), AclError> {
         let old = self.find(kind, &object.id).map(|row| row.value.clone());
+        // The ID of the object that has this name now, if any.
         let holder = self.ids.get(&kind.key(&object.name));
         let is_name_taken = holder.is_some_and(|holder| holder.value != object.id);
         match (mode, &old) {

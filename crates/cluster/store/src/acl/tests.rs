@@ -67,6 +67,7 @@ fn deleting_an_auth_method_deletes_its_rules_tokens_and_their_findings() {
 fn second_bootstrap_needs_the_reset_index() {
     let acl = &mut Acl::default();
     let bootstrap = |index| Operation::Bootstrap(Some(Index(index)));
+    // Each bootstrap that succeeds makes its own index the reset index: first 1, then 2.
     apply(acl, bootstrap(0)).unwrap();
     assert_eq!(apply(acl, bootstrap(0)), Err(AclError::Bootstrapped(1)));
     apply(acl, bootstrap(1)).unwrap();

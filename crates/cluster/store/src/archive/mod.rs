@@ -5,7 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - The size of the state precedes it in the stream, and writing needs no memory for it.
+//! - Writing an archive never holds the encoded state in memory, although tar needs the state's
+//!   size before its bytes.
 //! - [`read`] checks the framing and the checksums before it returns anything, and bounds the memory
 //!   that an archive can expand to.
 
@@ -33,6 +34,9 @@ const TAR_BLOCK_BYTES: u64 = 512;
 const BUFFER_BYTES: usize = 64 << 10;
 /// The permissions of the files in an archive: only their owner may read and write them.
 const FILE_MODE: u32 = 0o600;
+/// The `nice` value of the thread that [`spawn`] starts. A higher value means a lower priority.
+#[cfg(target_os = "linux")]
+const THREAD_NICENESS: i32 = 10;
 /// The size of the largest state that can be restored.
 pub const MAX_STATE_BYTES: u64 = 4 << 30;
 
@@ -103,19 +107,20 @@ pub enum ArchiveError {
     /// The input ends early or is damaged, or cannot be read.
     #[error("failed to read snapshot file: {}", describe(.0))]
     Read(#[from] io::Error),
-    /// A file is missing, or differs from its checksum.
+    /// A file is missing, or differs from its checksum. The fields are the problem and the name of
+    /// the file.
     #[error("failed to read snapshot file: failed checking integrity of snapshot: {0} for {1:?}")]
     Integrity(&'static str, &'static str),
     /// The archive has another file, or one file twice.
     #[error("failed to read snapshot file: unexpected file {0:?} in snapshot")]
     UnexpectedFile(String),
-    /// A file is larger than this many bytes.
+    /// A file is too large. The fields are its name, its size and the limit, in bytes.
     #[error("failed to read snapshot file: {0:?} has {1} bytes, but the limit is {2}")]
     TooLarge(&'static str, u64, u64),
     /// The state is not herald's.
     #[error("this snapshot was not saved by herald")]
     Foreign,
-    /// A later release saved the archive.
+    /// A later release saved the archive. The fields are the archive's format and that release.
     #[error(
         "this snapshot has format {0} and needs herald {1} or later; this release reads formats up to {LATEST_KIND}"
     )]
@@ -185,12 +190,14 @@ pub fn read(input: impl Read, max_state_bytes: u64) -> Result<Contents, ArchiveE
         _ => return Err(ArchiveError::NotGzip("gzip: invalid header")),
     }
 
-    // tar reads the names of its files into memory, however long they are, so limit the whole stream.
+    // Limit the whole stream, because the `tar` crate reads file names into memory however long
+    // they are. The margin covers the two small files, the headers and the padding.
     let max_bytes = max_state_bytes.saturating_add(4 * MAX_SMALL_FILE_BYTES);
     let mut tar = tar::Archive::new(GzDecoder::new(input).take(max_bytes));
     let files = read_files(&mut tar, max_state_bytes)?;
 
-    // gzip has its own checksum at the very end, after tar's padding.
+    // Read on to the end, so that the decoder verifies gzip's own checksum, which follows tar's
+    // padding.
     let mut rest = tar.into_inner();
     io::copy(&mut rest, &mut io::sink())?;
     let mut after_gzip = rest.into_inner().into_inner();
@@ -258,7 +265,7 @@ fn verify_checksum(name: &'static str, content: &[u8], sums: &[u8]) -> Result<()
 /// Checks that an archive is complete and matches gzip's checksum, without holding it in memory.
 ///
 /// # Errors
-/// It is not, or cannot be read.
+/// The archive is incomplete or damaged, or cannot be read.
 pub fn verify_compression(input: impl Read) -> io::Result<()> {
     let mut decoder = GzDecoder::new(BufReader::with_capacity(BUFFER_BYTES, input));
     io::copy(&mut decoder, &mut io::sink()).map(drop)
@@ -298,7 +305,8 @@ impl<W: Write> Builder<W> {
         self.add_with(name, content.len() as u64, |out| out.write_all(content))
     }
 
-    /// Adds a file of `size` bytes, which `fill` writes. `tar` itself would need a reader for them.
+    /// Adds a file of `size` bytes, which `fill` writes. The header and the padding are written
+    /// here, because the `tar` crate can only copy content from a reader.
     fn add_with(
         &mut self,
         name: &str,
@@ -359,11 +367,12 @@ pub fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<impl Future<Output = io::Result<T>>> {
     let (sender, result) = tokio::sync::oneshot::channel();
-    // A pooled thread would not do, because only root can raise a priority again.
+    // A pooled thread would keep the low priority for later work, because only root can raise a
+    // priority again.
     std::thread::Builder::new().name("herald-archive".to_owned()).spawn(move || {
         // On Linux, `nice` affects only this thread. Elsewhere it would affect the whole process.
         #[cfg(target_os = "linux")]
-        let _ = rustix::process::nice(10);
+        let _ = rustix::process::nice(THREAD_NICENESS);
         drop(sender.send(work()));
     })?;
     Ok(async { result.await.map_err(io::Error::other) })

@@ -1,8 +1,14 @@
 use super::*;
 
+/// The size in bytes of the largest state that these tests let `read` accept.
+const STATE_LIMIT: u64 = 1_000;
+/// The Raft term in which the archives are saved.
+const TERM: u64 = 3;
+
+/// Returns the archive of an empty state.
 fn saved() -> Vec<u8> {
     let mut bytes = Vec::new();
-    write(&State::default(), 3, &mut bytes).unwrap();
+    write(&State::default(), TERM, &mut bytes).unwrap();
     bytes
 }
 
@@ -30,13 +36,13 @@ fn archive_with_sums(files: &[(&str, &[u8])]) -> Vec<u8> {
 
 /// Returns the message of the error with which reading or decoding the archive fails.
 fn error(bytes: &[u8]) -> String {
-    read(bytes, 1_000).and_then(|contents| contents.decode()).unwrap_err().to_string()
+    read(bytes, STATE_LIMIT).and_then(|contents| contents.decode()).unwrap_err().to_string()
 }
 
 #[test]
 fn archive_round_trips() {
-    let contents = read(&*saved(), 1_000).unwrap();
-    assert_eq!(contents.meta.term, 3);
+    let contents = read(&*saved(), STATE_LIMIT).unwrap();
+    assert_eq!(contents.meta.term, TERM);
     assert_eq!(contents.meta.size, contents.state.len() as u64);
     assert_eq!(contents.decode().unwrap().digest(), State::default().digest());
 }
@@ -53,12 +59,12 @@ fn every_truncation_is_detected() {
 #[test]
 fn flipped_bit_is_detected_or_harmless() {
     let bytes = saved();
-    let original = read(&*bytes, 1_000).unwrap();
+    let original = read(&*bytes, STATE_LIMIT).unwrap();
     for bit in 0..bytes.len() * 8 {
         let mut damaged = bytes.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
         // Some fields of the gzip header, such as its time, have no checksum.
-        if let Ok(contents) = read(&*damaged, 1_000) {
+        if let Ok(contents) = read(&*damaged, STATE_LIMIT) {
             assert_eq!(contents.meta, original.meta);
             assert_eq!(contents.state, original.state);
         }
@@ -67,7 +73,7 @@ fn flipped_bit_is_detected_or_harmless() {
 
 #[test]
 fn unusable_archive_is_rejected_with_the_reason() {
-    let state = read(&*saved(), 1_000).unwrap().state;
+    let state = read(&*saved(), STATE_LIMIT).unwrap().state;
     let meta = (META, &b"{}"[..]);
     let good = (STATE, &*state);
     let newer = br#"{"Format": 60000, "Release": "9.1.0"}"#;
@@ -117,9 +123,9 @@ fn check_in_pieces(bytes: &[u8]) -> io::Result<()> {
 #[test]
 fn meta_file_describes_the_state() {
     let mut bytes = Vec::new();
-    let meta = write(&State::default(), 3, &mut bytes).unwrap();
-    assert_eq!(read(&*bytes, 1_000).unwrap().meta, meta);
-    assert!(meta.id.starts_with(&format!("3-{}-", meta.index)), "{}", meta.id);
+    let meta = write(&State::default(), TERM, &mut bytes).unwrap();
+    assert_eq!(read(&*bytes, STATE_LIMIT).unwrap().meta, meta);
+    assert!(meta.id.starts_with(&format!("{TERM}-{}-", meta.index)), "{}", meta.id);
     assert_eq!(meta.version, 1);
     assert_eq!(meta.release, env!("CARGO_PKG_VERSION"));
 }
@@ -130,7 +136,7 @@ fn meta_file_of_consul_is_read() {
     let bytes = archive_with_sums(&[(STATE, b"x"), (META, json)]);
     let id = "2-47-9".to_owned();
     let expected = Meta { id, size: 1, index: 47, term: 2, version: 1, ..Meta::default() };
-    assert_eq!(read(&*bytes, 1_000).unwrap().meta, expected);
+    assert_eq!(read(&*bytes, STATE_LIMIT).unwrap().meta, expected);
 }
 
 #[test]
@@ -148,10 +154,11 @@ fn files_have_consuls_names_and_are_private() {
 
 #[test]
 fn state_of_any_size_up_to_the_limit_is_read() {
+    // The sizes lie around tar's block of 512 bytes, and at `STATE_LIMIT`.
     for size in [0, 1, 511, 512, 513, 1_000] {
         let state = vec![7; size];
         let bytes = archive_with_sums(&[(META, b"{}"), (STATE, &state)]);
-        assert_eq!(read(&*bytes, 1_000).unwrap().state, state);
+        assert_eq!(read(&*bytes, STATE_LIMIT).unwrap().state, state);
     }
 }
 
@@ -184,12 +191,12 @@ fn state_must_match_the_checksum_under_its_own_name() {
 #[test]
 fn meta_file_must_be_json() {
     let bytes = archive_with_sums(&[(META, b"text"), (STATE, b"")]);
-    assert!(matches!(read(&*bytes, 1_000), Err(ArchiveError::Read(_))));
+    assert!(matches!(read(&*bytes, STATE_LIMIT), Err(ArchiveError::Read(_))));
 }
 
 #[test]
 fn latest_format_is_decoded_and_the_next_is_not() {
-    let mut contents = read(&*saved(), 1_000).unwrap();
+    let mut contents = read(&*saved(), STATE_LIMIT).unwrap();
     contents.meta.format = LATEST_KIND;
     contents.decode().unwrap();
     contents.meta.format += 1;
@@ -200,7 +207,7 @@ fn latest_format_is_decoded_and_the_next_is_not() {
 fn first_read_may_return_a_single_byte() {
     let bytes = saved();
     let (first, rest) = bytes.split_at(1);
-    assert_eq!(read(first.chain(rest), 1_000).unwrap().meta.term, 3);
+    assert_eq!(read(first.chain(rest), STATE_LIMIT).unwrap().meta.term, TERM);
 }
 
 #[test]
@@ -211,9 +218,9 @@ fn early_end_is_reported_in_consuls_words() {
 
 #[test]
 fn errors_of_the_input_and_the_output_are_returned() {
-    let reading = read(Broken, 1_000).unwrap_err();
+    let reading = read(Broken, STATE_LIMIT).unwrap_err();
     assert_eq!(reading.to_string(), "failed to read snapshot file: the disk is broken");
-    let writing = write(&State::default(), 3, Broken).unwrap_err();
+    let writing = write(&State::default(), TERM, Broken).unwrap_err();
     assert_eq!(writing.to_string(), "the disk is broken");
 }
 
@@ -223,7 +230,7 @@ fn checks_of_the_compression_accept_only_a_complete_archive() {
     check_in_pieces(&bytes).unwrap();
     verify_compression(&*bytes).unwrap();
     let mut wrong_checksum = bytes.clone();
-    // RFC 1952 §2.3: a stream ends with its CRC-32 and its length.
+    // Damage the CRC-32. A stream ends with that and its length, four bytes each (RFC 1952 §2.3).
     wrong_checksum[bytes.len() - 8] ^= 1;
     let damaged: [&[u8]; 5] = [
         b"",

@@ -2,8 +2,9 @@
 //! the Connect CA.
 //!
 //! **Invariant**: a restore forgets no root, because running agents may have certificates from it.
-//! **Invariant**: a restore never replaces the active root, and no backup has a key. Unless ACLs deny
-//! by default, any client agent can save and restore.
+//!
+//! **Invariant**: a restore never replaces the active root, and no backup has a key. The reason is
+//! that any client agent can save and restore a snapshot, unless ACLs deny by default.
 
 use herald_types::Timestamp;
 
@@ -34,8 +35,11 @@ pub struct AgentRoot {
 }
 
 impl AgentCa {
-    /// Adds those of `roots` that are missing, as replaced roots. If one of `roots` has no end of
-    /// trust yet, it may have signed lately, so a known copy loses its end too.
+    /// Adds those of `roots` that this CA lacks, without their keys, so that they are trusted but
+    /// do not sign.
+    ///
+    /// A root in `roots` without `trusted_until` may have signed certificates recently. If this CA
+    /// already has that root, its `trusted_until` is therefore cleared.
     pub fn keep_trusting(&mut self, roots: &[AgentRoot]) {
         for root in roots {
             let is_same = |known: &AgentRoot| known.certificate == root.certificate;

@@ -18,8 +18,8 @@ pub(crate) fn apply(
     let ctx = &mut ApplyContext { index: state.latest_index(), changed: &mut changes.names };
     let cluster = &mut state.cluster;
     match operation {
-        // The leader raises the format only if all servers can read it, so this server was
-        // downgraded afterwards. The following entries would be unreadable too.
+        // Stop this server, because it could not read the following entries. It must have been
+        // downgraded, since the leader raises the format only if all servers can read the new one.
         Operation::SetFormat(format) if format.kind > LATEST_KIND => {
             return Err(
                 InvariantViolation("the cluster's format needs a later release of herald").into()
@@ -80,7 +80,8 @@ fn remove_instance(
 
 /// Returns the registration that must be rejected once the instance has been removed, if any.
 fn instance_to_block(state: &State, node: &NodeName, id: &ServiceId) -> Option<RemovedInstance> {
-    // Only an agent would register the instance again by itself.
+    // Block an instance only if its node has an agent, since nothing else registers it again
+    // automatically.
     if let Some(entry) = state.catalog.node(node)
         && restore::has_agent(entry)
         && let Some(instance) = entry.instance(id)
@@ -89,7 +90,8 @@ fn instance_to_block(state: &State, node: &NodeName, id: &ServiceId) -> Option<R
         let service = Service::clone(&instance.service);
         return Some(RemovedInstance { service, node_id: node_id.as_u128() });
     }
-    // A second removal must not lift the first, as a plain deregistration would.
+    // If the instance was removed before, block it again. The deregistration in `remove_instance`
+    // lifts the earlier block, as every deregistration does.
     let earlier_removal = state.cluster.removed.get(&instance_key(node, id))?;
     Some(earlier_removal.value.clone())
 }

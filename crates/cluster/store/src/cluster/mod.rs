@@ -29,7 +29,8 @@ use crate::change::{ApplyContext, NameScope};
 use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 use crate::table::{AnyTable, Created, Row, Table, Value};
 
-/// The kind of this module's operations, and the number of its first table.
+/// The kind (the number that identifies an operation in the log) of most of this module's
+/// operations, and the number of its first table.
 pub const KIND: u16 = 34;
 /// The kind of [`Operation::Import`].
 pub const KIND_IMPORT: u16 = 40;
@@ -51,10 +52,12 @@ const MAX_REMOVED: usize = 4_096;
 pub const REMOVED_SUFFIX: &str =
     "was removed by an operator and stays away until it is re-registered";
 
-/// The last restore. Its value is what is added to a log index to get a query index.
+/// The last restore. The value of its main row is the offset that is added to a log index to get a
+/// query index. After an import, the table also has the row [`IMPORT_MARKER`].
 type LastRestore = Table<38, u64>;
 
-/// The tables. All but `removed`, `staged` and `restarts` have a single row, whose name is empty.
+/// The tables of the cluster's own state. `format`, `autopilot` and `agent_ca` each have a single
+/// row, whose name is empty.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     format: Table<KIND, Format>,
@@ -93,28 +96,32 @@ pub struct Format {
 pub enum Operation {
     /// Raises the format. A lower or equal one is ignored.
     SetFormat(Format),
-    /// Stores the settings of autopilot, provided that the stored ones were last changed at the
-    /// given index, which is 0 if there are none.
+    /// Stores the settings of autopilot, as a check-and-set. The index must be the modify index of
+    /// the stored settings, or 0 if none are stored.
     SetAutopilot(Autopilot, Index),
     /// Deregisters an instance, and keeps its agent from registering it again.
     Remove(NodeName, ServiceId),
-    /// Stores the chunk with this number of an upload. Chunk 0 discards all other uploads.
+    /// Stores one chunk of a snapshot that is being uploaded. The fields are the upload's ID, the
+    /// chunk's number and its bytes. Chunk 0 discards all other uploads.
     Stage(u128, u32, Arc<[u8]>),
-    /// Replaces the state with the snapshot that an upload of this many chunks holds.
+    /// Replaces the state with an uploaded snapshot. The fields are the upload's ID and its number
+    /// of chunks.
     Restore(u128, u32),
     /// Discards all chunks.
     Discard,
-    /// Like `Restore`, for a state that comes from Consul: its agents may not have reached this
-    /// cluster yet, so their entries stay. With `true`, it is rejected unless the catalog is empty.
+    /// Like `Restore`, for a state that comes from Consul. Consul's agents may not have reached
+    /// this cluster yet, so their nodes in the snapshot stay. If the last field is `true`, the
+    /// import is rejected unless the catalog is empty.
     Import(u128, u32, bool),
     /// Starts the grace period of a restart. It replaces an earlier one of the same node.
     BeginRestart(Restart),
     /// Ends the grace period of a restart, unless another has replaced it.
     EndRestart(Restart),
-    /// Stores the CA of client agents. It is ignored unless the stored one was last changed at the
-    /// given index, which is 0 if there is none.
+    /// Stores the CA of client agents. The operation is ignored unless the index is the modify
+    /// index of the stored CA, or 0 if none is stored.
     SetAgentCa(Box<AgentCa>, Index),
-    /// Changes nothing, but gives a new certificate of that CA an index of its own.
+    /// Changes nothing. It consumes a log index, so that a new certificate from the CA of client
+    /// agents has an index of its own.
     IssueCertificate,
 }
 
@@ -247,8 +254,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the row of `removed` that `operation` makes obsolete if it succeeds. An agent that
-    /// deregisters an instance has forgotten it, so the next registration is a new one.
+    /// Returns the name of the row in `removed` that must be dropped if `operation` succeeds. A
+    /// registration that has passed [`Self::admit`] differs from the removed instance. A
+    /// deregistration shows that the agent has forgotten the instance, so its next registration is
+    /// a new one.
     pub(super) fn readmitted_by(&self, operation: &catalog::Operation) -> Option<String> {
         if self.removed.count() == 0 {
             return None;
@@ -265,6 +274,7 @@ impl Cluster {
         }
     }
 
+    /// Lifts the block of the instance whose row name [`Self::readmitted_by`] has returned.
     pub(super) fn readmit(&mut self, key: &str, ctx: &mut ApplyContext<'_>) {
         self.removed.remove(key, ctx);
     }
@@ -294,7 +304,8 @@ impl RemovedInstance {
     fn is_repeated_by(&self, registration: &Registration, new: &Service) -> bool {
         let is_same_machine = registration.node.id.is_none_or(|id| id.as_u128() == self.node_id);
         let old = &self.service;
-        // The other fields can differ between an agent and the catalog, as overridden tags do.
+        // Compare only the name, address and port. The other fields can differ between an agent and
+        // the catalog, for example if tags were overridden.
         is_same_machine
             && old.name == new.name
             && old.address == new.address
@@ -302,8 +313,8 @@ impl RemovedInstance {
     }
 }
 
-/// Returns the name of an instance's row. The length separates two names that may hold any
-/// character.
+/// Returns the name of an instance's row in `removed`. Node names and IDs may hold any character,
+/// so the node name's length, not a separator, marks where the ID starts.
 fn instance_key(node: &NodeName, id: &ServiceId) -> String {
     format!("{}:{node}{id}", node.as_str().len()).to_ascii_lowercase()
 }
@@ -348,6 +359,7 @@ impl Cluster {
         Table::<KIND_AGENT_CA, AgentCa>::name_scope(SINGLE_ROW)
     }
 
+    /// Stores the CA, unless the stored one has changed since the proposer read it at index `seen`.
     fn set_agent_ca(&mut self, new: AgentCa, seen: Index, ctx: &mut ApplyContext<'_>) {
         // Two servers may each create a root. The first wins, and both then sign with it.
         let stored_index = self.agent_ca().map_or(Index::ZERO, |row| row.modify_index);
@@ -365,8 +377,8 @@ impl Cluster {
         });
     }
 
-    /// Gives these tables, which come from a snapshot, the CA of the `running` cluster if it has one.
-    /// The snapshot's roots then become replaced roots.
+    /// Gives these tables, which come from a snapshot, the CA of the `running` cluster if it has
+    /// one. The snapshot's roots then stay trusted, but no longer sign.
     fn adopt_agent_ca(&mut self, running: &Self, ctx: &mut ApplyContext<'_>) {
         let Some(running) = running.agent_ca() else {
             return;
@@ -382,7 +394,7 @@ impl Cluster {
 impl Cluster {
     /// Returns whether the agent of the node with this name is in the grace period of a restart.
     pub fn is_restarting(&self, node: &str) -> bool {
-        self.restarts.count() > 0 && self.restarts.get(&row_name(node)).is_some()
+        self.restarts.count() > 0 && self.restarts.get(&restart_key(node)).is_some()
     }
 
     /// Iterates over the restarts that are in their grace period.
@@ -396,12 +408,12 @@ impl Cluster {
     }
 
     fn begin_restart(&mut self, restart: Restart, ctx: &mut ApplyContext<'_>) {
-        let name = row_name(restart.node.as_str());
+        let name = restart_key(restart.node.as_str());
         self.restarts.put(&name, restart, ctx);
     }
 
     fn end_restart(&mut self, restart: &Restart, ctx: &mut ApplyContext<'_>) {
-        let name = row_name(restart.node.as_str());
+        let name = restart_key(restart.node.as_str());
         let stored = self.restarts.get(&name);
         if stored.is_some_and(|row| row.value == *restart) {
             self.restarts.remove(&name, ctx);
@@ -410,6 +422,6 @@ impl Cluster {
 }
 
 /// Returns the name of a node's row in `restarts`.
-fn row_name(node: &str) -> String {
+fn restart_key(node: &str) -> String {
     node.to_ascii_lowercase()
 }

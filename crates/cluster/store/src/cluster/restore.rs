@@ -1,12 +1,15 @@
 //! Builds the state that a restore leads to.
 //!
 //! Everything comes from the snapshot, except what describes the running cluster: its format, its
-//! history, its removed instances, its zone, its CA of client agents, and the nodes that have an agent,
-//! with their services, checks and restarts.
-//! An agent owns those entries and would bring them back anyway, but DNS would be wrong
-//! until then. The snapshot's own entries of an agent stay too if the agent may not have synced with
-//! this cluster: after an import from Consul, if it has not registered its node, or if this cluster
-//! lacks the snapshot's tokens and so has refused its services.
+//! history, its removed instances, its zone, its CA of client agents, and the nodes that have an
+//! agent, with their services, checks and restarts. To adopt such a node is to copy it from the
+//! running cluster into the restored state. Its agent would register it again anyway, but DNS would
+//! be wrong until then.
+//!
+//! The snapshot's entries on an agent's node stay as well if the agent may not have synced with
+//! this cluster. That is so in three cases: the snapshot is an import from Consul; the agent has
+//! not registered its node; or this cluster lacks the snapshot's tokens, and so has refused the
+//! agent's services.
 //!
 //! **Invariant**: every query index after a restore is above all those that this cluster or the
 //! snapshot's cluster has returned, except that of an existing key, which is its modify index. Other
@@ -33,13 +36,16 @@ const MAX_RESTORED_INDEX: Index = Index(u64::MAX / 4);
 /// Where a snapshot comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
+    /// A herald cluster has saved it.
     Backup,
+    /// It was converted from Consul's state.
     Consul,
 }
 
 impl State {
-    /// Returns this state for a backup: without the chunks of an unfinished restore, and without the
-    /// key of the CA of client agents, whose holder could pose as a server to Consul's agents.
+    /// Returns this state for a backup: without the chunks of an unfinished restore, and without
+    /// the key of the CA of client agents. Whoever has that key could pose as a server to Consul's
+    /// agents.
     #[must_use]
     pub fn for_backup(&self) -> Self {
         let mut state = self.clone();
@@ -86,10 +92,12 @@ pub(super) fn restored(
     state.cluster.adopt_agent_ca(&current.cluster, ctx);
     state.cluster.restored.put(SINGLE_ROW, index_offset, ctx);
     if source == Source::Consul {
+        // Only the marker's modify index matters, not its value.
         state.cluster.restored.put(IMPORT_MARKER, 0, ctx);
     }
 
-    // In a takeover, all readers have their indexes from Consul.
+    // In a takeover, a cluster that has never had keys or a restore replaces Consul. All readers
+    // then have their indexes from Consul, so the keys keep their indexes.
     let is_takeover = source == Source::Consul
         && current.kv.entries.last_change == Index::ZERO
         && current.cluster.restored_at() == Index::ZERO;
@@ -105,8 +113,8 @@ pub(super) fn restored(
         state.apply(operation.into(), published, &mut scratch)?;
     }
 
-    // These come last, because the operations above would otherwise add to the history, and be
-    // subject to the removed instances and the restarts.
+    // Copy these tables last. Otherwise the operations above would add to the history, and the
+    // blocked instances and the restarts could reject or suppress them.
     state.history = current.history.clone();
     state.cluster.removed = current.cluster.removed.clone();
     state.cluster.restarts = current.cluster.restarts.clone();
@@ -126,7 +134,8 @@ fn read_upload(cluster: &Cluster, upload: u128, count: u32) -> Result<State, Clu
 }
 
 /// Copies from `current` to `saved` the failover policies of the services that agents have
-/// registered. A policy comes from the metadata of instances, so it follows those that are adopted.
+/// registered. A policy comes from the metadata of instances, so it must be adopted together with
+/// those instances.
 fn adopt_failovers(saved: &mut State, current: &State, ctx: &mut ApplyContext<'_>) {
     for entry in current.catalog.nodes().filter(|entry| has_agent(entry)) {
         for instance in entry.instances() {
@@ -138,8 +147,9 @@ fn adopt_failovers(saved: &mut State, current: &State, ctx: &mut ApplyContext<'_
     }
 }
 
-/// Gives the `saved` keys indexes that wake exactly the readers whose key changes. `index` is that of
-/// the restore.
+/// Sets the modify indexes of the `saved` keys so that exactly the readers of changed keys are
+/// woken. A key that equals the `current` one takes that key's index. Every other key gets `index`,
+/// the index of the restore.
 fn reindex_keys(saved: &mut Entries, current: &Entries, index: Index) {
     saved.reindex(|key, row| match current.get(key) {
         Some(running) if running.value == row.value => running.modify_index,
@@ -147,8 +157,9 @@ fn reindex_keys(saved: &mut Entries, current: &Entries, index: Index) {
     });
 }
 
-/// Returns whether `current` descends from the same tokens as `saved`. A new secondary datacenter gets
-/// the global tokens by replication, so the local ones are compared separately.
+/// Returns whether the `current` cluster knows the tokens of the `saved` one. Global and local
+/// tokens are compared separately, because a new secondary datacenter gets only the global ones by
+/// replication.
 fn shares_tokens(current: &Acl, saved: &Acl) -> bool {
     [false, true].into_iter().all(|is_local| {
         let mut tokens = saved
@@ -160,7 +171,7 @@ fn shares_tokens(current: &Acl, saved: &Acl) -> bool {
         if tokens.peek().is_none() {
             return true;
         }
-        // Some may have been deleted since the snapshot, so one is enough.
+        // One token in common is enough, because others may have been deleted since the snapshot.
         tokens.any(|token| current.find(Kind::Token, &token.id).is_some())
     })
 }
@@ -183,13 +194,14 @@ fn adopt_agents(
 
     for entry in current.nodes().filter(|entry| has_agent(entry)) {
         // An agent that has not synced may own more than it has registered, so nothing is removed
-        // from its saved node.
+        // from its saved node. Passing `None` to `adopt_node` skips the removals.
         let has_synced = knows_tokens && entry.node.is_registered_by_agent();
         let old =
             saved.node(&entry.node.name).filter(|old| is_same_machine(&old.node, &entry.node));
         match old {
             Some(old) if has_synced => adopt_node(&entry.node, entry, Some(old), &mut operations),
-            // A node that only the leader has registered lacks its metadata and tagged addresses.
+            // A node that only the leader has registered lacks its metadata and tagged addresses,
+            // so keep the saved node's fields.
             Some(old)
                 if !entry.node.is_registered_by_agent()
                     && old.node.address == entry.node.address =>
@@ -217,7 +229,9 @@ fn is_same_machine(one: &Node, other: &Node) -> bool {
     one.name == other.name && one.id == other.id
 }
 
-/// Adds the operations that turn the node `old` into `new`, with the fields of `node`.
+/// Adds the operations that give a saved node the instances and checks of the running node `new`.
+/// The address and metadata come from `node`. With `old`, the saved entry, whatever `new` lacks is
+/// removed; with `None`, nothing is removed.
 fn adopt_node(
     node: &Node,
     new: &NodeEntry,
@@ -232,6 +246,7 @@ fn adopt_node(
             checks,
         })
     };
+    // Only this first registration writes the node's own fields.
     operations.push(register(None, Vec::new()));
     if let Some(old) = old {
         deregister_missing(old, new, operations);

@@ -10,6 +10,8 @@ use crate::{
 
 /// The node ID that stands for a node without an agent.
 const NO_AGENT: u128 = 0;
+/// The ID of the upload in which the tests stage a snapshot.
+const UPLOAD: u128 = 7;
 
 /// A store whose commands pass through the encoding of the log.
 struct Store {
@@ -65,11 +67,12 @@ impl Store {
 
     fn restore(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
         let mut count = 0;
+        // Small chunks make the restore read records that span several of them.
         for chunk in bytes.chunks(17) {
-            self.apply(Operation::Stage(7, count, chunk.into())).unwrap();
+            self.apply(Operation::Stage(UPLOAD, count, chunk.into())).unwrap();
             count += 1;
         }
-        self.apply(Operation::Restore(7, count))
+        self.apply(Operation::Restore(UPLOAD, count))
     }
 
     fn put(&mut self, key: &str, value: &str) {
@@ -107,6 +110,7 @@ impl Store {
         instances.map(|instance| format!("{}/{}", instance.node, instance.service.id)).collect()
     }
 
+    /// Returns the query index of a service's health.
     fn index(&self, service: &str) -> Index {
         self.reader.state().index_of(&health_of(service))
     }
@@ -142,6 +146,7 @@ fn restore_replaces_external_nodes_and_keeps_those_of_agents() {
     new.register("later", NO_AGENT, "web", 80).unwrap();
     new.register("kept", 1, "new", 80).unwrap();
     new.register("rebuilt", 5, "new", 80).unwrap();
+    // The machine with ID 4 was called `renamed` in the snapshot.
     new.register("z", 4, "new", 80).unwrap();
 
     new.restore(&old.save()).unwrap();
@@ -223,6 +228,7 @@ fn indexes_rise_even_if_the_snapshot_is_ahead_of_the_log() {
     let mut new = Store::new();
 
     new.restore(&old.save()).unwrap();
+    // The snapshot's last index is 1,000, and the restore takes the next one.
     assert_eq!(new.index("db"), Index(1_001));
     assert_eq!(new.index("unknown"), Index(1_001));
     let catalog = new.reader.catalog();
@@ -268,8 +274,9 @@ fn takeover_keeps_the_indexes_of_keys() {
     consul.put("second", "");
     let mut store = Store::new();
 
-    store.apply(Operation::Stage(7, 0, consul.save().into())).unwrap();
-    store.apply(Operation::Import(7, 1, true)).unwrap();
+    store.apply(Operation::Stage(UPLOAD, 0, consul.save().into())).unwrap();
+    let only_if_empty = true;
+    store.apply(Operation::Import(UPLOAD, 1, only_if_empty)).unwrap();
 
     assert_eq!(["first", "second"].map(|key| store.key_index(key)), [Index(1), Index(2)]);
 }
@@ -281,8 +288,7 @@ fn restore_wakes_every_watcher_and_raises_the_serial() {
     store.apply(crate::Operation::Zone(zone)).unwrap();
     let saved = store.save();
     store.register("a", NO_AGENT, "db", 80).unwrap();
-    let scopes =
-        [health_of("db"), health_of("unknown"), crate::Table::<16, ()>::prefix_scope("x").into()];
+    let scopes = [health_of("db"), health_of("unknown"), kv::Entries::prefix_scope("x").into()];
     let mut watchers = scopes.map(|scope| store.reader.watch(&scope));
 
     store.restore(&saved).unwrap();
@@ -292,6 +298,8 @@ fn restore_wakes_every_watcher_and_raises_the_serial() {
         assert!(std::pin::pin!(watcher.changed()).poll(context).is_ready());
     }
     let state = store.reader.state();
+    // The registration made the serial 11, and the restore 12. The restore also clears the journal,
+    // so no incremental transfer from 11 is possible.
     assert_eq!(state.zone.version().unwrap().serial, Serial(12));
     assert!(state.zone.since(Serial(11)).is_none());
 }
@@ -305,8 +313,9 @@ fn damaged_or_incomplete_upload_changes_nothing() {
     let error = store.restore(&saved[..saved.len() - 1]).unwrap_err();
     assert!(error.to_string().contains("cut off"), "{error}");
 
-    store.apply(Operation::Stage(8, 0, saved.into())).unwrap();
-    for (upload, count) in [(7, 1), (8, 2)] {
+    // A new upload discards the first one, and has one chunk rather than two.
+    store.apply(Operation::Stage(UPLOAD + 1, 0, saved.into())).unwrap();
+    for (upload, count) in [(UPLOAD, 1), (UPLOAD + 1, 2)] {
         let error = store.apply(Operation::Restore(upload, count)).unwrap_err();
         assert!(error.to_string().ends_with("was interrupted"), "{error}");
     }
@@ -349,6 +358,7 @@ fn removal_does_not_concern_a_rebuilt_machine() {
     store.apply(Operation::Remove(node.clone(), "db".parse().unwrap())).unwrap();
     store.apply(catalog::Operation::Deregister(Deregistration::Node(node))).unwrap();
 
+    // The same machine is still blocked. One with another node ID is not.
     store.register("a", 1, "db", 80).unwrap_err();
     store.register("a", 2, "db", 80).unwrap();
 }
@@ -420,6 +430,7 @@ fn restore_keeps_the_running_agent_ca_and_trusts_the_saved_roots() {
     saved.apply(create_agent_ca("saved")).unwrap();
     let mut running = Store::new();
     running.apply(create_agent_ca("running")).unwrap();
+    // A second CA is ignored, because the cluster already has one.
     running.apply(create_agent_ca("late")).unwrap();
 
     running.restore(&without_ca).unwrap();
@@ -436,8 +447,9 @@ fn import_into_a_cluster_without_an_agent_ca_takes_the_key() {
     consul.apply(create_agent_ca("consul")).unwrap();
     let mut new = Store::new();
 
-    new.apply(Operation::Stage(7, 0, consul.save().into())).unwrap();
-    new.apply(Operation::Import(7, 1, false)).unwrap();
+    new.apply(Operation::Stage(UPLOAD, 0, consul.save().into())).unwrap();
+    let only_if_empty = false;
+    new.apply(Operation::Import(UPLOAD, 1, only_if_empty)).unwrap();
 
     assert_eq!(agent_roots(&new), [agent_root("consul", "secret")]);
 }

@@ -51,9 +51,9 @@ impl Operation {
         })
     }
 
-    /// Returns whether the instance is already registered with this list. Agents resend their
-    /// instance whenever one of its checks changes, which must not undo a newer list from another
-    /// instance.
+    /// Returns whether the instance is already registered with this list. An agent resends an
+    /// instance whenever one of its checks changes. Such a repetition must not undo a newer list
+    /// from another instance.
     fn is_repeated(&self, catalog: &Catalog) -> bool {
         let node = catalog.node(&self.node);
         let Some(existing) = node.and_then(|node| node.instance(&self.id)) else {

@@ -29,6 +29,7 @@ fn remove_node() -> AnyOperation {
     catalog::Operation::Deregister(Deregistration::Node("n1".parse().unwrap())).into()
 }
 
+/// Applies an operation as a server would, with its failover operation and a timestamp.
 fn apply(writer: &mut Writer, operation: AnyOperation) {
     // `with_policies` adds an operation on the failover table for each registration that has a
     // policy.
@@ -66,8 +67,9 @@ fn latest_value_wins_and_outlives_the_instances() {
         apply(&mut writer, operation);
         assert_eq!(enabled_failovers(&writer).concat(), expected);
     }
-    // The change history records only timestamped commands, so this shows that adding the failover
-    // operation does not prevent the timestamp.
+    // `stamp` timestamps a command only if its highest kind is one that the history records. In
+    // these commands that is the failover operation's kind, so an empty history would mean that
+    // adding the operation has cost them their timestamps.
     assert!(writer.state().history.count() > 0, "these commands are timestamped");
     let mut bytes = Vec::new();
     snapshot::write(&writer.state(), &mut bytes).unwrap();
@@ -81,6 +83,8 @@ fn older_server_gets_only_the_registration() {
     // `KIND` is the number of the failover operation. `downgrade_to(n)` adapts a command to servers
     // that know only the operations numbered up to `n`.
     assert_eq!(with_policies(plain.clone()).downgrade_to(KIND - 1).unwrap(), plain);
+    // A command's kind is the highest among its operations, so `KIND` shows that the failover
+    // operation is still there.
     assert_eq!(with_policies(plain).downgrade_to(LATEST_KIND).unwrap().kind(), KIND);
 }
 

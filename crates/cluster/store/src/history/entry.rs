@@ -111,6 +111,7 @@ impl Entry {
     /// Passes the entries for a change of an instance to `add`.
     fn describe_instance(node: &Node, versions: &Versions<Service>, mut add: impl FnMut(Self)) {
         let after = versions.after.as_deref();
+        // The previous address, which stays empty if the instance is new to its service.
         let mut from = String::new();
         if let Some(old) = versions.before.as_deref() {
             // An instance that changes its service name leaves one service and joins another.

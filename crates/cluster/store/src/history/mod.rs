@@ -60,6 +60,7 @@ impl History {
         self.entries.len()
     }
 
+    /// Adds the entries for a change of the catalog, which the token `author` made at `time`.
     pub(super) fn react(
         &mut self,
         transition: &Transition,
@@ -137,7 +138,8 @@ impl AnyTable for History {
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {
         entry.record("bytes after the last field of the history", |fields| {
             self.entries.push_back(Arc::new(fields.required()?));
-            // Only the last entry has this field, and it is read last.
+            // Only the newest entry has this field. Earlier entries yield `None`, which the newest
+            // one overwrites.
             self.leader = fields.field()?;
             Ok(())
         })

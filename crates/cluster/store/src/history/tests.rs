@@ -167,6 +167,7 @@ fn member_lifecycle_is_recorded() {
 fn rejected_command_adds_no_entry_and_wakes_no_watcher() {
     let mut log = TestStore::new();
     let mut watcher = log.reader.watch(&History::scope().into());
+    // The check names an instance that does not exist, so the whole command is rejected.
     let orphan = put(None, [check("c", Some("missing"), Status::Critical, "")]);
     let outcome = log.apply([put(Some(("web", 80)), []), orphan]);
     assert!(matches!(outcome, Outcome::Refused(_)));
@@ -217,6 +218,7 @@ fn history_is_bounded_and_survives_a_snapshot() {
     let mut other = TestStore::new();
     other.writer.install(snapshot::read(&mut &*bytes).unwrap()).unwrap();
     assert!(other.reader.state().history.newest_first().eq(state.history.newest_first()));
+    // The second command changed the status last.
     assert_eq!(other.since("c"), 2_000);
     // The entry about the previous leader was evicted, but the history still knows that leader's
     // name.

@@ -81,6 +81,7 @@ impl KvStore {
     /// Iterates over the locks as pairs of session ID and key.
     pub fn locks(&self) -> impl Iterator<Item = (&str, &str)> {
         let names = self.locks.list("");
+        // A row's name is a session ID, which has a fixed length, followed by the key.
         names.filter_map(|(name, _)| name.split_at_checked(uuid::fmt::Hyphenated::LENGTH))
     }
 
@@ -179,6 +180,7 @@ impl KvStore {
         // Iterate over a cheap clone, because `replace` removes rows from `locks`.
         for (name, _) in self.locks.clone().list(&id) {
             let key = &name[id.len()..];
+            // `None` deletes the key.
             let released = match session.behavior {
                 Behavior::Release => {
                     self.entries.get(key).map(|row| Entry { session: None, ..row.value.clone() })

@@ -96,6 +96,7 @@ fn id(number: u8) -> SessionId {
 fn create(number: u8) -> session::Operation {
     session::Operation::Create(Box::new(Session {
         id: id(number),
+        // The node and the check are spelled in upper case, since names ignore case.
         node: "N".parse().unwrap(),
         name: "name".into(),
         lock_delay: if number == 3 { Duration::from_secs(1) } else { Duration::ZERO },
@@ -109,7 +110,8 @@ fn create(number: u8) -> session::Operation {
     }))
 }
 
-/// Returns an operation on `key` by session number `session`. The value is that same number.
+/// Returns an operation on `key` by session number `session`. The value is that same number. Tests
+/// pass 0 where the verb needs no session.
 fn kv_op(verb: Verb, key: &str, session: u8) -> Operation {
     Operation {
         verb,
@@ -141,12 +143,14 @@ fn lock_transitions_match_consul() {
         // Session 9 does not exist.
         (Verb::Lock, 9, false, false, None),
         (Verb::Lock, 1, true, true, Some((Some(1), 1))),
+        // The holder locks again with the same value, which changes nothing.
         (Verb::Lock, 1, true, false, Some((Some(1), 1))),
         (Verb::Lock, 2, false, false, Some((Some(1), 1))),
         (Verb::Unlock, 2, false, false, Some((Some(1), 1))),
         (Verb::Unlock, 1, true, true, Some((None, 1))),
         (Verb::Unlock, 1, false, false, Some((None, 1))),
         (Verb::Lock, 3, true, true, Some((Some(3), 2))),
+        // A plain write keeps the lock, but resets the lock index.
         (Verb::Set, 3, true, true, Some((Some(3), 0))),
         (Verb::Set, 3, true, false, Some((Some(3), 0))),
         (Verb::Delete, 0, true, true, None),
@@ -191,6 +195,7 @@ fn sessions_are_invalidated_with_their_check_or_node() {
         // keys.
         assert_eq!(counts, if invalidates { [0, 0, 2] } else { [3; 3] }, "{cause:?}");
         assert_eq!(state.sessions.bytes() == 0, invalidates);
+        // Whatever invalidates the sessions also prevents a new one.
         assert_eq!(store.accepts(create(4)), !invalidates);
     }
 }

@@ -108,6 +108,7 @@ impl Query {
 impl Queries {
     /// Returns what a blocking query must watch to see a change of any prepared query.
     pub fn scope() -> NameScope {
+        // A scope depends only on the table's number, which is that of `by_id`.
         Table::<PUT, ()>::prefix_scope("")
     }
 
@@ -183,6 +184,7 @@ impl Queries {
                 (query, *create_index)
             }
             Operation::Delete(id) => {
+                // Deleting a missing query is an error.
                 self.existing(&id)?;
                 self.remove(&id, ctx);
                 return Ok(());
@@ -191,7 +193,7 @@ impl Queries {
         self.validate(&query, sessions)?;
 
         let id = Arc::clone(&query.id);
-        // An update may give the query another name.
+        // Remove the old version first, because an update may give the query another name.
         self.remove(&id, ctx);
         if let Some(name) = query.name_key() {
             self.ids.put(&name, Arc::clone(&id), ctx);

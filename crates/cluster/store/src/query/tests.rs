@@ -59,17 +59,21 @@ fn id_of<'a>(state: &'a State, name: &str) -> &'a str {
 #[test]
 fn exact_name_wins_over_longest_template_prefix() {
     let state = store_with_queries().state();
-    let names = [
-        "GEO-db",
-        "geo-db2",
-        "geo-EU-db",
-        "geo-",
-        "geo",
-        "é",
+    let too_long = "a".repeat(513);
+    for (name, expected_id) in [
+        ("GEO-db", "4"),
+        // The plain query `geo-db` does not match as a prefix, so the template `Geo-` does.
+        ("geo-db2", "2"),
+        ("geo-EU-db", "3"),
+        ("geo-", "2"),
+        // Only the template with the empty prefix matches these.
+        ("geo", "1"),
+        ("é", "1"),
         // One byte longer than `MAX_NAME_BYTES`.
-        &"a".repeat(513),
-    ];
-    assert_eq!(names.map(|name| id_of(&state, name)), ["4", "2", "3", "2", "1", "1", ""]);
+        (too_long.as_str(), ""),
+    ] {
+        assert_eq!(id_of(&state, name), expected_id, "{name}");
+    }
 }
 
 #[test]
@@ -100,6 +104,7 @@ fn update_frees_old_name_and_advances_index_only_on_change() {
     }
     let state = writer.state();
     let row = state.queries.find("4").unwrap();
+    // The query was created at index 4. The updates had the indexes 5 and 6.
     assert_eq!(row.value.create_index, Index(4));
     assert_eq!(row.modify_index, Index(5));
     assert_eq!(state.index_of(&Queries::scope().into()), Index(5));
@@ -167,7 +172,8 @@ fn operation_encoding_is_stable() {
     ] {
         let command = Command::new(0, [operation]);
         let bytes = stored::encode(&command);
-        // The header and request ID precede the operation, and the checksum follows it.
+        // The header (8 bytes) and the request ID (16) precede the operation, and the checksum (4)
+        // follows it.
         assert_eq!(&bytes[24..bytes.len() - 4], expected);
         assert_eq!(stored::decode(&bytes), Ok(command));
     }

@@ -15,7 +15,8 @@ use super::{Sessions, is_session_check};
 use crate::catalog::{NodeEntry, Operation, Registration};
 
 impl Sessions {
-    /// Gives the session checks that `operation` registers the status that the sessions imply.
+    /// Corrects the status of each session check that `operation` registers, so that the status
+    /// shows whether the named session exists.
     pub(crate) fn set_check_statuses(&self, operation: &mut Operation) {
         let Operation::Register(registration) = operation else {
             return;
@@ -26,8 +27,9 @@ impl Sessions {
         }
         let names = self.names_on(&node.name);
         for check in checks.iter_mut().filter(|check| is_session_check(check)) {
-            // As with any check, writing `critical` invalidates the sessions that depend on it. The
-            // check then follows the sessions that remain.
+            // As with any check, writing `critical` must invalidate the sessions that depend on the
+            // check, so that status is not corrected here. `check_update` corrects it afterwards,
+            // from the sessions that remain.
             let invalidates = check.status == Status::Critical
                 && !self.depending_on(&node.name, check.id.as_str()).is_empty();
             if !invalidates && let Some(corrected) = with_implied_status(check, &names) {
@@ -68,7 +70,8 @@ impl Sessions {
     }
 }
 
-/// Returns `check` with the status that sessions of these `names` imply, or `None` if it has that.
+/// Returns `check` with the status that it must have if its node's sessions have these `names`.
+/// Returns `None` if it already has that status.
 fn with_implied_status(check: &Check, names: &BTreeSet<&str>) -> Option<Check> {
     // The output does not have the session's ID, which a reader of the check may not be allowed to see.
     let (status, output) = if names.contains(session_name(check)) {
@@ -82,8 +85,9 @@ fn with_implied_status(check: &Check, names: &BTreeSet<&str>) -> Option<Check> {
     Some(Check { status, output: output.into(), ..check.clone() })
 }
 
-/// Returns `Definition.SessionName`. That is a passthrough field, so that it takes no memory in other
-/// checks.
+/// Returns `Definition.SessionName`, or an empty string if the check has none. The name is among
+/// the passthrough fields, which herald stores without decoding them, so it takes no memory in
+/// other checks.
 fn session_name(check: &Check) -> &str {
     fn definition<'a>(reader: &mut Reader<'a>) -> Result<&'a str, ReadError> {
         read_map!(reader {

@@ -5,7 +5,8 @@
 //! command.
 //!
 //! **Invariant**: a session's node and checks exist, and none of the checks is critical. The
-//! exception is a check of the type `session`, which waits for a session: see `checks`.
+//! exception is a check of the type `session`. Such a check is critical until a matching session
+//! exists, so it must not prevent that session: see `checks`.
 
 mod checks;
 
@@ -114,6 +115,7 @@ impl FromStr for SessionId {
     type Err = NodeIdError;
 
     fn from_str(text: &str) -> Result<Self, NodeIdError> {
+        // Session IDs have the same syntax as node IDs.
         let id: herald_types::NodeId = text.parse()?;
         Ok(Self(Uuid::from_u128(id.as_u128())))
     }
@@ -246,6 +248,8 @@ impl Sessions {
         }
     }
 
+    /// Returns the sessions that depend on a check of `node`, or on the node itself if `check` is
+    /// empty.
     fn depending_on(&self, node: &NodeName, check: &str) -> Vec<SessionId> {
         let prefix = dependency_prefix(node, check);
         let rows = self.dependents.list(&prefix);

@@ -132,18 +132,19 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         Ok(reader)
     }
 
-    /// Appends the next chunk's payload to `pending`, and returns the chunk's section. `section` is
-    /// the section of the previous chunk. `pending` must be empty, unless it holds the start of an
-    /// entry that continues in the next chunk.
+    /// Appends the next chunk's payload to `pending`, and returns the chunk's section. `previous`
+    /// is the section of the previous chunk. `pending` must be empty, unless it holds the start of
+    /// an entry that continues in the next chunk. `is_known` says whether this release can read a
+    /// section.
     pub(super) fn read_chunk(
         &mut self,
         pending: &mut Vec<u8>,
-        section: Section,
+        previous: Section,
         is_known: impl Fn(Section) -> bool,
     ) -> Result<Section, SnapshotError> {
         self.chunk_offset = self.bytes_read;
         let header: [u8; HEADER_BYTES] = self.array()?;
-        let number = u16::from_le_bytes([header[0], header[1]]);
+        let section = u16::from_le_bytes([header[0], header[1]]);
         let version = u16::from_le_bytes([header[2], header[3]]);
         let declared_length = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
         // The checksum cannot be verified yet, so bound the length before reading that much.
@@ -153,6 +154,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
             return Err(self.chunk_error(StoredError::Malformed { what, at: HEADER_BYTES }));
         }
 
+        // The bytes of an incomplete entry that the previous chunk has left.
         let carried_len = pending.len();
         self.read_into(length, pending)?;
         let expected = u32::from_le_bytes(self.array::<CHECKSUM_BYTES>()?);
@@ -164,17 +166,17 @@ impl<'a, R: Read> ChunkReader<'a, R> {
 
         // An unknown section or version means that a later release wrote the snapshot. Check for
         // those after the checksum, so that damage is not mistaken for a later release.
-        if !is_known(number) {
-            return Err(newer("section of the snapshot", number));
+        if !is_known(section) {
+            return Err(newer("section of the snapshot", section));
         }
         if version != VERSION {
             return Err(newer("version of a section", version));
         }
 
         // Sections only ascend, and a new one must not start while an entry is incomplete.
-        let starts_next_section = number > section && carried_len == 0;
-        if number == section || starts_next_section {
-            return Ok(number);
+        let starts_next_section = section > previous && carried_len == 0;
+        if section == previous || starts_next_section {
+            return Ok(section);
         }
         let what = "a section ends within an entry or is out of order";
         Err(SnapshotError::Inconsistent { what })

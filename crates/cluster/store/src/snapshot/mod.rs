@@ -94,6 +94,7 @@ pub fn verify(input: &mut impl io::Read) -> Result<(), SnapshotError> {
     let mut section = 0;
     while section != END {
         payload.clear();
+        // The entries are not decoded, so every section counts as known.
         section = chunks.read_chunk(&mut payload, section, |_| true)?;
     }
     Ok(())
@@ -122,6 +123,7 @@ fn decode(
 ) -> Result<State, SnapshotError> {
     let mut chunks = ChunkReader::start(input)?;
     let mut entry_decoder = EntryDecoder::default();
+    // The bytes that have been read but not decoded yet.
     let mut pending = Vec::new();
     let mut section = 0;
     let mut generic = State::default();
@@ -152,6 +154,7 @@ fn decode(
         pending.drain(..consumed);
 
         let should_continue = consume(std::mem::take(&mut entry_decoder.batch));
+        // No chunk follows the end section, so a partial entry there can never be completed.
         if section == END && !pending.is_empty() {
             return Err(InvariantViolation(COUNT_MISMATCH).into());
         }

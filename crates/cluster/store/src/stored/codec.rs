@@ -21,6 +21,8 @@ use super::StoredError;
 const MAX_VARINT_BYTES: usize = 10;
 /// The bits of a varint's byte that hold part of the number.
 const PAYLOAD_MASK: u8 = 0x7f;
+/// The number of bits in [`PAYLOAD_MASK`].
+const PAYLOAD_BITS: usize = 7;
 /// The bit of a varint's byte that is set if another byte follows.
 const CONTINUATION_BIT: u8 = 0x80;
 
@@ -171,7 +173,7 @@ fn encode_varint(mut number: u64) -> impl ExactSizeIterator<Item = u8> {
     let mut count = 0;
     for byte in &mut bytes {
         let [low, ..] = number.to_le_bytes();
-        number >>= 7;
+        number >>= PAYLOAD_BITS;
         count += 1;
         *byte = low & PAYLOAD_MASK;
         if number == 0 {
@@ -358,7 +360,7 @@ impl Stored for u64 {
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let mut number = 0_u64;
-        for shift in (0..).step_by(7).take(MAX_VARINT_BYTES) {
+        for shift in (0..).step_by(PAYLOAD_BITS).take(MAX_VARINT_BYTES) {
             let [byte] = from.array()?;
             let bits = u64::from(byte & PAYLOAD_MASK);
             let shifted = bits << shift;

@@ -128,7 +128,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command, StoredError> {
     Ok(command)
 }
 
-/// Checks that the input is an intact frame, from this release or a later one. The body is not
+/// Checks that the input is an intact frame, even if a later release wrote it. The body is not
 /// decoded, which avoids the time and allocations of [`decode`].
 ///
 /// # Errors

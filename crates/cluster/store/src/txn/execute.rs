@@ -11,8 +11,8 @@ use crate::kv::{self, Verb};
 use crate::{Changes, Operation, State};
 
 impl State {
-    /// Applies `step` to this private copy of the state, to show what later steps would find. A step
-    /// that fails changes nothing.
+    /// Applies `step` to this state, to show what later steps would find. Call it only on a private
+    /// copy of the state. A step that fails changes nothing.
     pub fn preview(&mut self, step: Step) {
         let before = self.clone();
         drop(apply(self, vec![step], &before, &mut Changes::default()));
@@ -45,6 +45,7 @@ pub(crate) fn apply(
     for (position, step) in steps.into_iter().enumerate() {
         let applied = match operation_of(&step, state) {
             Ok(Some(operation)) => state.apply(operation, published, changes),
+            // The step only reads the catalog.
             Ok(None) => Ok(None),
             Err(error) => {
                 failures.push((position, error.to_string()));
@@ -99,6 +100,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, Conditi
         (Verb::Delete | Verb::DeleteCas, None) => {
             catalog::Operation::Deregister(step.entry.clone())
         }
+        // A `get` of an existing entry has nothing to apply.
         (_, None) => return Ok(None),
     };
     Ok(Some(operation.into()))
@@ -121,6 +123,7 @@ fn result_of(step: Step, state: &State) -> Option<StepResult> {
         // Cloning the whole table is cheap. The keys with the prefix are listed only when the
         // response is encoded.
         Verb::GetTree => return Some(StepResult::Tree(key, entries.clone())),
+        // Only `GetOrEmpty` gets here with a missing key, and returns an empty row.
         Verb::Get | Verb::GetOrEmpty => entries.get(&key).cloned().unwrap_or_default(),
         // As in Consul, only reads return the value.
         _ => {

@@ -2,8 +2,8 @@
 //! earlier ones.
 //!
 //! Transactions have no table of their own. Each step checks a condition, applies an operation to
-//! the key/value store or the catalog, and produces a result. Recursion: `State::apply` calls this
-//! module, which calls it back for each step.
+//! the key/value store or the catalog, and produces a result. The calls are recursive:
+//! `State::apply` calls this module, and this module calls `State::apply` for each step.
 
 mod execute;
 
@@ -50,7 +50,7 @@ pub struct CatalogStep {
 /// The result of one step.
 #[derive(Clone, Debug)]
 pub enum StepResult {
-    /// A key. Its value is only included if the step reads it.
+    /// A key and its row. The row includes the key's value only if the step reads the value.
     Key(Arc<str>, Row<Entry>),
     /// A key prefix, and the whole key table as the step saw it.
     Tree(Arc<str>, Entries),

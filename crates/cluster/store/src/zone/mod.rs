@@ -33,7 +33,7 @@ pub const KIND: u16 = 25;
 /// Maximum age of a command in the journal, in milliseconds.
 const MAX_JOURNAL_AGE_MILLIS: u64 = 10 * 60 * 1_000;
 /// Maximum number of nodes and instances in the journal.
-const MAX_JOURNAL_ENTRIES: usize = 65_536;
+const MAX_JOURNALED_STATES: usize = 65_536;
 
 /// The name of the only row of [`Versions`].
 const SINGLE_ROW: &str = "";
@@ -48,7 +48,7 @@ pub struct Zone {
     /// The timestamp and changes of each command that led to the current serial, oldest first.
     journal: Vector<(Timestamp, Arc<[PreviousState]>)>,
     /// The total number of nodes and instances in all journal entries.
-    journal_len: usize,
+    journaled_states: usize,
 }
 
 /// The zone's serial, and the settings that its records are built with.
@@ -105,8 +105,8 @@ impl Zone {
     /// Resets the zone to `version`. If the serial of `version` is not later than the current one,
     /// the current serial is incremented instead.
     ///
-    /// Clears the journal to force a full transfer, because a secondary may have received its
-    /// serial for different zone content, as after a restore from a snapshot.
+    /// Clears the journal to force a full transfer, because a secondary's serial may stand for
+    /// different zone content, as after a restore from a snapshot.
     pub(super) fn publish(&mut self, mut version: Version, ctx: &mut ApplyContext<'_>) {
         // The serial must advance, or secondaries would not transfer the zone.
         if let Some(current) = self.version() {
@@ -114,11 +114,11 @@ impl Zone {
         }
         self.version.put(SINGLE_ROW, version, ctx);
         self.journal = Vector::new();
-        self.journal_len = 0;
+        self.journaled_states = 0;
     }
 
-    /// Continues with the settings of `previous`, the zone that a restore replaces, and with a
-    /// serial after that of both zones.
+    /// Makes this restored zone continue `previous`, the zone that the restore replaces. It takes
+    /// the settings of `previous`, and a serial that is later than the serials of both zones.
     pub(super) fn resume_after(&mut self, previous: &Self, ctx: &mut ApplyContext<'_>) {
         if let Some(mut version) = previous.version().cloned() {
             version.serial = version.serial.next();
@@ -147,7 +147,7 @@ impl Zone {
 
         version.serial = version.serial.next();
         self.version.put(SINGLE_ROW, version, ctx);
-        self.journal_len += changed.len();
+        self.journaled_states += changed.len();
         self.journal.push_back((time, changed.into()));
         self.trim_journal(time);
     }
@@ -159,10 +159,11 @@ impl Zone {
     fn trim_journal(&mut self, now: Timestamp) {
         while let Some((oldest_time, oldest)) = self.journal.front() {
             let age_millis = now.0.saturating_sub(oldest_time.0);
-            if self.journal_len <= MAX_JOURNAL_ENTRIES && age_millis <= MAX_JOURNAL_AGE_MILLIS {
+            if self.journaled_states <= MAX_JOURNALED_STATES && age_millis <= MAX_JOURNAL_AGE_MILLIS
+            {
                 break;
             }
-            self.journal_len -= oldest.len();
+            self.journaled_states -= oldest.len();
             self.journal.pop_front();
         }
     }

@@ -19,7 +19,7 @@ type Instances = BTreeMap<InstanceKey, Option<Arc<InstanceView>>>;
 pub(super) enum PreviousState {
     Node(NodeName, Option<Arc<NodeView>>),
     Instance(ServiceName, InstanceKey, Option<Arc<InstanceView>>),
-    /// The TTL that a service's instances stated.
+    /// The shortest TTL that a service's instances stated in their `dns-ttl` metadata, in seconds.
     Ttl(ServiceName, Option<u32>),
 }
 
@@ -83,6 +83,7 @@ impl Revision {
                     node.or_insert_with(|| view.clone());
                 }
                 PreviousState::Ttl(service, ttl) => {
+                    // List the service as changed, even if none of its instances is.
                     revision.services.entry(service.clone()).or_default();
                     revision.ttls.entry(service.clone()).or_insert(*ttl);
                 }
@@ -129,7 +130,8 @@ impl Revision {
 }
 
 impl Settings {
-    /// Returns the shortest `dns-ttl` of a service's instances, healthy or not, within the limit.
+    /// Returns the shortest `dns-ttl` of a service's instances, healthy or not, capped at
+    /// `max_service_ttl`. Returns `None` if that limit is not set, or no instance states a TTL.
     pub fn stated_ttl(&self, catalog: &Catalog, service: &ServiceName) -> Option<u32> {
         let limit = self.max_service_ttl?;
         let instances = catalog.service(service)?.instances();
@@ -214,8 +216,9 @@ fn content(view: &InstanceView) -> impl PartialEq {
     (addresses, srv_fields, &view.tags, view.unreachable)
 }
 
-/// Returns whether changes to the instances `keys` may change the shortest `dns-ttl` of `service`. This
-/// spares a rollout of many instances a scan of the service for each.
+/// Returns whether changes to the instances `keys` may change the shortest `dns-ttl` of `service`.
+/// If not, the caller skips its scans of the service, which a rollout would otherwise repeat for
+/// each of many instances.
 fn may_change_ttl(
     old: &Catalog,
     new: &Catalog,
@@ -234,11 +237,13 @@ fn may_change_ttl(
     let Some(shortest_changed) = changed_ttls.min() else {
         return false;
     };
+    // If the service is gone, so is its TTL.
     let Some(entry) = new.service(service) else {
         return true;
     };
 
     // An untouched instance whose TTL is at least as short determines the minimum in both catalogs.
+    // The minimum can therefore change only if there is no such instance.
     entry
         .instances()
         .filter(|instance| !keys.contains(&(instance.node.clone(), instance.service.id.clone())))

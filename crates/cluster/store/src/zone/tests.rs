@@ -18,6 +18,7 @@ fn publish_only_passing(serial: u32) -> Operation {
 }
 
 fn publish_with(serial: u32, mut settings: Settings) -> Operation {
+    // Fill the map, so that the round trips through the encoding cover it.
     settings.service_ttl.insert("w*".to_owned(), 70_000);
     Operation::Zone(Version { serial: Serial(serial), settings: Arc::new(settings) })
 }
@@ -78,6 +79,7 @@ fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
         (vec![register(2, Critical, "")], Some(1)),
         // A critical instance is not in the zone, so its port does not matter.
         (vec![register(3, Critical, "")], Some(1)),
+        // Only the net effect of a command counts, and it increments the serial at most once.
         (vec![register(3, Passing, ""), register(3, Critical, "")], Some(1)),
         (vec![register(3, Passing, ""), register(4, Passing, "")], Some(2)),
         // The proposed serial is behind, so the current one is incremented. From here on, instances
@@ -119,6 +121,8 @@ fn journal_covers_ten_minutes_and_is_cleared_by_publishing_again() {
         (0..20).filter(|serial| state.zone.since(Serial(*serial)).is_some()).collect()
     };
     apply(&mut writer, vec![publish(10)], 1);
+    // These commands lead to the serials 11 to 13. At the last, the first is exactly ten minutes
+    // old.
     for (port, millis) in [(1, 1), (2, 2), (3, MAX_JOURNAL_AGE_MILLIS + 1)] {
         apply(&mut writer, vec![register(port, Status::Passing, "")], millis);
     }
