@@ -20,7 +20,8 @@ pub struct ReconcilerConfig {
     /// list.
     pub interval: Duration,
     /// Whether a member that claims to be a server gets its node only once it is in the Raft
-    /// configuration. That takes a server's certificate, whereas the claim takes only the gossip key.
+    /// configuration. Joining the Raft configuration requires a server's certificate, whereas
+    /// making the claim requires only the gossip key.
     pub verifies_servers: bool,
     /// Whether ACLs are enabled. Gossip then changes only the nodes of the members themselves.
     pub has_acls: bool,
@@ -42,7 +43,8 @@ pub struct LocalServer {
     /// Whether join addresses are configured. If so, a cluster may exist that this server has not
     /// seen yet.
     pub has_join_addresses: bool,
-    /// The rules for managing voters while this server leads, unless others are stored.
+    /// The rules for managing voters while this server leads, unless the cluster has stored
+    /// settings of autopilot.
     pub autopilot: Autopilot,
     /// The cluster's stored format. A server that cannot read it is not added.
     pub format: Option<Format>,

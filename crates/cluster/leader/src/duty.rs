@@ -48,6 +48,7 @@ pub(super) trait Duty: Sized + Send + 'static {
                     std::future::pending().await
                 };
                 let is_raft_running = tokio::select! {
+                    // `work` never completes, so only a change of the status ends this `select!`.
                     never = work => never,
                     lost = status.wait_for(|status| !status.is_leader()) => lost.is_ok(),
                 };

@@ -83,7 +83,8 @@ mod tests {
         // An older server is about to be added to the cluster.
         assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(2), server(3, 0)]));
 
-        // Ordinary writes ignore such a server, since its claim is unverified.
+        // Unlike `all_can_apply`, `newest_kind` limits ordinary writes. It ignores an old server
+        // that is not in the cluster, since any member can claim to be one.
         let newest = |members: &[_]| crate::newest_kind(&"dc1".parse().unwrap(), &status, members);
         let old = |number| with_tag(server(number, 0), "cmd", "1");
         assert_eq!(newest(&[upgraded(1), upgraded(2), old(3)]), KIND_LEAD);

@@ -83,8 +83,9 @@ pub fn newest_kind(datacenter: &Datacenter, status: &Status, members: &[Member])
         .iter()
         .filter_map(tags::Server::from_member)
         .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left)
-        // Any holder of the gossip key can claim to be an old server. That must not block writes,
-        // such as the deletion of a token.
+        // Once there is a cluster, count only its servers. Any holder of the gossip key can claim
+        // to be an old server, and that claim must not block writes, such as the deletion of a
+        // token.
         .filter(|server| !status.is_initialized() || is_in_cluster(server, status))
         .filter_map(|server| server.max_command_kind)
         .min()
@@ -108,6 +109,7 @@ pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> b
         .iter()
         .filter_map(tags::Server::from_member)
         .filter(|server| server.is_herald() && server.status != MemberStatus::Left)
+        // `None` sorts first, so a server that advertises no kind counts as older.
         .partition(|server| server.max_command_kind >= Some(kind));
     // An older server that is not in the cluster yet counts too, because the leader will add it.
     if !older.is_empty() {

@@ -24,8 +24,9 @@ pub(crate) fn is_node_of(entry: &NodeEntry, member: &Member) -> bool {
     if entry.node.is_registered_by_agent() {
         return is_same_machine;
     }
-    // An agent without a token for its node can still register services. Another machine must not
-    // get their traffic.
+    // The agent has not registered the node, but may still have registered services on it, which
+    // needs no token for the node. If it has, the node must not pass to another machine, which
+    // would get the traffic of those services.
     is_created_by_leader(entry) && (!has_services(entry) || is_same_machine)
 }
 
@@ -34,14 +35,18 @@ pub(crate) fn is_node_of_a_member(entry: &NodeEntry) -> bool {
     if entry.node.is_registered_by_agent() {
         return true;
     }
+    // A node with services but without an ID counts as external, even if it has `serfHealth`.
     is_created_by_leader(entry) && (entry.node.id.is_some() || !has_services(entry))
 }
 
+/// Returns whether the node looks as the leader creates one: it has `serfHealth`, but none of the
+/// metadata and tagged addresses that an agent adds.
 fn is_created_by_leader(entry: &NodeEntry) -> bool {
     let has_serf_health = entry.node_checks().any(|stored| stored.check.is_serf_health());
     has_serf_health && entry.node.meta.is_empty() && entry.node.tagged_addresses.is_empty()
 }
 
+/// Returns whether the node has a service other than the `consul` service of a server.
 fn has_services(entry: &NodeEntry) -> bool {
     entry.instances().any(|instance| !is_servers_service(&instance.service))
 }

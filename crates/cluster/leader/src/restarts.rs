@@ -46,8 +46,8 @@ impl Duty for RestartExpiry {
 }
 
 impl RestartExpiry {
-    /// Returns the deadline of each restart. Those in `known` keep theirs, so that the wall clock is
-    /// read only once for each.
+    /// Returns the deadline of each restart. A restart that is in `known` keeps its deadline, so
+    /// that a later jump of the wall clock cannot move it.
     fn current_deadlines(&self, known: &BTreeMap<Restart, Instant>) -> BTreeMap<Restart, Instant> {
         let state = self.reader.state();
         let mut deadlines = BTreeMap::new();
@@ -76,6 +76,7 @@ impl RestartExpiry {
         let operation = Operation::EndRestart(restart.clone());
         let is_committed = propose(&self.raft, operation.into()).await;
         if !is_committed {
+            // The restart is still overdue, so `lead` retries as soon as this returns.
             tokio::time::sleep(RETRY_DELAY).await;
             return;
         }
@@ -97,6 +98,7 @@ mod tests {
 
     #[test]
     fn grace_continues_and_a_wrong_clock_cannot_extend_it() {
+        // Timestamps are in milliseconds.
         let until = Timestamp(100_000);
         assert_eq!(time_left(until, Timestamp(90_000)), Duration::from_secs(10));
         assert_eq!(time_left(until, Timestamp(200_000)), Duration::ZERO);

@@ -100,8 +100,9 @@ impl Publisher {
         if let Some(current_version) = &current_version
             && let Some(known) = known_secondaries.as_ref()
         {
-            // A secondary that was unreachable until now may hold a zone from before a restore or
-            // from another cluster, even if its serial is lower.
+            // Republish if a secondary is ahead, or reports its first serial to this leader. In the
+            // second case it may hold a zone from before a restore or from another cluster, even if
+            // its serial is lower.
             let has_diverged = serials.iter().any(|(address, serial)| {
                 serial.is_after(current_version.serial) || !known.contains(address)
             });

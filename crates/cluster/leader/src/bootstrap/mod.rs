@@ -64,6 +64,8 @@ enum Decision {
 fn candidates(local: &LocalServer, members: &[Member]) -> Vec<GossipServer> {
     other_servers(local, members)
         .filter(|server| server.status == MemberStatus::Alive && server.may_vote)
+        // `other_servers` compares IDs. Gossip may still list this server's name with another ID,
+        // for example that of the host before it was rebuilt.
         .filter(|server| server.peer.name != local.peer.name)
         .collect()
 }
@@ -88,7 +90,8 @@ fn decide(
         if others.is_empty() && local.has_join_addresses && discovering {
             return Decision::Wait("the servers at the join addresses".to_owned());
         }
-        return check_peers(&others, responses).unwrap_or(Decision::Bootstrap(only_this_server));
+        return step_before_bootstrap(&others, responses)
+            .unwrap_or(Decision::Bootstrap(only_this_server));
     }
 
     if local.bootstrap_expect == 0 {
@@ -103,8 +106,8 @@ fn decide(
         return Decision::Wait(format!("{expected} servers, {present} here"));
     }
     // Servers that lost their logs must not replace a cluster that still exists.
-    if let Some(wait) = check_peers(&others, responses) {
-        return wait;
+    if let Some(step) = step_before_bootstrap(&others, responses) {
+        return step;
     }
 
     // Of the servers that expect the same count, the one with the smallest ID bootstraps.
@@ -145,7 +148,7 @@ fn find_config_conflict(local: &LocalServer, others: &[GossipServer]) -> Option<
 /// Returns the next server to query, or a reason to wait: no cluster is bootstrapped while a peer
 /// is already in a cluster or is unreachable. Returns `None` if every peer has reported that it is
 /// in no cluster.
-fn check_peers(
+fn step_before_bootstrap(
     others: &[GossipServer],
     responses: &BTreeMap<ServerId, PeerState>,
 ) -> Option<Decision> {
@@ -200,6 +203,8 @@ impl<M: MemberSource> Driver<M> {
     async fn run(mut self) {
         let mut changes = self.members.members_changed();
         let mut status = self.raft.subscribe_status();
+        // The servers that this one would bootstrap with. They must stay the same for
+        // `SETTLE_TIME`.
         let mut settling_servers = None;
         loop {
             // Mark both watch channels as seen first, so that a change during the evaluation
@@ -234,7 +239,7 @@ impl<M: MemberSource> Driver<M> {
                     });
                     POLL_INTERVAL
                 }
-                // `evaluate` has already queried all servers.
+                // `evaluate` runs the queries itself, and never returns this decision.
                 Decision::Query(..) => POLL_INTERVAL,
             };
             tokio::select! {
@@ -281,7 +286,8 @@ impl<M: MemberSource> Driver<M> {
     }
 }
 
-/// The servers of the last `Bootstrap` decision.
+/// The servers of the last `Bootstrap` decision, and since when the decisions have named the same
+/// servers.
 struct SettlingServers {
     servers: BTreeMap<ServerId, Peer>,
     unchanged_since: Instant,

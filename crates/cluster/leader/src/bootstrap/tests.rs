@@ -9,8 +9,9 @@ use herald_raft::Server;
 /// has reported the state `response`.
 fn final_decision(local: &LocalServer, members: &[Member], response: PeerState) -> Decision {
     let mut responses = BTreeMap::new();
+    let discovering = false;
     loop {
-        match decide(local, members, &Status::default(), &responses, false) {
+        match decide(local, members, &Status::default(), &responses, discovering) {
             Decision::Query(id, _) => {
                 assert_eq!(responses.insert(id, response), None, "each peer is queried once");
             }
@@ -35,8 +36,10 @@ fn assert_waits_for(decision: &Decision, text: &str) {
 #[test]
 fn server_with_bootstrap_setting_starts_a_cluster_immediately() {
     let local = LocalServer { bootstrap: true, ..local_server(2, 0) };
+    // Without join addresses, the server does not wait for others to appear.
+    let discovering = true;
     assert_eq!(
-        decide(&local, &[], &Status::default(), &BTreeMap::new(), true),
+        decide(&local, &[], &Status::default(), &BTreeMap::new(), discovering),
         bootstrap_with(&[2])
     );
 }
@@ -73,6 +76,7 @@ fn server_with_log_never_bootstraps() {
         servers: vec![Server { id: id(1), peer: peer(1), voter: true }],
         ..Status::default()
     };
+    let discovering = false;
     for local in [
         local_server(1, 1),
         local_server(1, 3),
@@ -80,7 +84,7 @@ fn server_with_log_never_bootstraps() {
     ] {
         let members = [server(2, 3), server(3, 3)];
         assert_eq!(
-            decide(&local, &members, &status, &BTreeMap::new(), false),
+            decide(&local, &members, &status, &BTreeMap::new(), discovering),
             Decision::AlreadyMember
         );
     }

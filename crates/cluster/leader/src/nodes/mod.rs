@@ -81,7 +81,8 @@ pub(super) struct Reconciler<M> {
     raft: Raft,
     /// Invalid member names that have already been logged.
     invalid_names: Vec<String>,
-    /// The members that are waiting for their agents to register their nodes.
+    /// The members whose name or ID belongs to another node. With ACLs, such a member gets the node
+    /// only once its agent has registered with a token.
     unproven: Vec<String>,
     isolation: Isolation,
     verifier: Verifier,
@@ -89,8 +90,9 @@ pub(super) struct Reconciler<M> {
     import_index: Index,
     /// When this server noticed that import.
     import_noticed_at: Instant,
-    /// Members that gossip reports as failed or left, but whose absence this leader has not
-    /// confirmed, and members that have not proven to be the servers that they claim to be.
+    /// The members whose nodes must stay unchanged for now. Either gossip reports the member as
+    /// failed or left and this leader has not confirmed that, or the member claims to be a server
+    /// and is not in the Raft configuration.
     unconfirmed: HashSet<String>,
 }
 
@@ -146,6 +148,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
             // Mark the current members as seen first, so that a change during the round triggers
             // another round.
             changes.borrow_and_update();
+            // The end of a restart's grace period needs a round too, to mark a failed member.
             let mut restarts = self.reader.watch(&Cluster::restarts_scope().into());
             let reap = clock::now() >= reap_from;
             let (min_delay, max_delay) = match self.reconcile(reap).await {
@@ -207,8 +210,9 @@ impl<M: MemberSource> Reconciler<M> {
         interval.min(self.config.interval)
     }
 
-    /// Returns the members. One that has failed during its planned restart gets
-    /// `MemberStatus::None`, so its failure is verified only after the grace period.
+    /// Returns the members. A member that has failed during its planned restart gets
+    /// `MemberStatus::None`, which leaves its node unchanged. Its failure is verified only after
+    /// the grace period.
     fn members_with_grace(&self) -> Arc<[Member]> {
         let mut members = self.members.members();
         let state = self.reader.state();
@@ -266,8 +270,8 @@ impl<M: MemberSource> Reconciler<M> {
         members
             .iter()
             .filter_map(tags::Server::from_member)
-            // A server that a recovery has left out no longer claims to be one, and must lose the
-            // service `consul`.
+            // Exempt a server that a recovery of the cluster has left out. It no longer claims to
+            // be a server, and its node must be updated to remove the service `consul`.
             .filter(|claim| claim.status == MemberStatus::Alive && !claim.is_left_out)
             .filter(|claim| !is_in_raft(claim))
             .map(|claim| claim.name)
@@ -290,8 +294,8 @@ impl<M: MemberSource> Reconciler<M> {
         }
     }
 
-    /// Returns the index of the last import from Consul once its agents have had an interval to join,
-    /// and otherwise 0.
+    /// Returns the index of the last import from Consul. Returns 0 for one interval after the
+    /// import, so that the imported agents have time to join before their nodes are removed.
     fn settled_import(&mut self) -> Index {
         let index = self.reader.peek(|state| state.cluster.imported_at());
         if index != self.import_index {
@@ -322,6 +326,7 @@ impl<M: MemberSource> Reconciler<M> {
         let reap = reap && !self.isolation.is_active();
 
         let imported_at = self.settled_import();
+        // An imported node with an ID had an agent in Consul, so it counts as a former member.
         let is_imported = |name: &NodeName| {
             catalog
                 .node(name)
@@ -438,11 +443,12 @@ fn batches(operations: &[Operation]) -> Vec<&[Operation]> {
     batches
 }
 
+/// Returns whether both operations register or deregister something on the same node.
 fn same_node(left: &Operation, right: &Operation) -> bool {
     target_node(left).is_some() && target_node(left) == target_node(right)
 }
 
-/// Returns the node that an operation refers to.
+/// Returns the node of a registration or a deregistration. A plan has no other operations.
 fn target_node(operation: &Operation) -> Option<&NodeName> {
     match operation {
         Operation::Register(registration) => Some(&registration.node.name),

@@ -230,7 +230,7 @@ async fn large_pool_is_registered_in_several_commands() {
     let pool = FakePool::new(&members);
     let leader = start_leader(NEVER, &pool).await;
     leader.eventually(|leader| leader.reader.state().catalog.node_count() == 1_000).await;
-    // The first command has Raft index 2.
+    // The first command has Raft index 2, so there is one command fewer than the last index.
     let commands = leader.reader.state().latest_index().0 - 1;
     assert_eq!(commands, 1_000_u64.div_ceil(MAX_OPERATIONS as u64));
     leader.stop().await;
@@ -404,6 +404,7 @@ fn batches_are_bounded_but_keep_operations_on_one_node_together() {
     // The two operations on `a` would straddle the limit of 128, so both go into the second batch.
     let pair_at_the_edge = [&singles[..127], &many("a", 2), &singles[..1]].concat();
     assert_eq!(lengths(&pair_at_the_edge), [127, 3]);
+    // The operations of one node stay together even if they exceed the limit.
     assert_eq!(lengths(&many("a", 200)), [200]);
 }
 
@@ -448,6 +449,8 @@ async fn restarting_member_fails_only_after_its_grace_period() {
             until: Timestamp(until),
         })
     };
+    // The grace period of `late` ends after 300 ms, and the other two outlast the test. `crashed`
+    // has announced no restart.
     let operations =
         [begin("late", now + 300), begin("restarting", now + 30_000), begin("gone", now + 30_000)];
     let context = RequestContext::default();
@@ -457,7 +460,7 @@ async fn restarting_member_fails_only_after_its_grace_period() {
     for member in &mut members {
         member.status = MemberStatus::Failed;
     }
-    // This is what `force-leave` does.
+    // `gone` is forced to leave, which its grace period does not delay.
     members[3].status = MemberStatus::Left;
     pool.set_members(&members);
 

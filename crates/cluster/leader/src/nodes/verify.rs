@@ -1,9 +1,9 @@
 //! Confirms with the leader's own pings that absent members (those that gossip reports as failed or
 //! left) are really gone.
 //!
-//! Either status invalidates the node's sessions and releases their locks, and gossip can be wrong.
-//! After a partition, a server considers all members dead for up to 30 s, does not know which of
-//! them have come back, and may gossip that stale state.
+//! Gossip can be wrong, and acting on either status invalidates the node's sessions and releases
+//! their locks. For up to 30 s after a partition, a server still considers all members dead, and
+//! may gossip that stale state.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -124,6 +124,7 @@ impl Verifier {
         if has_left || entry.unreachable {
             return 0;
         }
+        // An ordinary failure is confirmed by one missed ping.
         1
     }
 }

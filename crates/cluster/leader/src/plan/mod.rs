@@ -19,7 +19,8 @@ pub(super) struct Plan {
     pub(super) operations: Vec<Operation>,
     /// Members whose names are not valid node names.
     pub(super) invalid_names: Vec<String>,
-    /// Members whose name or ID is that of another node, which only their agents' tokens can change.
+    /// Members whose name or ID belongs to another node. With ACLs, such a member gets that node
+    /// only once its agent has registered with a token.
     pub(super) unproven: Vec<String>,
 }
 
@@ -70,7 +71,7 @@ pub(super) fn plan(
             }
             continue;
         };
-        if config.has_acls && is_spelling_of_another(member, &name, members, catalog) {
+        if config.has_acls && belongs_to_other_spelling(member, &name, members, catalog) {
             continue;
         }
         // Node names ignore case while member names do not, so two members can share one node.
@@ -83,7 +84,8 @@ pub(super) fn plan(
         }
     }
 
-    // An entry for the leader's own name keeps its node from being removed for having no member.
+    // Always list the leader's own name, or its node would be removed while the pool does not list
+    // it.
     presences.entry(config.node.name.clone()).or_insert(Presence::Untouched);
     let planner = Planner {
         config,
@@ -99,9 +101,10 @@ pub(super) fn plan(
     plan
 }
 
-/// Returns whether the catalog spells `name` exactly as another member does, whose name differs
-/// from that of `member` only by case.
-fn is_spelling_of_another(
+/// Returns whether the node `name` belongs to another member. That is the case if the names of
+/// `member` and another member differ only by case, and the catalog has the other member's
+/// spelling.
+fn belongs_to_other_spelling(
     member: &Member,
     name: &NodeName,
     members: &[Member],
@@ -212,7 +215,9 @@ impl Planner<'_> {
                 Presence::Left(member) if self.may_change(entry, member) => {
                     operations.push(deregister(entry));
                 }
-                // Even if this is another machine, the node's own agent has given up the name.
+                // With ACLs, `member` may be another machine, which may not remove the node. The
+                // node still fails, because the pool no longer lists the node's own agent under
+                // this name.
                 Presence::Failed(member) | Presence::Left(member)
                     if self.may_change(entry, member) || ownership::is_node_of_a_member(entry) =>
                 {
@@ -253,7 +258,8 @@ impl Planner<'_> {
             let id = id.filter(|id| self.owners.get(id) == Some(name));
             let entry = self.catalog.node(name);
             if !self.may_claim(member, name, id) {
-                // The agent's own registration takes over a name only from a dead node.
+                // Leave the claim to the member's agent and its token. Mark the node as failed,
+                // because the catalog lets that agent take over the name only from a dead node.
                 if let Some(entry) = entry
                     && ownership::is_node_of_a_member(entry)
                 {
@@ -290,14 +296,16 @@ impl Planner<'_> {
             return true;
         }
         let by_id = id.and_then(|id| self.catalog.node_by_id(id));
+        // The node that would be renamed, because it has the member's ID under another name.
         let renamed = by_id.filter(|entry| entry.node.name != *name);
         let by_name = self.catalog.node(name);
-        if consul_service(member).is_none() {
+        let is_server = consul_service(member).is_some();
+        if !is_server {
             return renamed.is_none() && by_name.is_none_or(|entry| self.may_change(entry, member));
         }
 
-        // A server holds every token anyway. But its name and ID come only from gossip, so it
-        // renames only a server's node, and gets no external one.
+        // A server may claim more, since it holds every token anyway. But its name and ID come only
+        // from gossip, so it may rename only a server's node, and may not take an external node.
         let may_take_id = renamed.is_none_or(|entry| is_server_node(entry));
         let may_take_name = by_name
             .is_none_or(|entry| is_server_node(entry) || ownership::is_node_of_a_member(entry));
@@ -350,9 +358,9 @@ impl Planner<'_> {
         let changed_service = desired_service.filter(|service| stored_service != Some(service));
         let is_outdated = changed_service.is_some() || !has_check(entry, &self.passing_check);
         let node = self.node(name, member, id);
-        // Until the node's agent has registered the node itself, use the address from gossip. Also
-        // use it for a server that returns to DNS, since a caller may have changed its node in the
-        // meantime.
+        // The address from gossip applies in two cases: the node's agent has not registered the
+        // node yet, or a server is about to return to DNS. A caller may have changed the server's
+        // address in the meantime.
         let uses_gossip =
             (is_leader_created(entry) && entry.node.id == node.id) || (is_server && is_outdated);
         let has_moved = uses_gossip && entry.node.address != node.address;
@@ -404,6 +412,8 @@ impl Planner<'_> {
         let Some(Presence::Alive(member, _)) = self.presences.get(owner) else {
             return false;
         };
+        // If the new name has a node without an ID, this does not count as a rename; see
+        // `is_placeholder`.
         let existing = self.catalog.node(owner);
         *owner != entry.node.name
             && existing.is_none_or(|existing| existing.node.id.is_some())
@@ -438,7 +448,8 @@ fn is_server_node(entry: &NodeEntry) -> bool {
 
 /// Returns the `consul` service of a member that is a server.
 fn consul_service(member: &Member) -> Option<Service> {
-    // The agent of a server that a recovery has left out is alive, but must not be used as a server.
+    // If a recovery of the cluster has left a server out, its agent is still alive, but must not be
+    // used as a server.
     let server = Server::from_member(member).filter(|server| !server.is_left_out)?;
     Some(entries::servers_service(member, &server))
 }

@@ -474,6 +474,7 @@ fn duplicate_id_does_not_flap_between_members() {
     leader.reconcile(&[server("s1", 1), client("a", 2), client("b", 2)]);
     assert_eq!(leader.names(), ["a", "b", "s1"]);
     let stored_id = |name| leader.entry(name).unwrap().node.id;
+    // Both advertise ID 2, and `b` keeps it because its node had it first.
     assert_eq!((stored_id("a"), stored_id("b")), (None, Some(id(2))));
 }
 
@@ -524,6 +525,7 @@ fn rename_keeps_services_if_new_name_joins_before_old_name_fails() {
 
     let new = client("new", 2);
     leader.reconcile(&[leader_member.clone(), old.clone(), new.clone()]);
+    // While `old` is alive it keeps the ID, so `new` gets a placeholder node without one.
     assert_eq!(leader.entry("new").unwrap().node.id, None);
 
     leader.reconcile(&[leader_member, with_status(old, MemberStatus::Failed), new]);
@@ -545,5 +547,6 @@ fn invalid_node_names_are_reported() {
         with_tag(client("x..y", 5), "role", "web"),
     ]);
     assert_eq!(plan.invalid_names, ["a..b".to_owned(), long]);
+    // Only `c1` is registered.
     assert_eq!(plan.operations.len(), 1);
 }

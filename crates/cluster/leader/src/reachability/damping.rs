@@ -22,6 +22,7 @@ const MAX_HOLD: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct FlapDamping {
     pub(super) flaps: BTreeMap<NodeName, Flaps>,
+    /// The nodes that were marked at the last observation.
     unreachable: BTreeSet<NodeName>,
 }
 
@@ -41,6 +42,8 @@ impl FlapDamping {
         unreachable: impl Iterator<Item = &'a NodeName>,
         now: Instant,
     ) {
+        // Forget old marks. A node without recent marks is dropped, which resets its hold-down
+        // time.
         self.flaps.retain(|_, flaps| {
             let is_recent = |marked: &Instant| now - *marked <= FLAP_WINDOW;
             flaps.marked_at.retain(is_recent);

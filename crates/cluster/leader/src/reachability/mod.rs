@@ -75,6 +75,7 @@ pub fn start_reachability(
 ) {
     // Subscribe before any task starts, so that no verdict is missed.
     let verdicts = pool.verdicts();
+    // Each closed connection is reported twice: at once, and after `SECOND_REPORT_DELAY`.
     let first_reports = report_disconnects(pool.clone(), closed.resubscribe(), Duration::ZERO);
     tasks.spawn_named("disconnects", first_reports);
     tasks.spawn_named("disconnects", report_disconnects(pool.clone(), closed, SECOND_REPORT_DELAY));
@@ -142,6 +143,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     /// Writes the pool's verdicts to the log, as marks to set or clear.
     async fn write_verdicts(self, mut verdicts: broadcast::Receiver<Reachability>) {
         while let Some(batch) = next_batch(&mut verdicts).await {
+            // `true` sets a mark. If a node has several verdicts, the last one wins.
             let mut marks = BTreeMap::new();
             for verdict in &batch {
                 if let Ok(name) = verdict.node.parse::<NodeName>() {
@@ -150,7 +152,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
             }
             let is_committed = self.write_marks(marks).await;
             if !is_committed {
-                // Verdicts that queued up while this server had no leader are stale.
+                // Drop the verdicts that queued up during the failed write, because they are stale.
                 verdicts = verdicts.resubscribe();
             }
         }
@@ -179,9 +181,11 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
                 // The member is not alive. Until its `serfHealth` check is critical, only the mark
                 // keeps its instances out of answers.
                 Some(_) => entry.has_failed(),
+                // The node is no longer a member.
                 None => true,
             };
             if should_clear {
+                // `false` clears the mark.
                 to_clear.insert(name.clone(), false);
             } else if damping.hold_down_elapsed(name, now) {
                 // A node that is marked repeatedly must keep its mark for a minimum time, the
@@ -211,7 +215,8 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         true
     }
 
-    /// Returns the marks that differ from the catalog, except those that must not be set.
+    /// Returns the marks that differ from the catalog, except those that must not be set. A node
+    /// gets no mark while its agent is restarting or, with ACLs, if it is not a member's own node.
     fn changed_marks(&self, marks: BTreeMap<NodeName, bool>) -> Vec<(NodeName, bool)> {
         let state = self.reader.state();
         let members = self.pool.members();

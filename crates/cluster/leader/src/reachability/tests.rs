@@ -136,7 +136,8 @@ async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
     let context = RequestContext::default();
     raft.propose(&context, command).await.unwrap();
 
-    // The `cmd` tag advertises the newest kind of Raft command that a server supports.
+    // The `cmd` tag advertises the newest kind of Raft command that a server supports. Marks are
+    // written only if every server supports their kind.
     let with_cmd_tag = |member| with_tag(member, "cmd", "6");
     let pool = ScriptedPool {
         members: [server(1, 0), server(2, 0), server(3, 0)].map(with_cmd_tag).into(),

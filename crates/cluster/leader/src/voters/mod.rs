@@ -69,6 +69,8 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
         let mut rejections = RejectionLog::default();
         let mut backoff = BACKOFF;
         loop {
+            // Mark the current members as seen first, so that a change during this round triggers
+            // another one.
             changes.borrow_and_update();
             let status = raft.status();
             let servers = &status.servers;
@@ -91,6 +93,8 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             }
             let probe_results = probes.fresh_results(now);
             let gossip = self.members.members();
+            // The stored settings and the format can change at any time, so read them in every
+            // round.
             self.reader.peek(|state| {
                 local.autopilot = state.cluster.autopilot_or(&self.local.autopilot);
                 local.format = state.cluster.format().cloned();
@@ -129,6 +133,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
 /// Rate-limits the logging of rejected membership changes.
 #[derive(Debug, Default)]
 struct RejectionLog {
+    /// When each message was last logged.
     last_logged: BTreeMap<String, Instant>,
     /// The start of the current one-minute window.
     window_start: Option<Instant>,

@@ -35,6 +35,7 @@ const MAX_PROBE_BACKOFF: Duration = Duration::from_secs(30);
 pub(super) struct ContactHistory {
     /// When this leader first saw each server in the cluster.
     first_seen: BTreeMap<ServerId, Instant>,
+    /// Since when each server has been caught up without a break.
     caught_up_since: BTreeMap<ServerId, Instant>,
 }
 
@@ -58,6 +59,7 @@ impl ContactHistory {
             let observation = Observation {
                 silent_for: self.update_silence(id, contact, now),
                 caught_up_for: self.update_caught_up(id, contact, last_log, now),
+                // The caller sets this from gossip.
                 is_forced_out: false,
             };
             observations.insert(id, observation);
@@ -76,7 +78,8 @@ impl ContactHistory {
         if contact.is_some_and(|contact| contact.responsive) {
             return Duration::ZERO;
         }
-        // This leader knows nothing about the time before it took over.
+        // Count the silence only from when this leader first saw the server, since it knows nothing
+        // about the time before.
         let observed_for = now.saturating_duration_since(first_seen);
         match contact.and_then(|contact| contact.since_response) {
             Some(since_response) => since_response.min(observed_for),
@@ -161,6 +164,7 @@ impl ProbeCache {
         }
     }
 
+    /// Caches the result of a probe. `identity` is `None` if the probe failed or timed out.
     fn record(&mut self, endpoint: Endpoint, identity: Option<Identity>, now: Instant) {
         let failures = self.0.remove(&endpoint).map_or(0, |probe| probe.failures());
         // Any member can advertise new endpoints, so the cache needs a bound.

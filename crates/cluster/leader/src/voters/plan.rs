@@ -40,8 +40,8 @@ pub(super) struct Observation {
     pub(super) silent_for: Duration,
     /// How long the server has been caught up with the leader.
     pub(super) caught_up_for: Duration,
-    /// Whether it was forced to leave although gossip does not list it. That happens if it failed
-    /// before the leader joined.
+    /// Whether an operator has forced the server to leave while gossip does not list it. Gossip
+    /// lacks a server that failed before the leader joined the pool.
     pub(super) is_forced_out: bool,
 }
 
@@ -307,7 +307,8 @@ impl Planner<'_> {
             return None;
         }
 
-        // Prefer servers whose machine was replaced, then those silent the longest.
+        // Prefer servers whose machine was replaced, then those silent the longest. The first key
+        // is negated because `false` sorts first.
         dead.sort_by_key(|server| (!self.is_replaced(server), Reverse(self.silent_for(server.id))));
         dead.truncate(removals_needed);
         let names = dead.iter().map(|server| self.display_name(server)).join(" and ");
@@ -386,6 +387,7 @@ impl Planner<'_> {
             |server: &&Server| same_name(&server.peer, &member.peer) && !self.is_dead(server);
         if let Some(old) = self.servers.iter().find(holds_name) {
             plan.recheck_soon = true;
+            // Warn only if the old server still responds. A silent one may soon count as dead.
             if self.silent_for(old.id).is_zero() {
                 plan.rejected.push(format!(
                     "{name} at {address} is not added: the server with id {} has its name, \
@@ -398,6 +400,7 @@ impl Planner<'_> {
 
         let endpoint = (member.id, *address);
         let Some(identity) = self.identity_at(endpoint, plan) else {
+            // The server has not responded yet. Warn only after several probes have failed.
             let result = self.probe_results.get(&endpoint);
             if let Some(ProbeResult::NoResponse(WARN_AFTER_FAILED_PROBES..)) = result {
                 plan.rejected.push(format!(

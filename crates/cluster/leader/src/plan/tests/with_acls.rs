@@ -4,7 +4,8 @@ use herald_types::SEGMENT_KEY;
 
 use super::*;
 
-/// Returns a leader whose catalog has the node `db`, with the ID 2 and a service.
+/// Returns a leader with ACLs whose catalog has `node`, which must be named `db`, with the service
+/// `postgres`.
 fn leader_with(node: Node) -> Leader {
     let mut leader = Leader::new();
     leader.config.has_acls = true;
@@ -24,6 +25,7 @@ fn agents_node(number: u8) -> Node {
     Node {
         id: Some(id(number)),
         address: Address::from_text(&format!("10.0.0.{number}")),
+        // This key marks a node that its own agent has registered.
         meta: Meta::from_pairs([(SEGMENT_KEY.to_owned(), String::new())]),
         ..external_node()
     }
@@ -37,6 +39,7 @@ fn health_of_db(leader: &Leader) -> Option<Status> {
 fn no_member_changes_an_external_node() {
     let without_id = Node { id: None, ..external_node() };
     for node in [external_node(), without_id] {
+        // Each member has the node's name, its ID, or both.
         for member in
             [client("db", 2), client("DB", 3), client("other", 2), server("s2", 2), server("db", 3)]
         {
@@ -124,6 +127,7 @@ fn services_on_a_node_that_the_leader_created_stay_at_their_address() {
 
     for member in [moved, client("db", 3)] {
         leader.reconcile(&[server("s1", 1), member]);
+        // The leader has created the node with the same fields as `external_node`.
         assert_eq!(*leader.entry("db").unwrap().node, external_node());
         assert_eq!(health_of_db(&leader), Some(Status::Critical));
     }

@@ -54,10 +54,12 @@ impl Cluster {
         for (number, is_up) in &self.machines {
             let status = if *is_up { MemberStatus::Alive } else { MemberStatus::Failed };
             scenario.members.push(with_status(server(*number, 0), status));
+            // Every machine answers a probe as one without a log, so the leader may add it.
             scenario = scenario.responds_as(*number, peer(*number), ClusterRelation::NoCluster);
             scenario = if *is_up {
                 scenario.caught_up(*number, LONG)
             } else {
+                // This is long enough for a silent learner to be removed too.
                 scenario.silent(*number, 2 * LONG)
             };
         }

@@ -123,6 +123,7 @@ fn forced_leave_removes_a_silent_voter_that_gossip_does_not_list() {
     };
 
     assert_eq!(forced_out(LONG), remove(&[3]));
+    // A server that still responds must confirm the leave itself.
     assert_eq!(forced_out(Duration::ZERO), None);
 }
 
@@ -276,6 +277,7 @@ fn voter_that_has_left_stays_if_its_removal_would_lose_the_majority() {
         with_status(server(2, 0), MemberStatus::Left),
         with_status(server(3, 0), MemberStatus::Failed),
     ];
+    // s3 still responds to the leader, so it is not dead and cannot be removed together with s2.
     let scenario = Scenario::new(&members, &voters(1..=3)).silent(2, LONG);
     let plan = scenario.plan();
     assert_eq!(plan.decision, None);
