@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::{Name, PacketBudget};
 
-/// The sort key of the queue. The fields are compared in order, and the smallest key goes first.
+/// The position of a broadcast in the queue. The fields are compared in order, and the smallest
+/// value goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Priority {
     /// How many times the broadcast has been sent.
@@ -19,8 +20,8 @@ struct Priority {
 }
 
 impl Priority {
-    /// Returns the smallest key of any broadcast that has been sent `transmits` times and has at
-    /// most `max_len` bytes.
+    /// Returns the smallest priority of any broadcast that has been sent `transmits` times and has
+    /// at most `max_len` bytes.
     fn first_fitting(transmits: u32, max_len: usize) -> Self {
         Self { transmits, length: Reverse(max_len), push_number: Reverse(u64::MAX) }
     }
@@ -40,8 +41,7 @@ struct Broadcast {
 pub struct BroadcastQueue {
     by_priority: BTreeMap<Priority, Broadcast>,
     by_key: HashMap<Name, Priority>,
-    /// Number of broadcasts pushed so far. Each broadcast stores this count, which orders them by
-    /// age.
+    /// Number of broadcasts pushed so far. Each broadcast takes its `push_number` from this count.
     pushed: u64,
 }
 
@@ -51,8 +51,8 @@ impl BroadcastQueue {
         Self::default()
     }
 
-    /// Queues `message`, which includes its type byte. It replaces any broadcast with the same key,
-    /// however often that was sent. A broadcast without a key replaces nothing.
+    /// Queues `message`, which includes its type byte. The message replaces any broadcast with the
+    /// same key, however often that broadcast was sent. A broadcast without a key replaces nothing.
     pub fn push(&mut self, key: Option<Name>, message: Box<[u8]>) {
         self.pushed += 1;
         let priority = Priority {
@@ -108,6 +108,7 @@ impl BroadcastQueue {
     /// must update `by_key`.
     fn pack(&mut self, budget: &mut PacketBudget<'_>) -> Vec<(Priority, Broadcast)> {
         let mut packed = Vec::new();
+        // The cursor is where the search continues. It starts at the smallest possible priority.
         let mut cursor = Priority::first_fitting(0, usize::MAX);
         loop {
             let max_len = budget.max_message_len();
@@ -120,8 +121,8 @@ impl BroadcastQueue {
             let Some((&priority, _)) = self.by_priority.range(cursor..).next() else {
                 break;
             };
-            // An entry that is still too long has a higher transmit count, so search again within
-            // that count.
+            // If this entry is too long, the search has moved on to a higher transmit count. Search
+            // again within that count.
             let Reverse(length) = priority.length;
             if length > max_len {
                 cursor = Priority::first_fitting(priority.transmits, max_len);
@@ -170,6 +171,11 @@ impl BroadcastQueue {
 mod tests {
     use super::*;
 
+    /// A packet size at which all broadcasts of a test fit.
+    const LARGE_PACKET: usize = 100;
+    /// A retransmit limit that no test reaches.
+    const HIGH_LIMIT: u32 = 9;
+
     /// The result of filling one packet.
     struct Filled {
         /// The messages of the packet, in order.
@@ -209,9 +215,13 @@ mod tests {
         push(&mut queue, "a", "aa");
         push(&mut queue, "b", "bb");
         push(&mut queue, "c", "ccc");
-        assert_eq!(fill_packet(&mut queue, 2 + 5, 9).messages, ["ccc"]);
+        // The packet has room for the compound header, and for `ccc` with its length.
+        assert_eq!(fill_packet(&mut queue, 2 + 5, HIGH_LIMIT).messages, ["ccc"]);
         push(&mut queue, "d", "d");
-        assert_eq!(fill_packet(&mut queue, 100, 9).messages, ["bb", "aa", "d", "ccc"]);
+        assert_eq!(
+            fill_packet(&mut queue, LARGE_PACKET, HIGH_LIMIT).messages,
+            ["bb", "aa", "d", "ccc"]
+        );
     }
 
     #[test]
@@ -220,23 +230,25 @@ mod tests {
         for message in ["1234567", "123456", "12", "1"] {
             push(&mut queue, message, message);
         }
-        assert_eq!(fill_packet(&mut queue, 2 + 4 + 3, 9).messages, ["12", "1"]);
-        assert_eq!(fill_packet(&mut queue, 2 + 9 + 3, 9).messages, ["1234567", "1"]);
-        assert_eq!(fill_packet(&mut queue, 2, 9).messages, Vec::<String>::new());
+        // Each size is the sum of the compound header and the expected messages with their lengths.
+        assert_eq!(fill_packet(&mut queue, 2 + 4 + 3, HIGH_LIMIT).messages, ["12", "1"]);
+        assert_eq!(fill_packet(&mut queue, 2 + 9 + 3, HIGH_LIMIT).messages, ["1234567", "1"]);
+        assert_eq!(fill_packet(&mut queue, 2, HIGH_LIMIT).messages, Vec::<String>::new());
     }
 
     #[test]
     fn broadcast_is_dropped_at_retransmit_limit() {
+        let retransmit_limit = 3;
         let mut queue = BroadcastQueue::new();
         push(&mut queue, "a", "aa");
 
         for _ in 0..2 {
-            let filled = fill_packet(&mut queue, 100, 3);
+            let filled = fill_packet(&mut queue, LARGE_PACKET, retransmit_limit);
             assert_eq!(filled.messages, ["aa"]);
             assert!(filled.finished.is_empty());
         }
 
-        let last = fill_packet(&mut queue, 100, 3);
+        let last = fill_packet(&mut queue, LARGE_PACKET, retransmit_limit);
         assert_eq!(last.messages, ["aa"]);
         assert_eq!(last.finished, [Name::from("a")]);
         assert!(queue.is_empty());
@@ -245,13 +257,14 @@ mod tests {
 
     #[test]
     fn same_key_replaces_and_resets_transmit_count() {
+        let retransmit_limit = 2;
         let mut queue = BroadcastQueue::new();
         push(&mut queue, "a", "old");
-        fill_packet(&mut queue, 100, 2);
+        fill_packet(&mut queue, LARGE_PACKET, retransmit_limit);
 
         push(&mut queue, "a", "new");
         assert_eq!(queue.len(), 1);
-        let filled = fill_packet(&mut queue, 100, 2);
+        let filled = fill_packet(&mut queue, LARGE_PACKET, retransmit_limit);
         assert_eq!(filled.messages, ["new"]);
         assert!(filled.finished.is_empty());
 
@@ -265,7 +278,7 @@ mod tests {
     fn prune_drops_most_sent_first() {
         let mut queue = BroadcastQueue::new();
         push(&mut queue, "a", "aa");
-        fill_packet(&mut queue, 100, 9);
+        fill_packet(&mut queue, LARGE_PACKET, HIGH_LIMIT);
         push(&mut queue, "b", "b");
 
         queue.prune(1);

@@ -115,8 +115,8 @@ mod tests {
     #[test]
     fn retransmit_limit_scales_with_log_of_pool_size() {
         let config = SwimConfig::lan();
-        for (nodes, times) in [(0, 4), (1, 4), (9, 4), (10, 8), (99, 8), (100, 12), (999, 12)] {
-            assert_eq!(config.retransmit_limit(nodes), times, "{nodes} nodes");
+        for (nodes, transmits) in [(0, 4), (1, 4), (9, 4), (10, 8), (99, 8), (100, 12), (999, 12)] {
+            assert_eq!(config.retransmit_limit(nodes), transmits, "{nodes} nodes");
         }
     }
 

@@ -20,7 +20,7 @@ pub enum Event<'a> {
     Left(&'a Node),
     /// A live node's metadata (its encoded tags) or address changed.
     Updated(&'a Node),
-    /// Another node uses the name of `known`, from another address. Nothing was changed.
+    /// A node at another address uses the name of `known`. `known` keeps the name.
     Conflict {
         /// The node that holds the name.
         known: &'a Node,

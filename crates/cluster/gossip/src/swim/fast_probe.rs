@@ -48,12 +48,13 @@ const HELPER_BEATS: RangeInclusive<u32> = 1..=6;
 /// The beats at which a round tries a TCP ping. There are two because TCP retransmits a lost SYN
 /// only after the round is over.
 const STREAM_BEATS: [u32; 2] = [1, 6];
-/// The first beat that can report a node unreachable. With 20 % packet loss and three probers, all
-/// pings before this beat are lost in about one of ten million rounds.
+/// The first beat that can report a node unreachable. The helpers are first asked at beat 1 and
+/// nack one timeout later, and this is the beat after that. With 20 % packet loss and three
+/// probers, all pings before this beat are lost in about one of ten million rounds.
 const DECISION_BEAT: u32 = BEATS_PER_TIMEOUT + 2;
 /// The beat at which a round with too few nacks ends without a result.
 const LAST_BEAT: u32 = 2 * BEATS_PER_TIMEOUT;
-/// A beat that is this many intervals late shows that this node was starved of CPU.
+/// If a beat runs more than this many beat intervals late, this node was starved of CPU.
 const STARVED_BEATS: u32 = 4;
 /// Maximum number of concurrent rounds. Each round opens two TCP streams, and the rounds must not
 /// use up the pool's limit on open streams, which regular probes need too.
@@ -89,8 +90,8 @@ impl Swim {
 
     /// Starts a probe round for a node that has missed a ping, if this node is a prober.
     pub(super) fn request_probe_round(&mut self, now: Time, name: &str) {
-        // A suspect node has already had a round. Give it another only if no other node's round is
-        // waiting in the queue.
+        // A suspect node has already had a round. Give the node another round only if the queue is
+        // empty.
         let is_suspect = self.find(name).is_some_and(|known| known.state == SwimState::Suspect);
         if !is_suspect || self.fast_prober.queued.is_empty() {
             self.queue_round(now, name, RoundCause::MissedPing);
@@ -98,14 +99,15 @@ impl Swim {
     }
 
     /// Chooses the prober to notify that `target` has missed a regular SWIM ping. `helpers` are the
-    /// nodes that SWIM already asks for an indirect ping. Returns `None` if this node or one of
-    /// those is a prober.
+    /// nodes that SWIM already asks for an indirect ping. Returns `None` if this node or a helper
+    /// is a prober, because a prober then learns of the missed ping anyway.
     pub(super) fn prober_to_notify(&self, target: Slot, helpers: &[Slot]) -> Option<SocketAddr> {
         let others = self.other_probers(target);
         if self.is_prober() || others.iter().any(|slot| helpers.contains(slot)) {
             return None;
         }
-        // Sequence numbers start at a random value, which spreads the nodes across the probers.
+        // Use the ping sequence number to pick a prober. It starts at a random value on each node,
+        // which spreads the nodes across the probers.
         let turn = usize::try_from(self.probes.sequence).ok()?;
         self.round_robin_address(&others, turn)
     }
@@ -144,7 +146,8 @@ impl Swim {
         prober.beats = prober.beats.wrapping_add(1);
     }
 
-    /// Queues a round for a live node, unless it already has one or this node is not a prober.
+    /// Queues a round for a live node, unless that node already has a round or the local node is
+    /// not a prober.
     fn queue_round(&mut self, now: Time, name: &str, cause: RoundCause) {
         let Some((slot, record)) = self.members.by_name(name) else {
             return;
@@ -200,7 +203,8 @@ impl Swim {
             // Try TCP right away, because a refused connection gives an immediate result. A dying
             // process may still accept this connection, but then the TCP ping of the next beat is
             // refused.
-            self.ping_by_stream(step, &round.target, 1);
+            let timeout_beats = 1;
+            self.ping_by_stream(step, &round.target, timeout_beats);
         }
         if STREAM_BEATS.contains(&beat) {
             // An ack after the decision would be useless, so the stream's deadline is the deciding
@@ -227,8 +231,8 @@ impl Swim {
     /// Chooses the helpers of a round for `target`, normally the other probers.
     fn choose_helpers(&mut self, now: Time, target: Slot) -> Vec<Helper> {
         let mut slots = self.other_probers(target);
-        // A single server has no other prober to query, but still needs nacks to show that it is
-        // not partitioned.
+        // A single prober has no other prober to ask, but still needs nacks to show that it is not
+        // partitioned. It asks random nodes, which `choose_alive` leaves in `buffers.chosen`.
         if self.fast_prober.probers.len() == 1 {
             self.choose_alive(now, FALLBACK_HELPERS, Some(target));
             slots.clone_from(&self.buffers.chosen);
@@ -279,22 +283,24 @@ impl Swim {
         }
 
         // Also ping at most one random watched node per beat over TCP, in case UDP does not reach
-        // it. In a short batch the index may be past the end, and then this beat has no TCP ping.
+        // that node. In a short batch the index may be past the end on purpose: this beat then has
+        // no TCP ping, so that a few nodes are not pinged over TCP on every beat.
         let index = self.random.random_range(0..batch.len().max(WATCHED_STREAM_BEATS));
         if let Some(target) = batch.get(index) {
             self.ping_by_stream(step, target, BEATS_PER_TIMEOUT);
         }
     }
 
-    /// Sends a UDP ping. Like all fast probes, it carries no broadcasts, because their limited
-    /// retransmits would be wasted on a node that is probably dead.
+    /// Sends a UDP ping. Like all fast probes, the ping carries no broadcasts: a broadcast is sent
+    /// only a few times, and would be wasted on a node that is probably dead.
     fn ping_directly(&mut self, step: &mut StepContext<'_>, target: &Target, address: SocketAddr) {
         let ping = Ping { sequence: target.sequence, node: &target.name, source: None };
         self.send(step, Recipient::bare(address), &Message::Ping(ping));
     }
 
-    /// Requests a TCP ping that times out after `beats` beats, if the target supports TCP pings.
-    fn ping_by_stream(&self, step: &mut StepContext<'_>, target: &Target, beats: u32) {
+    /// Requests a TCP ping that times out after `timeout_beats` beats, if the target supports TCP
+    /// pings.
+    fn ping_by_stream(&self, step: &mut StepContext<'_>, target: &Target, timeout_beats: u32) {
         if let Some((_, record)) = self.members.by_name(&target.name)
             && max_protocol_version(record) >= STREAM_PING_SINCE
         {
@@ -302,7 +308,7 @@ impl Swim {
                 to: record.node.address,
                 node: target.name.clone(),
                 sequence: target.sequence,
-                deadline: step.now + self.beat_interval() * beats,
+                deadline: step.now + self.beat_interval() * timeout_beats,
             });
         }
     }
@@ -342,8 +348,8 @@ impl Swim {
     }
 }
 
-/// Builds a prober's indirect ping. It names no source, which is how a helper distinguishes it from
-/// a regular probe and avoids starting a round of its own.
+/// Builds a prober's indirect ping. The request names no source. A helper thus knows that the
+/// request is not part of a regular probe, and starts no round of its own.
 fn indirect_ping(target: &Target, address: SocketAddr) -> IndirectPing<'_> {
     IndirectPing {
         sequence: target.sequence,

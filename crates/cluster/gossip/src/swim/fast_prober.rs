@@ -1,4 +1,5 @@
-//! The state and the inputs of fast probes.
+//! The state and the inputs of fast probes. The module `fast_probe` has the logic, and defines the
+//! terms prober, round, beat, helper and watched node.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -30,6 +31,7 @@ pub(super) struct Target {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Helper {
     pub(super) address: SocketAddr,
+    /// The sequence number of the requests to this helper, which identifies its ack or nack.
     pub(super) sequence: u32,
     pub(super) nacked: bool,
 }
@@ -46,6 +48,7 @@ pub(super) struct ProbeRound {
 }
 
 impl ProbeRound {
+    /// Whether `sequence` belongs to a direct or an indirect ping of this round.
     fn has_sequence(&self, sequence: u32) -> bool {
         self.target.sequence == sequence
             || self.helpers.iter().any(|helper| helper.sequence == sequence)
@@ -64,9 +67,9 @@ pub(super) struct FastProber {
     pub(super) queued: VecDeque<ProbeRound>,
     /// Watched nodes, in the order in which they are pinged.
     pub(super) watched: VecDeque<Target>,
-    /// `None` while there is no work.
+    /// When the next beat is due; `None` while there is no work.
     pub(super) next_beat: Option<Time>,
-    /// Number of beats so far, used to rotate through the helpers.
+    /// Number of beats so far, which selects the prober that helps to ping the watched nodes.
     pub(super) beats: usize,
 }
 
@@ -101,8 +104,8 @@ impl FastProber {
         }
     }
 
-    /// Returns how many helpers must nack so that they and this prober are a majority of the
-    /// probers. The result is at least one.
+    /// Returns how many helpers must nack, so that these helpers and this prober together are a
+    /// majority of the probers. The result is at least one.
     pub(super) fn nacks_needed(&self) -> usize {
         (self.probers.len() / 2).max(1)
     }

@@ -25,6 +25,7 @@ impl Swim {
         if to.is_member {
             self.collect_broadcasts(step, self.buffers.message.len());
         }
+        // A `Recipient` does not say whether its node supports checksums.
         let checksum = false;
         self.emit(step, to.address, checksum);
     }
@@ -45,6 +46,7 @@ impl Swim {
         let checksum = supports_checksums(record);
 
         self.buffers.start_packet(first);
+        // The second message takes the place of the piggybacked broadcasts.
         second.encode(&mut self.buffers.piggyback);
         if let Ok(length) = u16::try_from(self.buffers.piggyback.len()) {
             self.buffers.lengths.push(length);
@@ -64,10 +66,12 @@ impl Swim {
         // refute it. `choose` stores the recipients in `buffers.chosen`.
         self.choose(step.now, self.config.gossip_nodes, |_, _| true);
         for index in 0..self.buffers.chosen.len() {
-            // Each packet counts towards the retransmit limit of the broadcasts in it, so they are
-            // selected again for every recipient.
-            self.collect_broadcasts(step, 0);
-            if self.buffers.lengths.is_empty() {
+            // Select the broadcasts again for every recipient, because each packet counts towards
+            // the retransmit limit of the broadcasts in it.
+            let used_bytes = 0;
+            self.collect_broadcasts(step, used_bytes);
+            let has_broadcasts = !self.buffers.lengths.is_empty();
+            if !has_broadcasts {
                 return;
             }
 
@@ -76,12 +80,13 @@ impl Swim {
             };
             let to = record.node.address;
             let checksum = supports_checksums(record);
+            // A gossip packet consists of broadcasts only.
             self.buffers.message.clear();
             self.emit(step, to, checksum);
         }
     }
 
-    /// Selects up to `count` random alive nodes other than `except`.
+    /// Fills `buffers.chosen` with up to `count` random alive nodes other than `except`.
     pub(super) fn choose_alive(&mut self, now: Time, count: usize, except: Option<Slot>) {
         self.choose(now, count, |slot, record| {
             record.state() == SwimState::Alive && Some(slot) != except
@@ -111,9 +116,10 @@ impl Swim {
         Some(SocketAddr::new(ip, port))
     }
 
-    /// Collects the broadcasts that fit beside a message of the given size (0 for no message).
+    /// Fills `buffers.piggyback` and `buffers.lengths` with the broadcasts that fit beside a
+    /// message of `used_bytes` bytes (0 for no message).
     fn collect_broadcasts(&mut self, step: &mut StepContext<'_>, used_bytes: usize) {
-        let max_transmits = self.config.retransmit_limit(self.len());
+        let retransmit_limit = self.config.retransmit_limit(self.len());
         let mut budget = PacketBudget::new(
             self.config.max_packet_bytes,
             used_bytes,
@@ -124,12 +130,12 @@ impl Swim {
         // SWIM's own messages get the space first, and the layer above gets the rest.
         let own_name = &self.members.own().node.name;
         let mut own_broadcast_finished = false;
-        self.queue.fill(&mut budget, max_transmits, |finished_key| {
+        self.queue.fill(&mut budget, retransmit_limit, |finished_key| {
             if finished_key == Some(own_name) {
                 own_broadcast_finished = true;
             }
         });
-        step.delegate.piggyback(&mut budget, max_transmits);
+        step.delegate.piggyback(&mut budget, retransmit_limit);
 
         // While this node is leaving, the broadcast under its name announces the leave. The leave
         // is complete once that broadcast has reached its retransmit limit.

@@ -14,7 +14,7 @@ use super::suspicion::Suspicion;
 use super::{Node, SwimState};
 use crate::actions::Time;
 
-/// A node's index in the table. It is reused after the node is removed.
+/// A node's index in the table. A slot is reused after its node is removed.
 pub(super) type Slot = usize;
 
 /// The slot of the local node.
@@ -33,9 +33,9 @@ pub(super) struct NodeRecord {
     /// When `state` last changed.
     changed_at: Time,
     suspicion: Option<Box<Suspicion>>,
-    /// The node's index in `NodeTable::targets`.
+    /// The node's index in `NodeTable::targets`, or `None` if the node receives no gossip.
     target_index: Option<usize>,
-    /// The node's index in `NodeTable::ring`.
+    /// The node's index in `NodeTable::ring`. The local node has none.
     ring_index: Option<usize>,
 }
 
@@ -98,6 +98,7 @@ pub(super) enum Confirmation {
 /// peers, until `choose` finds that they have been dead for too long.
 #[derive(Debug, Default)]
 pub(super) struct NodeTable {
+    /// The records by slot. The slots of removed nodes hold `None`, and are listed in `free`.
     records: Vec<Option<NodeRecord>>,
     free: Vec<Slot>,
     /// Slots indexed by name hash. The names themselves are stored only in the records.
@@ -171,7 +172,8 @@ impl NodeTable {
         self.targets.iter().any(|&slot| self.get(slot).is_some_and(NodeRecord::is_live))
     }
 
-    /// Inserts a new node as dead, at a random position in the probe order.
+    /// Inserts a new node at a random position in the probe order. The node counts as dead until
+    /// the caller sets its state.
     pub(super) fn insert(&mut self, node: Node, now: Time, random: &mut SmallRng) -> Slot {
         let record = NodeRecord::new(node, now);
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -184,8 +186,8 @@ impl NodeTable {
 
         self.ring.push(slot);
         let last = self.ring.len() - 1;
-        // Swap the node to a random position. If it were only appended, every member would probe it
-        // at about the same time.
+        // Swap the node to a random position. If the node were only appended, every member would
+        // probe it at about the same time.
         self.swap_in_ring(random.random_range(0..=last), last);
         slot
     }
@@ -348,16 +350,17 @@ impl NodeTable {
         now: Time,
         dead_retention: Duration,
     ) -> Option<Slot> {
-        let mut passed = 0;
-        // Give up after one full pass, in case no node is live.
-        while passed <= self.ring.len() {
+        let mut steps = 0;
+        // Give up after one full pass, in case no node is live. A pass has one step for each node
+        // and one for starting the next round.
+        while steps <= self.ring.len() {
             let Some(&slot) = self.ring.get(self.cursor) else {
                 self.start_round(random, now, dead_retention);
-                passed += 1;
+                steps += 1;
                 continue;
             };
             self.cursor += 1;
-            passed += 1;
+            steps += 1;
             if self.get(slot).is_some_and(NodeRecord::is_live) {
                 return Some(slot);
             }
@@ -401,6 +404,7 @@ impl NodeTable {
         }
     }
 
+    /// Swaps two positions of `ring`, and updates the `ring_index` of both records.
     fn swap_in_ring(&mut self, first: usize, second: usize) {
         self.ring.swap(first, second);
         for position in [first, second] {
@@ -425,6 +429,7 @@ impl NodeTable {
         self.ring.pop();
     }
 
+    /// Swaps two positions of `targets`, and updates the `target_index` of both records.
     fn swap_targets(&mut self, first: usize, second: usize) {
         self.targets.swap(first, second);
         for index in [first, second] {
@@ -451,6 +456,7 @@ impl NodeTable {
             return;
         };
         self.targets.swap_remove(index);
+        // `swap_remove` has moved the last target into the gap.
         if let Some(&moved) = self.targets.get(index)
             && let Some(record) = self.get_mut(moved)
         {
@@ -496,6 +502,7 @@ mod tests {
     }
 
     fn assert_invariants(members: &NodeTable) {
+        // `skip(1)`, here and below, leaves out the local node.
         let live = members.iter().skip(1).filter(|record| record.is_live()).count();
         let others = members.len() - 1;
         assert_eq!(members.gone.len(), others - live);
@@ -519,13 +526,14 @@ mod tests {
         let (mut members, mut random) = table(20);
         let gone = members.find("n3").unwrap();
         members.set_state(gone, SwimState::Dead, NOW);
+        let live_peers = 19;
 
-        for _ in 0..3 {
+        for _round in 0..3 {
             let mut seen = BTreeSet::new();
-            for _ in 0..19 {
+            for _ in 0..live_peers {
                 seen.insert(members.next_probe_target(&mut random, NOW, DEAD_RETENTION).unwrap());
             }
-            assert_eq!(seen.len(), 19);
+            assert_eq!(seen.len(), live_peers);
             assert!(!seen.contains(&gone));
             // Skip the dead node if it is last in the ring.
             while members.cursor < members.ring.len() {
@@ -540,6 +548,7 @@ mod tests {
         for forgotten in 0..10 {
             let (mut members, mut random) = table(10);
             let mut seen = BTreeSet::new();
+            // Probe half of the ring, so that the removed node may be on either side of the cursor.
             for _ in 0..5 {
                 let slot = members.next_probe_target(&mut random, NOW, DEAD_RETENTION).unwrap();
                 assert!(seen.insert(slot));
@@ -550,6 +559,7 @@ mod tests {
 
             assert_invariants(&members);
             seen.remove(&gone);
+            // The round must reach all nine remaining nodes before it repeats any.
             while seen.len() < 9 {
                 let slot = members.next_probe_target(&mut random, NOW, DEAD_RETENTION).unwrap();
                 assert!(seen.insert(slot), "{slot} was probed twice");
@@ -604,6 +614,7 @@ mod tests {
         assert_eq!(chosen.len(), 1);
 
         members.start_round(&mut random, later, DEAD_RETENTION);
+        // Only the local node and `n1` remain.
         assert_eq!((members.find("n0"), members.len()), (None, 2));
         assert_invariants(&members);
     }

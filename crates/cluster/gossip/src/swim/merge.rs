@@ -25,8 +25,9 @@ const EARLY_INTERVAL_DIVISOR: u32 = 50;
 const NO_VERSIONS: Versions = Versions([0; 6]);
 
 impl Swim {
-    /// Appends the local side of a push/pull to `out`. If `offer` is false, it contains no nodes
-    /// and no state. That lets this node fetch a peer's members without revealing itself.
+    /// Appends the local side of a push/pull to `out`. If `offer` is false, the message contains no
+    /// nodes and no state of the layer above. That lets this node fetch a peer's members without
+    /// revealing itself.
     pub fn write_push_pull(
         &mut self,
         join: bool,
@@ -100,10 +101,12 @@ impl Swim {
                 Some(SwimState::Alive) => self.on_alive(step, &alive_message(node)),
                 // A leave is expressed as a dead message that a node sends about itself.
                 Some(SwimState::Left) => self.on_dead(step, &accusation_by(node.name)),
-                // A node that the peer considers dead may be alive, so give it time to refute.
+                // A node that the peer considers dead may be alive, so only suspect the node, which
+                // gives it time to refute.
                 Some(SwimState::Suspect | SwimState::Dead) => {
                     self.on_suspect(step, &accusation_by(&own_name));
                 }
+                // The state has a value that this node does not know.
                 None => {}
             }
         }
@@ -131,8 +134,8 @@ impl Swim {
 
         let interval = self.config.scaled_push_pull_interval(nodes);
         let delay = interval.unwrap_or_default() / EARLY_INTERVAL_DIVISOR;
-        // Twice the delay is more than the random factor below can produce, so a push/pull that has
-        // already been brought forward is not rescheduled.
+        // Do not reschedule a push/pull that has already been brought forward. Such a push/pull is
+        // due within twice the delay, because the random factor below is less than 2.
         if let Some(due) = &mut self.schedule.push_pull
             && *due > now + delay * 2
         {
@@ -140,14 +143,15 @@ impl Swim {
         }
     }
 
-    /// Requests a push/pull with a random live node.
+    /// Requests a push/pull with a random alive node, and schedules the next push/pull.
     pub(super) fn push_pull(&mut self, step: &mut StepContext<'_>) {
         let interval = self.config.scaled_push_pull_interval(self.len());
         self.schedule.push_pull = interval.map(|interval| step.now + interval);
         self.schedule.last_pool_size = self.len();
         self.schedule.early_push_pulls = self.schedule.early_push_pulls.saturating_sub(1);
 
-        self.choose_alive(step.now, 1, None);
+        let count = 1;
+        self.choose_alive(step.now, count, None);
         if let Some(&slot) = self.buffers.chosen.first()
             && let Some(record) = self.members.get(slot)
         {
@@ -172,7 +176,8 @@ impl Swim {
         });
         let nodes: Vec<_> = remote_nodes.chain(local_nodes).collect();
 
-        // Only alive nodes narrow the supported range, but every node must be within it.
+        // Only alive nodes narrow the supported range, but every node must be within it. The
+        // delegate protocol is that of the layer above, serf.
         let mut memberlist = VersionRange::new("protocol");
         let mut delegate = VersionRange::new("delegate protocol");
         for node in nodes.iter().filter(|node| node.is_alive) {
@@ -183,14 +188,15 @@ impl Swim {
         }
 
         for node in &nodes {
-            let Versions([_, _, memberlist_current, _, _, serf_current]) = node.versions;
+            let Versions([_, _, memberlist_current, _, _, delegate_current]) = node.versions;
             memberlist.check(node.name, memberlist_current)?;
-            delegate.check(node.name, serf_current)?;
+            delegate.check(node.name, delegate_current)?;
         }
         Ok(())
     }
 
-    /// Converts a remote node to the form that `Delegate::check_merge` takes.
+    /// Converts a remote node to the form that `Delegate::check_merge` takes. Returns `None` if the
+    /// node's address or state is invalid.
     fn candidate(&self, node: &PushPullNode<'_>) -> Option<(Node, SwimState)> {
         let candidate = Node {
             name: node.name.into(),

@@ -170,7 +170,7 @@ enum LeavePhase {
 struct Schedule {
     gossip: Time,
     push_pull: Option<Time>,
-    /// Number of known nodes at this node's last push/pull.
+    /// Number of known nodes at this node's last push/pull, from which growth is measured.
     last_pool_size: usize,
     /// Number of remaining push/pulls that run early because the pool has grown quickly.
     early_push_pulls: u32,
@@ -186,7 +186,7 @@ struct Buffers {
     /// The piggybacked broadcasts, concatenated. `lengths` holds the size of each.
     piggyback: Vec<u8>,
     lengths: Vec<u16>,
-    /// Randomly selected nodes.
+    /// The result of the last call of `Swim::choose` or `Swim::choose_alive`.
     chosen: Vec<Slot>,
 }
 
@@ -272,10 +272,10 @@ impl Swim {
             config,
         };
 
-        // Announce this node. The peer that it joins gossips about it too, but only a few times,
-        // and those packets may go to dead nodes. The argument is the previous incarnation, so the
-        // announcement has incarnation 1.
-        swim.broadcast_alive(0);
+        // Announce this node. The peer that this node joins also gossips about the join, but only a
+        // few times, and those packets may go to dead nodes.
+        let previous_incarnation = 0;
+        swim.broadcast_alive(previous_incarnation);
         swim
     }
 
@@ -292,7 +292,8 @@ impl Swim {
             self.members.set_incarnation(slot, 1);
         }
 
-        // `new` queued this node's alive message, which a converged pool does not need.
+        // Empty the queue: `new` queued this node's alive message, which a converged pool does not
+        // need.
         self.queue.prune(0);
 
         self.schedule.last_pool_size = self.len();
@@ -373,7 +374,8 @@ impl Swim {
         })
     }
 
-    /// Removes a dead or left node that the layer above has reaped.
+    /// Removes a node that the layer above has dropped from its member list, unless the node is
+    /// still alive or suspect.
     pub fn forget(&mut self, name: &str) {
         if let Some((slot, record)) = self.members.by_name(name)
             && !record.is_live()
@@ -389,8 +391,10 @@ impl Swim {
         now.saturating_sub(self.last_heard) > self.config.probe_interval * ISOLATION_PROBES
     }
 
-    /// Whether a node at `ip` was denied `name` because its current holder still responds.
+    /// Whether a node at `ip` was denied `name` because the node that holds the name still
+    /// responds.
     pub fn rejected_name_claim(&self, name: &str, ip: std::net::IpAddr) -> bool {
+        // Only IP addresses are compared, so the holder's own IP address never counts as denied.
         let known = self.members.by_name(name);
         let is_holder = known.is_some_and(|(_, record)| record.node.address.ip() == ip);
         !is_holder && self.name_claims.is_rejected(name, ip)
@@ -468,8 +472,8 @@ impl Swim {
         }
     }
 
-    /// Whether a warning about unusual input may be logged. At most one is allowed per minute, so
-    /// that a peer cannot fill the disk.
+    /// Whether a warning about unusual input may be logged. A result of `true` suppresses further
+    /// warnings for a minute, so that a peer cannot fill the disk.
     fn may_log(&mut self, now: Time) -> bool {
         let allowed = self.quiet_until <= now;
         if allowed {

@@ -1,4 +1,6 @@
-//! The claims of other addresses to names that are in use.
+//! The state of name conflicts, which `name_conflicts` resolves. A *claim* is an alive message with
+//! a known name and a different address. The node at that address is the *claimant*, and the known
+//! node is the *holder* of the name.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +9,8 @@ use std::time::Duration;
 use super::{Name, Node};
 use crate::actions::Time;
 
-/// Maximum number of tracked claims. Further claimants must try again later.
+/// Maximum number of tracked claims, and also of challenges. Further claimants must try again
+/// later.
 pub(super) const MAX_CLAIMS: usize = 256;
 /// How long a rejected claim is retained.
 const CLAIM_TTL: Duration = Duration::from_secs(10 * 60);
@@ -41,7 +44,8 @@ pub(super) struct Claim {
     pub(super) pending_ping: Option<PendingPing>,
     /// Whether the claim was rejected because the holder acked.
     pub(super) rejected: bool,
-    /// Whether a node with this name, possibly the claimant, has since announced a leave.
+    /// Whether a node with this name, possibly the claimant, has announced a leave since the claim
+    /// was last made. A withdrawn claim is not reconsidered when the holder fails.
     pub(super) withdrawn: bool,
     /// Until this time, conflict notifications are suppressed.
     pub(super) quiet_until: Time,

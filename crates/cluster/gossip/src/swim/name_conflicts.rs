@@ -1,10 +1,10 @@
 //! Resolves claims on a known name from a different address. The claimant may be the same node
 //! restarted elsewhere, a replacement machine, or a second node given the name by mistake.
 //!
-//! The current holder is pinged. If its host refuses the connection, or nothing arrives for a
-//! second, the claim succeeds immediately. If it acks, the claimant is rejected and each side is
-//! notified of the other. A rejected claim is retained for a while, and reconsidered when the
-//! holder stops responding.
+//! The *holder*, the node that has the name now, is pinged. If its host refuses the connection, or
+//! the ping times out (after a second in a LAN pool), the claim succeeds. If the holder acks, the
+//! claim is rejected and each side is notified of the other. A rejected claim is retained for a
+//! while, and reconsidered when the holder stops responding.
 
 use std::time::Duration;
 
@@ -27,9 +27,9 @@ const FRESH_CLAIM_AGE: Duration = Duration::from_secs(60);
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Swim {
-    /// Handles a node that claims, from a different address, the name of the node at `slot` in the
-    /// node table. The claimant gets the name immediately if the holder is dead or has left.
-    /// Otherwise the holder is pinged first.
+    /// Handles the claim of `node` on the name of the node in `slot`, which has a different
+    /// address. The claimant gets the name immediately if the holder is dead or has left. Otherwise
+    /// the holder is pinged first.
     pub(super) fn on_name_claim(
         &mut self,
         step: &mut StepContext<'_>,
@@ -83,7 +83,8 @@ impl Swim {
         }
     }
 
-    /// Checks whether a known node is still alive, because another node now has its ID.
+    /// Starts a *challenge*: pings the node `name`, whose node ID another node now uses. The pinged
+    /// node is declared dead unless it acks.
     pub(super) fn challenge(&mut self, step: &mut StepContext<'_>, name: &str) {
         let Some((slot, record)) = self.members.by_name(name) else {
             return;
@@ -119,9 +120,9 @@ impl Swim {
         Some(PendingPing { name, sequence, deadline })
     }
 
-    /// Handles an ack that belongs to no regular probe. If it is from the holder of a claimed name,
-    /// rejects the claim and tells the holder and the claimant about each other, so that both log
-    /// the conflict.
+    /// Handles an ack that belongs to no regular probe. An ack from the holder of a claimed name
+    /// rejects the claim. The holder and the claimant are then told about each other, so that both
+    /// log the conflict.
     pub(super) fn on_holder_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         // For a challenge, an ack needs no further action: the node is alive.
         self.name_claims.take_challenge(sequence);
@@ -134,7 +135,7 @@ impl Swim {
                 record.clone()
             }
             // There is no conflict if the holder is no longer known, or if the claim is only stale
-            // gossip about its previous address.
+            // gossip about the holder's previous address.
             _ => {
                 self.name_claims.all.remove(&key);
                 return;
@@ -194,12 +195,13 @@ impl Swim {
         }
     }
 
-    /// Whether another node was recently denied this name and may still be using it.
+    /// Whether a claim on this name was recently rejected, so that two nodes may be using the name.
     pub(super) fn is_disputed(&self, name: &str) -> bool {
         self.name_claims.all.values().any(|claim| claim.rejected && *claim.node.name == *name)
     }
 
-    /// Reconsiders the rejected claims on the name of a node that has stopped responding.
+    /// Reconsiders the newest rejected claim on the name of the node in `slot`, which has become
+    /// suspect, has died or has left.
     pub(super) fn reconsider_claims(&mut self, step: &mut StepContext<'_>, slot: Slot) {
         let Some(record) = self.members.get(slot) else {
             return;
@@ -208,7 +210,8 @@ impl Swim {
             return;
         };
 
-        // A suspect holder gets one more ping. A dead one loses the name immediately.
+        // A suspect holder gets one more ping. A holder that is dead or has left loses the name
+        // immediately.
         if record.is_live() {
             self.ping_holder(step, slot, &key);
         } else {
@@ -287,12 +290,13 @@ impl Swim {
             "{name} moved to {address}: its old address {old_address} no longer responds"
         );
         self.accept_alive(step, slot, node.clone(), &node.alive(incarnation));
+        // With a higher incarnation, the new holder already outranks all gossip about the old one.
         if incarnation > old_incarnation {
             return;
         }
 
-        // Stale gossip about the old holder must not count against the new one. Send the new holder
-        // a suspicion at the old incarnation, so that it refutes with a higher one.
+        // Stale gossip about the old holder must not count against the new holder. Send the new
+        // holder a suspicion at the old incarnation, so that it refutes with a higher incarnation.
         let own_name = self.own().name.clone();
         let suspect = Message::Suspect(Accusation {
             incarnation: old_incarnation,

@@ -116,6 +116,7 @@ mod tests {
 
     #[test]
     fn single_message_is_not_a_compound() {
+        // In both packets, the limit leaves no room for a second message.
         let only_first = fill(12, b"0123456789", b"abc");
         assert_eq!(only_first.added, 0);
         assert_eq!(only_first.payload, b"0123456789");
@@ -140,8 +141,8 @@ mod tests {
             let size = fill(limit, b"ping", b"abc").payload.len();
 
             assert!(size <= limit, "{size} of {limit}");
-            // Either the packet holds only `ping`, or the rest is too small for `abc` and its
-            // length.
+            // Either the packet holds only `ping` (4 bytes), or the rest is too small for `abc` and
+            // its length (5 bytes).
             assert!(size == 4 || limit - size < 5, "{size} of {limit}");
         }
     }

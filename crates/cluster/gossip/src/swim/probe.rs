@@ -1,6 +1,6 @@
-//! Failure detection. Nodes are pinged in round-robin order. If one does not ack, indirect pings
-//! and a TCP ping are tried before it is suspected. This module also acks pings and relays indirect
-//! pings for other nodes.
+//! Failure detection. Nodes are pinged in round-robin order. If a node does not ack, indirect pings
+//! and a TCP ping are tried before the node is suspected. This module also acks pings and relays
+//! indirect pings for other nodes. A relaying node sends a *nack* if the target does not ack.
 //!
 //! Servers additionally act as *fast probers* (see `fast_probe`): when told that a node has missed
 //! a ping, they run a quick *probe round* of their own to find out whether it is reachable.
@@ -24,8 +24,8 @@ const MAX_RELAYED_PINGS: usize = 1_024;
 const TCP_ONLY_WARN_THRESHOLD: u8 = 3;
 
 /// Number of successful probes without a ping from any member, after which this node warns that it
-/// cannot be reached. On average a member is probed as often as it probes, so chance does not
-/// explain this many.
+/// cannot be reached. On average a member is probed as often as it probes, so this many probes
+/// without a ping do not happen by chance.
 const UNREACHED_WARN_THRESHOLD: u32 = 30;
 
 /// The first protocol version that supports TCP pings.
@@ -36,7 +36,7 @@ const NACK_SINCE: u8 = 4;
 /// A node that is asked to ping the target of a probe.
 struct IndirectHelper {
     address: SocketAddr,
-    /// Whether it is asked to send a nack if the target does not ack.
+    /// Whether the helper is asked to send a nack if the target does not ack.
     nack: bool,
 }
 
@@ -71,7 +71,7 @@ impl Swim {
     /// Pings the next node in the probe order.
     fn start_probe(&mut self, step: &mut StepContext<'_>) {
         // The health score (from SWIM's Lifeguard extensions) rises when this node itself seems
-        // slow. It then probes less often, which gives its peers more time to ack.
+        // slow. This node then probes less often, which gives its peers more time to ack.
         let interval = self.config.probe_interval * (self.health_score + 1);
         self.probes.next = step.now + interval;
 
@@ -102,7 +102,8 @@ impl Swim {
         if state == SwimState::Alive {
             return self.send(step, Recipient::member(node.address), &ping);
         }
-        // Include the suspicion in the ping of a suspect node, so that it can refute immediately.
+        // The node is suspect. Send the suspicion with the ping, so that the node can refute it
+        // immediately.
         let suspect =
             Message::Suspect(Accusation { incarnation, node: &node.name, from: &own.name });
         self.send_pair(step, slot, &ping, &suspect);
@@ -155,7 +156,9 @@ impl Swim {
 
     /// Chooses the nodes to ask for an indirect ping of `target`.
     fn choose_indirect_helpers(&mut self, now: Time, target: Slot) -> Vec<IndirectHelper> {
-        self.choose_alive(now, self.config.indirect_checks, Some(target));
+        let except = Some(target);
+        // `choose_alive` leaves its result in `buffers.chosen`.
+        self.choose_alive(now, self.config.indirect_checks, except);
         let chosen = &self.buffers.chosen;
         let mut helpers: Vec<_> = chosen
             .iter()
@@ -193,7 +196,9 @@ impl Swim {
     /// Handles a probe that got neither a direct nor an indirect ack.
     fn probe_failed(&mut self, step: &mut StepContext<'_>, probe: &Probe) {
         self.failures.probes_failed += 1;
-        // Missing nacks suggest that the problem is this node's own connectivity.
+        // Missing nacks suggest that the problem is this node's own connectivity, so each one
+        // worsens the health score. If no nack was requested, the failed probe itself counts as
+        // one.
         let penalty = match probe.nacks_expected {
             0 => 1,
             expected => expected.saturating_sub(probe.nacks),
@@ -213,19 +218,20 @@ impl Swim {
         self.on_suspect(step, &accusation);
     }
 
-    /// Handles an ack. It may answer the current probe, a relayed ping, a ping that checks the
-    /// holder of a disputed name, or a ping of the fast prober.
+    /// Handles an ack. The ack may answer the current probe, a relayed ping, a ping of the fast
+    /// prober, or a ping that checks whether a node still holds its name (see `name_conflicts`).
     pub(super) fn on_ack(&mut self, step: &mut StepContext<'_>, ack: &Ack<'_>) {
-        // A UDP ack that arrives after the TCP ack still shows that UDP works.
+        // If this probe has already ended with a TCP ack, the late UDP ack still shows that UDP
+        // works.
         if let Some(name) = self.probes.take_tcp_ack(ack.sequence) {
-            self.update_tcp_only_acks(&name, |_| 0);
+            self.reset_tcp_only_acks(&name);
         }
 
         if let Some(probe) = self.probes.finish(ack.sequence) {
-            self.update_tcp_only_acks(&probe.name, |_| 0);
+            self.reset_tcp_only_acks(&probe.name);
             self.probe_succeeded();
-            // Once indirect pings are out, the ack may have been relayed, so it is not a round-trip
-            // sample.
+            // Measure the round trip only if no indirect ping has been sent yet. After that, the
+            // ack may have been relayed.
             if probe.indirect_at.is_some()
                 && let Some((_, record)) = self.members.by_name(&probe.name)
             {
@@ -241,6 +247,7 @@ impl Swim {
             let forwarded = Ack { sequence: relayed.requester_sequence, payload: &[] };
             self.send(step, relayed.reply_to, &Message::Ack(forwarded));
         } else {
+            // Each of these ignores a sequence number that is not its own.
             self.on_holder_ack(step, ack.sequence);
             self.fast_prober.on_ack(step, ack.sequence);
         }
@@ -266,6 +273,10 @@ impl Swim {
         }
     }
 
+    fn reset_tcp_only_acks(&mut self, name: &str) {
+        self.update_tcp_only_acks(name, |_| 0);
+    }
+
     /// Updates a node's count of consecutive TCP-only acks and returns the new count.
     fn update_tcp_only_acks(&mut self, name: &str, change: impl FnOnce(u8) -> u8) -> u8 {
         let slot = self.members.find(name);
@@ -277,8 +288,8 @@ impl Swim {
     }
 
     /// Handles a refused TCP ping, which means that no process listens at the node's address. No
-    /// ack will follow, so the node is suspected immediately. If it is only restarting, it has the
-    /// usual time to refute. The host responded, so the local health score is not affected.
+    /// ack will follow, so the node is suspected immediately. A node that is only restarting has
+    /// the usual time to refute. The host responded, so the local health score is not affected.
     pub(super) fn on_stream_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         if let Some(probe) = self.probes.finish(sequence) {
             self.failures.probes_failed += 1;
@@ -298,6 +309,7 @@ impl Swim {
     ) {
         // A ping for another name is meant for a node that used to have this address. An ack would
         // make that node appear alive.
+        // A ping without a name is meant for any node.
         if !ping.node.is_empty() && *ping.node != *self.own().name {
             return;
         }
@@ -341,18 +353,20 @@ impl Swim {
 
         let own = self.own().clone();
         let ping = own.ping(request.node, sequence);
-        // Only a regular probe names its source, so `reply_to.is_member` is false if the request
-        // comes from a fast prober. The ping then carries no broadcasts. Such a request also starts
-        // no probe round, or the probers would trigger each other forever.
-        let is_member = reply_to.is_member && self.is_member_at(request.node, address);
-        self.send(step, Recipient { address, is_member }, &ping);
-        if is_member {
+        // The ping carries broadcasts and starts a probe round only if a member's regular probe
+        // asks about another member. A fast prober's request names no source, so `reply_to` is then
+        // not a member. If such a request started a round, the probers would trigger each other
+        // forever.
+        let is_regular_probe = reply_to.is_member && self.is_member_at(request.node, address);
+        self.send(step, Recipient { address, is_member: is_regular_probe }, &ping);
+        if is_regular_probe {
             self.request_probe_round(step.now, request.node);
         }
     }
 
-    /// Chooses where to reply: the source that the sender names if it is a member, otherwise the
-    /// packet's origin. A forged source thus cannot direct acks at a third party.
+    /// Chooses where to reply. If `source`, the reply address in the message, is a member, the
+    /// reply goes there. Otherwise it goes to `from`, the packet's origin. A forged source thus
+    /// cannot direct acks at a third party.
     fn reply_recipient(&self, from: SocketAddr, source: Option<PingSource<'_>>) -> Recipient {
         if let Some(source) = source
             && let Some(address) = self.normalize_address(source.address)

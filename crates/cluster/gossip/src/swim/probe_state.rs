@@ -1,4 +1,5 @@
-//! The state of the probes in flight.
+//! The state of the probes in flight. A node that is asked for an indirect ping (a *helper*) sends
+//! a *nack* if the target does not ack.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,14 +11,15 @@ use crate::actions::Time;
 /// The probe in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
+    /// The name of the probed node.
     pub(super) name: Name,
     pub(super) sequence: u32,
     pub(super) sent_at: Time,
     /// When to send the indirect pings; `None` once they have been sent.
     pub(super) indirect_at: Option<Time>,
-    /// Number of nacks expected from the helpers, the nodes that were asked for an indirect ping.
-    /// `nacks` counts those received.
+    /// Number of nacks expected from the helpers.
     pub(super) nacks_expected: u32,
+    /// Number of nacks received.
     pub(super) nacks: u32,
 }
 
@@ -26,7 +28,7 @@ pub(super) struct Probe {
 pub(super) struct RelayedPing {
     /// The sequence number of this node's ping.
     pub(super) sequence: u32,
-    /// The requester's sequence number, which it expects in the ack.
+    /// The sequence number that the requester expects in the ack.
     pub(super) requester_sequence: u32,
     pub(super) reply_to: Recipient,
     /// Whether the requester wants a nack on failure.
@@ -39,15 +41,17 @@ pub(super) struct RelayedPing {
 #[derive(Debug)]
 pub(super) struct Probes {
     pub(super) running: Option<Probe>,
-    /// The node and sequence number of the last probe that was acked over TCP.
+    /// The node and sequence number of the last probe that was acked over TCP, so that a late UDP
+    /// ack of the same probe can be recognized.
     pub(super) last_tcp_ack: Option<(Name, u32)>,
     /// Number of probes that were acked since a ping last arrived.
     pub(super) acked_since_pinged: u32,
     /// When the current probe ends and the next one starts.
     pub(super) next: Time,
-    /// The pings relayed for other nodes, oldest first. All have the same timeout, and their
-    /// sequence numbers increase.
+    /// The pings relayed for other nodes, oldest first. All have the same timeout and increasing
+    /// sequence numbers, so the queue is sorted by both.
     pub(super) relayed: VecDeque<RelayedPing>,
+    /// The last sequence number used, by any kind of ping.
     pub(super) sequence: u32,
 }
 
@@ -65,6 +69,7 @@ impl Probes {
         }
     }
 
+    /// Returns when `Swim::probe_tick` next has work to do.
     pub(super) fn deadline(&self) -> Time {
         let indirect_at = self.running.as_ref().and_then(|probe| probe.indirect_at);
         let expires = self.relayed.front().map(|relayed| relayed.expires);

@@ -1,5 +1,8 @@
 //! Handles alive, suspect and dead messages. The highest incarnation wins, and only a node itself
 //! may increase its incarnation.
+//!
+//! Suspect and dead messages are *accusations*. A node *refutes* an accusation by broadcasting an
+//! alive message with a higher incarnation.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,20 +47,21 @@ impl Swim {
         }
     }
 
-    /// Validates an alive message and returns its address; `None` if it is unusable.
+    /// Validates an alive message. Returns its normalized address, or `None` if the message is
+    /// invalid.
     fn validate_alive(&self, alive: &Alive<'_>) -> Option<SocketAddr> {
-        let Versions([min, max, ..]) = alive.versions;
+        let Versions([min_version, max_version, ..]) = alive.versions;
         let address = self.normalize_address(alive.address)?;
         let valid = is_valid_name(alive.node)
             && alive.meta.len() <= MAX_META_BYTES
-            && min != 0
-            && min <= max;
+            && min_version != 0
+            && min_version <= max_version;
         valid.then_some(address)
     }
 
-    /// Handles an alive message about this node. Unless it repeats this node's own announcement, it
-    /// comes from an earlier run or from another node with the same name, and is refuted or
-    /// reported as a conflict.
+    /// Handles an alive message about this node. A message with another address comes from another
+    /// node with the same name, and is reported as a conflict. A message that is newer than this
+    /// node's own announcement, or contradicts it, comes from an earlier run and is refuted.
     fn on_alive_about_self(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>) {
         // A delayed alive message must not make a leaving node refute its own departure.
         if self.leaving != LeavePhase::NotLeaving {
@@ -95,7 +99,7 @@ impl Swim {
             return; // Nothing new. This is the most common case.
         }
 
-        // Reuse the stored `meta` (serf's encoded tags) if it is unchanged.
+        // Reuse the stored `meta` (serf's encoded tags) if it is unchanged, to avoid an allocation.
         let meta: Arc<[u8]> = if *record.node.meta == *alive.meta {
             Arc::clone(&record.node.meta)
         } else {
@@ -218,6 +222,7 @@ impl Swim {
                     self.start_suspicion(step, slot, accusation);
                 }
             }
+            // Here, `NotSuspect` means that the node is already dead or has left.
             Confirmation::Redundant | Confirmation::NotSuspect => {}
         }
     }
@@ -230,9 +235,8 @@ impl Swim {
         accusation: &Accusation<'_>,
     ) {
         self.failures.suspicions += 1;
-        // Ask for a fast probe round (the servers' quick reachability check) before the node
-        // becomes suspect, because such a request may be dropped for a node that is already
-        // suspect.
+        // Request a fast probe round (the servers' quick reachability check) before changing the
+        // state, because `request_probe_round` may ignore a node that is already suspect.
         self.request_probe_round(step.now, accusation.node);
         self.broadcast(slot, &Message::Suspect(*accusation));
 
@@ -242,10 +246,11 @@ impl Swim {
         let suspicion = Suspicion::new(step.now, from, bounds);
         self.members.suspect(slot, suspicion, step.now);
 
+        // Another node may be waiting to take over the suspect's name.
         self.reconsider_claims(step, slot);
     }
 
-    /// Handles a dead message. It is a leave if the node sent it about itself.
+    /// Handles a dead message. The message announces a leave if the accuser is the node itself.
     pub(super) fn on_dead(&mut self, step: &mut StepContext<'_>, accusation: &Accusation<'_>) {
         let Some((slot, record)) = self.accused_record(step.now, "dead", accusation) else {
             return;
@@ -257,8 +262,8 @@ impl Swim {
 
         let is_leave = accusation.from == accusation.node;
         if is_leave && slot != LOCAL_SLOT && self.is_disputed(accusation.node) {
-            // Two nodes have claimed this name, and the leave may come from the one that was denied
-            // it. If the holder of the name has really left, probes will soon detect that.
+            // Two nodes use this name, and the leave may come from the node whose claim was
+            // rejected. If the holder of the name has really left, probes will soon detect that.
             return self.withdraw_claims(accusation.node);
         }
         if slot == LOCAL_SLOT && self.leaving == LeavePhase::NotLeaving {
@@ -279,8 +284,8 @@ impl Swim {
         }
     }
 
-    /// Broadcasts that the node in `slot` is dead, which it will refute if it is alive. For the
-    /// local slot, this announces that this node is leaving.
+    /// Marks the node in `slot` as dead and broadcasts that. A node that is alive will refute the
+    /// broadcast. For `LOCAL_SLOT`, the broadcast announces that this node is leaving.
     pub(super) fn declare_dead(&mut self, step: &mut StepContext<'_>, slot: Slot) {
         let Some(record) = self.members.get(slot) else {
             return;
@@ -292,7 +297,8 @@ impl Swim {
         self.on_dead(step, &accusation);
     }
 
-    /// Returns the accused node, unless it is unknown or the accusation is stale or invalid.
+    /// Returns the accused node, unless that node is unknown or the accusation is stale or invalid.
+    /// `message_type` is used only for logging.
     fn accused_record(
         &mut self,
         now: Time,
@@ -309,8 +315,9 @@ impl Swim {
         Some((slot, self.members.get(slot)?))
     }
 
-    /// Whether an incarnation is plausible. All nodes must use the same rule: a claim that peers
-    /// accept but the accused node ignores would never be refuted.
+    /// Whether a message may claim the incarnation `claimed` for the node in `slot`. All nodes must
+    /// use the same rule: a claim that peers accept but the accused node ignores would never be
+    /// refuted.
     fn is_plausible(
         &mut self,
         now: Time,
@@ -339,18 +346,18 @@ impl Swim {
         false
     }
 
-    /// Broadcasts an alive message with an incarnation above both `accused` and this node's current
-    /// one.
-    fn refute(&mut self, accused: u32) {
+    /// Broadcasts an alive message with an incarnation above both `claimed` and this node's current
+    /// incarnation.
+    fn refute(&mut self, claimed: u32) {
         // Lifeguard: being accused suggests that this node is slow to respond.
         self.degrade_health(1);
         let own_incarnation = self.members.own().incarnation;
-        self.broadcast_alive(own_incarnation.max(accused));
+        self.broadcast_alive(own_incarnation.max(claimed));
     }
 
-    /// Advances this node's incarnation to one above `after` and broadcasts its state.
-    pub(super) fn broadcast_alive(&mut self, after: u32) {
-        let incarnation = after.saturating_add(1);
+    /// Sets this node's incarnation to one above `previous`, and broadcasts an alive message.
+    pub(super) fn broadcast_alive(&mut self, previous: u32) {
+        let incarnation = previous.saturating_add(1);
         self.members.set_incarnation(LOCAL_SLOT, incarnation);
         let own = self.own().clone();
         self.broadcast(LOCAL_SLOT, &Message::Alive(own.alive(incarnation)));
@@ -421,7 +428,8 @@ impl Swim {
     }
 }
 
-/// Returns whether the layer above admits `node` as alive, and notifies it of a rejection.
+/// Returns whether the layer above admits `node` as alive. A rejection is also reported to that
+/// layer as an event.
 fn check_admission(step: &mut StepContext<'_>, node: &Node) -> bool {
     let Err(reason) = step.delegate.check_node(node, SwimState::Alive) else {
         return true;

@@ -23,9 +23,9 @@ pub struct SuspicionBounds {
 impl SuspicionBounds {
     /// Computes the bounds for a pool of `nodes`, including known dead ones.
     pub fn new(config: &SwimConfig, nodes: usize) -> Self {
-        // The number of confirmations is chosen as in memberlist. `others` excludes this node and
-        // the suspect, which cannot confirm.
+        // As in memberlist, a suspicion needs two confirmations fewer than the multiplier.
         let wanted = config.suspicion_multiplier.saturating_sub(2);
+        // Two nodes cannot confirm: this node and the suspect.
         let others = u32::try_from(nodes.saturating_sub(2)).unwrap_or(u32::MAX);
         let confirmations = if others < wanted { 0 } else { wanted };
 
@@ -95,6 +95,7 @@ impl Suspicion {
         self.started += time;
     }
 
+    /// Returns the number of confirmations. The first accuser does not count as one.
     fn confirmed(&self) -> u32 {
         u32::try_from(self.accusers.len().saturating_sub(1)).unwrap_or(u32::MAX)
     }
@@ -115,11 +116,12 @@ mod tests {
 
     #[test]
     fn bounds_scale_with_log_of_pool_size() {
-        for (nodes, shortest) in [(4, 4.0), (10, 4.0), (20, 5.204), (100, 8.0), (1_000, 12.0)] {
+        // The minimum is 4 s times the base-10 logarithm of the pool size, but at least 4 s.
+        for (nodes, min_seconds) in [(4, 4.0), (10, 4.0), (20, 5.204), (100, 8.0), (1_000, 12.0)] {
             let bounds = SuspicionBounds::new(&SwimConfig::lan(), nodes);
             assert_eq!(bounds.confirmations, 2);
             assert!(
-                (bounds.min.as_secs_f64() - shortest).abs() < 0.005,
+                (bounds.min.as_secs_f64() - min_seconds).abs() < 0.005,
                 "{nodes} nodes: {bounds:?}"
             );
             assert_eq!(bounds.max, bounds.min * 6);
@@ -130,6 +132,8 @@ mod tests {
     fn each_confirmation_shortens_the_wait() {
         let bounds = SuspicionBounds::new(&SwimConfig::lan(), 9);
         let waits: Vec<_> = (0..=3).map(|confirmed| bounds.timeout(confirmed)).collect();
+        // The first confirmation removes ln 2 / ln 3 of the 20 s between the bounds, and the second
+        // removes the rest.
         assert_eq!(waits, [24_000, 11_381, 4_000, 4_000].map(Duration::from_millis));
     }
 
@@ -144,6 +148,7 @@ mod tests {
         assert!(suspicion.confirm("b"));
         assert!(!suspicion.confirm("b"));
         assert!(suspicion.confirm("c"));
+        // The suspicion already has the two confirmations that it needs.
         assert!(!suspicion.confirm("d"));
         assert_eq!(suspicion.deadline(), Duration::from_secs(4));
     }

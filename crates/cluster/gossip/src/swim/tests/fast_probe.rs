@@ -10,8 +10,8 @@ use crate::wire::{Ack, IndirectPing, PingSource};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Creates a pool with the given fast probers. Regular SWIM probes are too rare in it to interfere
-/// with a test.
+/// Creates a pool with the given fast probers. The probe interval is so long that regular SWIM
+/// probes do not interfere with a test.
 fn pool(probers: &[&str]) -> Fixture {
     let config = SwimConfig {
         probe_interval: SECOND * 1_000_000,
@@ -115,8 +115,8 @@ fn node_that_most_probers_cannot_reach_is_unreachable_after_600_ms_but_stays_ali
     let mut fixture = pool(&["own", "a", "b"]);
     fixture.receive_request_from_probe();
 
-    assert!(fixture.run(SECOND * 59 / 100, nacks(&["a"])).is_empty());
-    assert_eq!(fixture.run(SECOND / 100, nacks(&["a"])), ["unreachable x"]);
+    assert!(fixture.run(Duration::from_millis(590), nacks(&["a"])).is_empty());
+    assert_eq!(fixture.run(Duration::from_millis(10), nacks(&["a"])), ["unreachable x"]);
     assert_eq!(fixture.state("x"), Some((SwimState::Alive, 1)));
     assert!(fixture.advance(SECOND * 5).is_empty(), "the probe round is over");
 }
@@ -131,16 +131,18 @@ fn suspicion_starts_a_probe_round() {
 #[test]
 fn node_is_unreachable_only_if_a_majority_of_probers_cannot_reach_it() {
     let five = ["own", "a", "b", "c", "d"];
-    // Columns: the probers, the nodes that nack, and the number of `unreachable` events. If there
-    // is only one prober, it pings through ordinary nodes. In the last row, the local node is not a
-    // prober.
+    // Columns: the probers, the nodes that nack, and the number of `unreachable` events.
     for (probers, replies, event_count) in [
         (&five[..3], nacks(&[]), 0),
+        // Neither `c` nor `d` is a prober, so neither is asked.
         (&five[..3], nacks(&["c", "d"]), 0),
+        // The local node and `a` are only two of five probers. With `d`, they are a majority.
         (&five[..], nacks(&["a"]), 0),
         (&five[..], nacks(&["a", "d"]), 1),
+        // A single prober pings through ordinary nodes.
         (&five[..1], nacks(&[]), 0),
         (&five[..1], nacks(&["a", "b", "c", "d"]), 1),
+        // The local node is not a prober.
         (&five[1..], nacks(&["a", "b", "c", "d"]), 0),
     ] {
         let mut fixture = pool(probers);
@@ -189,7 +191,8 @@ fn silent_watched_nodes_do_not_delay_others() {
     fixture.fast_probe(FastProbeInput::Watch(names(&["c", "x", "d"])));
     fixture.run(SECOND, nacks(&[]));
     let [directly, ..] = ack_paths();
-    assert_eq!(fixture.run(SECOND / 20, directly), ["reachable x"]);
+    let one_beat = Duration::from_millis(50);
+    assert_eq!(fixture.run(one_beat, directly), ["reachable x"]);
 
     fixture.fast_probe(FastProbeInput::Watch(Vec::new()));
     assert!(fixture.advance(SECOND).is_empty());
@@ -217,6 +220,7 @@ fn stalled_prober_restarts_its_rounds() {
     // Stall for half a second: the clock advances without ticks.
     fixture.now += SECOND / 2;
 
+    // The restarted round needs its full 600 ms again.
     assert!(fixture.run(SECOND / 2, nacks(&["a"])).is_empty());
     assert_eq!(fixture.run(SECOND / 5, nacks(&["a"])), ["unreachable x"]);
 }
@@ -237,6 +241,7 @@ fn probe_timeout_sends_an_indirect_ping_to_one_prober() {
     let all = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
     let mut fixture = Fixture::with_peers(&all);
     fixture.fast_probe(FastProbeInput::SetProbers(names(&["a"])));
+    // Run as many regular probes as there are nodes, and let each direct ping time out.
     for _ in all {
         let (target, sequence) = fixture.next_ping();
         let sent = fixture.advance(SECOND / 2);

@@ -25,6 +25,7 @@ fn nodes_that_a_push_pull_lists_as_dead_become_suspects() {
         ("c", Some((SwimState::Left, 1))),
         ("d", Some((SwimState::Alive, 3))),
         ("e", Some((SwimState::Alive, 1))),
+        // Only an alive entry adds an unknown node.
         ("f", None),
         ("own", Some((SwimState::Alive, 5))),
     ] {
@@ -49,6 +50,7 @@ fn node_that_is_not_admitted_makes_a_join_fail_but_not_a_periodic_push_pull() {
     assert_eq!(fixture.delegate.merged.len(), 0);
 
     fixture.receive_push_pull(&remote).unwrap();
+    // `a` is added, and `b` alone is rejected.
     assert_eq!(fixture.swim.len(), 2);
     assert_eq!(fixture.delegate.merged.len(), 1);
 }
@@ -64,7 +66,9 @@ fn merge_requires_compatible_versions() {
         (Versions([1, 5, 2, 2, 7, 7]), SwimState::Dead, false),
         // The remote node does not support the version that this node speaks.
         (Versions([3, 5, 3, 2, 5, 4]), SwimState::Alive, false),
+        // A dead node does not narrow the range of supported versions.
         (Versions([3, 5, 3, 2, 5, 4]), SwimState::Dead, true),
+        // The remote node does not support the version of serf that this node speaks.
         (Versions([1, 5, 2, 2, 3, 3]), SwimState::Alive, false),
         // The remote node reports no versions: the merge succeeds, but the node is not added.
         (Versions([0; 6]), SwimState::Alive, true),
@@ -89,6 +93,7 @@ fn merge_requires_compatible_versions() {
         let is_added = accepted && state == SwimState::Alive && theirs == Versions::OWN;
         let pool_size = if is_added { 2 } else { 1 };
         assert_eq!(fixture.swim.len(), pool_size, "{theirs:?}");
+        // The push/pull has no state of the layer above, so the delegate merges nothing.
         assert_eq!(fixture.delegate.merged.len(), 0);
     }
 }
@@ -100,7 +105,8 @@ fn push_pull_contains_all_nodes_or_none() {
     // State 0 is alive and 2 is dead.
     for (include_nodes, expected) in [(true, &[("own", 0), ("a", 0), ("b", 2)][..]), (false, &[])] {
         let mut out = Vec::new();
-        fixture.swim.write_push_pull(true, include_nodes, &mut fixture.delegate, &mut out);
+        let join = true;
+        fixture.swim.write_push_pull(join, include_nodes, &mut fixture.delegate, &mut out);
 
         let Ok(StreamMessage::PushPull(written)) = StreamMessage::decode(&out) else {
             panic!("{out:?} is not a push/pull");
@@ -133,6 +139,7 @@ fn periodic_push_pulls_go_only_to_alive_nodes() {
         }
     }
 
+    // The 100 probes take 100 s, and a push/pull is due every 30 s.
     assert!((3..=4).contains(&exchanges), "{exchanges} in 100 s");
 }
 
@@ -165,7 +172,8 @@ fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
     fixture.receive(Message::Dead(accusation("a", 1, "b")));
     // A dead message from the node itself is a leave.
     fixture.receive(Message::Dead(accusation("b", 1, "b")));
-    // Queues a broadcast and ticks at `after` seconds. Returns the addresses that were sent to.
+    // Queues a message of the layer above (type 8) and ticks at `after` seconds. Returns the
+    // addresses that were sent to.
     let mut recipients_at = |after: u64| {
         fixture.now = Duration::from_secs(after);
         fixture.delegate.broadcasts.push(None, b"\x08news".as_slice().into());
@@ -174,6 +182,7 @@ fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
         fixture.sent().iter().map(|packet| packet.to).collect::<Vec<_>>()
     };
 
+    // A dead node receives gossip for 30 s.
     assert_eq!(recipients_at(2), [address_of("a")]);
     assert_eq!(recipients_at(30), [address_of("a")]);
     assert_eq!(recipients_at(31), []);
@@ -197,5 +206,6 @@ fn delegate_broadcasts_follow_swim_broadcasts() {
 fn user_messages_reach_the_delegate() {
     let mut fixture = Fixture::with_peers(&[]);
     fixture.receive(Message::User(b"x"));
+    // The event shows the fixture's default sender, and `x` as a byte.
     assert_eq!(fixture.events(), ["user 192.0.2.9:9 [120]"]);
 }

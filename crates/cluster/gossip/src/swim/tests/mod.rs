@@ -73,8 +73,8 @@ impl Delegate for RecordingDelegate {
         out.extend_from_slice(&self.payload);
     }
 
-    fn piggyback(&mut self, budget: &mut PacketBudget<'_>, max_transmits: u32) {
-        self.broadcasts.fill(budget, max_transmits, |_| {});
+    fn piggyback(&mut self, budget: &mut PacketBudget<'_>, retransmit_limit: u32) {
+        self.broadcasts.fill(budget, retransmit_limit, |_| {});
     }
 
     fn write_state(&mut self, join: bool, out: &mut Vec<u8>) {
@@ -126,7 +126,8 @@ struct Fixture {
     now: Time,
 }
 
-/// Node `a` is at 10.0.0.1:8301, `b` at 10.0.0.2:8301, and so on.
+/// Node `a` is at 10.0.0.1:8301, `b` at 10.0.0.2:8301, and so on. Only the first letter of the name
+/// counts.
 fn address_of(name: &str) -> SocketAddr {
     let last = name.bytes().next().unwrap() - b'a' + 1;
     SocketAddr::from(([10, 0, 0, last], 8301))
@@ -202,8 +203,9 @@ fn describe_packet(payload: &[u8]) -> Vec<String> {
 
 impl Fixture {
     fn new(config: SwimConfig) -> Self {
+        let seed = 7;
         Self {
-            swim: Swim::new(config, node("own"), 7, Time::ZERO),
+            swim: Swim::new(config, node("own"), seed, Time::ZERO),
             delegate: RecordingDelegate::default(),
             actions: Actions::new(),
             now: Time::ZERO,
@@ -251,12 +253,14 @@ impl Fixture {
 
     /// Delivers the push/pull of a joining peer.
     fn receive_join(&mut self, nodes: &[(&str, u32, SwimState)]) -> Result<(), SwimError> {
-        self.handle(push_pull_input(nodes, true))
+        let join = true;
+        self.handle(push_pull_input(nodes, join))
     }
 
     /// Delivers a periodic push/pull.
     fn receive_push_pull(&mut self, nodes: &[(&str, u32, SwimState)]) -> Result<(), SwimError> {
-        self.handle(push_pull_input(nodes, false))
+        let join = false;
+        self.handle(push_pull_input(nodes, join))
     }
 
     /// Advances the clock by `time`, ticking at each deadline. Returns the packets sent meanwhile.
@@ -276,6 +280,7 @@ impl Fixture {
             let before = self.swim.probes.next;
             self.now = self.swim.deadline();
             self.handle(Input::Tick).unwrap();
+            // `probes.next` moves whenever a probe starts.
             if self.swim.probes.next != before
                 && let Some(running) = self.swim.probes.running()
             {
@@ -285,7 +290,7 @@ impl Fixture {
         panic!("no ping in 1,000 ticks");
     }
 
-    /// Takes the packets sent since the last call.
+    /// Takes the packets sent since the last call, and discards all other actions.
     fn sent(&mut self) -> Vec<Sent> {
         let mut sent = Vec::new();
         for OutgoingPacket { to, checksum, payload } in self.actions.packets() {
@@ -296,11 +301,12 @@ impl Fixture {
         sent
     }
 
-    /// Drains the broadcast queue and returns each message once.
+    /// Drains the broadcast queue and returns each message once, in alphabetical order.
     fn take_broadcasts(&mut self) -> Vec<String> {
         let mut bytes = Vec::new();
         let mut lengths = Vec::new();
-        let mut budget = PacketBudget::new(60_000, 0, &mut bytes, &mut lengths);
+        let room_for_all = 60_000;
+        let mut budget = PacketBudget::new(room_for_all, 0, &mut bytes, &mut lengths);
         // With a retransmit limit of 1, each broadcast leaves the queue once it is packed.
         self.swim.queue.fill(&mut budget, 1, |_| {});
         if lengths.is_empty() {

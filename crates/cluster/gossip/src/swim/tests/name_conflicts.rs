@@ -66,7 +66,8 @@ fn moved_node_is_accepted_after_a_second_without_ack() {
     assert_eq!(fixture.address("a"), OTHER_ADDRESS);
 }
 
-/// Delivers a claim on the name `a`, and the holder's ack that rejects it.
+/// Delivers a claim on the name `a` with incarnation 9, and the holder's ack, which rejects the
+/// claim.
 fn reject_claim(fixture: &mut Fixture) {
     fixture.receive(moved(9));
     let sequence = fixture.take_stream_ping().unwrap().sequence;
@@ -172,6 +173,7 @@ fn challenged_node_is_declared_dead_when_it_refuses_the_tcp_ping() {
     fixture.handle(Input::Challenge { node: "b" }).unwrap();
     let sequence = fixture.take_stream_ping().unwrap().sequence;
     fixture.handle(Input::StreamAck { sequence }).unwrap();
+    // Pass the deadline of the challenge, which is 1 s.
     fixture.now += Duration::from_secs(2);
     fixture.handle(Input::Tick).unwrap();
     assert_eq!(fixture.state("b"), Some((SwimState::Alive, 1)));
@@ -200,6 +202,7 @@ fn stale_gossip_about_previous_address_is_not_a_conflict() {
     fixture.handle(Input::StreamRefused { sequence }).unwrap();
     fixture.events();
 
+    // Gossip about the old address looks like a claim, so the new address is pinged.
     fixture.receive(Message::Alive(alive("a", 1)));
     let StreamPing { to, sequence } = fixture.take_stream_ping().unwrap();
     assert_eq!(to, OTHER_ADDRESS);
@@ -222,6 +225,7 @@ fn claims_are_bounded_and_rate_limited() {
     // At most 256 claims are tracked, and each causes one TCP ping.
     assert_eq!(fixture.actions.requests.len(), 256);
 
+    // The table of claims is full, so a claim from yet another port causes no ping.
     fixture.actions.clear();
     fixture.receive(moved(1));
     assert!(fixture.take_stream_ping().is_none());

@@ -32,8 +32,8 @@ fn merge_side(fixture: &mut Fixture, side: Side) {
     fixture.receive_push_pull(&nodes).unwrap();
 }
 
-/// Generates one side of a push/pull. A node that it reports as suspect or dead gets its
-/// incarnation from `accused`.
+/// Generates one side of a push/pull. `accused` has the incarnation at which each node in `NAMES`
+/// is reported if it is suspect or dead.
 fn side(accused: [u32; 3]) -> impl Strategy<Value = Side> {
     accused.map(|accused| {
         prop_oneof![
@@ -44,6 +44,7 @@ fn side(accused: [u32; 3]) -> impl Strategy<Value = Side> {
     })
 }
 
+/// Generates the sides of several push/pulls, which all accuse a node at the same incarnation.
 fn sides() -> impl Strategy<Value = Vec<Side>> {
     proptest::array::uniform3(1_u32..9)
         .prop_flat_map(|accused| proptest::collection::vec(side(accused), 1..6))

@@ -38,6 +38,7 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
     let (name, sequence) = fixture.next_ping();
     fixture.sent();
+    // The direct ping times out after 500 ms, and three other nodes are then asked.
     let sent = fixture.advance(Duration::from_millis(500));
     let request_text = format!("indirect {name} {} true", address_of(&name));
     let requests: Vec<_> = sent.iter().filter(|packet| packet.contains(&request_text)).collect();
@@ -58,6 +59,7 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
         deadline: fixture.swim.probes.next,
     };
     assert_eq!(fixture.actions.requests, [request]);
+    // The TCP ping has the remaining half of the probe interval.
     assert_eq!(fixture.swim.probes.next, fixture.now + Duration::from_millis(500));
 }
 
@@ -135,6 +137,7 @@ fn peers_with_protocol_version_2_get_no_tcp_ping_or_nack_request() {
 fn unreachable_node_becomes_suspect() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     let (name, _) = fixture.next_ping();
+    // A probe fails at the end of its interval of 1 s.
     fixture.advance(Duration::from_millis(999));
     assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
 
@@ -159,7 +162,7 @@ fn refused_connection_causes_immediate_suspicion() {
     // The host responded, so the problem is not local.
     assert_eq!(fixture.swim.health_score(), 0);
 
-    // The suspect still gets the normal suspicion timeout, and the probe schedule is unchanged.
+    // The suspect still gets the normal suspicion timeout of 4 s.
     fixture.advance(Duration::from_millis(3_999));
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
 
@@ -216,6 +219,7 @@ fn health_score_is_capped_and_scales_probe_interval() {
     assert_eq!(fixture.swim.health_score(), 7);
 
     fixture.next_ping();
+    // The interval of 1 s is multiplied by the score plus one.
     assert_eq!(fixture.swim.probes.next.saturating_sub(fixture.now), Duration::from_secs(8));
 }
 
@@ -258,6 +262,7 @@ fn acks_go_to_a_member_or_the_packet_origin() {
         (Some(source("x")), from),
     ] {
         let mut fixture = Fixture::with_peers(&["a"]);
+        // Queue a broadcast that could be piggybacked.
         fixture.receive(Message::Alive(alive("b", 1)));
 
         let ping = Ping { sequence: 9, node: "own", source };
@@ -285,8 +290,10 @@ fn indirect_ping_ack_is_relayed() {
     fixture.receive(Message::IndirectPing(indirect_ping(77, "b")));
     assert_eq!(fixture.sent(), [Sent::new(address_of("b"), &["ping b"])]);
     let sequence = fixture.swim.probes.sequence;
+    // The relayed ping has a local sequence number rather than the requester's.
     assert_ne!(sequence, 77);
 
+    // A duplicate ack is not relayed again.
     fixture.receive(ack(sequence));
     fixture.receive(ack(sequence));
     assert_eq!(fixture.sent(), [Sent::new(address_of("a"), &["ack 77 []"])]);
@@ -324,6 +331,7 @@ fn relayed_pings_are_bounded_and_evict_the_oldest() {
     fixture.sent();
     assert_eq!(fixture.swim.probes.relayed_count(), 1_024);
 
+    // The first ping was evicted, so its ack is not relayed. The ack of the second ping is.
     fixture.receive(ack(first));
     assert_eq!(fixture.sent(), []);
 
@@ -332,6 +340,7 @@ fn relayed_pings_are_bounded_and_evict_the_oldest() {
 
     let sent = fixture.advance(Duration::from_millis(500));
     let nacks = sent.iter().filter(|packet| packet.messages[0].starts_with("nack"));
+    // All retained pings time out, except the one that was acked.
     assert_eq!(nacks.count(), 1_023);
     assert_eq!(fixture.swim.probes.relayed_count(), 0);
 }

@@ -92,6 +92,7 @@ fn false_claims_about_self_are_refuted() {
     // Columns: the kind of claim, its incarnation, and this node's incarnation afterwards. This
     // node starts at incarnation 1.
     for (kind, incarnation, expected) in [
+        // A claim with incarnation 0 is stale, and needs no refutation.
         (Update::Suspect, 0, 1),
         (Update::Suspect, 1, 2),
         (Update::Suspect, 50, 51),
@@ -100,6 +101,7 @@ fn false_claims_about_self_are_refuted() {
         (Update::Dead, 7, 8),
         (Update::Leave, 1, 2),
         (Update::Alive, 0, 1),
+        // This claim only repeats the node's own announcement.
         (Update::Alive, 1, 1),
         (Update::Alive, 2, 3),
         (Update::Suspect, 1 << 31, 1 + (1 << 31)),
@@ -145,7 +147,8 @@ fn every_claim_that_peers_accept_is_refuted() {
             let mut accused = Fixture::with_peers(&["a"]);
             let mut other = Fixture::with_peers(&["own2"]);
 
-            // The peer accepts the claim about the node it knows as `own2`.
+            // The peer accepts the claim. The peer is named `own` too, so it knows the accused node
+            // as `own2`.
             other.apply(kind, "own2", claimed);
             assert_eq!(other.incarnation("own2"), claimed, "{kind:?}");
 
@@ -227,6 +230,7 @@ fn port_0_in_an_alive_message_is_replaced_by_the_local_port() {
 
 #[test]
 fn invalid_alive_messages_are_ignored() {
+    // A name has at most 255 bytes, and meta at most 512.
     let long_name = "n".repeat(256);
     let base = alive("a", 1);
     let bad = [
@@ -265,6 +269,7 @@ fn node_rejected_by_delegate_is_not_added() {
 
 #[test]
 fn full_table_evicts_oldest_dead_node_but_no_live_one() {
+    // The local node and three peers fill the table.
     let config = SwimConfig { max_nodes: 4, ..SwimConfig::lan() };
     let mut fixture = Fixture::configured(config, &["a", "b", "c"]);
     fixture.apply(Update::Alive, "d", 1);
@@ -311,6 +316,8 @@ fn silent_suspect_is_declared_dead_at_timeout() {
 
 #[test]
 fn confirmations_shorten_suspicion_timeout() {
+    // The first accuser starts the suspicion. Each further distinct accuser shortens the timeout,
+    // until two have confirmed it.
     for (accusers, millis) in [
         (&["b"][..], 24_000),
         (&["b", "b", "b"], 24_000),
@@ -365,6 +372,7 @@ fn local_stall_extends_suspicion_timeouts() {
 
     assert_eq!(fixture.state("a"), Some((SwimState::Suspect, 1)));
     let (deadline, _) = fixture.swim.members.next_suspicion().unwrap();
+    // Without the stall, the suspicion would have expired at 4 s.
     assert_eq!(deadline, Duration::from_secs(4) + lag);
 }
 
@@ -392,6 +400,7 @@ fn meta_update_is_broadcast_with_next_incarnation() {
 fn leave_is_retransmitted_and_stops_refutation() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     fixture.handle(Input::Leave).unwrap();
+    // A repeated leave has no effect.
     fixture.handle(Input::Leave).unwrap();
     for kind in [Update::Suspect, Update::Dead, Update::Alive] {
         fixture.apply(kind, "own", 2);
@@ -418,6 +427,7 @@ fn leave_completes_immediately_without_peers() {
     fixture.handle(Input::Leave).unwrap();
     fixture.apply(Update::Dead, "a", 1);
     fixture.events();
+    // The next gossip round, at most 200 ms later, finds that no peer is left.
     fixture.advance(Duration::from_millis(200));
     assert_eq!(fixture.events(), ["leave broadcast done"]);
 }
