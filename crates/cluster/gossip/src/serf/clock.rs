@@ -7,9 +7,9 @@ use super::LamportTime;
 const MAX_AHEAD: u64 = 1 << 32;
 
 /// Maximum time that a joining node adopts from the gossip pool. This is far above `MAX_AHEAD`,
-/// because a joining node must accept the pool's time, no matter how high it has become. A node
-/// whose clock stayed behind would reject the members' messages, and they would ignore its messages
-/// as too old.
+/// because a joining node must accept the pool's time, no matter how high that time has become. A
+/// node whose clock stayed behind would reject the members' messages, and the members would ignore
+/// the node's messages as too old.
 const MAX_JOIN_TIME: u64 = 1 << 62;
 
 /// One time for each of serf's three Lamport clocks.
@@ -54,14 +54,15 @@ impl LamportClock {
         true
     }
 
-    /// Adopts the time of the pool that this node is joining.
+    /// Advances past the time of the pool that this node is joining. Unlike `witness`, this accepts
+    /// any time up to [`MAX_JOIN_TIME`].
     pub(super) fn join(&mut self, time: LamportTime) {
         if time <= MAX_JOIN_TIME {
             self.resume(time);
         }
     }
 
-    /// Resumes from a time that this node persisted.
+    /// Advances past a time that this node persisted, however far ahead that time is.
     pub(super) fn resume(&mut self, time: LamportTime) {
         self.0 = self.0.max(time.saturating_add(1));
     }
@@ -87,6 +88,7 @@ mod tests {
     fn time_too_far_ahead_is_rejected() {
         let mut clock = LamportClock::new();
         assert!(!clock.witness(u64::MAX));
+        // The clock is at 1, so the highest plausible time is `MAX_AHEAD + 1`.
         assert!(!clock.witness(MAX_AHEAD + 2));
         assert_eq!(clock.time(), 1);
         assert!(clock.witness(MAX_AHEAD + 1));

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use super::LamportTime;
 use super::clock::LamportClock;
 
-/// Maximum number of events per Lamport time. Few members send at once, so it is rarely reached. It
-/// bounds the cost of comparing each new event with all others of its time.
+/// Maximum number of events per Lamport time. The limit bounds the cost of comparing each new event
+/// with all other events of its time. It is rarely reached, because few members send at once.
 const MAX_EVENTS_PER_SLOT: usize = 1_024;
 
 /// Number of most recent Lamport times whose events are retained, in one slot each. Older events
 /// are dropped without being delivered.
 const SLOTS: u64 = 512;
 /// Maximum total size of the retained events.
-const MAX_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 4 * 1_024 * 1_024;
 /// Approximate bytes per event in addition to its name and payload.
 const OVERHEAD_BYTES: usize = 64;
 
@@ -163,6 +163,7 @@ mod tests {
         assert!(!receiver.deliver(9, "a", b""));
         assert!(receiver.deliver(10, "a", b""));
         receiver.events.ignore_before(20);
+        // An earlier time does not lower the minimum.
         receiver.events.ignore_before(15);
         assert!(!receiver.deliver(19, "a", b""));
     }
@@ -181,12 +182,14 @@ mod tests {
         // The events of time 1 have been evicted, but are still not delivered again.
         assert!(!receiver.deliver(1, "a", &payload));
         let retained = receiver.events.slots().len();
+        // Each slot holds about 18 kB, so about 230 of the 500 slots fit in `MAX_BYTES`.
         assert!(retained < 500 && retained > 200, "{retained}");
     }
 
     proptest! {
         #[test]
         fn each_event_is_delivered_once_in_any_order(
+            // Each arrival is a time and a payload. All times fit in the window of 512.
             arrivals in proptest::collection::vec((1_u64..400, 0_u8..3), 0..600),
         ) {
             let mut receiver = Receiver::new(0);

@@ -1,4 +1,5 @@
-//! The names of former members that this node knows about.
+//! The names of former members that this node knows about. The leader uses them to find the catalog
+//! nodes whose agent is gone.
 
 use std::collections::HashSet;
 
@@ -7,7 +8,8 @@ use std::collections::HashSet;
 pub(super) struct FormerMembers(HashSet<String>);
 
 impl FormerMembers {
-    /// Adds a name. If it is new and there are already `limit` names, evicts an arbitrary one.
+    /// Adds a name. If the name is new and there are already `limit` names, evicts an arbitrary
+    /// name.
     pub(super) fn insert(&mut self, name: &str, limit: usize) {
         if self.0.len() >= limit
             && !self.contains(name)
@@ -29,17 +31,18 @@ mod tests {
 
     #[test]
     fn only_a_new_name_evicts_another() {
+        let limit = 2;
         let mut former = FormerMembers::default();
-        former.insert("a", 2);
-        former.insert("b", 2);
+        former.insert("a", limit);
+        former.insert("b", limit);
 
         for known in ["A", "B"] {
-            former.insert(known, 2);
+            former.insert(known, limit);
             assert!(former.contains("a") && former.contains("b"), "{known}");
         }
 
-        former.insert("c", 2);
+        former.insert("c", limit);
         assert!(former.contains("c"));
-        assert_eq!(former.0.len(), 2);
+        assert_eq!(former.0.len(), limit);
     }
 }

@@ -16,17 +16,18 @@ const CAPACITY_PER_MEMBER: usize = 4;
 /// The buffer's capacity in a small pool.
 const MIN_CAPACITY: usize = 1_024;
 
-/// A node's intent to join or leave. At equal Lamport times, leaving wins.
+/// A node's intent to join or leave. `Leave` is declared last so that it compares as greater, and
+/// thus wins at equal Lamport times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Intent {
     Join,
     Leave,
 }
 
-/// Returns how many names received from peers a table may hold, in a pool with this number of
-/// `members`.
-pub(super) fn capacity(members: usize) -> usize {
-    members.saturating_mul(CAPACITY_PER_MEMBER).max(MIN_CAPACITY)
+/// Returns how many unverified names from peers a table may hold, in a pool of `pool_size` members.
+/// The limit applies to this buffer, and to the nodes that respond to a query.
+pub(super) fn capacity(pool_size: usize) -> usize {
+    pool_size.saturating_mul(CAPACITY_PER_MEMBER).max(MIN_CAPACITY)
 }
 
 /// An intent that waits for its node to become a member.
@@ -47,15 +48,15 @@ pub(super) struct IntentBuffer {
 }
 
 impl IntentBuffer {
-    /// Buffers an intent and returns whether it is newer than the previous one. `members` is the
-    /// size of the pool, which determines the capacity. Evicts the oldest entry when full.
+    /// Buffers an intent, unless an intent that is at least as new is already buffered for `node`.
+    /// Returns whether the intent was buffered. Evicts the oldest entry when the buffer is full.
     pub(super) fn insert(
         &mut self,
         node: &str,
         intent: Intent,
         time: LamportTime,
         now: Time,
-        members: usize,
+        pool_size: usize,
     ) -> bool {
         // Gossip repeats and reorders intents, so only a strictly newer one counts.
         if let Some(known) = self.newest.get(node)
@@ -66,7 +67,7 @@ impl IntentBuffer {
 
         self.remove(node);
         // The capacity shrinks with the pool, so more than one entry may have to be evicted.
-        while self.newest.len() >= capacity(members) {
+        while self.newest.len() >= capacity(pool_size) {
             self.drop_oldest();
         }
 
@@ -117,15 +118,16 @@ mod tests {
     use super::*;
 
     const NOW: Time = Time::from_secs(1);
+    const POOL_SIZE: usize = 1;
 
     #[test]
     fn newest_intent_wins_and_leave_wins_ties() {
         let mut intents = IntentBuffer::default();
-        assert!(intents.insert("a", Intent::Join, 5, NOW, 1));
-        assert!(!intents.insert("a", Intent::Join, 5, NOW, 1));
-        assert!(!intents.insert("a", Intent::Leave, 4, NOW, 1));
-        assert!(intents.insert("a", Intent::Leave, 5, NOW, 1));
-        assert!(!intents.insert("a", Intent::Join, 5, NOW, 1));
+        assert!(intents.insert("a", Intent::Join, 5, NOW, POOL_SIZE));
+        assert!(!intents.insert("a", Intent::Join, 5, NOW, POOL_SIZE));
+        assert!(!intents.insert("a", Intent::Leave, 4, NOW, POOL_SIZE));
+        assert!(intents.insert("a", Intent::Leave, 5, NOW, POOL_SIZE));
+        assert!(!intents.insert("a", Intent::Join, 5, NOW, POOL_SIZE));
 
         let newest = BufferedIntent { intent: Intent::Leave, time: 5, received_at: NOW };
         assert_eq!(intents.take("a", NOW), Some(newest));
@@ -135,8 +137,8 @@ mod tests {
     #[test]
     fn intent_expires_after_five_minutes() {
         let mut intents = IntentBuffer::default();
-        intents.insert("a", Intent::Join, 5, NOW, 1);
-        intents.insert("b", Intent::Join, 5, NOW + INTENT_TTL, 1);
+        intents.insert("a", Intent::Join, 5, NOW, POOL_SIZE);
+        intents.insert("b", Intent::Join, 5, NOW + INTENT_TTL, POOL_SIZE);
         intents.expire(NOW + INTENT_TTL);
         assert_eq!(intents.newest.len(), 2);
         assert_eq!(intents.take("a", NOW + INTENT_TTL * 2), None);

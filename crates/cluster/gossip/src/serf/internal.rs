@@ -1,4 +1,5 @@
-//! The internal queries of a gossip pool, whose names begin with `_serf_`.
+//! The internal queries of a gossip pool, whose names begin with `_serf_`. They ping members,
+//! resolve name conflicts and manage the keyring.
 
 use herald_msgpack::{Writer, read_map};
 
@@ -77,6 +78,7 @@ pub(super) fn key_operation(
         INSTALL => KeyOperation::Install(key),
         USE => KeyOperation::Use(key),
         REMOVE => KeyOperation::Remove(key),
+        // The check above leaves only `LIST`.
         _ => KeyOperation::List,
     }))
 }
@@ -90,6 +92,7 @@ pub(super) fn conflict_response(record: Option<&MemberRecord>) -> Vec<u8> {
         return payload;
     };
 
+    // The protocol is memberlist, and the delegate is serf.
     let [protocol_min, protocol_max, protocol_current, delegate @ ..] = record.versions.0;
     let [delegate_min, delegate_max, delegate_current] = delegate;
     // These are the fields of serf's `Member`, sorted by name as in its encoding.

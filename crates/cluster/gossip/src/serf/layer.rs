@@ -25,6 +25,9 @@ use crate::admission::{Admission, AdmissionError, Candidate, Violation};
 use crate::coordinate::{self, Vivaldi};
 use crate::swim::{self, BroadcastQueue, Delegate, Event, Name, Node, PacketBudget, SwimState};
 
+/// Size of the header of a compound packet: type and count.
+const COMPOUND_HEADER_BYTES: usize = 2;
+
 /// The progress of this node's leave. A leave takes two broadcasts: first serf's leave intent, then
 /// the SWIM *departure*, in which the node declares itself gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +47,7 @@ pub(super) enum LeaveState {
 /// All serf state, which sits on top of [`swim::Swim`].
 pub(super) struct SerfLayer {
     pub(super) config: SerfConfig,
+    /// The name of this node.
     pub(super) name: Name,
     pub(super) gossip_interval: Duration,
     /// Size in bytes of the largest broadcast that fits in a packet.
@@ -51,7 +55,9 @@ pub(super) struct SerfLayer {
     admission: Arc<dyn Admission>,
     pub(super) random: StdRng,
     pub(super) members: Members,
+    /// Received intents about nodes that are not members yet.
     pub(super) intents: IntentBuffer,
+    /// The names of nodes that used to be members.
     pub(super) former: FormerMembers,
     /// The member clock, which orders join and leave intents.
     pub(super) clock: LamportClock,
@@ -66,18 +72,19 @@ pub(super) struct SerfLayer {
     pub(super) intent_queue: BroadcastQueue,
     pub(super) event_queue: BroadcastQueue,
     pub(super) query_queue: BroadcastQueue,
+    /// The network coordinates of this node and its peers.
     pub(super) vivaldi: Vivaldi,
     /// Rate-limits conflict notices per name.
     conflicts: OncePerMinute,
-    /// Whether to skip the user events of the push/pull being merged.
+    /// Whether the join that is being merged skips the user events from before the join.
     pub(super) ignore_old: bool,
     pub(super) leave: LeaveState,
     /// Whether this node has broadcast a join intent since it started.
     pub(super) join_announced: bool,
     /// Members that serf has removed, and that have yet to be removed from SWIM's node table.
     pub(super) to_forget: Vec<Name>,
-    /// Members whose node ID another member now uses. SWIM has yet to ping them, to check whether
-    /// they are alive.
+    /// Members whose node ID another member now uses. SWIM has yet to ping each of them (a
+    /// *challenge*), to check whether it is alive.
     pub(super) to_challenge: Vec<Name>,
     /// The Lamport time of the newest event seen.
     pub(super) newest_event: LamportTime,
@@ -87,7 +94,9 @@ pub(super) struct SerfLayer {
     persisted_clocks: ClockTimes,
     /// Until this time, this node logs nothing when it refutes a leave intent about itself.
     pub(super) quiet_until: Time,
+    /// When to next remove the members that failed or left too long ago.
     pub(super) reap_due: Time,
+    /// When to next try to reconnect to a failed member.
     pub(super) reconnect_due: Time,
 }
 
@@ -108,8 +117,9 @@ impl SerfLayer {
         };
         // Do not redeliver events or queries that were seen before the restart. A saved time of 0
         // means that there were none.
-        let min_time = |time: LamportTime| if time == 0 { 0 } else { time.saturating_add(1) };
+        let first_unseen = |time: LamportTime| if time == 0 { 0 } else { time.saturating_add(1) };
 
+        let framing_bytes = COMPOUND_HEADER_BYTES + swim::PART_HEADER_BYTES;
         let mut random = StdRng::seed_from_u64(seed);
         let mut former = FormerMembers::default();
         for name in saved_state.alive.keys() {
@@ -119,8 +129,7 @@ impl SerfLayer {
         Self {
             name: own.name.clone(),
             gossip_interval: swim.gossip_interval,
-            // Subtract the two-byte header of a compound packet and the header of one part.
-            max_broadcast_bytes: swim.max_packet_bytes.saturating_sub(2 + swim::PART_HEADER_BYTES),
+            max_broadcast_bytes: swim.max_packet_bytes.saturating_sub(framing_bytes),
             admission,
             members: Members::new(own, swim.max_nodes),
             intents: IntentBuffer::default(),
@@ -128,8 +137,8 @@ impl SerfLayer {
             clock: resume(saved_state.clock),
             event_clock: resume(saved_state.event_clock),
             query_clock: resume(saved_state.query_clock),
-            events: RecentEvents::new(min_time(saved_state.event_clock)),
-            recent_queries: RecentQueries::new(min_time(saved_state.query_clock)),
+            events: RecentEvents::new(first_unseen(saved_state.event_clock)),
+            recent_queries: RecentQueries::new(first_unseen(saved_state.query_clock)),
             inbound_queries: InboundQueries::default(),
             outbound_queries: OutboundQueries::default(),
             intent_queue: BroadcastQueue::new(),
@@ -277,8 +286,8 @@ impl SerfLayer {
         Ok(())
     }
 
-    /// Leaves without a broadcast. This is used when another node holds this node's name, because a
-    /// broadcast would make peers conclude that the other node is leaving.
+    /// Leaves without a broadcast. This is for a node whose name another node holds: a broadcast
+    /// would make peers conclude that the other node is leaving.
     pub(super) fn leave_silently(&mut self, actions: &mut Actions) -> Result<(), SerfError> {
         self.ensure_not_leaving()?;
         self.persist(SnapshotRecord::Leave, actions);
@@ -407,10 +416,10 @@ impl Delegate for SerfLayer {
         coordinate::write_payload(&self.vivaldi.own(), out);
     }
 
-    fn piggyback(&mut self, budget: &mut PacketBudget<'_>, max_transmits: u32) {
-        // Serf's order of priority: intents get the space first, and events get what is left.
+    fn piggyback(&mut self, budget: &mut PacketBudget<'_>, retransmit_limit: u32) {
+        // This is serf's order of priority: intents get the space first, then queries, then events.
         for queue in [&mut self.intent_queue, &mut self.query_queue, &mut self.event_queue] {
-            queue.fill(budget, max_transmits, |_| ());
+            queue.fill(budget, retransmit_limit, |_| ());
         }
     }
 
@@ -442,8 +451,8 @@ impl SerfLayer {
         }
 
         match coordinate::read_payload(payload) {
-            Ok(other) => {
-                if let Err(error) = self.vivaldi.measure(&node.name, other, time) {
+            Ok(peer_coordinate) => {
+                if let Err(error) = self.vivaldi.measure(&node.name, peer_coordinate, time) {
                     tracing::trace!(node = %node.name, "ignoring round trip sample: {error}");
                 }
             }

@@ -25,7 +25,7 @@ pub(super) struct MemberRecord {
     pub(super) status: MemberStatus,
     /// Lamport time of the latest intent applied to the status, or 0 if there was none.
     pub(super) status_time: LamportTime,
-    /// When the member failed or left.
+    /// When the member failed or left; zero while it is alive.
     pub(super) gone_at: Time,
     /// For a member restored from the snapshot file, how long it had already been failed when this
     /// agent started. `gone_at` cannot express that, because a `Time` counts from the start of the
@@ -38,7 +38,8 @@ pub(super) struct MemberRecord {
 pub(super) enum LeaveEffect {
     /// The intent is not newer than the known status, or the member is unknown.
     Stale,
-    /// The intent was recorded. A member that was alive is now leaving.
+    /// The intent was recorded, and the member had not failed. A member that was alive is now
+    /// leaving.
     Applied,
     /// The member had failed and is now marked as left.
     Left,
@@ -67,7 +68,8 @@ impl MemberRecord {
 
     /// Applies a leave intent with the Lamport time `time`.
     pub(super) fn leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
-        // The same intent arrives many times, and must not be rebroadcast again.
+        // Gossip delivers the same intent many times. Report a copy as stale, so that it is not
+        // rebroadcast.
         if time == self.status_time {
             return LeaveEffect::Stale;
         }
@@ -143,8 +145,8 @@ pub(super) struct Members {
     addresses: HashMap<SocketAddr, u32>,
     /// The member that most recently joined with each node ID.
     ids: HashMap<String, Name>,
-    /// Leaving members that are scheduled for removal, with their due times. The delay is the same
-    /// for all, so the queue is sorted by time.
+    /// Leaving members that a forced leave has scheduled for removal, with their due times. The
+    /// delay is the same for all, so the queue is sorted by time.
     prunes: VecDeque<(Time, Name)>,
     /// Maximum number of members, including failed and left ones.
     limit: usize,
@@ -227,8 +229,8 @@ impl Members {
         self.addresses.contains_key(&address)
     }
 
-    /// Adds a live member. If the table is full, evicts and returns the member that has been gone
-    /// longest.
+    /// Adds a live member. If the table is full, evicts and returns the member that failed or left
+    /// the longest time ago.
     pub(super) fn insert(&mut self, node: &Node) -> Option<MemberRecord> {
         let evicted =
             if self.records.len() >= self.limit { self.remove_longest_gone() } else { None };
@@ -274,7 +276,7 @@ impl Members {
         self.version += 1;
         record.versions = node.versions;
         if !same_meta {
-            // The ID is one of the tags, so release it before they are replaced.
+            // The node ID is one of the tags, so release the ID before the tags are replaced.
             release_id(&mut self.ids, record);
             record.tags = meta::decode(&node.meta).unwrap_or_default().into();
             record.meta = node.meta.clone();
@@ -302,8 +304,8 @@ impl Members {
         Some(record)
     }
 
-    /// Schedules a leaving member for removal at `due`, after it has had time to leave. This
-    /// follows a forced leave with the `prune` option.
+    /// Schedules a leaving member for removal at `due`, unless its removal is already scheduled.
+    /// Such a removal (a *prune*) follows a forced leave with the `prune` option.
     pub(super) fn prune_at(&mut self, due: Time, name: &Name) {
         if self.prunes.iter().all(|(_, pruned)| pruned != name) {
             self.prunes.push_back((due, name.clone()));
@@ -323,6 +325,8 @@ impl Members {
             let Some(record) = self.get(&name) else {
                 continue;
             };
+            // A member that was leaving becomes `Left` when it dies. It can be `Failed` only if it
+            // was alive again in between.
             let has_rejoined = matches!(record.status, MemberStatus::Alive | MemberStatus::Failed);
             if !has_rejoined {
                 return Some(name);

@@ -66,8 +66,8 @@ impl SerfLayer {
         }
     }
 
-    /// Handles a node that SWIM reports as dead or left. Only a preceding leave intent
-    /// distinguishes the two.
+    /// Handles a node that SWIM reports as dead or left. The member counts as left if a leave
+    /// intent came first, and as failed otherwise.
     pub(super) fn on_died(&mut self, now: Time, node: &Node, actions: &mut Actions) {
         if node.name == self.name {
             return;
@@ -109,12 +109,13 @@ impl SerfLayer {
         }
 
         let Some(record) = self.members.get(leave.node) else {
-            // The node may have failed before this node joined. Record it as a former member, so
-            // that it is removed from the catalog.
+            // The node may have failed before this node joined. Record the node as a former member,
+            // so that the leader removes it from the catalog.
             if is_valid_name(leave.node) {
                 self.former.insert(leave.node, MAX_FORMER_MEMBERS);
             }
-            // Or its alive message may still be on its way, so buffer the intent.
+            // Alternatively, the node's alive message may still be on its way, so buffer the
+            // intent.
             let pool_size = self.members.len();
             return self.intents.insert(leave.node, Intent::Leave, leave.time, now, pool_size);
         };
@@ -157,7 +158,8 @@ impl SerfLayer {
         self.intents.insert(join.node, Intent::Join, join.time, now, pool_size)
     }
 
-    /// Merges the serf state of a push/pull. Nothing from it is rebroadcast.
+    /// Merges the serf state of a push/pull. The intents and events in that state are not
+    /// rebroadcast.
     pub(super) fn merge(
         &mut self,
         now: Time,
@@ -183,6 +185,8 @@ impl SerfLayer {
 
         let status_times: BTreeMap<_, _> = state.statuses.iter().copied().collect();
         let own_status_time = status_times.get(&*self.name).copied();
+        // The peer's entry for this node may record the leave of an earlier run. The first join
+        // intent, which follows this merge, must be newer than that leave.
         if is_first_join && let Some(time) = own_status_time {
             self.witness_own_leave(time);
         }
@@ -231,8 +235,8 @@ impl SerfLayer {
         };
 
         if record.name == self.name {
-            // Compare with `time + 1`, because peers that learn of a leave by push/pull add one to
-            // its time.
+            // Refute the leave unless this node's last join intent is newer than `time + 1`. Peers
+            // that learn of a leave by push/pull may add one to its time.
             if time.saturating_add(1) >= record.status_time && !self.is_leaving() {
                 self.witness_own_leave(time);
                 self.broadcast_join();
@@ -244,13 +248,13 @@ impl SerfLayer {
         self.notify_if_left(name, effect, actions);
     }
 
-    /// Broadcasts a new join intent if a peer may remember that this node left, with a Lamport time
-    /// later than this node's last join intent. `listed_time` is the status time that the peer has
-    /// for this node.
+    /// Broadcasts a new join intent if a peer may remember a leave of this node that is newer than
+    /// this node's last join intent. `listed_time` is the status time that the peer has for this
+    /// node, or `None` if the peer does not list this node.
     ///
-    /// A peer can remember such a leave if this node's first join was to another new node or to
-    /// itself, so that it did not learn the pool's time. Its first join intent can then be older
-    /// than a leave that the rest of the pool remembers.
+    /// A peer can remember such a leave if this node first joined another new node or itself, and
+    /// so did not learn the pool's time. This node's first join intent can then be older than a
+    /// leave that the rest of the pool remembers.
     fn renew_join(&mut self, peer_clock: LamportTime, listed_time: Option<LamportTime>) {
         // A peer does not list a member that it considers to be leaving. The peer's clock is then
         // the only upper bound on the time of that leave.
@@ -294,8 +298,9 @@ impl SerfLayer {
         !self.join_announced && !self.is_leaving()
     }
 
-    /// Applies and broadcasts a leave intent on behalf of another member. This node need not list
-    /// it, since members do not learn of those that failed before they joined.
+    /// Applies and broadcasts a leave intent on behalf of the member `node`. That member may be
+    /// missing from the local list, because a node does not learn of members that failed before it
+    /// joined.
     pub(super) fn force_leave(
         &mut self,
         now: Time,
@@ -306,8 +311,8 @@ impl SerfLayer {
         self.ensure_not_leaving()?;
         let time = self.clock.increment();
         let leave = message::Leave { time, node, prune };
-        // Apply it locally as if it had been received, which also refutes a forced leave of this
-        // node.
+        // Apply the intent locally as if it had been received. If the intent is about this node,
+        // that refutes it.
         let should_broadcast = self.on_leave_intent(now, leave, actions);
         if should_broadcast {
             self.broadcast_intent(None, &Message::Leave(leave));
@@ -315,7 +320,8 @@ impl SerfLayer {
         Ok(())
     }
 
-    /// Removes members that failed or left longer ago than the timeout for their status.
+    /// Removes (*reaps*) the members that failed or left longer ago than the timeout for their
+    /// status, and the buffered intents that have expired.
     pub(super) fn reap(&mut self, now: Time, actions: &mut Actions) {
         self.intents.expire(now);
 
@@ -335,8 +341,8 @@ impl SerfLayer {
         let gone_for = now.saturating_sub(record.gone_at);
         match record.status {
             MemberStatus::Failed => {
-                // A node's `rc_tm` tag requests its own reconnect timeout. That can shorten the
-                // configured timeout, but not extend it.
+                // A node can request a reconnect timeout for itself with the `rc_tm` tag. The tag
+                // can shorten the configured timeout, but not extend it.
                 let timeout = match meta::reconnect_timeout(&record.tags) {
                     Some(requested) => requested.min(self.config.reconnect_timeout),
                     None => self.config.reconnect_timeout,
@@ -363,6 +369,7 @@ impl SerfLayer {
 
         let gone = failed + self.members.count(MemberStatus::Left);
         let alive = self.members.len().saturating_sub(gone).max(1);
+        // Continue with a probability of `failed / alive`.
         if self.random.random_range(0..alive) >= failed {
             return;
         }
@@ -386,7 +393,7 @@ impl SerfLayer {
         let name = &record.name;
         self.former.insert(name, MAX_FORMER_MEMBERS);
         self.vivaldi.forget(name);
-        // SWIM must forget the member too, or it would not report a join if the member returned.
+        // SWIM must forget the member too, or SWIM would not report a join if the member returned.
         self.to_forget.push(name.clone());
         self.persist(SnapshotRecord::NotAlive(name.clone()), actions);
         let notice = Notice::Member(MemberChange::Reaped, record.to_member());
@@ -426,7 +433,7 @@ impl SerfLayer {
     /// Broadcasts an intent, if there is another live member. It replaces a queued intent with the
     /// same `key`.
     fn broadcast_intent(&mut self, key: Option<Name>, intent: &Message<'_>) {
-        // With nobody to send it to, the intent would stay queued and delay a leave until its
+        // Without a live peer, the intent would stay queued and delay a leave until the broadcast
         // timeout.
         if self.has_live_peers() {
             let packet = intent.to_packet();

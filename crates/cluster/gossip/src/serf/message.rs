@@ -11,6 +11,8 @@ use crate::wire::{self, is_valid_name};
 
 /// The type byte that marks a memberlist message as a user message. It precedes every serf message.
 pub(super) const USER: u8 = 8;
+
+// The type bytes of serf messages.
 const LEAVE: u8 = 0;
 const JOIN: u8 = 1;
 /// The type byte of the serf state in a push/pull.
@@ -62,6 +64,7 @@ pub(super) enum Message<'a> {
 pub(super) struct Leave<'a> {
     pub(super) time: LamportTime,
     pub(super) node: &'a str,
+    /// Whether members also remove the node from their lists.
     pub(super) prune: bool,
 }
 
@@ -78,6 +81,7 @@ pub(super) struct Event<'a> {
     pub(super) time: LamportTime,
     pub(super) name: &'a str,
     pub(super) payload: &'a [u8],
+    /// Whether a newer event with the same name supersedes this one.
     pub(super) coalesce: bool,
 }
 
@@ -93,6 +97,7 @@ pub(super) struct Query<'a> {
     /// Encoded filters. Each starts with its type byte, so none is empty.
     pub(super) filters: Vec<&'a [u8]>,
     pub(super) flags: u32,
+    /// Number of other members through which each response is also sent.
     pub(super) relay_factor: u8,
     pub(super) timeout_nanoseconds: u64,
     pub(super) name: &'a str,
@@ -102,21 +107,22 @@ pub(super) struct Query<'a> {
 /// One node's response to a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct QueryResponse<'a> {
+    /// The Lamport time of the query. Together with `id`, it identifies the query.
     pub(super) time: LamportTime,
     pub(super) id: u32,
     pub(super) from: &'a str,
-    /// Whether it only acknowledges the query.
+    /// Whether the response only acknowledges the query.
     pub(super) acknowledgement: bool,
     pub(super) payload: &'a [u8],
 }
 
-/// A message to forward to one node.
+/// A request to forward a message to the node at `address`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Relay<'a> {
     pub(super) address: SocketAddr,
     /// The destination's name. Old peers leave it empty.
     pub(super) node: &'a str,
-    /// The message, with its type byte.
+    /// The message to forward, with its serf type byte.
     pub(super) inner: &'a [u8],
 }
 
@@ -259,6 +265,7 @@ fn read_query(mut reader: Reader<'_>) -> Result<Query<'_>, MessageError> {
         filters,
         flags,
         relay_factor,
+        // A negative timeout counts as zero.
         timeout_nanoseconds: timeout.try_into().unwrap_or(0),
         name,
         payload,
@@ -329,6 +336,7 @@ fn read_relay(mut reader: Reader<'_>) -> Result<Relay<'_>, MessageError> {
         b"DestName" => node = reader.string()?,
     });
     let (address, port) = destination;
+    // The message to forward follows the map.
     Ok(Relay { address: socket_address(address, port)?, node, inner: reader.remaining() })
 }
 

@@ -125,6 +125,7 @@ impl SerfLayer {
         // Handling the event locally also advances the event clock, and records the event so that
         // it is not delivered again when peers echo it.
         self.on_user_event(event, actions);
+        // A broadcast that fits in no packet would only occupy the queue.
         if packet.len() <= self.max_broadcast_bytes {
             self.event_queue.push(None, packet.into());
         }
@@ -201,8 +202,8 @@ impl SerfLayer {
         }
         self.newest_query = self.newest_query.max(query.time);
 
-        // A query that is filtered out still counts as new, so that it reaches the nodes it is
-        // meant for.
+        // A query whose filters exclude this node still counts as new, so that this node
+        // rebroadcasts it to the nodes that it is meant for.
         if let Some(own) = self.members.get(&self.name)
             && query::filters_match(&query.filters, &self.name, &own.tags)
         {
@@ -230,7 +231,8 @@ impl SerfLayer {
         };
 
         if query.flags & FLAG_ACKNOWLEDGE != 0 {
-            self.send_response(now, &origin, id, None, actions);
+            let no_payload = None;
+            self.send_response(now, &origin, id, no_payload, actions);
         }
 
         match query.name {
@@ -275,8 +277,8 @@ impl SerfLayer {
             return;
         };
 
-        // The overhead is measured with an empty payload, which is encoded as nil. The length
-        // prefix of a real payload takes up to two bytes more than that nil.
+        // Find out how much room the response leaves for its payload. An empty payload is encoded
+        // as nil, and the length prefix of a real payload takes up to two bytes more than nil.
         let overhead = self.encode_response(query, Some(&[])).len() + 2;
         let max_bytes = self.config.max_query_bytes.saturating_sub(overhead);
         let payload = response.encode_within(max_bytes);
@@ -315,7 +317,8 @@ impl SerfLayer {
         self.send_via_relays(origin, to, &bytes, actions);
     }
 
-    /// Also relays the response through other members, if the pool is large enough.
+    /// Also sends the response `bytes` through as many other members as the query asks for. Sends
+    /// nothing if the pool has fewer other members than that.
     fn send_via_relays(
         &mut self,
         origin: &QueryOrigin,
@@ -370,7 +373,8 @@ impl SerfLayer {
         self.deliver(now, query, &Name::from(response.from), payload, actions);
     }
 
-    /// Delivers a response to a query that this node sent, at most once per member.
+    /// Delivers a response to a query that this node sent, or an acknowledgement if there is no
+    /// payload. Each kind is delivered at most once per member.
     fn deliver(
         &mut self,
         now: Time,

@@ -47,7 +47,8 @@ pub(super) fn encode(tags: &Tags) -> Result<Vec<u8>, usize> {
     Ok(meta)
 }
 
-/// Returns the reconnect timeout that a node requests with the tag `rc_tm`, a Go duration, if any.
+/// Returns the reconnect timeout that a node requests with the tag `rc_tm`, which holds a Go
+/// duration such as `1h30m`. Returns `None` if the tag is missing, invalid or zero.
 pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
     let mut rest = tags.get("rc_tm")?.as_str();
     let mut total = Duration::ZERO;
@@ -72,7 +73,7 @@ fn is_part_of_number(character: char) -> bool {
     character.is_ascii_digit() || character == '.'
 }
 
-/// Returns the length of a unit of a Go duration, or `None` if there is no such unit.
+/// Returns the number of seconds in a unit of a Go duration, or `None` if there is no such unit.
 fn seconds_per_unit(unit: &str) -> Option<f64> {
     match unit {
         "h" => Some(3_600.0),
@@ -104,6 +105,7 @@ mod tests {
     #[test]
     fn tags_encode_as_magic_byte_and_map() {
         let one_tag = tags(&[("k", "v")]);
+        // After the magic byte, 0x81 starts a map of one entry, and 0xa1 a string of one byte.
         assert_eq!(encode(&one_tag).unwrap(), b"\xff\x81\xa1k\xa1v");
         assert_eq!(decode(b"\xff\x81\xa1k\xa1v"), Ok(one_tag));
         assert_eq!(encode(&Tags::new()).unwrap(), b"\xff\x80");

@@ -1,5 +1,6 @@
-//! The serf layer on top of failure detection: tags, join and leave intents ordered by Lamport
-//! time, user events, queries and coordinates.
+//! The serf layer on top of failure detection: tags, intents, user events, queries and coordinates.
+//! An *intent* is a broadcast that a node is joining or leaving. Intents are ordered by Lamport
+//! time.
 //!
 //! Like [`super::swim`], this layer performs no I/O. [`Serf`] owns a `Swim` and forwards the SWIM
 //! inputs to it. `Swim` reports its events to its delegate, the `SerfLayer`. The modules `message`,
@@ -73,14 +74,15 @@ impl Serf {
         let meta = encode_tags(&own.tags)?;
         let node = Node { name: own.name, address: own.address, meta, versions: Versions::OWN };
         let layer = SerfLayer::new(config, &swim, &node, admission, saved_state, seed, now);
-        // Each layer has its own random generator, so neither affects the other's sequence.
+        // Give SWIM a seed that differs from the layer's. Each has its own random generator, so
+        // neither affects the other's sequence.
         let swim = Swim::new(swim, node, seed.rotate_left(32), now);
         Ok(Self { swim, layer })
     }
 
-    /// Adds a member from before a restart, as a failed member whose failure was `failed_for` ago.
-    /// As with any failed member, this node tries to reconnect to it until `reconnect_timeout`, and
-    /// it can be forced to leave.
+    /// Adds a member from before a restart, as a member that failed `failed_for` ago. As with any
+    /// failed member, this node tries to reconnect to the member until `reconnect_timeout`, and the
+    /// member can be forced to leave. A member whose tags are too long is skipped.
     pub fn restore(&mut self, now: Time, name: &str, saved: &SavedMember, failed_for: Duration) {
         let Ok(meta) = encode_tags(&saved.tags) else {
             return;
@@ -191,7 +193,8 @@ impl Serf {
         merged?;
 
         // Peers may remember that a node with this name left, so the first join broadcasts a join
-        // intent. Later joins need none, because every push/pull carries the time of that intent.
+        // intent. Later joins need no intent, because every push/pull carries the Lamport time of
+        // the first intent.
         if join && self.layer.needs_join_intent() {
             self.layer.broadcast_join();
         }
@@ -231,7 +234,8 @@ impl Serf {
         self.layer.advance_departure(now, actions);
     }
 
-    /// Whether `name`, which this node does not list, has been forced to leave in the last minutes.
+    /// Whether a leave intent for `name`, which this node does not list as a member, has arrived in
+    /// about the last five minutes. A forced leave sends such an intent.
     pub fn was_forced_out(&self, name: &str) -> bool {
         self.layer.intents.has_leave(name)
     }
@@ -251,9 +255,9 @@ impl Serf {
         self.swim.deadline().min(self.layer.deadline())
     }
 
-    /// Appends the local side of a push/pull to `out`. If `offer` is false, it reveals nothing
-    /// about this node. That is used to fetch a peer's members before deciding whether to join
-    /// them.
+    /// Appends the local side of a push/pull to `out`. If `offer` is false, the message reveals
+    /// nothing about this node. This node can thus fetch a peer's members before it decides whether
+    /// to join them.
     pub fn write_push_pull(&mut self, join: bool, offer: bool, out: &mut Vec<u8>) {
         self.swim.write_push_pull(join, offer, &mut self.layer, out);
     }

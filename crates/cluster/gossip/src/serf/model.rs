@@ -35,7 +35,7 @@ pub struct Query {
     pub acknowledge: bool,
     /// Number of other members that relay each response, from 0 to 5.
     pub relay_factor: u8,
-    /// How long to wait for responses. The default depends on the number of members.
+    /// How long to wait for responses. With `None`, the timeout depends on the number of members.
     pub timeout: Option<Duration>,
 }
 

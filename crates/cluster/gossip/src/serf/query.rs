@@ -18,8 +18,9 @@ use crate::swim::Name;
 const SLOTS: u64 = 512;
 /// Maximum number of distinct queries per Lamport time. Further ones are dropped.
 const MAX_QUERIES_PER_SLOT: usize = 1_024;
-/// The type bytes of filters.
+/// The type byte of a filter that lists node names.
 const FILTER_NODES: u8 = 0;
+/// The type byte of a filter that matches a tag against a regular expression.
 const FILTER_TAG: u8 = 1;
 /// Maximum number of filters per query. A query that exceeds this or one of the next two limits
 /// matches no node, so that one packet cannot keep the whole pool busy.
@@ -127,7 +128,7 @@ pub(super) fn nodes_filter(nodes: &[String]) -> Vec<u8> {
 /// Where to send the response to a query, and until when.
 #[derive(Clone, Debug)]
 pub(super) struct QueryOrigin {
-    /// `None` if this node sent the query.
+    /// The sender's address, or `None` if this node sent the query.
     pub(super) address: Option<SocketAddr>,
     pub(super) name: Box<str>,
     pub(super) relay_factor: u8,
@@ -147,7 +148,8 @@ impl InboundQueries {
         self.0.push_back((query, origin));
     }
 
-    /// Removes a query and returns its sender, unless its deadline has passed.
+    /// Removes a query and returns its origin. Returns `None` if the query is unknown or its
+    /// deadline has passed.
     pub(super) fn take(&mut self, query: QueryId, now: Time) -> Option<QueryOrigin> {
         self.0.retain(|(_, origin)| now <= origin.deadline);
         let index = self.0.iter().position(|(known, _)| *known == query)?;
@@ -179,9 +181,9 @@ impl OutboundQueries {
         self.0.insert(query, pending);
     }
 
-    /// Records a response or acknowledgement. Returns `true` if three conditions hold: it is the
-    /// first of its kind from the node `from`, it arrived before the deadline, and fewer than
-    /// `max_names` nodes have sent that kind.
+    /// Records a response, or an acknowledgement, from the node `from`. Returns whether to deliver
+    /// it, which requires three things: it is the first of its kind from that node, it has arrived
+    /// before the deadline, and fewer than `max_names` nodes have sent that kind.
     pub(super) fn record_response(
         &mut self,
         query: QueryId,
@@ -193,7 +195,8 @@ impl OutboundQueries {
         let Some(pending) = self.0.get_mut(&query) else {
             return false;
         };
-        // A node may send one acknowledgement and one response, and relays duplicate both.
+        // A node may send one acknowledgement and one response. Relays deliver further copies of
+        // both.
         let names =
             if acknowledgement { &mut pending.acknowledged } else { &mut pending.responded };
         if now > pending.deadline || names.len() >= max_names {

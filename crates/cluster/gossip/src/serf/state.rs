@@ -21,11 +21,11 @@ pub(super) struct TimedEvent<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PushPullState<'a> {
     /// The peer's Lamport clock for joins and leaves. The next two fields are its clocks for user
-    /// events and queries.
+    /// events and queries. Each holds the time that the peer's next message will carry.
     pub(super) time: LamportTime,
     pub(super) event_time: LamportTime,
     pub(super) query_time: LamportTime,
-    /// The Lamport time of each member's status.
+    /// Each member's name and *status time*, the Lamport time of the latest intent about it.
     pub(super) statuses: Vec<(&'a str, LamportTime)>,
     /// Members that have left.
     pub(super) left: Vec<&'a str>,
@@ -84,6 +84,7 @@ fn read_event_slot<'a>(
                         b"Name" => name = reader.string()?,
                         b"Payload" => payload = reader.bytes()?,
                     });
+                    // The time is filled in below.
                     events.push(TimedEvent { time: 0, name, payload });
                 }
             }
@@ -101,9 +102,9 @@ fn read_event_slot<'a>(
 
 /// Appends this node's state.
 ///
-/// Members that are still leaving are omitted. Their status time (the Lamport time of their status)
-/// is the time of the leave. A peer would record it as the time of a join, and then ignore the
-/// broadcast that announces the leave (the leave intent).
+/// Members that are still leaving are omitted. The status time of such a member is the time of its
+/// leave, but the member is not among `LeftMembers` yet. A peer would record that time as the time
+/// of a join, and then ignore the leave intent as not newer.
 pub(super) fn write(
     times: ClockTimes,
     members: &Members,

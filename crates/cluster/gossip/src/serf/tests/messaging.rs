@@ -1,4 +1,5 @@
-//! Tests of events, queries, responses and relays.
+//! Tests of events, queries, responses and relays. The number in `address(2)` or `join("m", 2)` is
+//! the last byte of a node's IP address.
 
 use std::time::Duration;
 
@@ -6,7 +7,10 @@ use super::*;
 use crate::serf::query;
 use crate::serf::{KeyOperation, KeyResponse, Query, QueryId, SerfError, UserEvent};
 
+/// The ID of the queries that the tests receive.
 const ID: QueryId = QueryId { time: 5, id: 77 };
+/// The relay factor of a query whose responses are sent only directly.
+const NO_RELAYS: u8 = 0;
 
 /// Builds a query from the member `m` at 10.0.0.2.
 fn query<'a>(name: &'a str, payload: &'a [u8]) -> message::Query<'a> {
@@ -91,11 +95,12 @@ fn oversized_event_is_neither_sent_nor_accepted() {
     let mut harness = harness_with_peer();
     let payload = vec![0; 9_300];
     // The 512-byte limit is checked before and after the event is encoded. The error names the
-    // check that failed.
-    let fired = harness.layer.fire_event("e", &payload[..512], false, &mut harness.actions);
+    // check that failed. The one-byte name counts too, so a payload of 511 bytes just passes the
+    // first check.
+    let fired = harness.layer.fire_event("e", &payload[..512], NO_COALESCE, &mut harness.actions);
     assert_eq!(fired, Err(SerfError::EventTooLarge("before")));
 
-    let fired = harness.layer.fire_event("e", &payload[..511], false, &mut harness.actions);
+    let fired = harness.layer.fire_event("e", &payload[..511], NO_COALESCE, &mut harness.actions);
     assert_eq!(fired, Err(SerfError::EventTooLarge("after")));
 
     // A received message is dropped if it is larger than 9 KiB.
@@ -114,7 +119,8 @@ fn oversized_event_is_neither_sent_nor_accepted() {
 fn local_event_is_delivered_and_broadcast() {
     let mut harness = harness_with_peer();
 
-    let fired = harness.layer.fire_event("e", b"x", false, &mut harness.actions);
+    let fired = harness.layer.fire_event("e", b"x", NO_COALESCE, &mut harness.actions);
+    // The result is the event's Lamport time.
     assert_eq!(fired, Ok(1));
     assert_eq!(harness.take_notices().len(), 1);
     let broadcasts = harness.take_broadcasts();
@@ -169,7 +175,8 @@ fn responses_go_only_to_members() {
 
 #[test]
 fn filtered_query_is_always_rebroadcast_but_acknowledged_only_if_it_matches() {
-    // Encoded filters: the first byte is 1 for a tag filter and 0 for a list of node names.
+    // Encoded filters: the first byte is 1 for a tag filter and 0 for a list of node names. The
+    // local node `own` has the tag `role=web`.
     let web = b"\x01\x82\xa4Expr\xa3w.*\xa3Tag\xa4role".as_slice();
     let database = b"\x01\x82\xa4Expr\xa4^db$\xa3Tag\xa4role".as_slice();
     let own = b"\x00\x92\xa1m\xa3own".as_slice();
@@ -262,7 +269,8 @@ fn responses_to_unknown_queries_are_dropped() {
 #[test]
 fn node_responds_to_its_own_query() {
     let mut harness = harness_with_peer();
-    let request = Query { acknowledge: true, ..Query::for_key_operation(&KeyOperation::List, 0) };
+    let request =
+        Query { acknowledge: true, ..Query::for_key_operation(&KeyOperation::List, NO_RELAYS) };
     let id = harness.layer.send_query(harness.now, &request, &mut harness.actions).unwrap();
 
     let notices = harness.take_notices();
@@ -295,6 +303,7 @@ fn node_responds_to_its_own_query() {
 
 #[test]
 fn default_query_timeout_scales_with_pool_size() {
+    // The timeout is 16 gossip intervals for each decimal digit of the number of members.
     for (members, millis) in [(1, 3_200), (9, 3_200), (10, 6_400), (99, 6_400), (100, 9_600)] {
         let timeout = query::default_timeout(Duration::from_millis(200), members);
         assert_eq!(timeout, Duration::from_millis(millis), "{members}");
@@ -311,7 +320,7 @@ fn key_query_is_delivered_and_response_is_sent() {
         KeyOperation::List,
     ] {
         let mut harness = harness_with_peer();
-        let Query { name, payload, .. } = Query::for_key_operation(&operation, 0);
+        let Query { name, payload, .. } = Query::for_key_operation(&operation, NO_RELAYS);
         harness.receive(&Message::Query(query(&name, &payload)));
         let expected = Notice::KeyRequest { sender: "m".into(), query: ID, operation };
         assert_eq!(harness.take_notices(), [expected]);
@@ -333,7 +342,7 @@ fn key_query_is_delivered_and_response_is_sent() {
 #[test]
 fn late_key_response_is_not_sent() {
     let mut harness = harness_with_peer();
-    let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, 0);
+    let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, NO_RELAYS);
     harness.receive(&Message::Query(query(&name, &payload)));
     // The query's timeout is 2 s.
     harness.now += Duration::from_millis(2_001);
@@ -357,7 +366,7 @@ fn malformed_key_query_is_ignored() {
 #[test]
 fn long_key_list_is_truncated_with_a_message() {
     let mut harness = harness_with_peer();
-    let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, 0);
+    let Query { name, payload, .. } = Query::for_key_operation(&KeyOperation::List, NO_RELAYS);
     harness.receive(&Message::Query(query(&name, &payload)));
     // Each key has 44 characters, like a 32-byte key in base64, and takes about 46 bytes in the
     // response.
@@ -452,6 +461,7 @@ fn relayed_responses_are_forwarded_only_to_members() {
     harness.receive(&relay(2, b"\x05\x80"));
     assert_eq!(harness.take_packets(), [Sent { to: address(2), bytes: b"\x05\x80".to_vec() }]);
 
+    // No member has the first address, and the second message is empty.
     harness.receive(&relay(200, b"\x05\x80"));
     harness.receive(&relay(2, b""));
     assert_eq!(harness.take_packets(), []);
@@ -460,6 +470,7 @@ fn relayed_responses_are_forwarded_only_to_members() {
 #[test]
 fn outbound_queries_are_bounded() {
     let mut harness = harness_with_peer();
+    // With the other fields of the query, this payload exceeds the limit of 1,024 bytes.
     let long = Query { payload: vec![0; 1_000], ..own_query("q") };
     let now = harness.now;
     let result = harness.layer.send_query(now, &long, &mut harness.actions);
@@ -486,6 +497,7 @@ fn node_filter_limits_query_recipients() {
     };
     // A node filter (type 0) with the list `["m"]`.
     assert_eq!(query.filters, [b"\x00\x91\xa1m"]);
+    // The default timeout is 16 gossip intervals of 200 ms.
     assert_eq!(query.timeout_nanoseconds, 3_200_000_000);
     assert_eq!((query.address, query.source), (address(1), "own"));
 }
@@ -503,5 +515,6 @@ fn broadcast_queue_is_bounded() {
         harness.layer.finish_input(&mut harness.actions);
         harness.actions.clear();
     }
+    // In a pool this small, the limit is the default `min_queue_depth`.
     assert_eq!(harness.layer.event_queue.len(), 4_096);
 }

@@ -20,6 +20,13 @@ use crate::admission::AdmitAll;
 use crate::swim::{self, Delegate, Event, Node, PacketBudget};
 use crate::wire::Versions;
 
+/// The `join` argument for a push/pull that is part of a join.
+const AS_JOIN: bool = true;
+/// The `join` argument for a periodic push/pull.
+const AS_PERIODIC: bool = false;
+/// The `coalesce` argument for an event that newer events do not supersede.
+const NO_COALESCE: bool = false;
+
 /// A serf layer without SWIM, on a virtual clock.
 struct Harness {
     layer: SerfLayer,
@@ -71,14 +78,14 @@ impl Harness {
     }
 
     fn with_saved_state(saved_state: &SavedState) -> Self {
+        let seed = 7;
         let layer = SerfLayer::new(
             SerfConfig::default(),
             &swim::SwimConfig::lan(),
             &node("own", 1),
             Arc::new(AdmitAll),
             saved_state,
-            // The random seed.
-            7,
+            seed,
             Time::ZERO,
         );
         Self { layer, now: Time::from_secs(1), actions: Actions::new() }
@@ -141,7 +148,7 @@ impl Harness {
         std::mem::take(&mut self.actions.notices)
     }
 
-    /// Takes the packets sent since the last call.
+    /// Takes the packets sent since the last call, and discards all other actions.
     fn take_packets(&mut self) -> Vec<Sent> {
         let mut packets = Vec::new();
         for OutgoingPacket { to, checksum, payload } in self.actions.packets() {

@@ -1,4 +1,5 @@
-//! Tests with several nodes connected in memory, on a virtual clock.
+//! Tests with several nodes connected in memory, on a virtual clock. Nodes are identified by
+//! number: node 2 is named `n2` and has the address 10.0.0.2.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -31,6 +32,7 @@ struct InFlight {
 struct Network {
     now: Time,
     nodes: BTreeMap<SocketAddr, Serf>,
+    /// The nodes that can neither send nor receive.
     partitioned: Vec<SocketAddr>,
     notices: BTreeMap<SocketAddr, Vec<Notice>>,
     in_flight: VecDeque<InFlight>,
@@ -145,7 +147,8 @@ impl Network {
 
     /// Joins node `number` to node `peer`.
     fn join(&mut self, number: u8, peer: u8) {
-        self.exchange(address(number), address(peer), true);
+        let join = true;
+        self.exchange(address(number), address(peer), join);
     }
 
     /// Runs a push/pull between two nodes, which counts as a join if `join` is true. As on a real
@@ -248,6 +251,7 @@ fn nodes_that_join_see_each_other_with_their_tags() {
 
         for member in &members {
             assert_eq!(member.status, MemberStatus::Alive);
+            // The name is `n` followed by the number.
             assert_eq!(member.tags["number"], member.name[1..]);
             // The minimum, maximum and current version of memberlist, then of serf.
             assert_eq!(member.versions, [1, 5, 2, 2, 5, 4]);
@@ -268,10 +272,12 @@ fn tag_changes_propagate() {
     for number in 1..=3 {
         assert_eq!(network.changes(number), [(MemberChange::Updated, name(2))]);
         let members = network.nodes[&address(number)].members();
+        // The members are sorted by name, so the second is `n2`.
         assert_eq!(*members[1].tags, tags);
     }
 
     let result = network.feed(2, set_tag("k", &"v".repeat(600)));
+    // The key, the two other tags and the encoding add 24 bytes to the value.
     assert_eq!(result, Err(SerfError::TagsTooLarge { bytes: 624 }));
 }
 
@@ -305,7 +311,7 @@ fn event_is_delivered_once_to_every_member() {
     assert!(notices.iter().any(|notice| matches!(notice, Notice::Event(_))), "{notices:?}");
 }
 
-/// Responds to the keyring query on every node that received one.
+/// Responds to the keyring query on each of the nodes 1 to 5 that has received the query.
 fn respond_to_key_queries(network: &mut Network) {
     for number in 1..=5 {
         for notice in network.notices.get(&address(number)).cloned().unwrap_or_default() {
@@ -335,6 +341,7 @@ fn relayed_key_responses_are_deduplicated() {
             Notice::QueryResponse { from, payload, .. } => {
                 let response = KeyResponse::decode(&payload.unwrap()).unwrap();
                 assert_eq!(response.message, from.as_ref());
+                // Each node's response arrives only once, and before the query finishes.
                 assert!(responses.insert(from, response).is_none());
                 assert_eq!(finished, None);
             }
@@ -395,6 +402,7 @@ fn node_that_rejoins_after_leaving_is_alive_everywhere() {
     let mut network = Network::with_nodes(4);
     network.feed(3, Input::Leave).unwrap();
     network.advance(Duration::from_secs(15));
+    // Node 3 restarts, and joins through node 2.
     network.start(3);
     network.join(3, 2);
     network.advance(Duration::from_secs(5));

@@ -40,7 +40,7 @@ fn merged(remotes: &[&RemoteStatuses]) -> Vec<Option<(MemberStatus, LamportTime)
                 state.left.push(name);
             }
         }
-        harness.layer.merge(harness.now, false, &state, &mut harness.actions);
+        harness.layer.merge(harness.now, AS_PERIODIC, &state, &mut harness.actions);
     }
 
     harness.join("c", 4);
@@ -67,6 +67,7 @@ proptest! {
 
     #[test]
     fn events_are_delivered_once_despite_duplicates_and_reordering(
+        // Each event is a Lamport time and a one-byte payload.
         sent in proptest::collection::btree_set((1_u64..300, 0_u8..3), 1..60),
         arrivals in proptest::collection::vec(any::<prop::sample::Index>(), 0..200),
     ) {
@@ -96,6 +97,7 @@ proptest! {
     fn arbitrary_messages_never_panic(kind in 0_u8..12, body: Vec<u8>, join: bool) {
         let mut harness = Harness::new();
         harness.join("m", 2);
+        // `kind` covers all type bytes of serf messages, and a few unknown ones.
         let bytes: Vec<u8> = std::iter::once(kind).chain(body).collect();
         harness.receive_bytes(&bytes);
         harness.layer.merge_state(harness.now, join, &bytes, &mut harness.actions);
@@ -111,6 +113,7 @@ proptest! {
     fn messages_with_one_byte_changed_never_panic(
         which in 0_usize..7, index: prop::sample::Index, byte: u8,
     ) {
+        // A query response (type 5) for the relay to carry.
         let inner = b"\x05\x82\xa4From\xa1m\xa2ID\x05".as_slice();
         let messages = [
             Message::Leave(message::Leave { time: 9, node: "m", prune: true }),
@@ -120,8 +123,10 @@ proptest! {
             }),
             Message::Query(message::Query {
                 time: 9, id: 77, address: address(2), source: "m",
+                // A node filter and a tag filter, which both match the local node.
                 filters: vec![b"\x00\x91\xa3own", b"\x01\x82\xa4Expr\xa3w.*\xa3Tag\xa4role"],
-                flags: 1, relay_factor: 3, timeout_nanoseconds: 1, name: "_serf_list-keys",
+                flags: message::FLAG_ACKNOWLEDGE, relay_factor: 3, timeout_nanoseconds: 1,
+                name: "_serf_list-keys",
                 payload: b"\x07\x81\xa3Key\xa0",
             }),
             Message::Response(message::QueryResponse {
@@ -137,8 +142,8 @@ proptest! {
         } else {
             let mut sender = Harness::new();
             sender.join("m", 2);
-            sender.layer.fire_event("e", b"x", false, &mut sender.actions).unwrap();
-            sender.layer.write_state(true, &mut bytes);
+            sender.layer.fire_event("e", b"x", NO_COALESCE, &mut sender.actions).unwrap();
+            sender.layer.write_state(AS_JOIN, &mut bytes);
         }
         let position = index.index(bytes.len());
         bytes[position] = byte;
@@ -146,7 +151,7 @@ proptest! {
         let mut harness = Harness::new();
         harness.join("m", 2);
         harness.receive_bytes(&bytes);
-        harness.layer.merge_state(harness.now, true, &bytes, &mut harness.actions);
+        harness.layer.merge_state(harness.now, AS_JOIN, &bytes, &mut harness.actions);
         harness.layer.finish_input(&mut harness.actions);
     }
 

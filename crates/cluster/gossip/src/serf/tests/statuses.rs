@@ -1,5 +1,8 @@
 //! Tests of the status transitions caused by joins, failures and intents. An intent is a broadcast
 //! that announces a join or a leave at a Lamport time. The local node is named `own`.
+//!
+//! The number in `join("m", 2)`, `die` and `node` is the last byte of the node's IP address. The
+//! number in `join_intent("m", 10)` and the other intents, and beside a status, is a Lamport time.
 
 use std::time::Duration;
 
@@ -136,6 +139,7 @@ fn local_node_cannot_be_pruned() {
 fn an_intent_from_the_far_future_is_ignored() {
     let mut harness = harness_with(Alive);
     harness.leave_intent("m", u64::MAX);
+    // A time may be at most 2^32 ahead of the local clock.
     harness.join_intent("m", 1 << 40);
 
     assert_eq!(harness.status("m"), Some((Alive, 10)));
@@ -146,6 +150,7 @@ fn an_intent_from_the_far_future_is_ignored() {
 #[test]
 fn force_leave_marks_a_failed_member_as_left() {
     let mut harness = harness_with(Failed);
+    // An intent is broadcast only if there is a live peer.
     harness.join("other", 3);
     harness.actions.clear();
 
@@ -175,6 +180,7 @@ fn pruning_a_failed_member_removes_it_immediately() {
 fn pruning_a_leaving_member_is_delayed() {
     let mut harness = harness_with(Alive);
     harness.prune_intent("m", 11);
+    // A second intent does not schedule another removal.
     harness.prune_intent("m", 12);
     // Removal waits for the broadcast timeout (5 s) plus the propagation delay (3 s).
     let wait = Duration::from_secs(5 + 3);
@@ -235,6 +241,7 @@ fn member_with_a_short_reconnect_timeout_tag_is_reaped_sooner() {
     harness.advance(Duration::from_secs(60));
     assert!(harness.status("m").is_some());
 
+    // The next scan for members to reap runs 15 s later.
     harness.advance(Duration::from_secs(15));
     assert_eq!(harness.status("m"), None);
 }
@@ -243,6 +250,7 @@ fn member_with_a_short_reconnect_timeout_tag_is_reaped_sooner() {
 fn reconnects_only_to_failed_members() {
     let attempts = |status| {
         let mut harness = harness_with(status);
+        // A reconnect attempt is due every 30 s.
         harness.advance(Duration::from_secs(30));
         std::mem::take(&mut harness.actions.requests)
     };
@@ -306,6 +314,7 @@ fn clocks_resume_after_restart() {
         ..SavedState::default()
     });
     let layer = &harness.layer;
+    // Each clock continues one above its saved time.
     assert_eq!(layer.clock.time(), 6);
     assert_eq!(layer.event_clock.time(), 7);
     assert_eq!(layer.query_clock.time(), 8);
@@ -391,18 +400,21 @@ fn push_pull_carries_left_members_and_status_times() {
     sender.join("going", 4);
     sender.leave_intent("going", 13);
     let mut bytes = Vec::new();
-    sender.layer.write_state(true, &mut bytes);
+    sender.layer.write_state(AS_JOIN, &mut bytes);
     let state = PushPullState::decode(&bytes).unwrap();
     // `going` is omitted, because it is still leaving.
     assert_eq!(state.statuses, [("here", 12), ("m", 10), ("own", 0)]);
     assert_eq!(state.left, ["m"]);
+    // Each clock holds the next time to use. The last intent had time 13, and there was no event or
+    // query.
     assert_eq!((state.time, state.event_time, state.query_time), (14, 1, 1));
 
     let mut harness = Harness::new();
     harness.join("m", 2);
     harness.join("here", 3);
     harness.take_broadcasts();
-    harness.layer.merge_state(harness.now, true, &bytes, &mut harness.actions);
+    harness.layer.merge_state(harness.now, AS_JOIN, &bytes, &mut harness.actions);
+    // `m` counts as left only once SWIM reports it as gone.
     assert_eq!(harness.status("m"), Some((Leaving, 10)));
     assert_eq!(harness.status("here"), Some((Alive, 12)));
     assert_eq!(harness.layer.clock.time(), 14);
@@ -420,7 +432,7 @@ fn local_node_refutes_a_push_pull_that_lists_it_as_left() {
         left: vec!["own"],
         ..PushPullState::default()
     };
-    harness.layer.merge(harness.now, true, &state, &mut harness.actions);
+    harness.layer.merge(harness.now, AS_JOIN, &state, &mut harness.actions);
 
     // Peers that learn of a leave through a push/pull add one to its time. They may thus have
     // recorded this leave at time 31, so the refutation uses time 32.
@@ -441,7 +453,8 @@ fn join_intent_after_a_rejoin_is_newer_than_any_leave_that_peers_recorded() {
             left,
             ..PushPullState::default()
         };
-        harness.layer.merge(harness.now, true, &state, &mut harness.actions);
+        harness.layer.merge(harness.now, AS_JOIN, &state, &mut harness.actions);
+        // `Serf` does this after it has merged a join.
         if harness.layer.needs_join_intent() {
             harness.layer.broadcast_join();
         }
@@ -455,7 +468,7 @@ fn join_intent_after_a_rejoin_is_newer_than_any_leave_that_peers_recorded() {
             left: vec!["own"],
             ..PushPullState::default()
         };
-        harness.layer.merge(harness.now, false, &late, &mut harness.actions);
+        harness.layer.merge(harness.now, AS_PERIODIC, &late, &mut harness.actions);
         assert_eq!(harness.status("own"), Some((Alive, 33)));
     }
 }
@@ -467,10 +480,10 @@ fn ignore_old_skips_events_from_before_the_join() {
 
     let mut harness = Harness::new();
     harness.layer.ignore_old = true;
-    harness.layer.merge(harness.now, true, &state, &mut harness.actions);
+    harness.layer.merge(harness.now, AS_JOIN, &state, &mut harness.actions);
     assert_eq!(harness.take_notices(), []);
 
     let mut harness = Harness::new();
-    harness.layer.merge(harness.now, true, &state, &mut harness.actions);
+    harness.layer.merge(harness.now, AS_JOIN, &state, &mut harness.actions);
     assert_eq!(harness.take_notices().len(), 1);
 }

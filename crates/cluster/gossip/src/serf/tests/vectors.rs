@@ -48,9 +48,11 @@ fn unhex(text: &str) -> Vec<u8> {
 /// Strips checksum, compression and compound framing, and appends the packet's messages in order.
 fn unframe(bytes: &[u8], messages: &mut Vec<Vec<u8>>) {
     match bytes[0] {
+        // Skip the type byte and the four bytes of the checksum.
         CHECKSUM => unframe(&bytes[5..], messages),
         COMPRESSED => unframe(&inflate(&bytes[1..]), messages),
         COMPOUND => {
+            // After the type byte come a count, a two-byte length for each part, and the parts.
             let count = usize::from(bytes[1]);
             let (lengths, mut rest) = bytes[2..].split_at(2 * count);
             for length in lengths.chunks(2) {
@@ -77,7 +79,8 @@ fn inflate(map: &[u8]) -> Vec<u8> {
         }
     }
 
-    let mut decoder = weezl::decode::Decoder::new(weezl::BitOrder::Lsb, 8);
+    let literal_bits = 8;
+    let mut decoder = weezl::decode::Decoder::new(weezl::BitOrder::Lsb, literal_bits);
     decoder.decode(packed).unwrap()
 }
 
@@ -104,6 +107,7 @@ fn recorded() -> Vec<Recorded> {
             continue;
         }
         let decoded = &vector["decoded"];
+        // An encrypted packet is recorded together with its plaintext.
         let plain = decoded["plain_hex"].as_str().unwrap_or(vector["hex"].as_str().unwrap());
         if vector["label"].is_string() {
             continue;
@@ -148,6 +152,7 @@ fn summarize<'a>(message: &Message<'a>) -> Summary<'a> {
         Message::Response(response) => {
             Summary { kind: "queryResponse", time: response.time, subject: response.from }
         }
+        // A relay has no Lamport time.
         Message::Relay(relay) => Summary { kind: "relay", time: 0, subject: relay.node },
     }
 }
@@ -157,6 +162,7 @@ fn recorded_messages_match_reference_decoder() {
     let recorded = recorded();
     assert!(recorded.len() > 100, "{}", recorded.len());
     for Recorded { id, bytes, decoded, .. } in recorded {
+        // This event is well-formed, but exceeds the size limit of a received message.
         if id == "hostile/h-event-giant" {
             assert!(Message::decode(&bytes).is_err());
             continue;
@@ -208,6 +214,7 @@ fn recorded_states_match_reference_decoder() {
         let decoded = &vector["decoded"];
         let tree = decoded.get("inner").unwrap_or(decoded);
         let state = &tree["user_state"]["body"];
+        // Use only unencrypted streams that carry a serf state.
         if vector["transport"] != "tcp" || !state.is_object() || !vector["key"].is_null() {
             continue;
         }
