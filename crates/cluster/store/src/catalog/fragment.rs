@@ -201,15 +201,15 @@ impl NodeRow {
 
         // Group the checks first, because an instance is built together with its checks.
         let mut instance_checks: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
-        let mut checks = OrdSet::new();
-        let mut own_checks = OrdSet::new();
+        let mut all_checks = OrdSet::new();
+        let mut node_checks = OrdSet::new();
         for entry in self.checks.into_values() {
             state.totals.add_check(&entry);
-            checks.insert(ByCheckId(Arc::clone(&entry)));
+            all_checks.insert(ByCheckId(Arc::clone(&entry)));
             if let Some(id) = &entry.check.service_id {
                 instance_checks.entry(id.clone()).or_default().push(entry);
             } else {
-                own_checks.insert(ByCheckId(entry));
+                node_checks.insert(ByCheckId(entry));
             }
         }
 
@@ -234,15 +234,15 @@ impl NodeRow {
             state.totals.add_unreachable();
         }
         let check_summary =
-            CheckSummary::from_checks(own_checks.iter().map(|ByCheckId(check)| check));
+            CheckSummary::from_checks(node_checks.iter().map(|ByCheckId(check)| check));
         let entry = NodeEntry {
             create_index: indexes.create,
             modify_index: indexes.modify,
             instances,
-            checks,
+            checks: all_checks,
             check_summary,
             unreachable: self.unreachable,
-            own_checks,
+            node_checks,
             // The cell for the node's DNS data stays empty: a fragment is never published to DNS.
             ..NodeEntry::new(node, Arc::default(), index)
         };

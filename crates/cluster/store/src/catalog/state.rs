@@ -82,7 +82,7 @@ pub struct NodeEntry {
     /// All checks: the node's own and those of its instances.
     pub(super) checks: OrdSet<ByCheckId>,
     /// The node's own checks.
-    pub(super) own_checks: OrdSet<ByCheckId>,
+    pub(super) node_checks: OrdSet<ByCheckId>,
     /// The combined status of the node's own checks.
     pub(super) check_summary: CheckSummary,
     /// Whether the node's agent is unreachable although gossip has not declared it dead. DNS
@@ -159,7 +159,7 @@ impl NodeEntry {
             checks_index: index,
             instances: OrdSet::new(),
             checks: OrdSet::new(),
-            own_checks: OrdSet::new(),
+            node_checks: OrdSet::new(),
             check_summary: CheckSummary::PASSING,
             unreachable: false,
             slot,
@@ -184,7 +184,7 @@ impl NodeEntry {
     }
     /// Iterates over the node's own checks in ID order.
     pub fn node_checks(&self) -> impl Iterator<Item = &Arc<CheckEntry>> {
-        self.own_checks.iter().map(|ByCheckId(check)| check)
+        self.node_checks.iter().map(|ByCheckId(check)| check)
     }
     /// Returns the instance that a check belongs to, or `None` for a node check.
     pub fn owner_of(&self, entry: &CheckEntry) -> Option<&Arc<Instance>> {

@@ -201,9 +201,9 @@ impl Eligible {
     /// Returns the positions of the instances of one family that have a warning, or of those that
     /// are passing if `warning` is false.
     pub fn range(&self, family: Family, warning: bool) -> Range<usize> {
-        let group = group_index(family, warning);
-        let start: usize = self.counts[..group].iter().sum();
-        start..start + self.counts[group]
+        let index = range_index(family, warning);
+        let start: usize = self.counts[..index].iter().sum();
+        start..start + self.counts[index]
     }
 
     /// Returns how many instances repeat the address, and so possibly a record, of another
@@ -341,14 +341,14 @@ impl Eligible {
     }
 
     fn add_to_counts(&mut self, view: &InstanceView) {
-        self.counts[group_index(view.family(), view.warning)] += 1;
+        self.counts[range_index(view.family(), view.warning)] += 1;
         if let Some(v6) = dual_stack_address(view) {
             *self.dual_stack.entry(v6).or_insert(0) += 1;
         }
     }
 
     fn remove_from_counts(&mut self, view: &InstanceView) {
-        self.counts[group_index(view.family(), view.warning)] -= 1;
+        self.counts[range_index(view.family(), view.warning)] -= 1;
         let Some(v6) = dual_stack_address(view) else {
             return;
         };
@@ -367,6 +367,6 @@ fn dual_stack_address(view: &InstanceView) -> Option<Ipv6Addr> {
 }
 
 /// Returns the rank, 0 to 7, of a family and warning state in the order of instances.
-fn group_index(family: Family, warning: bool) -> usize {
+fn range_index(family: Family, warning: bool) -> usize {
     2 * family as usize + usize::from(warning)
 }

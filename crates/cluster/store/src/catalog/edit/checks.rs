@@ -102,7 +102,7 @@ impl Editor<'_> {
         replace_in_set(&mut entry.checks, old, new);
         let old_node_check = old.filter(|stored| stored.check.service_id.is_none());
         let new_node_check = new.filter(|stored| stored.check.service_id.is_none());
-        replace_in_set(&mut entry.own_checks, old_node_check, new_node_check);
+        replace_in_set(&mut entry.node_checks, old_node_check, new_node_check);
         let instance_changes = entry.replace_in_instances(old, new)?;
         self.touch_check_keys(node);
 

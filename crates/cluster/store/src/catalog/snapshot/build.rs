@@ -94,7 +94,7 @@ impl NodeBuilder {
             checks.iter().filter(|entry| entry.check.service_id.is_none()).cloned().collect();
         let entry = NodeEntry {
             check_summary: CheckSummary::from_checks(&node_checks),
-            own_checks: node_checks.into_iter().map(ByCheckId).collect(),
+            node_checks: node_checks.into_iter().map(ByCheckId).collect(),
             checks: dense_insert_order(checks.into_iter().map(ByCheckId)).collect(),
             ..self.entry
         };

@@ -43,7 +43,7 @@ struct ModelNode {
     services: BTreeMap<ServiceId, Service>,
     checks: BTreeMap<CheckId, Check>,
     /// The node's network coordinate.
-    location: Option<Coordinate>,
+    coordinate: Option<Coordinate>,
     unreachable: bool,
 }
 
@@ -67,7 +67,7 @@ impl Model {
             Operation::Catalog(Change::Register(registration)) => self.register(registration),
             Operation::Catalog(Change::Deregister(target)) => self.deregister(target),
             Operation::Coordinate(coordinates) => self.set_coordinates(coordinates),
-            Operation::Catalog(Change::CheckOwnership(name, id)) => self.owns(*id, name),
+            Operation::Catalog(Change::CheckOwnership(name, id)) => self.may_use_name(*id, name),
             Operation::Catalog(Change::SetUnreachable(name, unreachable)) => {
                 if let Some(entry) = self.0.get_mut(name) {
                     entry.unreachable = *unreachable;
@@ -133,7 +133,7 @@ impl Model {
     }
 
     /// Returns whether the agent with node ID `id` may use the node name `node`.
-    fn owns(&self, id: NodeId, node: &NodeName) -> bool {
+    fn may_use_name(&self, id: NodeId, node: &NodeName) -> bool {
         let Some(owner) = self.0.get(node) else {
             return true;
         };
@@ -142,7 +142,7 @@ impl Model {
 
     /// Returns whether registering `node` would rename an existing node to a name that is in use.
     /// If the rename is allowed, the node that had this name is removed.
-    fn is_taken_over(&self, node: &Node) -> bool {
+    fn takes_over_name(&self, node: &Node) -> bool {
         let has_other_name =
             |entry: &ModelNode| entry.node.id == node.id && entry.node.name != node.name;
         node.id.is_some() && self.0.contains_key(&node.name) && self.0.values().any(has_other_name)
@@ -171,7 +171,7 @@ impl Model {
     fn set_coordinates(&mut self, coordinates: &[NodeCoordinate]) -> bool {
         for NodeCoordinate { node, coordinate } in coordinates {
             if let Some(entry) = self.0.get_mut(node) {
-                entry.location = Some(*coordinate);
+                entry.coordinate = Some(*coordinate);
             }
         }
         true
@@ -203,7 +203,7 @@ impl ModelNode {
             node,
             services: BTreeMap::new(),
             checks: BTreeMap::new(),
-            location: None,
+            coordinate: None,
             unreachable: false,
         }
     }
@@ -274,9 +274,9 @@ impl ModelNode {
                 let scopes =
                     [Coordinates::prefix_scope(""), Coordinates::scope_of(&self.node.name)];
                 if scopes.contains(names)
-                    && let Some(location) = &self.location
+                    && let Some(coordinate) = &self.coordinate
                 {
-                    show(location);
+                    show(coordinate);
                 }
             }
         }
@@ -421,8 +421,8 @@ fn check_contents(state: &State, model: &Model) {
         let expected_rows = expected.checks.values().filter(|check| check.service_id.is_none());
         assert!(node_checks.eq(expected_rows.map(|check| text(check))));
 
-        let location = state.coordinates.for_node(&entry.node.name).map(|row| &row.value);
-        assert_eq!(location.map(|found| found.coordinate), expected.location);
+        let coordinate = state.coordinates.for_node(&entry.node.name).map(|row| &row.value);
+        assert_eq!(coordinate.map(|found| found.coordinate), expected.coordinate);
         assert_eq!(entry.unreachable, expected.unreachable);
 
         for instance in entry.instances() {
@@ -490,7 +490,7 @@ fn check_services(state: &State, model: &Model) {
 }
 
 /// Checks the lookups of tags, node name suffixes and addresses against the model.
-fn check_index(catalog: &TestStore, model: &Model) {
+fn check_lookups(catalog: &TestStore, model: &Model) {
     let state = catalog.reader.state();
     let dns = catalog.reader.dns();
 
@@ -597,8 +597,8 @@ fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) 
     // change. So only a command that makes a single change must leave the other indexes alone.
     let is_single_change = match &*operations {
         [Operation::Catalog(Change::Register(request))] => {
-            let taken_over = !request.skip_node_update && old_model.is_taken_over(&request.node);
-            (request.service.is_none() || request.checks.is_empty()) && !taken_over
+            let takes_over = !request.skip_node_update && old_model.takes_over_name(&request.node);
+            (request.service.is_none() || request.checks.is_empty()) && !takes_over
         }
         [
             Operation::Catalog(Change::Deregister(_) | Change::SetUnreachable(..))
@@ -637,7 +637,7 @@ proptest! {
             check_contents(&state, &model);
             check_totals(&state, &model);
             check_services(&state, &model);
-            check_index(&catalog, &model);
+            check_lookups(&catalog, &model);
             check_views(&catalog);
         }
     }
