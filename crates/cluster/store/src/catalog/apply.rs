@@ -60,7 +60,7 @@ enum NodePlan {
     Add,
     /// Replaces the fields of the node with the same name.
     Replace,
-    /// Renames the node that currently has the given name.
+    /// Renames the node. Holds its current name.
     Rename(NodeName),
 }
 
@@ -85,7 +85,8 @@ fn register(edit: &mut Editor<'_>, registration: Registration) -> Result<(), App
         NodePlan::Add => edit.add_node(node),
         NodePlan::Replace => edit.replace_node(node)?,
         NodePlan::Rename(old_name) => {
-            // After validation, only a dead node can still hold the new name.
+            // If another node holds the new name, validation has shown that it is dead, so remove
+            // it. Names that differ only in case are equal, and belong to the same node.
             if old_name != name && edit.state.nodes.contains_key(&name) {
                 edit.remove_node(&name)?;
             }
@@ -162,9 +163,9 @@ fn plan_node(state: &Catalog, registration: &Registration) -> Result<NodePlan, C
     })
 }
 
-/// Checks that the machine with `id` may take the name of `owner`. This is allowed if `id` is
-/// missing or is the owner's ID, or if the owner's agent is dead. It is also allowed if the owner
-/// has no ID, unless another node is being renamed to this name.
+/// Checks that the machine with `id` may take the name of `owner`, the node that has it now. This
+/// is allowed if `id` is missing or is the owner's ID, or if the owner's agent is dead. It is also
+/// allowed if the owner has no ID, unless another node is being renamed to this name.
 fn validate_owner(
     owner: &NodeEntry,
     name: &NodeName,

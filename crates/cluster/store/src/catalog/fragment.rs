@@ -27,7 +27,8 @@ pub const MAX_WEIGHT: usize = 3_200_000;
 /// Weight of a node, a service, an instance or a check.
 pub const ENTRY_WEIGHT: usize = 8;
 
-/// The response has too many rows to hold. Nothing was changed.
+/// The response has too many rows to hold. The fragment keeps the rows that were added before, and
+/// rejects every further row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("response has more than {} entries", MAX_WEIGHT / ENTRY_WEIGHT)]
 pub struct FragmentError;
@@ -50,7 +51,8 @@ pub struct CheckOwner {
     pub tags: Vec<Arc<str>>,
 }
 
-/// Collects rows, in any order, into a catalog.
+/// Collects rows into a catalog. Rows may arrive in any order, with one exception: see
+/// [`Fragment::put_check`].
 #[derive(Debug, Default)]
 pub struct Fragment {
     nodes: BTreeMap<NodeName, NodeRow>,
@@ -60,6 +62,7 @@ pub struct Fragment {
 
 #[derive(Debug, Default)]
 struct NodeRow {
+    /// `None` while the node is known only by name, from other rows.
     node: Option<(Node, RowIndexes)>,
     instances: BTreeMap<ServiceId, (Service, RowIndexes)>,
     checks: BTreeMap<CheckId, Arc<CheckEntry>>,
@@ -122,7 +125,9 @@ impl Fragment {
         Ok(())
     }
 
-    /// Adds a check to a node, with the service fields of its row.
+    /// Adds a check to a node. `owner` holds the service fields of the check's row, and is `None`
+    /// if the row has no valid service name. A check with a service ID but no `owner` must be added
+    /// after its instance, or it becomes a node check.
     ///
     /// # Errors
     /// [`FragmentError`].
@@ -147,7 +152,8 @@ impl Fragment {
                     (service, RowIndexes::default())
                 });
             }
-            // A check whose service appears in no row becomes a node check.
+            // No row so far describes the instance, and a placeholder would need a service name.
+            // The check becomes a node check, even if the instance is added later.
             (Some(id), None) if !row.instances.contains_key(id) => check.service_id = None,
             _ => {}
         }
@@ -235,6 +241,8 @@ impl NodeRow {
         }
         let check_summary =
             CheckSummary::from_checks(node_checks.iter().map(|ByCheckId(check)| check));
+        // A slot is the cell in which DNS data is published. A fragment is never published to DNS.
+        let unused_slot = Arc::default();
         let entry = NodeEntry {
             create_index: indexes.create,
             modify_index: indexes.modify,
@@ -243,8 +251,7 @@ impl NodeRow {
             check_summary,
             unreachable: self.unreachable,
             node_checks,
-            // The cell for the node's DNS data stays empty: a fragment is never published to DNS.
-            ..NodeEntry::new(node, Arc::default(), index)
+            ..NodeEntry::new(node, unused_slot, index)
         };
         let name = entry.node.name.clone();
         state.nodes.insert(name, Arc::new(entry));
@@ -257,7 +264,8 @@ fn index_by_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) 
     let name = &instance.service.name;
     let shared_entry = state.services.entry(name.clone()).or_insert_with(|| {
         state.totals.add_service(name);
-        Arc::new(ServiceEntry::new(name.clone(), Arc::default(), index))
+        let unused_slot = Arc::default();
+        Arc::new(ServiceEntry::new(name.clone(), unused_slot, index))
     });
 
     let entry = Arc::make_mut(shared_entry);

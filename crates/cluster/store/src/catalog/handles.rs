@@ -13,6 +13,7 @@ use crate::{Reader, State, Writer};
 
 /// Opens the empty state of a server.
 pub fn open_server() -> (Writer, Reader) {
+    // Record the start time now, or it would be the time of its first use.
     LazyLock::force(&STARTED);
     open(DnsIndex::default())
 }

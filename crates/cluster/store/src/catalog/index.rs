@@ -56,15 +56,17 @@ pub struct DnsIndex {
     /// The owners of addresses, for reverse lookups on a client agent, whose partial catalog may
     /// not contain the true owner. `None` on a server.
     owners: Option<ArcSwap<Owners>>,
-    /// The cache of answers, if there is one whose entries can outlive their views.
+    /// A cache of finished answers that must be told when views change. Unset if there is no such
+    /// cache.
     pub copies: OnceLock<Arc<dyn AnswerCopies>>,
 }
 
 /// Cached copies of DNS answers, which must be invalidated before the views that they were built
 /// from change.
 pub trait AnswerCopies: std::fmt::Debug + Send + Sync {
-    /// Removes the copies that depend on the services and nodes with these lowercase names, or all for
-    /// `None`. Then calls `change`, and makes no new copy until it has returned.
+    /// Removes the copies that depend on the services and nodes with these lowercase names, or all
+    /// copies if `names` is `None`. Then calls `change`, and makes no new copy until `change` has
+    /// returned.
     fn invalidate(&self, names: Option<&[Box<[u8]>]>, change: Box<dyn FnOnce() + '_>);
 }
 
@@ -109,8 +111,9 @@ impl DnsIndex {
         })
     }
 
-    /// Like [`DnsIndex::is_node_suffix`], as if only the visible nodes existed. It may miss one that
-    /// follows many hidden ones.
+    /// Like [`DnsIndex::is_node_suffix`], as if only the visible nodes existed. Only the first
+    /// `MAX_SUFFIX_SCAN` nodes with the suffix are examined, so a visible node behind them is
+    /// missed.
     pub fn is_suffix_of_visible_node(
         &self,
         lowercase: &[u8],
@@ -149,7 +152,7 @@ impl DnsIndex {
     }
 
     /// Returns the locality of the node or the instance with this address. A client agent knows
-    /// only those that it has cached.
+    /// only the nodes and instances that it has cached.
     pub fn locality_of(&self, ip: IpAddr) -> Option<Arc<Locality>> {
         let state = self.state.load();
         match state.owner_of(ip)? {
@@ -159,6 +162,7 @@ impl DnsIndex {
                 if let Some(locality) = &node.view.locality {
                     return Some(Arc::clone(locality));
                 }
+                // The node has no locality, but an instance that uses its address may have one.
                 node.instances()
                     .take(MAX_LOCALITY_SCAN)
                     .find_map(|instance| locality_in_service(&state, &instance.service.name, ip))
@@ -185,6 +189,7 @@ impl DnsIndex {
         Self { owners: Some(ArcSwap::default()), ..Self::default() }
     }
 
+    /// Returns whether this is a server's index. Only a client agent has `owners`.
     pub(super) fn is_complete(&self) -> bool {
         self.owners.is_none()
     }

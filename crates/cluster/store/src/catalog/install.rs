@@ -36,7 +36,8 @@ pub(crate) fn take_over(old: &Catalog, new: &mut Catalog) -> Changes {
         for instance in changed_instances(after, before).chain(changed_instances(before, after)) {
             let name = &instance.service.name;
             let instance_keys = changes.dirty.mark_service(name.clone());
-            // A service that is in only one of the catalogs is added or removed as a whole.
+            // A service that is in only one of the catalogs is added or removed as a whole, so
+            // marking it is enough and its instances need not be listed.
             if old.services.contains_key(name) && new.services.contains_key(name) {
                 instance_keys.insert((instance.node.clone(), instance.service.id.clone()));
             }
@@ -83,8 +84,9 @@ fn reuse_node_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
     }
 }
 
-/// Returns the instances of `node` that are missing from `other`, which is another version of the
-/// same node, or whose DNS data differs there.
+/// Returns the instances of `node` that are missing from `other` or have different DNS data there.
+/// Both are versions of the same node, and `None` means that the node does not exist in that
+/// version.
 fn changed_instances<'a>(
     node: Option<&'a Arc<NodeEntry>>,
     other: Option<&'a Arc<NodeEntry>>,

@@ -18,7 +18,8 @@ pub struct Instance {
     pub create_index: Index,
     /// The Raft index that last changed the registration, not counting its checks.
     pub modify_index: Index,
-    /// Whether it has had a critical check ever since it was registered at its address and port.
+    /// Whether the instance has had a critical check ever since it was registered at its current
+    /// address and port. `dns-min-healthy` never keeps such an instance in answers.
     pub never_healthy: bool,
 }
 
@@ -76,6 +77,7 @@ impl CheckEntry {
     pub(super) fn worst<'a>(checks: impl IntoIterator<Item = &'a Arc<Self>>) -> Option<&'a Self> {
         let checks = checks.into_iter().map(AsRef::as_ref);
         let failing = checks.filter(|entry| entry.check.status != Status::Passing);
+        // `Status` is ordered from best to worst.
         failing.max_by_key(|Self { check, .. }| {
             (check.status, check.is_serf_health(), check.is_maintenance())
         })
@@ -86,6 +88,7 @@ impl CheckEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CheckSummary {
     pub(super) worst: Status,
+    /// Whether a maintenance check is critical.
     pub(super) maintenance: bool,
     /// Whether gossip has declared the node's agent dead.
     pub(super) agent_failed: bool,
@@ -123,7 +126,8 @@ pub(super) fn any_critical(checks: &[Arc<CheckEntry>]) -> bool {
     checks.iter().any(|entry| entry.check.status == Status::Critical)
 }
 
-/// Returns whether two services are equal, comparing names and IDs case-sensitively.
+/// Returns whether two services are equal, comparing names and IDs case-sensitively. `==` alone
+/// ignores their case.
 pub(super) fn is_same_service(left: &Service, right: &Service) -> bool {
     left.id.same_spelling(&right.id) && left.name.same_spelling(&right.name) && left == right
 }

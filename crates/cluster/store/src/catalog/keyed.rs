@@ -77,6 +77,7 @@ impl Borrow<CheckId> for ByCheckId {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AddressEntry<T> {
     ip: [u8; 16],
+    /// `None` only in a search key from [`lower_bound`].
     owner: Option<T>,
 }
 
@@ -101,6 +102,7 @@ pub(super) fn lower_bound<T>(ip: IpAddr) -> AddressEntry<T> {
     }
 }
 
+/// Returns `ip` as IPv6 bytes, so that an IPv4 address and its IPv4-mapped form have one key.
 fn address_key(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),

@@ -13,8 +13,8 @@ pub enum Operation {
     Register(Box<Registration>),
     /// Removes a node, a service or a check. Removing a missing entry is not an error.
     Deregister(Deregistration),
-    /// Rejects the command if another live machine has the node's name, and changes nothing
-    /// otherwise. An agent puts this before operations that do not carry its node ID.
+    /// Rejects the command if a live node with another ID has this name. It never changes the
+    /// catalog. An agent puts this before operations that do not carry its node ID.
     CheckOwnership(NodeName, NodeId),
     /// Sets or clears a node's unreachable mark, which means that its agent cannot be reached
     /// although gossip has not declared it dead. An unknown node is ignored.
@@ -39,7 +39,8 @@ impl Operation {
         }
     }
 
-    /// The kind of a plain registration.
+    /// The kind of a plain registration. The other tables draw their kinds from the same numbers,
+    /// which is why 3 is missing here.
     const REGISTER: u16 = 1;
     const DEREGISTER: u16 = 2;
     /// The kind of a registration with `PassthroughFields`, which earlier releases cannot read.
@@ -56,7 +57,7 @@ impl Operation {
     ];
 
     /// Returns whether the whole operation must be omitted for servers that only know kinds up to
-    /// `max_kind`.
+    /// `max_kind`. Only ownership checks and unreachable marks are optional in this way.
     pub fn is_omitted_for(&self, max_kind: u16) -> bool {
         matches!(self, Self::CheckOwnership(..) | Self::SetUnreachable(..))
             && max_kind < self.kind()
@@ -147,6 +148,7 @@ pub enum CatalogError {
     },
 }
 
+/// Completes the message of `NodeNameTaken`. `id` is empty if the owner's ID is not known.
 fn describe_owner(name: &str, id: &str) -> String {
     if id.is_empty() {
         return format!(
@@ -206,6 +208,8 @@ const CHECK_TAG: u16 = 2;
 
 impl Stored for Deregistration {
     fn encode(&self, out: &mut Encoder) {
+        // A pair is encoded as its two values in a row, so this writes the tag, the node, and then
+        // the ID if there is one.
         let node = self.node().clone();
         match self {
             Self::Node(_) => (NODE_TAG, node).encode(out),

@@ -1,4 +1,4 @@
-//! Finds the owners of an address for a caller who may not read all of them.
+//! Finds the owners of an address for a caller from whom some nodes and services are hidden.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use super::keyed::lower_bound;
 use super::state::{AddressOwner, Catalog};
 
 impl Catalog {
-    /// Iterates over the names of the nodes that have an address, in order.
+    /// Iterates over the names of the nodes that have the address `ip`, in order.
     pub fn nodes_at(&self, ip: IpAddr) -> impl Iterator<Item = &NodeName> {
         let entries = self.node_addresses.range(lower_bound::<NodeName>(ip)..);
         entries.map_while(move |entry| entry.owner_of(ip))
     }
 
-    /// Like [`Catalog::owner_of`], as if only the visible nodes and services existed. It may scan the
-    /// instances of a service.
+    /// Like [`Catalog::owner_of`], as if only the visible nodes and services existed. It may scan
+    /// the instances of a service.
     pub fn visible_owner_of(
         &self,
         ip: IpAddr,
@@ -27,6 +27,8 @@ impl Catalog {
         if let Some(name) = self.nodes_at(ip).find(|name| is_node_visible(name)) {
             return Some(AddressOwner::Node(name.clone()));
         }
+        // `service_addresses` does not say which instance has the address, so the instances are
+        // scanned for one that has it and runs on a visible node.
         let is_visible_owner = |instance: &Arc<Instance>| {
             let address = instance.service.address.ip();
             address.is_some_and(|address| address.to_canonical() == ip.to_canonical())

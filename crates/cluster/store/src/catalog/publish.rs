@@ -23,9 +23,11 @@ use super::state::{Catalog, NodeEntry, ServiceEntry, eligibility};
 use super::view::NodeView;
 use super::yielder::Yielder;
 
-/// A view is always patched if no more than this number of its instances changed.
+/// Up to this number of changed instances, a view is always patched: only those instances are
+/// replaced.
 const MAX_ALWAYS_PATCHED: usize = 8;
-/// Beyond that, a view is rebuilt if more than one in this number of its instances changed.
+/// With more changes, the view is rebuilt from scratch if over `1 / REBUILD_DIVISOR` of its
+/// instances changed.
 const REBUILD_DIVISOR: usize = 8;
 
 impl DnsIndex {
@@ -38,7 +40,7 @@ impl DnsIndex {
         changes: &Changes,
     ) -> Result<(), InvariantViolation> {
         let copies = self.copies.get();
-        // The names are only needed to invalidate copies of answers.
+        // The names are collected only if there is a cache of answers (`copies`) to invalidate.
         let mut changed_names = Vec::new();
 
         // Build every update before storing any, so that an error leaves DNS untouched.
@@ -131,6 +133,7 @@ fn apply_updates<V>(slots: &SlotMap<V>, updates: Vec<Update<V>>) {
     }
 }
 
+/// Returns the update for the node `name`, or `None` if its view stays the same.
 fn node_update(old: &Catalog, new: &Catalog, name: &NodeName) -> Option<Update<NodeView>> {
     match (old.nodes.get(name), new.nodes.get(name)) {
         (None, None) => None,
@@ -183,7 +186,8 @@ fn service_update(
         patch_view(&current, old, new, entry, instance_keys)?
     };
 
-    // The routing data is always patched, because it remembers when each instance failed.
+    // The routing data is patched even if the view was rebuilt, because only the current data knows
+    // when each instance failed.
     let mut routing = current.routing.clone();
     let mut routing_changed = false;
     for key in instance_keys {

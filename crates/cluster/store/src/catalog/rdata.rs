@@ -32,6 +32,7 @@ pub(super) fn labels(name: &str) -> Option<Box<[u8]>> {
 /// [`labels`].
 pub(super) fn host(name: &str) -> Option<Box<[u8]>> {
     let mut bytes = labels(name.strip_suffix('.').unwrap_or(name))?.into_vec();
+    // The root label is empty, so it is only a length byte.
     bytes.push(0);
     Some(bytes.into())
 }

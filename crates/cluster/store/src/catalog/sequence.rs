@@ -136,7 +136,8 @@ impl<T: Clone> Node<T> {
         }
     }
 
-    /// Returns this node with the element inserted, split in two if it grew too wide.
+    /// Returns the nodes that replace this one: a copy with the element inserted, or its two halves
+    /// if it grew too wide.
     fn insert(&self, position: usize, element: T) -> Vec<Self> {
         match self {
             Self::Leaf(leaf) => {
@@ -173,6 +174,7 @@ impl<T: Clone> Node<T> {
                     let joined = children[child_index - 1].node.join(&new_child);
                     splice(children, child_index - 1..child_index + 1, joined)
                 } else {
+                    // The first child has no earlier sibling, so it joins the second.
                     let joined = new_child.join(&children[1].node);
                     splice(children, 0..2, joined)
                 };
@@ -363,6 +365,7 @@ mod tests {
 
     /// Asserts that `sequence` is balanced and has the same elements as `model`.
     fn check(sequence: &Sequence<u32>, model: &[u32]) {
+        // A balanced tree of six levels has at least 2 * 8^5 elements, far more than any here.
         assert!(depth(&sequence.root, true) < 6);
         assert_eq!(sequence.len(), model.len());
         assert_eq!(sequence.iter().len(), model.len());

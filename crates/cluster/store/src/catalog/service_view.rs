@@ -32,14 +32,18 @@ pub struct ServiceView {
     /// Instances by tag. Keys are ASCII lower case and reversed, so that tags with a common suffix
     /// are adjacent.
     by_tag: OrdMap<Box<[u8]>, Arc<Subset>>,
-    /// The instances' hints, and the excluded instances.
+    /// The instances' routing hints (such as `dns-ttl`), their named ports, and the instances that
+    /// are excluded from answers.
     pub routing: Routing,
+    /// The routes built so far. Routes are the instances to answer with once `dns-min-healthy` and
+    /// the client's zone are taken into account.
     pub(super) routes: RouteCache,
+    /// The views built so far for queries that name a port.
     port_views: PortCache<ServiceView>,
 }
 
 impl ServiceView {
-    /// Creates a view of just these instances, in which none can be looked up by tag.
+    /// Creates a view of just these instances, without lookups by tag.
     pub fn untagged(name: ServiceName, instances: Vec<Arc<InstanceView>>) -> Self {
         Self {
             name,
@@ -84,6 +88,7 @@ impl ServiceView {
         tags: &[Box<[u8]>],
         policy: RoutePolicy,
     ) -> Arc<Routes> {
+        // Start from the instances with the first tag. `Routes::new` filters them by all tags.
         let subset = tags.first().and_then(|tag| self.tagged(tag)).unwrap_or(&self.all);
         let routes = Arc::new(Routes::new(subset, &self.routing, tags, policy));
         if let Some(guard) = &routes.guard {
@@ -93,8 +98,9 @@ impl ServiceView {
         routes
     }
 
-    /// Returns why the guard (`dns-min-healthy`) adds critical instances to the answers for the
-    /// service's own name, or else for a name with tags whose routes are cached.
+    /// Returns why the guard (`dns-min-healthy`) adds critical instances to the service's answers,
+    /// or `None` if it adds none. The name without tags is examined first. Names with tags count
+    /// only if their routes are cached.
     pub fn guard(&self, policy: RoutePolicy) -> Option<GuardReason> {
         if !self.routing.hints.has_guard() || self.all.critical == 0 {
             return None;
@@ -137,8 +143,8 @@ impl ServiceView {
         self.port_views.get(lowercase)
     }
 
-    /// Builds the view of the instances that have this port, with it in place of their default
-    /// port, and caches it for as long as this view is current.
+    /// Builds a view of the instances that have the named port `lowercase`, in which that port
+    /// replaces their default port. The result is cached for as long as `self` is current.
     pub fn build_port_view(&self, lowercase: &[u8]) -> Arc<Self> {
         let port_view = Arc::new(self.filter_map(|view| {
             let key = (view.node.name.clone(), view.id.clone());
@@ -165,7 +171,8 @@ impl ServiceView {
             };
             (&*excluded.view.tags, Err(reason))
         });
-        let view = Self::build(&self.name, 0, eligible.chain(excluded));
+        let unknown_capacity = 0;
+        let view = Self::build(&self.name, unknown_capacity, eligible.chain(excluded));
         Self { routing, ..view }
     }
 
@@ -237,7 +244,8 @@ impl ServiceView {
         Some(true)
     }
 
-    /// Replaces an instance's view without changing its position.
+    /// Replaces an instance's view without changing its position. Returns `None` if the instance is
+    /// missing.
     fn update_in_place(&mut self, service: &Service, view: &Arc<InstanceView>) -> Option<()> {
         self.all.update_in_place(view)?;
         for tag in tag_keys(&service.tags) {
@@ -254,6 +262,7 @@ impl ServiceView {
         }
     }
 
+    /// Removes an instance from all of its subsets. Returns `None` if it is missing from one.
     fn remove(&mut self, service: &Service, eligibility: &Eligibility) -> Option<()> {
         self.all.remove(eligibility)?;
         for tag in tag_keys(&service.tags) {

@@ -27,8 +27,9 @@ const PAIR: u64 = 64;
 const TAG_MEMBERSHIP: u64 = 32;
 /// Bytes of a named port in its service's index, excluding its name. Calculated, not measured.
 const PORT: u64 = 128;
-/// Bytes of the first leaves of that index. They count for each instance with named ports, since it
-/// may be the only one. Calculated, not measured.
+/// Bytes of the first B-tree leaves of a service's port index. Each instance with named ports is
+/// charged for them, since it may be the only such instance of its service. Calculated, not
+/// measured.
 const PORT_INDEX: u64 = 1_200;
 
 impl Registration {
@@ -110,7 +111,7 @@ fn of_ports(service: &Service) -> u64 {
     if ports.is_empty() {
         return 0;
     }
-    // The index stores a name for the instance and for the service.
+    // The port index stores each name twice: for the instance and for the service.
     let bytes = ports.iter().map(|port| PORT + 2 * count(port.name.len()));
     PORT_INDEX + bytes.sum::<u64>()
 }

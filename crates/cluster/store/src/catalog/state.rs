@@ -40,7 +40,7 @@ pub struct Catalog {
     pub(super) nodes: OrdMap<NodeName, Arc<NodeEntry>>,
     pub(super) ids: OrdMap<NodeId, NodeName>,
     pub(super) services: OrdMap<ServiceName, Arc<ServiceEntry>>,
-    /// Nodes by address.
+    /// Nodes by IP address.
     pub(super) node_addresses: OrdSet<AddressEntry<NodeName>>,
     /// Services by the addresses of those instances that have an address of their own.
     pub(super) service_addresses: Multiset<AddressEntry<ServiceName>>,
@@ -51,7 +51,7 @@ pub struct Catalog {
     pub(super) dotted_nodes: OrdSet<Box<[u8]>>,
 }
 
-/// The last-change indexes of whole tables.
+/// The index of the last change of each table (nodes, services and checks) as a whole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TableIndexes {
     pub(super) nodes: Index,
@@ -81,7 +81,7 @@ pub struct NodeEntry {
     pub(super) instances: OrdSet<ById>,
     /// All checks: the node's own and those of its instances.
     pub(super) checks: OrdSet<ByCheckId>,
-    /// The node's own checks.
+    /// The node's own checks, which belong to no instance.
     pub(super) node_checks: OrdSet<ByCheckId>,
     /// The combined status of the node's own checks.
     pub(super) check_summary: CheckSummary,
@@ -122,7 +122,8 @@ impl NodeEntry {
     }
 
     /// Returns by how many bytes the entries of `registration` exceed the entries that they
-    /// replace. A new check counts only as far as it exceeds `free_bytes`.
+    /// replace. A new check counts only as far as it exceeds `free_bytes`, so that a full catalog
+    /// can still accept a maintenance check.
     pub fn growth(&self, registration: &Registration, free_bytes: u64) -> u64 {
         let mut old_bytes: u64 = 0;
         let mut new_bytes: u64 = 0;
@@ -244,7 +245,8 @@ impl ServiceEntry {
         }
     }
 
-    /// Builds the service's DNS view. `is_complete` is as for `Routing::new`.
+    /// Builds the service's DNS view. `is_complete` says whether this is a server's catalog, and
+    /// not a client agent's cache.
     pub(super) fn build_view<'a>(
         &self,
         find_node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
@@ -267,6 +269,7 @@ impl ServiceEntry {
 
     /// Deduplicates the name and tags of `service` against those already stored, to save memory.
     pub(super) fn intern(&self, service: &mut Service) {
+        // Any other instance serves as a sample of the service's tags.
         let sibling = self.instances.get_max();
         self.intern_with(sibling.map(|ByNodeAndId(sibling)| sibling), service);
     }
@@ -357,9 +360,10 @@ impl Catalog {
     /// Rotates the tags of each service in a listing of all services, so that the listing differs
     /// after every change of any instance.
     ///
-    /// Clients that watch this list compare it with the previous one, and would miss a new instance
-    /// with the same tags as the others. The change count is encoded as a mixed-radix number: each
-    /// service is one digit, whose radix is its number of tags and whose value is the rotation.
+    /// Clients that watch the listing compare each response with the previous one, and would miss a
+    /// new instance with the same tags as the others. The change count is encoded as a mixed-radix
+    /// number: each service is one digit, whose radix is its number of tags and whose value is the
+    /// rotation.
     pub fn rotate_tags<K, T>(
         &self,
         services: impl Iterator<Item = (K, Vec<T>)>,
@@ -468,7 +472,8 @@ pub enum AddressOwner {
 pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
     let instance_summary = CheckSummary::from_checks(&instance.checks);
     let summary = node.check_summary.combine(instance_summary);
-    // Maintenance checks are critical too, so test this first to count them separately.
+    // Maintenance checks are critical too. Test for maintenance first, so that such an instance is
+    // not counted as critical.
     if summary.maintenance {
         return Err(Exclusion::Maintenance);
     }

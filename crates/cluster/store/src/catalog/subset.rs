@@ -5,8 +5,9 @@
 //! **Invariant**: instances on unreachable nodes are only returned if no other instance can answer.
 //! A node is unreachable if the servers cannot reach it but gossip has not declared it dead.
 //!
-//! **Invariant**: `counts`, `repeats` and `dual_stack` always match what a scan of `instances` would
-//! find. They are updated incrementally, so that one change among 10,000 instances stays cheap.
+//! **Invariant**: `counts`, `repeats` and `dual_stack` always match what a scan of `instances`
+//! would find. They are updated incrementally, so that one change among 10,000 instances stays
+//! cheap.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::ops::Range;
@@ -33,14 +34,17 @@ pub struct Subset {
     pub unencodable: usize,
 }
 
-/// The instances that are healthy enough to appear in answers. They are sorted by address family,
-/// warning state, address, port, node and ID, so that instances with equal records are adjacent.
+/// A group of instances that are healthy enough to appear in answers: those on reachable nodes, or
+/// those on unreachable ones. They are sorted by address family, warning state, address, port, node
+/// and ID, so that instances with equal records are adjacent.
 #[derive(Clone, Debug, Default)]
 pub struct Eligible {
     instances: Sequence<Arc<InstanceView>>,
-    /// Member counts per family and warning state, in the order of `instances`.
+    /// Member counts for each of the four families, without and with a warning. Indexed by
+    /// [`range_index`], which follows the order of `instances`.
     counts: [usize; 8],
-    /// Per family, the number of members that repeat the address of an earlier member.
+    /// The number of members that repeat the address of an earlier member, indexed by
+    /// `Family as usize`.
     repeats: [usize; 4],
     /// The number of dual-stack members for each IPv6 address. This needs a map, because these
     /// members are sorted by their IPv4 address.
@@ -86,7 +90,8 @@ impl Subset {
         groups.into_iter().flatten().flat_map(|group| group.instances.iter())
     }
 
-    /// Finds an instance on a reachable node by the address that it is sorted by.
+    /// Finds an instance on a reachable node by the address that it is sorted by: its IPv4 address,
+    /// or its IPv6 address if it has no other.
     pub(super) fn with_address(&self, ip: IpAddr) -> Option<&Arc<InstanceView>> {
         let group = &self.reachable;
         let sorts_before = |view: &InstanceView| {
@@ -140,8 +145,9 @@ impl Subset {
         subset
     }
 
-    /// Builds a subset that answers with all `views`, even those on unreachable nodes. It must not
-    /// be changed.
+    /// Builds a subset that answers with all `views`, even those on unreachable nodes. The subset
+    /// must not be changed afterwards, because changes look for an unreachable instance in the
+    /// unreachable group.
     pub(super) fn ungrouped(views: Vec<Arc<InstanceView>>) -> Self {
         Self { reachable: Eligible::build(views), ..Self::default() }
     }
@@ -179,6 +185,7 @@ impl Subset {
         Some(())
     }
 
+    /// Returns the group in which `view` belongs, or `None` if that group does not exist.
     fn group_of(&mut self, view: &InstanceView) -> Option<&mut Eligible> {
         if view.unreachable { self.unreachable.as_deref_mut() } else { Some(&mut self.reachable) }
     }
@@ -255,6 +262,7 @@ impl Eligible {
         self.instances.insert(position, view);
     }
 
+    /// Removes `view`. Returns `None` if it is not in this group.
     fn remove(&mut self, view: &Arc<InstanceView>) -> Option<()> {
         let position = self.search(view).ok()?;
         self.instances.remove(position);

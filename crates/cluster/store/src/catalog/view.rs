@@ -29,10 +29,11 @@ pub struct NodeView {
     /// The address for ANY queries and for the additional records of SRV answers: `lan_ipv6`, or
     /// else `lan_ipv4`, or else the node's address.
     pub any: Option<IpAddr>,
-    /// The address if it is a host name, in wire format with the root and in its registered case.
+    /// The node's address if that is a host name. It is in wire format, with the root label and in
+    /// its registered case.
     pub host: Option<Box<[u8]>>,
     /// RDATA of one TXT record per metadata pair (RFC 1464 `key=value`), already split into
-    /// character-strings. There is none for [`VERSION_KEY`].
+    /// character-strings. The key [`VERSION_KEY`] gets no record.
     pub txt: Box<[Box<[u8]>]>,
     /// Where the node is.
     pub locality: Option<Arc<Locality>>,
@@ -120,7 +121,8 @@ impl NodeView {
     pub(super) fn new(node: &Node) -> Self {
         let tagged = |label| node.tagged_addresses.get(label);
         let addresses = Addresses::new(&node.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
-        // Every agent's node has a version, so its record would enlarge nearly every answer.
+        // Every agent puts its version into its node's metadata. Skip it, because a TXT record for
+        // it would enlarge nearly every answer.
         let meta = node.meta.iter().filter(|(key, _)| *key != VERSION_KEY);
         let txt = meta.filter_map(|(key, value)| rdata::txt(key, value));
         let registered_locality = node.locality.as_deref().cloned();
@@ -162,7 +164,8 @@ impl InstanceView {
         let node_view = Arc::new(NodeView::new(node));
         let health = Health { has_warning, is_unreachable: false };
         let mut view = instance_view(&node_view, service, health)?;
-        // The view was just created, so it is not shared and this always succeeds.
+        // Clear the warning, which was only needed to choose the weight. The view was just created,
+        // so it is not shared and `get_mut` succeeds.
         if let Some(view) = Arc::get_mut(&mut view) {
             view.warning = false;
         }
@@ -291,8 +294,8 @@ fn v6_of(address: &Address) -> Option<Ipv6Addr> {
     }
 }
 
-/// Returns the `Locality` of a registration. It is among the passthrough fields, so that servers of
-/// earlier releases store it too.
+/// Returns the `Locality` of a registration. The locality is among the passthrough fields (encoded
+/// fields that the catalog stores as they are), so that servers of earlier releases store it too.
 fn own_locality(service: &Service) -> Option<Locality> {
     fn read_locality(reader: &mut Reader<'_>) -> Result<Option<Locality>, ReadError> {
         read_map!(reader {
@@ -313,7 +316,8 @@ fn own_locality(service: &Service) -> Option<Locality> {
     read_fields(&mut Reader::new(passthrough.as_bytes())).unwrap_or_default()
 }
 
-/// Builds the view of an instance as if it had no critical check.
+/// Builds the view of an instance as if it had no critical check. The only possible exclusion is
+/// [`Exclusion::Unencodable`].
 pub(super) fn instance_view(
     node: &Arc<NodeView>,
     service: &Service,

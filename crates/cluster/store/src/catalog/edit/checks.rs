@@ -36,6 +36,7 @@ impl Editor<'_> {
 
         let old = entry.check(&check.id).cloned();
         if let Some(old) = &old {
+            // The check's own ID keeps its stored spelling too.
             check.id = old.check.id.clone();
             // Agents resend unchanged checks during anti-entropy; that must not wake blocking
             // queries.
@@ -100,6 +101,8 @@ impl Editor<'_> {
         let entry = self.node_mut(node)?;
         entry.checks_index = index;
         replace_in_set(&mut entry.checks, old, new);
+        // A replacement can turn a node check into a check of an instance, or the reverse, so `old`
+        // and `new` are filtered separately.
         let old_node_check = old.filter(|stored| stored.check.service_id.is_none());
         let new_node_check = new.filter(|stored| stored.check.service_id.is_none());
         replace_in_set(&mut entry.node_checks, old_node_check, new_node_check);
@@ -188,7 +191,8 @@ impl NodeEntry {
         Ok(changes)
     }
 
-    /// Replaces `old` with `new` in the instance that `check` belongs to.
+    /// Replaces `old` with `new` in the instance that `check` belongs to. `check` only selects the
+    /// instance, and is one of `old` and `new`.
     fn replace_in_owner_of(
         &mut self,
         check: &CheckEntry,
@@ -228,7 +232,8 @@ fn with_check(
     let mut checks: Vec<_> = others.chain(new).cloned().collect();
     checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
 
-    // A transaction registers an instance and then its checks, so in between it only looks healthy.
+    // A transaction adds an instance first and its checks afterwards, all at one Raft index. In
+    // between, the instance has no critical check, but that must not count as having been healthy.
     let is_initial_check =
         old.is_none() && new.is_some_and(|check| check.create_index == instance.create_index);
     Arc::new(Instance {

@@ -40,6 +40,8 @@ impl Editor<'_> {
         let has_moved = previous.is_some_and(|old| {
             old.service.address != service.address || old.service.port != service.port
         });
+        // A new instance has no checks yet. A moved instance starts afresh: its health at the old
+        // address and port no longer counts.
         let never_healthy = previous
             .is_some_and(|old| old.never_healthy || (has_moved && old.has_critical_check()));
         let new = Arc::new(Instance {
@@ -55,8 +57,8 @@ impl Editor<'_> {
             // Reads of checks include the name and tags of the service.
             let has_same_name_and_tags = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
-            // They do not include its address and port, but programs such as fabio read those again
-            // only when their blocking query on the checks returns.
+            // Reads of checks do not include the address and port. But programs such as fabio fetch
+            // the address and port again only when their blocking query on the checks returns.
             !old.checks.is_empty() && (has_moved || !has_same_name_and_tags)
         });
         let affects = Affects::instances(affects_checks);
@@ -191,7 +193,8 @@ impl Editor<'_> {
         let name = &new.service.name;
         let index = self.index;
 
-        // The map's `entry` API would search for the name up to three times.
+        // A new entry waits in `created` and is inserted at the end, because the map's `entry` API
+        // would search for the name up to three times.
         let mut created = None;
         let entry = if let Some(entry) = self.state.services.get_mut(name) {
             Arc::make_mut(entry)
@@ -227,15 +230,17 @@ impl Editor<'_> {
         self.mark_dirty(new);
     }
 
-    /// Returns the slot for a service that is being created. That is the cell which holds the data
+    /// Returns the slot for a service that is being created. A slot is the cell that holds the data
     /// from which DNS answers are built.
     fn service_slot(&self, name: &ServiceName) -> Arc<Slot<ServiceView>> {
         // If the service has been removed since the last publication, DNS workers may have cached
-        // its slot.
+        // its slot, so that slot is reused.
         let entry = self.published.services.get(name);
         entry.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
     }
 
+    /// Removes `old` from its service, and removes the service if that leaves it empty. `new` is
+    /// the replacement of `old`, if any, which `add_to_service` has already added.
     fn remove_from_service(
         &mut self,
         old: &Arc<Instance>,

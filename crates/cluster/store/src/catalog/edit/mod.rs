@@ -24,15 +24,16 @@ pub(super) use crate::change::InvariantViolation;
 /// The result of an edit, which only fails if the catalog is inconsistent.
 type EditResult<T = ()> = Result<T, InvariantViolation>;
 
-/// What a batch of commands has touched. Everything else equals the published state, which readers
-/// see.
+/// What a batch of commands has touched. Whatever is not listed here is the same as in the
+/// published state, which readers see.
 #[derive(Debug, Default)]
 pub struct Changes {
     /// Events of the last operation, which the other tables have yet to react to.
     pub(crate) events: Vec<NodeEvent>,
     /// The timestamp of the current command, if it has one.
     pub(crate) time: Timestamp,
-    /// The create index of new entries, if they were created earlier, in another cluster.
+    /// During an import, the create index that the new entries had in their original cluster.
+    /// Otherwise `None`.
     pub(crate) created: Option<Index>,
     /// Changes of the last operation that have yet to be recorded in the store's change history.
     pub(crate) transitions: Vec<Transition>,
@@ -85,10 +86,12 @@ pub(crate) enum NodeEvent {
 #[derive(Debug)]
 pub(super) struct Editor<'a> {
     pub(super) state: &'a mut Catalog,
-    /// The catalog that readers see. A name that exists there keeps its slot, the cell in which its
-    /// DNS view is published.
+    /// The catalog that readers see. If a node or service is removed and added again before the
+    /// next publication, it gets its slot back from here. A slot is the cell in which a DNS view is
+    /// published.
     pub(super) published: &'a Catalog,
     pub(super) changes: &'a mut Changes,
+    /// The Raft index of the command that is being applied.
     pub(super) index: Index,
 }
 
@@ -149,6 +152,7 @@ impl Editor<'_> {
         Ok(entry)
     }
 
+    /// Records that a check on `node` changed. The caller must advance the node's `checks_index`.
     fn touch_check_keys(&mut self, node: &NodeName) {
         self.touch_key(WatchKey::NodeChecks(node.clone()));
         self.touch_check_table();
@@ -159,7 +163,7 @@ impl Editor<'_> {
         self.changes.events.push(event);
     }
 
-    /// Records a change for the history, unless the command has no timestamp.
+    /// Records a change for the history, if the command has a timestamp.
     fn record(&mut self, transition: Transition) {
         if self.changes.time.known().is_some() {
             self.changes.transitions.push(transition);
@@ -204,7 +208,7 @@ impl Editor<'_> {
 impl Affects {
     const ALL: Self = Self { instances: true, checks: true };
     const CHECKS: Self = Self { instances: false, checks: true };
-    /// A change that only health reads see, such as one of a node check.
+    /// A change that only health reads see, such as a new status of a node check.
     const HEALTH: Self = Self { instances: false, checks: false };
 
     /// A change of instances. Reads of their checks see it too if `checks` is set.

@@ -43,8 +43,8 @@ impl Editor<'_> {
         let mut entry = NodeEntry::clone(old_entry);
         self.unindex_node(&entry.node);
 
-        // As in `put_instance`, wake the readers of checks if the address of an instance may have
-        // changed.
+        // Instances without an address of their own move with the node. Wake the readers of their
+        // checks, for the reason given in `put_instance`.
         let has_moved = old_node.address != node.address;
         let affects_checks = |instance: &Instance| has_moved && !instance.checks.is_empty();
         entry.set_node(node, self.index);
@@ -84,7 +84,8 @@ impl Editor<'_> {
             entry.slot = self.node_slot(&name);
         }
 
-        // Reads of checks include the node's name.
+        // Reads of checks include the node's name. A new name gets a new index even without checks,
+        // as in `add_node`.
         if name_changed || has_checks {
             entry.checks_index = self.index;
             self.touch_key(WatchKey::NodeChecks(name.clone()));

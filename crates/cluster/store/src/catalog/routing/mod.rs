@@ -1,7 +1,7 @@
-//! The routing data of a service's view: the hints of its instances, their named ports, and the
-//! instances that are excluded from answers. It determines the service's own TTL, zone-aware
-//! answers, and the *guard*, which keeps recently failed instances in answers while a service has
-//! fewer healthy ones than its `dns-min-healthy`.
+//! The routing data of a service's view: the hints of its instances (metadata such as `dns-ttl`),
+//! their named ports, and the instances that are excluded from answers. This data determines the
+//! service's own TTL, zone-aware answers, and the *guard*, which keeps recently failed instances in
+//! answers while a service has fewer healthy ones than its `dns-min-healthy`.
 //!
 //! Unlike the rest of a view, this data is never rebuilt, because it records when each instance
 //! failed. That time is this agent's own observation, and not part of the replicated state.
@@ -30,7 +30,8 @@ pub use self::routes::{Guard, RouteKey, RoutePolicy, Routes};
 use super::keyed::Multiset;
 use super::view::{Health, InstanceView, instance_view};
 
-/// When this process opened its catalog. A failure that it did not observe is dated to this time.
+/// When this process opened its catalog. A server dates the failures that it did not observe to
+/// this time.
 pub(super) static STARTED: LazyLock<Instant> = LazyLock::new(clock::monotonic);
 
 /// Minimum time between two warnings that the guard is active for a service.
@@ -60,7 +61,8 @@ pub(super) struct Excluded {
     pub(super) is_in_maintenance: bool,
     /// Whether the node's agent is dead or unreachable. Its machine is then probably down too.
     is_node_down: bool,
-    /// `None` unless the instance went from healthy to critical.
+    /// When the instance went from healthy to critical. `None` if the guard must not add the
+    /// instance, for example because it is in maintenance or was never healthy.
     #[debug(skip)]
     failure: Option<Failure>,
 }
@@ -83,8 +85,8 @@ struct Failure {
 }
 
 impl Failure {
-    /// Returns the failure of an instance that was `previous` until now, or `None` if it was
-    /// already critical.
+    /// Returns a failure at the current time. `previous` is the instance before the failure.
+    /// Returns `None` if it was already critical.
     fn now(previous: Member<'_>) -> Option<Self> {
         let had_warning = match previous.summary.worst {
             Status::Passing => false,
@@ -109,7 +111,9 @@ impl Routing {
         members: impl Iterator<Item = Member<'a>>,
         is_complete: bool,
     ) -> Self {
-        // A cache has observed nothing of a service before it fetches it.
+        // Instances that are already critical failed at an unknown time, so use the time at which
+        // this agent began to observe the service. For a client agent that is now, as it has just
+        // fetched the service.
         let observed_since = if is_complete { *STARTED } else { clock::monotonic() };
         let unobserved_failure = Failure { at: observed_since, had_warning: false };
 
@@ -197,12 +201,14 @@ impl Routing {
         if summary.worst != Status::Critical {
             return;
         }
+        // If the guard adds the instance to an answer, it is served like a passing one.
         let health = Health { has_warning: false, is_unreachable };
         let Ok(view) = instance_view(node, &instance.service, health) else {
             return;
         };
 
-        // The guard only adds instances that have a failure.
+        // The guard only adds instances whose `failure` is set, so clearing it keeps an instance
+        // out of answers.
         let may_be_guarded = !summary.maintenance && !instance.never_healthy;
         let excluded = Excluded {
             view,
@@ -235,7 +241,8 @@ impl Routing {
             self.instance_hints.keys().copied().reduce(RoutingHints::merge).unwrap_or_default();
         let previous = std::mem::replace(&mut self.hints, merged);
 
-        // Many instances usually have the same invalid value, so log it for the first one only.
+        // Many instances usually have the same invalid value, so log a problem only when it is new
+        // to the service.
         for problem in merged.problems() {
             let is_logged = previous.problems().any(|logged| logged == problem);
             if !is_logged {
@@ -250,7 +257,7 @@ impl Routing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{critical} of {instances} instances are critical")]
 pub struct GuardReason {
-    // Every query resets a value of this type, so the counts are narrow.
+    // Every query resets a value of this type, so the counts are `u32` to keep it small.
     critical: u32,
     instances: u32,
 }

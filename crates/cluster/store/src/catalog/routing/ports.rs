@@ -1,8 +1,8 @@
 //! The named ports of a service's instances.
 //!
 //! A query for a port is answered from a view of its own, which has only the instances with that
-//! port. It is built at the first such query after a change, so named ports add no cost to other
-//! queries or to the views of instances.
+//! port. That view is built at the first such query after a change, so named ports add no cost to
+//! other queries or to the views of instances.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +52,8 @@ impl NamedPort {
         });
         Ok(Self {
             name: name.to_ascii_lowercase().into(),
-            // The two differ only if the service has been translated to its WAN address.
+            // The default port's `number` equals the service's port, unless the service has been
+            // translated to its WAN address. The translated port then applies.
             number: if is_default { default_port } else { number },
         })
     }
@@ -60,12 +61,13 @@ impl NamedPort {
 
 /// The named ports of all instances, healthy or not.
 ///
-/// It has no map per name, because even a map of one entry allocates a whole leaf.
+/// Ports are indexed by instance. A separate map for each port name would waste memory, because
+/// even an `OrdMap` of one entry allocates a whole B-tree leaf.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PortIndex {
     /// The ports of each instance that has any.
     by_instance: OrdMap<InstanceKey, Arc<[NamedPort]>>,
-    /// How many ports have each name. No count is 0.
+    /// How many ports have each name. A name is removed when its count reaches 0.
     counts: OrdMap<Box<[u8]>, usize>,
 }
 
@@ -140,6 +142,7 @@ impl<V> PortCache<V> {
         cached.as_deref()?.get(lowercase).cloned()
     }
 
+    /// Caches the view of a port. A full cache first drops the name that sorts first.
     pub(crate) fn insert(&self, lowercase: &[u8], view: &Arc<V>) {
         self.0.rcu(|old| {
             let mut cached = old.as_deref().cloned().unwrap_or_default();

@@ -2,7 +2,8 @@
 //! and the instances for clients in each zone and region.
 //!
 //! The guard keeps recently failed instances in answers while a service has fewer healthy ones than
-//! its `dns-min-healthy`. It keeps each for a limited time after the failure, called the *hold*.
+//! its `dns-min-healthy`. It keeps each instance for a limited time after its failure, called the
+//! *hold*.
 //!
 //! Routes depend on the agent's settings and on the time, and few services need any. So they are
 //! built at the first query after a change, and cached in the service's view.
@@ -32,9 +33,11 @@ pub struct RoutePolicy {
     pub only_passing: bool,
     /// How long after its failure the guard may keep an instance.
     pub hold: Duration,
-    /// The number of healthy instances that a zone or a region needs to serve its clients alone.
+    /// The number of healthy instances that a zone or a region needs to serve its clients alone,
+    /// that is, with answers that contain no instances from elsewhere.
     pub min_instances: usize,
-    /// The percentage of its instances that must be healthy for it to serve its clients alone.
+    /// The percentage of its instances that must be healthy for a zone or a region to serve its
+    /// clients alone.
     pub min_healthy_percent: usize,
 }
 
@@ -42,11 +45,12 @@ pub struct RoutePolicy {
 #[derive(Debug)]
 pub struct Routes {
     policy: RoutePolicy,
-    /// When the first hold of an added instance ends.
+    /// When the first hold of an added instance ends. `None` if the guard has added none.
     expires: Option<Instant>,
     /// Set if the guard has added instances.
     pub guard: Option<Guard>,
-    /// The zones that serve their clients alone, in order. An empty zone stands for a whole region.
+    /// The zones and regions that serve their clients alone, sorted. A locality with an empty zone
+    /// name stands for a whole region.
     places: Vec<(Locality, Subset)>,
 }
 
@@ -55,9 +59,9 @@ pub struct Routes {
 pub struct Guard {
     /// The eligible instances and the added ones.
     pub subset: Subset,
-    /// The critical instances that it has added.
+    /// The critical instances that the guard has added.
     pub added: Vec<Arc<InstanceView>>,
-    /// Why it has added them.
+    /// Why the guard has added them.
     pub reason: GuardReason,
 }
 
@@ -72,12 +76,15 @@ impl RouteKey {
     /// Returns the key for all members of one of the view's subsets.
     #[inline]
     pub fn subset(subset: &Subset) -> Self {
+        // A subset's address in memory identifies it, since routes are cached only in the view that
+        // holds the subset.
         Self(std::ptr::from_ref(subset).addr() as u64)
     }
 
     /// Returns the key for the instances with several tags, which have no subset.
     pub fn tags(tags: &[Box<[u8]>]) -> Self {
-        // The secret key keeps clients from choosing tags that would get the routes of others.
+        // The hasher is randomly seeded, so that a client cannot choose tags that collide with
+        // other tags and share their routes.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         let lowercase_tags: Vec<_> = tags.iter().map(|tag| tag.to_ascii_lowercase()).collect();
         Self(HASHER.hash_one(lowercase_tags))
@@ -134,7 +141,8 @@ impl RouteCache {
 }
 
 impl Routes {
-    /// Builds the routes of those instances that have all `tags`. `subset` has the eligible ones.
+    /// Builds the routes of those instances that have all `tags`. `subset` supplies the eligible
+    /// instances, and `routing` the excluded ones.
     pub(crate) fn new(
         subset: &Subset,
         routing: &Routing,
@@ -154,8 +162,8 @@ impl Routes {
         let shortfall = routing.hints.min_healthy(instance_count).saturating_sub(healthy_count);
 
         let mut held = held_instances(&excluded, policy);
-        // A machine that is down cannot answer. But only its agent may have died, so its instances
-        // are still better than an empty answer.
+        // Drop the instances on nodes that seem to be down, unless the answer would then be empty.
+        // Perhaps only the node's agent has died, so such instances are better than none.
         if healthy_count > 0 || held.iter().any(|held| !held.instance.is_node_down) {
             held.retain(|held| !held.instance.is_node_down);
         }
@@ -183,7 +191,7 @@ impl Routes {
         Self { policy, expires, guard: Some(guard), places }
     }
 
-    /// Returns the instances of the zone of `client`, if that serves its clients alone.
+    /// Returns the instances in the zone of `client`, if that zone serves its clients alone.
     pub fn zone(&self, client: &Locality) -> Option<&Subset> {
         // An empty zone would find the entry of the whole region.
         if client.zone.is_empty() {
@@ -203,7 +211,7 @@ impl Routes {
     }
 
     fn place(&self, region: &str, zone: &str) -> Option<&Subset> {
-        // A linear search is enough: there are few places, and most comparisons end at the length.
+        // A linear search is enough: there are few places, and most names already differ in length.
         self.places
             .iter()
             .find(|(locality, _)| *locality.zone == *zone && *locality.region == *region)
@@ -237,7 +245,8 @@ fn held_instances<'a>(excluded: &[&'a Excluded], policy: RoutePolicy) -> Vec<Hel
         let Some(failure) = instance.failure else {
             continue;
         };
-        // Such an instance was in no answer before its failure either.
+        // With `only_passing`, the warning had already kept the instance out of answers before it
+        // failed.
         if policy.only_passing && failure.had_warning {
             continue;
         }
@@ -300,6 +309,7 @@ fn group_by_place<'a>(
 fn update_places<'a>(places: &mut Places<'a>, view: &'a InstanceView, update: impl Fn(&mut Place)) {
     if let Some(Locality { region, zone }) = view.locality.as_deref() {
         update(places.entry((region, zone)).or_default());
+        // Without a zone, the entry above is already that of the whole region.
         if !region.is_empty() && !zone.is_empty() {
             update(places.entry((region, "")).or_default());
         }

@@ -25,7 +25,7 @@ const TABLES: Section = 1;
 const SERVICES: Section = 2;
 const NODES: Section = 3;
 
-/// Returns whether this module reads the section.
+/// Returns whether the section is one of the catalog's, or the end of the snapshot.
 pub(crate) fn reads_section(section: Section) -> bool {
     matches!(section, TABLES..=NODES | END)
 }
@@ -86,7 +86,8 @@ pub(crate) enum Entry {
     End(EntryCounts),
 }
 
-/// Decodes snapshot entries into batches.
+/// Decodes snapshot entries and collects them in `batch`, which the caller passes to a
+/// [`StateBuilder`]. A node with its instances and checks becomes a single [`Entry`].
 #[derive(Debug, Default)]
 pub(crate) struct EntryDecoder {
     /// The node that instances and checks are added to.

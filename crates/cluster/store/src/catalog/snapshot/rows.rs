@@ -61,6 +61,7 @@ impl SnapshotHeader {
                 checks: fields.required()?,
                 node_extinction: fields.required()?,
                 service_extinction: fields.required()?,
+                // This is stored after the extension's field, and is read below.
                 instance_changes: 0,
             };
             extension.decode_header(fields)?;
@@ -116,6 +117,7 @@ pub(super) enum NodePart {
     Check(CheckEntry),
 }
 
+// The type tags of `NodePart`.
 const NODE: u16 = 1;
 const INSTANCE: u16 = 2;
 const CHECK: u16 = 3;

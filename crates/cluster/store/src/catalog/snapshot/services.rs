@@ -21,6 +21,7 @@ use crate::catalog::totals::Totals;
 #[derive(Debug, Default)]
 pub(super) struct ServiceBuilders {
     all: Vec<ServiceBuilder>,
+    /// The position of each service in `all`.
     positions: HashMap<ServiceName, usize>,
     /// The tags of all services, in ASCII lower case.
     tags: Multiset<Arc<str>>,
@@ -32,7 +33,7 @@ pub(super) struct ServiceBuilders {
 struct ServiceBuilder {
     /// The service's entry, without its instances.
     entry: ServiceEntry,
-    /// The instances, in order.
+    /// The instances, ordered by node name and then ID.
     instances: Vec<Arc<Instance>>,
     /// The number of instances at the end of `instances` whose tags have not been counted yet. They
     /// all have the same tags.
@@ -64,7 +65,8 @@ impl ServiceBuilders {
             return Err(InvariantViolation("an instance's service is missing"));
         };
 
-        // Count tags once per run of instances that have the same ones, not once per instance.
+        // Count tags once per run of instances with equal tags, not once per instance. Different
+        // tags end the current run.
         let same_tags = |last: &Arc<Instance>| last.service.tags == service.tags;
         if !builder.instances.last().is_some_and(same_tags) {
             builder.count_tags(&mut self.tags, &mut self.totals);

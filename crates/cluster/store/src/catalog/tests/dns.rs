@@ -140,6 +140,7 @@ fn dotted_names_have_empty_non_terminals() {
     for (suffix, expected) in [(&b"b"[..], true), (b"2.b", true), (b".b", false)] {
         assert_eq!(web.is_tag_suffix(suffix), expected, "{suffix:?}");
     }
+    // A suffix consists of whole labels, and is shorter than the whole name.
     assert!(!web.is_tag_suffix(b"v1.2.b"));
     assert!(dns.is_node_suffix(b"n1") && dns.is_node_suffix(b"a.n1"));
     assert!(!dns.is_node_suffix(b"rack.a.n1") && !dns.is_node_suffix(b"1"));
@@ -165,6 +166,7 @@ fn equal_addresses_count_as_duplicates() {
     assert_eq!(register("b", "10.0.0.6", Status::Passing), 0);
     assert_eq!(register("c", "10.0.0.5", Status::Passing), 1);
     assert_eq!(register("c", "10.0.0.5", Status::Warning), 1);
+    // A critical instance is not in answers, so it duplicates nothing.
     assert_eq!(register("c", "10.0.0.5", Status::Critical), 0);
     assert_eq!(register("h", "a.example", Status::Passing), 0);
     // Host names compare without regard to case or a trailing dot.
@@ -294,6 +296,7 @@ fn lookup_does_not_wait_for_the_writer() {
 
     assert!(Arc::ptr_eq(&dns.service(b"web").unwrap(), &web));
     assert!(Arc::ptr_eq(&dns.node(b"n1").unwrap(), &n1));
+    // Invalid names are not found either.
     assert!(dns.service(b"\xff").is_none() && dns.node(b"").is_none());
 }
 
@@ -305,6 +308,7 @@ fn stable_name_is_found_while_others_churn() {
     let stopped = Arc::clone(&stop);
     let lookup_thread = std::thread::spawn(move || {
         let mut lookups = 0_u32;
+        // Look up at least once, even if the writer finishes before this thread starts.
         while !stopped.load(Ordering::Relaxed) || lookups == 0 {
             let web = reader.dns().service(b"web").expect("web is never removed");
             let n1 = reader.dns().node(b"n1").expect("n1 is never removed");
@@ -340,6 +344,7 @@ fn named_ports_count_as_memory_until_they_are_removed() {
         ..plain.clone()
     })]);
     assert!(view(&catalog, "web").has_port(b"x"));
+    // The index of named ports alone is estimated at 1,200 bytes.
     assert!(catalog.reader.catalog().bytes() > plain_bytes + 1_000);
 
     catalog.apply_ok([register(plain)]);

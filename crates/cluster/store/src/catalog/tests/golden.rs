@@ -3,6 +3,14 @@
 //! The files are under `tests/vectors/stored`. A change that fails these tests breaks the log and
 //! snapshots of everyone who upgrades, so add new files and never replace old ones. If a file is
 //! missing, `all_golden_files_exist` writes it and fails.
+//!
+//! The names of the files are historical. `locate` sets coordinates, and `register_rest` has
+//! passthrough fields. A snapshot is named after what it added: `catalog_with_changes` the counter
+//! of instance changes, and `catalog_with_health` whether an instance was ever healthy.
+//!
+//! The builders come from the parent module: `node(name, address)`,
+//! `service(id, name, tags, address)`, `check(id, service_id, status)` and
+//! `set_coordinate(node, seconds)`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,6 +21,10 @@ use herald_types::{CheckDefinition, PassthroughFields};
 use super::*;
 use crate::snapshot;
 use crate::stored::{decode, encode};
+
+/// A name that no node, service or check has. Operations on it are encoded like any other, but
+/// leave the catalog unchanged.
+const MISSING: &str = "none";
 
 fn path(file: &str) -> PathBuf {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
@@ -64,9 +76,9 @@ fn commands() -> Vec<(&'static str, Command)> {
         vec![check("db", Some("db"), Status::Critical)],
     );
     let deregistrations = vec![
-        deregister_check("n3", "none"),
-        deregister_service("n3", "none"),
-        deregister_node("none"),
+        deregister_check("n3", MISSING),
+        deregister_service("n3", MISSING),
+        deregister_node(MISSING),
     ];
 
     let request = 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff;
@@ -75,7 +87,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("register_small.command", vec![small]),
         ("register_several.command", vec![health, other]),
         ("deregister.command", deregistrations),
-        ("locate.command", vec![set_coordinate("n2", 3), set_coordinate("none", 4)]),
+        ("locate.command", vec![set_coordinate("n2", 3), set_coordinate(MISSING, 4)]),
     ];
     commands.into_iter().map(|(file, operations)| (file, Command { request, operations })).collect()
 }

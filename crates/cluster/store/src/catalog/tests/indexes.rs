@@ -119,6 +119,7 @@ fn node_check_advances_health_of_all_its_services() {
 #[test]
 fn node_change_advances_all_its_instances() {
     let mut catalog = catalog();
+    // A new address also wakes the readers of the checks of the node's instances.
     let change = registration(node("n1", "10.0.0.9"), None, vec![]);
     let expected = ["nodes", "checks", "node n1", "checks n1", "web", "checks web", "health web"];
     assert_eq!(advanced_keys(&mut catalog, change), expected);
@@ -127,6 +128,7 @@ fn node_change_advances_all_its_instances() {
 #[test]
 fn new_endpoint_of_an_instance_with_checks_advances_check_indexes() {
     let mut catalog = catalog();
+    // First the port changes, and then the address.
     for (address, port) in [("", 81), ("10.0.0.9", 81)] {
         let mut moved = service("web", "web", &["x"], address);
         moved.port = port;
@@ -203,6 +205,7 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
     let removed_at = catalog.apply_ok([deregister_node("n2")]);
     assert_eq!(catalog.index(&Scope::from(Coordinates::scope_of(&name("n2")))), removed_at);
 
+    // A new node of the same name does not inherit the coordinate.
     catalog.apply_ok([registration(node("n2", "10.0.0.1"), None, vec![])]);
     assert_eq!(coordinate(&catalog, "n2"), None);
 }
@@ -211,6 +214,7 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
 fn missing_service_reports_index_of_last_service_removal_or_else_of_services_table() {
     let mut catalog = TestStore::new();
     let missing = Scope::Catalog(Key::ServiceHealth(name("missing")));
+    // Even an empty store reports at least 1, since clients take 0 to mean "do not block".
     assert_eq!(catalog.index(&missing), Index(1));
 
     catalog.apply_ok([registration(node("n1", "10.0.0.1"), None, vec![])]);

@@ -17,11 +17,13 @@ use herald_types::{
     TaggedAddress, Weights,
 };
 
+// In these tests, `Operation` is an operation on any table, and `Change` is one on the catalog.
 use super::{Deregistration, Operation as Change, Registration, WatchKey as Key};
 use crate::coordinate::{Coordinates, NodeCoordinate};
 use crate::{Command, Operation, Outcome, Reader, Scope, Writer, open_server};
 
-/// A store to which tests apply commands directly, without Raft.
+/// A store to which tests apply commands directly, without Raft. The first command gets index 1,
+/// and each further command the next index.
 struct TestStore {
     writer: Writer,
     reader: Reader,

@@ -87,10 +87,12 @@ impl Model {
 
         let entry = self.0.get_mut(&node.name).unwrap();
         if let Some(service) = &registration.service {
+            // Remove first, or the map would keep the old spelling of the ID.
             entry.services.remove(&service.id);
             entry.services.insert(service.id.clone(), service.clone());
         }
 
+        // A check adopts the stored spelling of its service's ID and of its own.
         for mut check in registration.checks.iter().cloned() {
             if let Some(id) = &mut check.service_id {
                 let Some(service) = entry.services.get(id) else {
@@ -123,6 +125,7 @@ impl Model {
 
         let old_name = renamed.unwrap_or_else(|| node.name.clone());
         let existing = self.0.remove(&old_name);
+        // A rename displaces the dead node that had the new name, if there is one.
         self.0.remove(&node.name);
         let entry = match existing {
             Some(existing) => ModelNode { node: node.clone(), ..existing },
@@ -271,6 +274,7 @@ impl ModelNode {
                 }
             }
             Scope::Names(names) => {
+                // The only scopes of this type in these tests are those of coordinates.
                 let scopes =
                     [Coordinates::prefix_scope(""), Coordinates::scope_of(&self.node.name)];
                 if scopes.contains(names)
@@ -373,6 +377,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     );
 
     let target = (select(&NODES[..]), select(&IDS[..]), select(&CHECKS[..]), 0..5);
+    // One in five removes a node, and two in five each a service or a check.
     let deregister = target.prop_map(|(node, id, check, kind)| match kind {
         0 => deregister_node(node),
         1 | 2 => deregister_service(node, id),
@@ -499,6 +504,7 @@ fn check_lookups(catalog: &TestStore, model: &Model) {
         assert_eq!(dns.is_tag(tag.as_bytes()), used);
     }
 
+    // Of all `NODES`, only `a.n1` has the suffix `n1`.
     let dotted = state.catalog.node(&name("a.n1")).is_some();
     assert_eq!(dns.is_node_suffix(b"n1"), dotted);
 
@@ -533,7 +539,8 @@ pub(super) fn check_views(catalog: &TestStore) {
         let slot = dns.service(&entry.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let view = slot.load().clone().unwrap();
-        let fresh = entry.build_view(|name| state.catalog.nodes.get(name), true);
+        let is_complete = true;
+        let fresh = entry.build_view(|name| state.catalog.nodes.get(name), is_complete);
         assert_eq!(format!("{view:?}"), format!("{fresh:?}"));
 
         check_subset(&view.all);
@@ -549,7 +556,8 @@ pub(super) fn check_views(catalog: &TestStore) {
 }
 
 /// Checks the order, ranges and duplicate count of `subset` against a full scan. A subset holds the
-/// instances that one DNS name selects: all of a service, or those with one tag.
+/// instances that one DNS name selects: all of a service, or those with one tag. `eligible(false)`
+/// returns the instances that DNS may answer with, including those with a warning.
 fn check_subset(subset: &Subset) {
     let all: Vec<_> = subset.eligible(false).instances().iter().collect();
     assert!(all.windows(2).all(|pair| pair[0].compare(pair[1]).is_lt()));
@@ -684,7 +692,8 @@ proptest! {
 
     #[test]
     fn views_of_large_services_stay_correct(
-        // Each change is (instance number, kind of operation, check status).
+        // Each change is (instance number, kind of operation, check status). Kind 0 removes the
+        // instance, kind 1 sets a check of its node, and the others register it.
         changes in vec((0..400_u16, 0..5_u8, select(&[Status::Passing, Status::Warning, Status::Critical][..])), 1..200),
     ) {
         let mut catalog = TestStore::new();

@@ -138,6 +138,7 @@ fn identical_registration_changes_nothing() {
     };
     catalog.apply_ok([same()]);
 
+    // The command uses up a Raft index, but no entry gets that index.
     assert_eq!(catalog.apply_ok([same()]), Index(2));
 
     let state = catalog.reader.state();
@@ -166,6 +167,7 @@ fn whole_command_is_rejected_if_a_check_refers_to_a_missing_service() {
     assert_eq!(outcome, Outcome::Refused(error.into()));
     let state = catalog.reader.state();
     assert_eq!(state.catalog.nodes().count(), 0);
+    // A rejected command still counts as applied.
     assert_eq!(state.applied(), Index(1));
     assert!(catalog.reader.dns().node(b"n1").is_none());
 }
@@ -271,12 +273,14 @@ fn out_of_order_log_index_is_reported_as_corruption_and_publishes_nothing() {
         operations: vec![registration(node(node_name, "10.0.0.1"), None, vec![])],
     };
 
+    // The second command repeats the index of the first.
     let batch = vec![(Index(5), register("n1")), (Index(5), register("n2"))];
     let corrupt = catalog.writer.apply(batch).unwrap_err();
     assert_eq!(corrupt.index, Index(5));
     assert_eq!(catalog.reader.applied(), Index::ZERO);
     assert_eq!(catalog.reader.catalog().nodes().count(), 0);
 
+    // The failed batch has left no trace, so the same index can be applied again.
     catalog.writer.apply(vec![(Index(5), register("n1"))]).unwrap();
     let names: Vec<NodeName> =
         catalog.reader.catalog().nodes().map(|entry| entry.node.name.clone()).collect();

@@ -214,7 +214,8 @@ fn payload_bytes(chunk_header: &[u8]) -> usize {
     u32::from_le_bytes(*chunk_header.last_chunk().unwrap()) as usize
 }
 
-/// Returns a store with two instances of `Web`: a passing one on n1 and a critical one on n2.
+/// Returns a store with two instances of `Web`: a passing one on n1 and a critical one on n2. Each
+/// has its node's name as its ID. The store is at Raft index 2.
 fn web() -> TestStore {
     let mut catalog = TestStore::new();
     for (host, status) in [("n1", Status::Passing), ("n2", Status::Critical)] {
@@ -280,12 +281,13 @@ fn errors_say_what_is_wrong() {
     assert_eq!(newer, "the snapshot needs a later release of herald: version of a section (2)");
 
     let mut damaged = original.clone();
+    // Flip a bit in the first chunk's payload, without fixing the checksum.
     damaged[20] ^= 1;
     let damaged = error(&damaged).to_string();
     assert!(damaged.starts_with("the snapshot is damaged in the chunk at byte 10: "), "{damaged}");
 
-    // The last byte before the checksum is the number of checks.
-    let wrong_count = change(original.len() - 5, 1).to_string();
+    // The last byte before the checksum is the number of checks, which should be 2.
+    let wrong_count = change(original.len() - CHECKSUM_BYTES - 1, 1).to_string();
     assert_eq!(
         wrong_count,
         "the snapshot contradicts itself: its entries do not match the counts at its end"
@@ -365,9 +367,10 @@ fn cached_slots_see_an_installed_snapshot() {
     assert!(Arc::ptr_eq(&slot, &dns.service(b"web").unwrap()));
     assert!(Arc::ptr_eq(&slot, &reader.catalog().service(&name("web")).unwrap().slot));
     let seen = slot.load().clone().unwrap();
+    let only_passing = false;
     let nodes: Vec<_> = seen
         .all
-        .eligible(false)
+        .eligible(only_passing)
         .instances()
         .iter()
         .map(|instance| instance.node.name.clone())
@@ -419,6 +422,7 @@ async fn install_wakes_only_watchers_whose_index_advanced() {
     vanished.changed().await;
     missing.changed().await;
     node.changed().await;
+    // Poll `same` once. It must still be pending, so that the second branch is taken.
     tokio::select! {
         biased;
         () = same.changed() => panic!("woken although its index did not advance"),

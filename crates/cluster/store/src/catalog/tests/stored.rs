@@ -14,6 +14,14 @@ use super::*;
 use crate as store;
 use crate::stored::{StoredError, decode, encode};
 
+/// The current format of a command.
+const FORMAT: u16 = 1;
+// A kind is the number that identifies a type of operation.
+const REGISTER: u16 = 1;
+const DEREGISTER: u16 = 2;
+const SET_COORDINATES: u16 = 3;
+const REQUEST_ID_BYTES: usize = 16;
+
 /// Generates strings of various lengths, as users might write them.
 fn any_text() -> impl Strategy<Value = String> {
     prop_oneof![
@@ -199,9 +207,8 @@ fn debug_string(value: &dyn std::fmt::Debug) -> String {
     format!("{value:?}")
 }
 
-/// Wraps a command body in a valid frame: format, kind, length, body and checksum. The current
-/// format is 1. A kind is the number that identifies a type of operation: 1 registers, 2
-/// deregisters and 3 sets coordinates. The frame carries the highest kind in its body.
+/// Wraps a command body in a valid frame: format, kind, length, body and checksum. The frame
+/// carries the highest kind in its body.
 fn framed(format: u16, kind: u16, body: &[u8]) -> Vec<u8> {
     let mut bytes = format.to_le_bytes().to_vec();
     bytes.extend(kind.to_le_bytes());
@@ -213,9 +220,9 @@ fn framed(format: u16, kind: u16, body: &[u8]) -> Vec<u8> {
 }
 
 /// Builds a command body with a request ID of zero and one operation of the given kind.
-fn body(kind: u8, record: &[u8]) -> Vec<u8> {
-    let mut bytes = vec![0; 16];
-    bytes.push(kind);
+fn body(kind: u16, record: &[u8]) -> Vec<u8> {
+    let mut bytes = vec![0; REQUEST_ID_BYTES];
+    bytes.push(u8::try_from(kind).unwrap());
     bytes.push(u8::try_from(record.len()).unwrap());
     bytes.extend(record);
     bytes
@@ -254,7 +261,7 @@ proptest! {
     fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..300)) {
         let _ = decode(&bytes);
         for kind in 1..=store::LATEST_KIND {
-            let _ = decode(&framed(1, kind, &bytes));
+            let _ = decode(&framed(FORMAT, kind, &bytes));
         }
     }
 
@@ -270,9 +277,10 @@ proptest! {
             let position = position.index(changed.len());
             changed[position] = byte;
         }
+        // Keep the kind from the original header.
         let kind = u16::from_le_bytes([bytes[2], bytes[3]]);
         // Whatever still decodes must round-trip like any other command.
-        if let Ok(read) = decode(&framed(1, kind, &changed)) {
+        if let Ok(read) = decode(&framed(FORMAT, kind, &changed)) {
             prop_assert_eq!(debug_string(&decode(&encode(&read)).unwrap()), debug_string(&read));
         }
     }
@@ -308,14 +316,16 @@ fn frame_matches_documented_layout() {
     // The body starts with the 16-byte request ID, little endian. Then come kind 2, the record's
     // length, variant number 0 (deregister a node), and the name with its length.
     let body = [&[2, 1], &[0; 14][..], &[2, 5, 0, 3, b'w', b'e', b'b']].concat();
-    assert_eq!(bytes, framed(1, 2, &body));
+    assert_eq!(bytes, framed(FORMAT, DEREGISTER, &body));
+    // The header, little endian: format 1, kind 2, and a body of 23 bytes.
     assert_eq!(bytes[..8], [1, 0, 2, 0, 23, 0, 0, 0]);
 }
 
 #[test]
 fn missing_trailing_fields_decode_as_defaults() {
-    // A registration that ends after the name of its node.
-    let bytes = framed(1, 1, &body(1, &[4, 3, b'd', b'b', b'1']));
+    // A registration that ends after the name of its node. The node's record has 4 bytes: the
+    // name's length and the name.
+    let bytes = framed(FORMAT, REGISTER, &body(REGISTER, &[4, 3, b'd', b'b', b'1']));
     let command = decode(&bytes).unwrap();
     let expected = registration(node("db1", ""), None, Vec::new());
     assert_eq!(command.operations, [expected]);
@@ -332,29 +342,31 @@ fn data_from_a_later_release_is_rejected() {
 
     // A deregistration of node `a`: variant number 0, then the name with its length. Each case
     // below varies one part of it.
-    let plain = body(2, &[0, 1, b'a']);
-    assert!(decode(&framed(1, 2, &plain)).is_ok());
+    let plain = body(DEREGISTER, &[0, 1, b'a']);
+    assert!(decode(&framed(FORMAT, DEREGISTER, &plain)).is_ok());
 
-    let zero = decode(&framed(0, 2, &plain));
+    // No release writes format 0, so it is malformed rather than newer.
+    let zero = decode(&framed(0, DEREGISTER, &plain));
     assert!(matches!(zero, Err(StoredError::Malformed { at: 0, .. })));
-    assert_eq!(newer(&framed(2, 2, &plain)), ("format of a command", 2));
-    assert_eq!(newer(&framed(1, 127, &plain)), ("kind of a command", 127));
+    assert_eq!(newer(&framed(2, DEREGISTER, &plain)), ("format of a command", 2));
+    assert_eq!(newer(&framed(FORMAT, 127, &plain)), ("kind of a command", 127));
 
     let kind = body(127, &[0, 1, b'a']);
-    assert_eq!(newer(&framed(1, 3, &kind)), ("kind of an operation", 127));
+    assert_eq!(newer(&framed(FORMAT, SET_COORDINATES, &kind)), ("kind of an operation", 127));
 
-    let variant = body(2, &[3, 1, b'a']);
-    assert_eq!(newer(&framed(1, 2, &variant)), ("kind of deregistration", 3));
+    let variant = body(DEREGISTER, &[3, 1, b'a']);
+    assert_eq!(newer(&framed(FORMAT, DEREGISTER, &variant)), ("kind of deregistration", 3));
 
     // Two unknown bytes follow the name.
-    let longer = body(2, &[0, 1, b'a', 7, 7]);
+    let longer = body(DEREGISTER, &[0, 1, b'a', 7, 7]);
     let beyond = "bytes after the last field of an operation";
-    assert_eq!(newer(&framed(1, 2, &longer)), (beyond, 2));
+    assert_eq!(newer(&framed(FORMAT, DEREGISTER, &longer)), (beyond, 2));
 
-    // A registration whose node has its name, five empty fields and two unknown bytes.
-    let node = body(1, &[9, 1, b'a', 0, 0, 0, 0, 0, 9, 9]);
+    // A registration whose node record has 9 bytes: the name with its length, five empty fields and
+    // two unknown bytes.
+    let node = body(REGISTER, &[9, 1, b'a', 0, 0, 0, 0, 0, 9, 9]);
     let beyond = "bytes after the last field of a node";
-    assert_eq!(newer(&framed(1, 1, &node)), (beyond, 2));
+    assert_eq!(newer(&framed(FORMAT, REGISTER, &node)), (beyond, 2));
 }
 
 #[test]
@@ -363,25 +375,27 @@ fn declared_lengths_are_not_trusted() {
     // The first record has a variant number that is far too large. The second has a name that
     // claims 256 MiB, and the third a name that claims one byte too many.
     for record in [&max_varint[..], &[0, 0xff, 0xff, 0xff, 0x7f], &[0, 2, b'a']] {
-        let read = decode(&framed(1, 2, &body(2, record)));
+        let read = decode(&framed(FORMAT, DEREGISTER, &body(DEREGISTER, record)));
         assert!(matches!(read, Err(StoredError::Malformed { .. })), "{read:?}");
     }
 
     // After the request ID, a 10-byte operation of kind 3 whose list claims `u64::MAX` coordinates.
-    let mut list = vec![0; 16];
+    let mut list = vec![0; REQUEST_ID_BYTES];
     list.extend([3, 10]);
     list.extend(max_varint);
-    let read = decode(&framed(1, 3, &list));
+    let read = decode(&framed(FORMAT, SET_COORDINATES, &list));
     assert!(matches!(read, Err(StoredError::Malformed { .. })), "{read:?}");
 }
 
 #[test]
 fn errors_say_what_and_where() {
-    let read = decode(&framed(1, 2, &body(2, &[0, 2, 0xff, 0xfe])));
+    // A node name of two invalid bytes. It ends at byte 30, after the header (8 bytes), the request
+    // ID (16), the operation's kind and length (2), and this record (4).
+    let read = decode(&framed(FORMAT, DEREGISTER, &body(DEREGISTER, &[0, 2, 0xff, 0xfe])));
     let error = read.unwrap_err().to_string();
     assert_eq!(error, "malformed at byte 30: a string is not valid UTF-8");
 
-    let mut bytes = framed(1, 2, &body(2, &[0, 1, b'a']));
+    let mut bytes = framed(FORMAT, DEREGISTER, &body(DEREGISTER, &[0, 1, b'a']));
     // Damage one byte of the body.
     bytes[27] ^= 1;
     let error = decode(&bytes).unwrap_err().to_string();
