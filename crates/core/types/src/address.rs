@@ -31,7 +31,7 @@ pub enum Address {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not an IP address or host name: {problem}")]
 pub struct AddressError {
-    /// The rejected input.
+    /// The rejected input, cut to 253 characters.
     pub text: String,
     /// Why it was rejected.
     pub problem: HostNameError,
@@ -100,6 +100,7 @@ fn host_name_problem(host: &str) -> Option<HostNameError> {
     } else if bare.starts_with('[') && bare.ends_with(']') {
         HostNameError::Brackets
     } else if has_port && (bare.starts_with('[') || bare.matches(':').count() == 1) {
+        // With several colons and no brackets, the last number would be part of an IPv6 address.
         HostNameError::Port
     } else if bare.contains(':') && bare.contains('%') {
         HostNameError::ZoneId
@@ -110,6 +111,7 @@ fn host_name_problem(host: &str) -> Option<HostNameError> {
     } else if bare.split('.').any(is_bad_label) {
         HostNameError::LabelLength
     } else if bare.contains('.') && bare.split('.').all(is_numeric) {
+        // Only a dotted number looks like a mistyped IPv4 address. A single number is a host name.
         HostNameError::Numeric
     } else {
         return None;
@@ -150,7 +152,8 @@ impl Address {
         }
     }
 
-    /// Like [`Address::host`], but `None` for a string such as `web:80`, which no client could resolve.
+    /// Like [`Address::host`], but `None` for a string such as `web:80`, which no client could
+    /// resolve.
     pub fn valid_host(&self) -> Option<&str> {
         self.host().filter(|host| host_name_problem(host).is_none())
     }
@@ -223,6 +226,7 @@ mod tests {
             ("a..b", "each label"),
             (".", "each label"),
             (&"a".repeat(64), "each label"),
+            // 128 letters and 127 dots.
             (&["a"; 128].join("."), "255 bytes"),
         ] {
             let error = text.parse::<Address>().unwrap_err().to_string();

@@ -66,8 +66,8 @@ pub struct RequestContext {
     pub leader_only: bool,
     /// The caller's address; `None` is the agent itself.
     pub source: Option<IpAddr>,
-    /// Whether the call is part of the agent's own work, which never waits for its callers'. Never
-    /// forwarded.
+    /// Whether the call is part of the agent's own work, as opposed to a client's request. Such
+    /// calls have reserved capacity, so that clients cannot crowd them out. Never forwarded.
     pub is_own: bool,
 }
 

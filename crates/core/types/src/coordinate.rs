@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn distance_includes_both_heights() {
-        // Each height adds 10 µs.
+        // The positions are 40 ms apart, and each height adds 10 µs.
         let distance = at(0.03).distance(&at(-0.01));
         assert_eq!(distance, Duration::from_micros(40_020));
         assert_eq!(at(0.03).distance(&at(0.03)), Duration::from_micros(20));

@@ -89,6 +89,7 @@ pub fn format(duration: Duration) -> String {
     let below_minute = nanoseconds % MINUTE;
     push_number(&mut text, below_minute / unit, "");
     if !below_minute.is_multiple_of(unit) {
+        // `unit` is a power of ten, so this is the number of its decimal places: 9 for seconds.
         let digits = unit.ilog10() as usize;
         let fraction = format!("{:0digits$}", below_minute % unit);
         text.push('.');

@@ -2,7 +2,8 @@
 //!
 //! - Identity: `name` (nodes, services, checks, datacenters), `address`, `network` (CIDR ranges).
 //! - Catalog entries: `node`, `service`, `check`, their `meta` and `passthrough` fields, and `wan`
-//!   (address translation and failover).
+//!   (address translation).
+//! - Conventions in service metadata: `routing`, `failover`, `source`.
 //! - Gossip: `member`, `coordinate`, `version` (of Consul).
 //! - Requests: `context` (token, consistency mode, blocking query), `index`, `timestamp`, and the
 //!   `transport` of a DNS query.

@@ -62,7 +62,7 @@ impl Meta {
         let boxed = |(key, value): (String, String)| (key.into(), value.into());
         let pairs: Box<[(Box<str>, Box<str>)]> = pairs.into_iter().map(boxed).collect();
         // Fast path: pairs from the Raft log or a snapshot are already sorted, and a snapshot can
-        // hold millions of them.
+        // hold millions of them. The strict `<` also rules out duplicate keys.
         if pairs.is_sorted_by(|(left, _), (right, _)| left < right) {
             return Self(pairs);
         }

@@ -62,7 +62,8 @@ pub enum NameError {
 
 impl ServiceName {
     /// Checks that a service may be registered under this name. Parsing accepts reserved names,
-    /// because they may be queried, and may be stored in older or other catalogs.
+    /// because a client may query them, and a catalog written by an older release or by other
+    /// software may contain them.
     ///
     /// # Errors
     /// [`NameError::Reserved`].
@@ -75,7 +76,7 @@ impl ServiceName {
     }
 
     /// Returns whether this is the service that lists the servers. Only the leader may register it,
-    /// since programs and the zone's NS records take its instances for servers.
+    /// since programs and the NS records of the DNS zone treat its instances as servers.
     pub fn is_servers(&self) -> bool {
         self.as_str().eq_ignore_ascii_case(crate::SERVERS_SERVICE)
     }
@@ -127,7 +128,7 @@ fn compare_folded(left: &str, right: &str) -> Ordering {
     first_word(left_rest).cmp(&first_word(right_rest)).then_with(|| left.len().cmp(&right.len()))
 }
 
-/// Returns the first eight bytes, zero-padded and case-folded.
+/// Returns the first eight bytes, zero-padded and case-folded, as an integer: see [`fold_word`].
 fn first_word(bytes: &[u8]) -> u64 {
     if let Some(word) = bytes.first_chunk() {
         return fold_word(*word);
@@ -154,6 +155,7 @@ fn first_word(bytes: &[u8]) -> u64 {
 /// Names are compared at every step of an ordered map lookup. With a loop over single bytes, this
 /// comparison took a third of the time needed to apply a catalog change.
 fn fold_word(bytes: [u8; 8]) -> u64 {
+    // Multiplying a byte by `ONES` repeats it in all eight bytes.
     const ONES: u64 = 0x0101_0101_0101_0101;
     const HIGH_BITS: u64 = 0x80 * ONES;
     const CAPITAL_A: u64 = 0x41;
@@ -371,6 +373,7 @@ mod tests {
         ));
         assert!(matches!("".parse::<NodeName>(), Err(NameError::Empty { .. })));
         assert!(matches!("a..b".parse::<NodeName>(), Err(NameError::Label { bytes: 0, .. })));
+        // Four labels of 63 bytes and three dots make 255 bytes.
         let long = [bytes_63.as_str(); 4].join(".");
         assert!(matches!(long.parse::<NodeName>(), Err(NameError::Length { bytes: 255, .. })));
     }

@@ -31,12 +31,16 @@ impl<T> NameRules<T> {
     /// Returns the rule for the longest prefix of `name`.
     pub fn find_prefix(&self, mut name: &str) -> Option<&T> {
         loop {
+            // Prefixes of `name` sort at or before it, the longest last. So try the last rule that
+            // does not sort after `name`.
             let mut up_to_name = self.prefixes.range::<str, _>((Unbounded, Included(name)));
             let (prefix, rule) = up_to_name.next_back()?;
             if name.starts_with(&**prefix) {
                 return Some(rule);
             }
-            // Any matching prefix sorts before this one, so it ends before the first difference.
+            // `prefix` does not match. Any prefix that does match sorts before it, and so ends
+            // before the first character at which `prefix` and `name` differ. Search again with
+            // `name` cut off there.
             name = common_prefix(name, prefix);
         }
     }
@@ -67,6 +71,7 @@ impl NameRules<bool> {
 
     /// Returns whether every name is allowed.
     pub fn allows_all(&self) -> bool {
+        // The empty prefix gives every name a rule, and `below("")` visits all rules.
         self.prefixes.contains_key("") && self.below("").all(|is_allowed| *is_allowed)
     }
 

@@ -22,6 +22,7 @@ impl Network {
     /// Returns the network with the host bits of its address cleared.
     #[must_use]
     pub fn truncated(self) -> Self {
+        // The conversion from `IpNet` clears the host bits.
         ipnet::IpNet::new(self.address, self.prefix).map_or(self, Self::from)
     }
 

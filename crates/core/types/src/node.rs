@@ -66,7 +66,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// The key that every agent, of Consul too, puts into the metadata of its own node.
+/// The key that every agent, whether herald or Consul, puts into the metadata of its own node.
 pub const SEGMENT_KEY: &str = "consul-network-segment";
 
 /// A node as registered.
@@ -82,7 +82,8 @@ pub struct Node {
     pub tagged_addresses: BTreeMap<Box<str>, Address>,
     /// Metadata, served as TXT records.
     pub meta: Meta,
-    /// The region and zone, if the registration gave them. They take precedence over those in `meta`.
+    /// The region and zone, if the registration gave them. They take precedence over the keys
+    /// `region` and `zone` in `meta`.
     pub locality: Option<Box<Locality>>,
 }
 

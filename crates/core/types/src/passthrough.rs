@@ -7,8 +7,9 @@ use std::sync::Arc;
 /// returned because agents compare the catalog with their local state, and register an entry again
 /// if it differs.
 ///
-/// The bytes are opaque to everything but the agent RPC. Equal values can share one allocation: see
-/// [`PassthroughFields::share`].
+/// The bytes are in the encoding of the agent RPC, and are opaque to this crate. The catalog reads
+/// a few of the fields, such as a service's locality and named ports. Equal values can share one
+/// allocation: see [`PassthroughFields::share`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PassthroughFields(Arc<Box<[u8]>>);
 

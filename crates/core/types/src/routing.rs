@@ -1,8 +1,8 @@
 //! Routing hints, with which a registration controls how DNS serves its service, and the localities
 //! of instances and clients.
 //!
-//! The hints are keys of a service's metadata, which passes through Consul's agents and every client
-//! library. An invalid value never fails a registration.
+//! The hints are keys of a service's metadata, because metadata passes through Consul's agents and
+//! every client library. An invalid value never fails a registration.
 //!
 //! The hint `dns-min-healthy` enables the *guard*, which keeps recently failed instances in DNS
 //! answers while a service has too few healthy ones.
@@ -41,7 +41,7 @@ impl Locality {
         Self::new(region, zone)
     }
 
-    /// Returns `meta` with this locality in place of the one that it has.
+    /// Returns a copy of `meta` in which this locality replaces the keys `region` and `zone`.
     pub fn add_to(&self, meta: &Meta) -> Meta {
         let other_pairs = meta.iter().filter(|(key, _)| !Self::META_KEYS.contains(key));
         let [region_key, zone_key] = Self::META_KEYS;
@@ -81,7 +81,8 @@ pub fn is_localhost(ip: IpAddr) -> bool {
     ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST
 }
 
-/// Which answers are limited to the client's zone.
+/// Which answers are limited to the client's zone. The modes are ordered from the fewest answers to
+/// the most, which [`RoutingHints::merge`] relies on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalityMode {
     /// No answer is limited (`off`).
@@ -120,9 +121,9 @@ pub struct RoutingHints {
     pub ttl: Option<u32>,
     /// `dns-locality`.
     pub locality: Option<LocalityMode>,
-    /// `dns-min-healthy`, if it is a number of instances.
+    /// `dns-min-healthy` if it is a number of instances, or else 0.
     min_healthy: u32,
-    /// `dns-min-healthy`, if it is a percentage.
+    /// `dns-min-healthy` if it is a percentage, or else 0.
     min_healthy_percent: u8,
     /// For each of [`KEYS`], whether its value is invalid.
     invalid: [bool; 3],
@@ -180,7 +181,8 @@ impl RoutingHints {
         self.min_healthy > 0 || self.min_healthy_percent > 0
     }
 
-    /// Returns how many of `instances` the guard keeps in an answer.
+    /// Returns how many instances the guard tries to keep in the answers of a service that has
+    /// `instances` in total. A percentage is rounded up.
     pub fn min_healthy(&self, instances: usize) -> usize {
         let share = (instances * usize::from(self.min_healthy_percent)).div_ceil(100);
         share.max(self.min_healthy as usize)
@@ -227,6 +229,7 @@ mod tests {
             .map(|text| hints("dns-ttl", text).ttl.unwrap());
         assert_eq!(ttls, [30, 30, 60, 0, u32::MAX]);
 
+        // The service has five instances, so 50% rounds up to three.
         let minimums =
             ["2", "50%", "100%", "0%"].map(|text| hints("dns-min-healthy", text).min_healthy(5));
         assert_eq!(minimums, [2, 3, 5, 0]);

@@ -1,11 +1,12 @@
-//! Conventions of the components that register instances on behalf of another system, such as a container
-//! engine.
+//! Conventions of the components that register instances on behalf of another system, such as a
+//! container engine.
 
 /// The key of a service's metadata that names the system from which it came.
 pub const META_KEY: &str = "external-source";
 
-/// The service with an instance for each container or Kubernetes Service that could not be registered. The
-/// instance has the intended service as its tag, and a check with a warning whose output is the reason.
+/// The name of the service that reports what could not be registered. It has one instance for each
+/// such container or Kubernetes Service. The instance's tag is the intended service name, and its
+/// check has a warning whose output gives the reason.
 pub const SKIPPED_SERVICE: &str = "herald-skipped";
 
 /// Splits a list of tags at commas. `\,` stands for a comma in a tag.

@@ -1,7 +1,8 @@
 //! Versions of Consul: the one that herald reports, and those that other agents advertise.
 
 /// The Consul version that herald reports by default. Clients compare it with the version that
-/// introduced a feature, so it is the newest with which the tests of real clients pass.
+/// introduced a feature, so this is the newest version with which the tests against real clients
+/// pass.
 pub const CONSUL_VERSION: Build = Build { major: 2, minor: 1, patch: 0 };
 
 /// The key of a node's metadata that holds the Consul version of its agent (Consul 1.16.1).

@@ -1,4 +1,5 @@
-//! Translates the addresses of nodes and services for callers in other datacenters.
+//! Translates the addresses of nodes and services for callers in other datacenters. A tagged
+//! address is an additional address, stored under a label (also called its tag) such as `wan`.
 
 use super::{Address, Node, Service};
 
@@ -19,7 +20,8 @@ pub fn is_served_label(label: &str) -> bool {
 }
 
 impl Node {
-    /// Replaces the address with the WAN address, if there is one, so that DNS serves that.
+    /// Replaces the address with the WAN address, if there is one, so that DNS serves the WAN
+    /// address.
     pub fn translate_to_wan(&mut self) {
         let tagged = &mut self.tagged_addresses;
         let find = |tag: &str| tagged.get(tag).filter(|entry| !entry.is_none()).cloned();

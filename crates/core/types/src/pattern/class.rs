@@ -3,7 +3,8 @@
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
 /// Returns the class of the code points from `first` to `last`. A bound that is a surrogate is
-/// moved inward to the nearest character, since surrogates never occur in a string.
+/// moved inward to the nearest character, since surrogates (U+D800 to U+DFFF) never occur in a
+/// string.
 pub(super) fn range(first: u32, last: u32) -> ClassUnicode {
     let first = char::from_u32(first).unwrap_or('\u{e000}');
     let last = char::from_u32(last).unwrap_or('\u{d7ff}');
@@ -49,11 +50,13 @@ pub(super) fn posix(name: &str) -> Option<ClassUnicode> {
 /// Returns the class for `\p{name}`: a general category or a script. Names match loosely, as in Go
 /// 1.25 and later.
 pub(super) fn unicode(name: &str) -> Option<ClassUnicode> {
+    // `name` is inserted into an expression below, so it must not contain any syntax.
     let is_name = |character: char| character.is_ascii_alphabetic() || "_- ".contains(character);
     if !name.chars().all(is_name) {
         return None;
     }
-    // `regex_syntax` has the Unicode tables. Try a general category first, then a script.
+    // `regex_syntax` has the Unicode tables. Try a general category (`gc`) first, then a script
+    // (`sc`).
     let parsed = |property| regex_syntax::parse(&format!(r"\p{{{property}={name}}}")).ok();
     match parsed("gc").or_else(|| parsed("sc"))?.into_kind() {
         HirKind::Class(Class::Unicode(class)) => Some(class),

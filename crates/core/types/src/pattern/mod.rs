@@ -46,7 +46,7 @@ impl Pattern {
         let (hir, group_count) = parser::parse(expression, max_bytes)?;
         let config = Regex::config().nfa_size_limit(Some(max_bytes));
         let built = Regex::builder().configure(config).build_from_hir(&hir);
-        // The syntax is valid by now, so only a limit can fail.
+        // The syntax is valid by now, so the build can only fail by exceeding a limit.
         let regex = built.map_err(|_| PatternError::TooLarge(max_bytes))?;
         Ok(Self { regex, group_count })
     }

@@ -168,7 +168,8 @@ impl<'a> Parser<'a> {
     /// Applies a repetition operator, which has just been consumed, to `operand`.
     fn repeat(&mut self, operand: Node, bounds: Bounds) -> Result<Node> {
         let Bounds { min, max } = bounds;
-        // Nested counts multiply when compiled: `(a{50}){50}` is 2,500 copies.
+        // Nested counts multiply when compiled: `(a{50}){50}` is 2,500 copies. `{0}` compiles to
+        // nothing, so it resets the product. Without an upper bound, `min` counts.
         let repeats = match max {
             Some(0) => 1,
             _ => operand.repeats.saturating_mul(max.unwrap_or(min).max(1)),
@@ -211,6 +212,7 @@ impl<'a> Parser<'a> {
 
         // Flags set inside a group end with the group.
         self.flags = outer_flags;
+        // An error about a missing `)` quotes the group from its start.
         self.token = opening_token;
         if !self.eat(")") {
             return self.fail(SyntaxError::MissingParen);
@@ -219,6 +221,7 @@ impl<'a> Parser<'a> {
         let node = if is_capturing {
             inner.wrap(|sub| Hir::capture(Capture { index, name: None, sub }))?
         } else {
+            // The group adds nothing to the tree, but still counts towards the depth.
             inner.wrap(|sub| *sub)?
         };
         Ok(Some(node))
@@ -331,7 +334,8 @@ impl<'a> Parser<'a> {
             && let Some((name, rest)) = after_opening.split_once(":]")
         {
             self.rest = rest;
-            return self.named_class(name, false, class::posix);
+            let negated = false;
+            return self.named_class(name, negated, class::posix);
         }
         if let Some(class) = self.escaped_class()? {
             return Ok(class);
@@ -348,6 +352,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Consumes a class such as `\d`, `\pL` or `\p{Greek}`. An upper-case letter negates it.
+    /// Returns `None`, and consumes nothing, if no such class follows.
     fn escaped_class(&mut self) -> Result<Option<ClassUnicode>> {
         let escaped = self.rest.strip_prefix('\\');
         let Some(letter) = escaped.and_then(|text| text.chars().next()) else {
@@ -356,6 +361,7 @@ impl<'a> Parser<'a> {
         let negated = letter.is_ascii_uppercase();
 
         if let Some(class) = class::perl(letter.to_ascii_lowercase()) {
+            // Skip the backslash and the letter.
             self.rest = &self.rest[2..];
             return Ok(Some(self.fold_and_negate(class, negated)));
         }
@@ -373,6 +379,7 @@ impl<'a> Parser<'a> {
         self.named_class(name, negated, class::unicode).map(Some)
     }
 
+    /// Looks up the class `name` with `find`. `negated` is set for `\P`.
     fn named_class(
         &self,
         name: &str,
@@ -443,7 +450,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses the digits of an escape and advances past them.
+    /// Parses the digits of an escape and advances past them. `digits_and_rest` is the input split
+    /// after the digits, or `None` if the escape is incomplete, which is an error.
     fn code_point(&mut self, digits_and_rest: Option<(&str, &'a str)>, radix: u32) -> Result<u32> {
         let (digits, rest) = digits_and_rest.unwrap_or_default();
         self.rest = rest;
