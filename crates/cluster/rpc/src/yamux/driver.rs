@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::io::ReadBuf;
 
-use super::frame::{Flags, Header, Kind, Violation};
+use super::frame::{Flags, Header, Kind, MUX_ID, Violation};
 use super::receive::FrameParser;
 use super::shared::Shared;
 use super::state::{MuxState, Output};
@@ -107,7 +107,8 @@ impl<C: IoStream> Driver<C> {
         self.poll_timers(cx)
     }
 
-    /// Writes and reads once. Returns whether either made progress.
+    /// Writes and reads once. Returns whether either made progress. `Err` means that the driver
+    /// must stop, which need not be a failure.
     fn poll_round(
         &mut self,
         cx: &mut Context<'_>,
@@ -206,7 +207,8 @@ impl<C: IoStream> Driver<C> {
         accept: &mut impl FnMut(Stream),
     ) -> Result<bool, CloseReason> {
         if self.read_paused {
-            // Writing must progress first, and will wake this task.
+            // Reading resumes once the queued control frames have been written. The connection
+            // wakes this task when it accepts more bytes.
             return Ok(false);
         }
 
@@ -234,15 +236,15 @@ impl<C: IoStream> Driver<C> {
         for id in std::mem::take(&mut self.opened) {
             accept(Stream::new(Arc::clone(&self.shared), id));
         }
-        // Report a protocol violation only after the loop, so that each stream opened before it
-        // gets a `Stream`, which releases it on drop.
+        // Report a protocol violation only after the loop. Each stream that was opened before the
+        // violation needs its `Stream`, because only dropping that releases the stream's state.
         parsed.map_err(|Violation(reason)| CloseReason::Protocol(reason))?;
         Ok(true)
     }
 
     /// Sends a go-away for a protocol error, if that is possible without blocking.
     fn send_go_away(&mut self, cx: &mut Context<'_>) {
-        Header::new(Kind::GoAway, Flags::NONE, 0, GO_AWAY_PROTOCOL).write(&mut self.out);
+        Header::new(Kind::GoAway, Flags::NONE, MUX_ID, GO_AWAY_PROTOCOL).write(&mut self.out);
         // Best effort: the connection is closed either way.
         if self.poll_write_buffered(cx).is_ok() {
             let _ = Pin::new(&mut self.connection).poll_flush(cx);

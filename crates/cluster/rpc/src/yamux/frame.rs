@@ -5,10 +5,13 @@
 /// Size of a header, in bytes.
 pub(super) const HEADER_BYTES: usize = 12;
 
+/// The stream ID of frames that concern the whole yamux session (the mux), such as pings.
+pub(super) const MUX_ID: u32 = 0;
+
 /// The only version of the protocol.
 const VERSION: u8 = 0;
 
-/// A protocol violation by the peer. It closes the whole yamux session (the mux).
+/// A protocol violation by the peer. It closes the whole mux.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Violation(pub(super) &'static str);
 
@@ -53,7 +56,7 @@ impl Flags {
 pub(super) struct Header {
     pub(super) kind: Kind,
     pub(super) flags: Flags,
-    /// The stream ID. 0 denotes the mux itself.
+    /// The stream ID, or [`MUX_ID`].
     pub(super) stream: u32,
     /// Depending on the type: payload size, window delta, ping token or reason code.
     pub(super) length: u32,
@@ -111,6 +114,7 @@ mod tests {
 
     #[test]
     fn syn_frame_is_decoded() {
+        // Version 0, type 1, two bytes of flags (1), four of stream ID (3) and four of length (0).
         let header = Header::read([0, 1, 0, 1, 0, 0, 0, 3, 0, 0, 0, 0]).unwrap();
         assert_eq!((header.kind, header.stream, header.length), (Kind::WindowUpdate, 3, 0));
         assert!(header.flags.has(Flags::SYN) && !header.flags.has(Flags::ACK));

@@ -3,8 +3,9 @@
 //!
 //! `frame` defines the header and `receive` parses incoming bytes. `state` and `stream_state`
 //! implement the protocol for a mux and for one stream, without I/O. `driver` owns the connection,
-//! and `shared` connects it to the [`Stream`] handles. Based on the yamux `spec.md`, and on the
-//! observed behaviour of Consul agents where that leaves a choice.
+//! and `shared` connects the driver to the [`Stream`] handles. The implementation follows the yamux
+//! `spec.md`. Where the specification leaves a choice, it follows the observed behaviour of Consul
+//! agents.
 //!
 //! **Invariant**: a stream buffers at most one window of unread bytes, and the total for a mux is
 //! bounded.
@@ -73,7 +74,8 @@ impl Settings {
 #[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum CloseReason {
-    /// The peer closed the connection, which is how Consul agents end a session.
+    /// The peer closed the connection, which is how Consul agents end a session. The opening side
+    /// also reports this after its last opener and stream have been dropped.
     #[error("closed by the peer")]
     Closed,
     /// The peer violated the protocol.

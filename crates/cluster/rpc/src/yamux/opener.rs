@@ -11,8 +11,8 @@ use super::state::{MuxState, Side};
 use super::{Settings, Stream};
 use crate::IoStream;
 
-/// Opens streams on a mux. Clones share the mux, which closes once all of them and all its streams
-/// are dropped.
+/// Opens streams on a mux. Clones share the mux, which closes once all clones and all streams have
+/// been dropped.
 #[derive(Clone, Debug)]
 pub struct Opener(Arc<OpenerState>);
 

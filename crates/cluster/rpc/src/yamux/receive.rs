@@ -11,6 +11,7 @@ use super::state::{Body, MuxState};
 enum Position {
     /// In a header, of which this many bytes have been read.
     Header(usize),
+    /// In the payload of a data frame.
     Body(Body),
 }
 

@@ -36,8 +36,8 @@ impl Stream {
         token.cancelled_owned()
     }
 
-    /// Waits until the peer has accepted this stream, or never will. The peer learns of a stream
-    /// with its first bytes, so write those before.
+    /// Waits until the peer has accepted this stream, or never will. Write to the stream before
+    /// calling this, because the peer learns of a stream only with its first bytes.
     pub(crate) async fn accepted(&mut self) {
         let accepted = std::future::poll_fn(|cx| {
             self.with(|entry, mux_closed| entry.poll_accepted(cx, mux_closed).map(Ok))

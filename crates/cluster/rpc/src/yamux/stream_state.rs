@@ -48,6 +48,7 @@ enum SendPhase {
     Open,
     /// FIN will be sent after the remaining data.
     Finishing,
+    /// FIN has been sent.
     Finished,
 }
 
@@ -55,8 +56,9 @@ enum SendPhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reset {
     No,
-    /// Reset locally. RST has not been sent yet.
+    /// We have reset the stream, but have not sent RST yet.
     Pending,
+    /// We have sent RST, or have received it from the peer.
     Done,
 }
 
@@ -94,7 +96,9 @@ pub(super) struct StreamState {
     consumed: u32,
     /// Bytes that we may still send.
     send_window: u32,
+    /// The task that waits for data, or for the peer to accept the stream.
     reader: Option<Waker>,
+    /// The task that waits in a write, a flush or a shutdown.
     writer: Option<Waker>,
     /// Cancelled when the stream becomes unusable. Created on demand.
     broken: Option<CancellationToken>,
@@ -199,8 +203,8 @@ impl StreamState {
         Ok(self.reset == Reset::No)
     }
 
-    /// Buffers payload bytes and returns `true`. If the bytes would exceed the mux's limit on
-    /// unread bytes, resets the stream instead and returns `false`.
+    /// Buffers payload bytes for the reader. Returns `false` only on an overflow: if the bytes
+    /// would raise the mux's unread bytes above `max_unread`, the stream is reset instead.
     pub(super) fn deliver(
         &mut self,
         bytes: &[u8],
@@ -279,6 +283,7 @@ impl StreamState {
             self.consumed = self.consumed.saturating_add(newly_consumed);
             return Poll::Ready(Ok(()));
         }
+        // Returning without filling `buf` signals EOF.
         if self.peer_finished {
             return Poll::Ready(Ok(()));
         }
@@ -349,6 +354,7 @@ impl StreamState {
             return Poll::Ready(Ok(()));
         }
         if self.reset != Reset::No || mux_closed {
+            // In both cases `check_writable` fails, with the same error as a write.
             return Poll::Ready(self.check_writable(mux_closed));
         }
         if self.unsent.is_empty() {
@@ -412,7 +418,9 @@ impl StreamState {
             return ReleaseAction::Remove;
         }
         if has_sent_fin && self.recv_window > 0 {
-            // A reset could make the peer discard our last data before reading it.
+            // Wait for the peer's FIN, because a reset could make the peer discard our last data
+            // before reading it. A peer that has used up the window may be blocked in a write and
+            // never send FIN, so its stream is reset below.
             self.received.clear();
             return ReleaseAction::Linger;
         }
@@ -502,8 +510,10 @@ impl StreamState {
     }
 }
 
-fn write_update(stream: u32, flags: Flags, length: u32, out: &mut Vec<u8>) {
-    Header::new(Kind::WindowUpdate, flags, stream, length).write(out);
+/// Appends a window update that grows the window by `delta` bytes. With a `delta` of 0, the frame
+/// only carries its flags.
+fn write_update(stream: u32, flags: Flags, delta: u32, out: &mut Vec<u8>) {
+    Header::new(Kind::WindowUpdate, flags, stream, delta).write(out);
 }
 
 /// Stores the waker of the current task.

@@ -30,9 +30,9 @@ pub(super) struct Timers {
     settings: Settings,
     sleep: Pin<Box<Sleep>>,
     next_ping: Instant,
-    /// Deadline for the response to a ping.
+    /// Deadline for the response to a ping (a pong). `None` if no response is awaited.
     pong_deadline: Option<Instant>,
-    /// Deadline for a blocked write to make progress.
+    /// Deadline for a blocked write to make progress. `None` if no write is blocked.
     write_deadline: Option<Instant>,
 }
 
@@ -49,7 +49,7 @@ impl Timers {
         }
     }
 
-    /// Records that a write is blocked.
+    /// Records that a write is blocked. A write that was already blocked keeps its deadline.
     pub(super) fn on_write_blocked(&mut self) {
         if self.write_deadline.is_none() {
             self.write_deadline = Some(deadline_after(clock::now(), self.settings.peer_timeout));

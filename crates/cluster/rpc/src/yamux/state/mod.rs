@@ -20,7 +20,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
 use super::control::Control;
-use super::frame::{Flags, Header, Kind, Violation};
+use super::frame::{Flags, Header, Kind, MUX_ID, Violation};
 use super::stream_state::{BufferTotals, OpenPhase, ReleaseAction, StreamState};
 use super::wake_list::WakeList;
 
@@ -86,12 +86,14 @@ pub(super) struct MuxState {
     handles: usize,
     /// The ID of the next stream we open, or `None` if no more can be opened.
     next_id: Option<u32>,
-    /// An opener still exists.
+    /// An opener still exists. On the accepting side, which has no openers, this stays `true`, so
+    /// that the mux remains open without any streams.
     has_openers: bool,
     /// The token for our next ping.
     next_ping_token: u32,
     /// The token of the unanswered ping.
     pending_ping: Option<u32>,
+    /// The connection has ended. Unlike `is_closed`, this is not yet true after a go-away.
     closed: bool,
     /// The driver's waker, while it has nothing to send.
     driver: Option<Waker>,
@@ -104,6 +106,7 @@ impl MuxState {
         Self {
             side,
             max_unread: usize::MAX,
+            // The opening side uses odd IDs.
             next_id: Some(1),
             has_openers: true,
             ..Self::default()
@@ -148,7 +151,8 @@ impl MuxState {
 
         entry.queued = true;
         if self.ready.len() >= 2 * self.streams.len() + MIN_SHRINK_CAPACITY {
-            // The queue is mostly removed streams, so rebuild it.
+            // The queue mostly names removed streams, so rebuild it. The new queue includes this
+            // stream, whose flag was set above.
             let queued = self.streams.iter().filter(|(_, entry)| entry.queued);
             self.ready = queued.map(|(stream, _)| *stream).collect();
         } else {
@@ -174,8 +178,8 @@ impl MuxState {
 
 /// Handling of the peer's frames.
 impl MuxState {
-    /// Handles a frame header, adding any stream that it opens to `opened`. Returns the payload
-    /// that follows, if any.
+    /// Handles a frame header, adding any stream that it opens to `opened`. Returns a description
+    /// of the payload that follows the header, or `None` if the frame has no payload.
     ///
     /// # Errors
     /// The peer violated the protocol.
@@ -189,7 +193,8 @@ impl MuxState {
                 self.control.push_back(Control::Pong(header.length));
             }
             Kind::Ping => {
-                // A pong with another token does not answer the outstanding ping.
+                // Only a pong with the right token answers the outstanding ping here. Apart from
+                // this, the driver counts any data as a sign of life (see `on_data`).
                 if header.flags.has(Flags::ACK) && self.pending_ping == Some(header.length) {
                     self.pending_ping = None;
                 }
@@ -232,8 +237,7 @@ impl MuxState {
 
     fn accept_stream(&mut self, header: Header, opened: &mut Vec<u32>) -> Result<(), Violation> {
         let stream = header.stream;
-        // ID 0 denotes the mux itself.
-        if stream == 0 {
+        if stream == MUX_ID {
             return Err(Violation("stream 0 opened"));
         }
         if self.streams.contains_key(&stream) {
@@ -271,6 +275,7 @@ impl MuxState {
         {
             let was_lingering = entry.is_lingering();
             accepts_payload = entry.on_data_header(header.length, &mut self.wakes)?;
+            // A stream stops lingering if this frame made us reset it.
             if was_lingering && !entry.is_lingering() {
                 self.forget_lingering(header.stream);
             }
@@ -295,6 +300,7 @@ impl MuxState {
         };
         let was_lingering = entry.is_lingering();
         entry.on_window_update(header.length, &mut self.wakes);
+        // A stream stops lingering if this frame made us reset it.
         if was_lingering && !entry.is_lingering() {
             self.forget_lingering(header.stream);
         }
@@ -407,6 +413,7 @@ impl MuxState {
         match action {
             ReleaseAction::Reset if !self.closed => self.enqueue(stream),
             ReleaseAction::Linger if !self.closed => self.linger(stream),
+            // On a closed mux, no frame can be sent or awaited.
             _ => self.remove(stream),
         }
         // Let the driver close the connection once nothing can use it.
@@ -450,6 +457,7 @@ impl MuxState {
     /// Returns the memory that streams and queues use, in bytes.
     pub(super) fn memory(&self) -> usize {
         let entries: usize = self.streams.values().map(StreamState::memory).sum();
+        // No element of these queues is larger than 8 bytes.
         entries + 8 * (self.ready.capacity() + self.control.capacity() + self.lingering.capacity())
     }
 }

@@ -19,7 +19,8 @@ impl MuxState {
         }
     }
 
-    /// Queues a go-away. Streams that the peer still opens are served.
+    /// Queues a go-away, which asks the peer to open no more streams. If the peer opens a stream
+    /// anyway, it is still served.
     pub(in crate::yamux) fn go_away(&mut self) {
         self.control.push_back(Control::GoAway);
         self.wakes.wake(&mut self.driver);
@@ -43,6 +44,7 @@ impl MuxState {
     /// Appends pending frames to `out`, up to about [`WRITE_BATCH_BYTES`]. If there are no frames,
     /// registers `driver` to be woken when the next one is ready.
     pub(in crate::yamux) fn write_frames(&mut self, out: &mut Vec<u8>, driver: &Waker) -> Output {
+        // The driver is running, so it needs no wake-up.
         self.driver = None;
         // Control frames go first, so that bulk data cannot delay a pong.
         for control in self.control.drain(..) {

@@ -23,7 +23,7 @@ async fn response_is_sent_after_the_peers_fin() {
 
     stream.write_all(b"answer").await.unwrap();
     stream.shutdown().await.unwrap();
-    let expected = [Frame::data(0, 1, b"answer"), Frame::bare(UPDATE, FIN, 1, 0)];
+    let expected = [Frame::data(NO_FLAGS, 1, b"answer"), Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
 
     drop(stream);
@@ -36,7 +36,7 @@ async fn response_is_sent_after_the_peers_fin() {
 async fn dropping_an_open_stream_resets_it() {
     let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
-    mux.peer.send(&data(0, 1, b"request")).await;
+    mux.peer.send(&data(NO_FLAGS, 1, b"request")).await;
     stream.read_u8().await.unwrap();
     drop(stream);
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 1, 0)]);
@@ -44,7 +44,7 @@ async fn dropping_an_open_stream_resets_it() {
     assert!(mux.memory() < 1_000);
 
     // Frames that were already in flight are ignored.
-    mux.peer.send(&data(0, 1, b"more")).await;
+    mux.peer.send(&data(NO_FLAGS, 1, b"more")).await;
     mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
     assert_eq!(mux.peer.frames().await, []);
 }
@@ -58,7 +58,7 @@ async fn half_closed_stream_lingers_until_the_peers_fin() {
     drop(stream);
 
     // A reset would discard the response if the peer has not read it yet.
-    let expected = [Frame::data(0, 1, b"error"), Frame::bare(UPDATE, FIN, 1, 0)];
+    let expected = [Frame::data(NO_FLAGS, 1, b"error"), Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
     assert_eq!(mux.streams(), 1);
     mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
@@ -70,12 +70,12 @@ async fn half_closed_stream_lingers_until_the_peers_fin() {
 async fn lingering_stream_discards_data_and_is_reset_once_its_window_is_used_up() {
     let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
-    mux.peer.send(&data(0, 1, b"unread")).await;
+    mux.peer.send(&data(NO_FLAGS, 1, b"unread")).await;
     stream.shutdown().await.unwrap();
     drop(stream);
 
     // A reset now might stop the peer from reading what we sent earlier.
-    mux.peer.send(&data(0, 1, b"more")).await;
+    mux.peer.send(&data(NO_FLAGS, 1, b"more")).await;
     let expected = [Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
     assert_eq!(mux.streams(), 1);
@@ -83,7 +83,7 @@ async fn lingering_stream_discards_data_and_is_reset_once_its_window_is_used_up(
 
     // Ten bytes of the window have been used: "unread" and "more".
     let rest = usize::try_from(WINDOW).unwrap() - 10;
-    mux.peer.send(&data(0, 1, &vec![1; rest])).await;
+    mux.peer.send(&data(NO_FLAGS, 1, &vec![1; rest])).await;
     let expected = [Frame::bare(UPDATE, RST, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
     assert_eq!(mux.streams(), 0);
@@ -107,12 +107,12 @@ async fn data_after_fin_resets_the_stream() {
     let mut stream = mux.open(1).await;
     let mut other = mux.open(3).await;
     mux.peer.send(&data(FIN, 1, b"last")).await;
-    mux.peer.send(&data(0, 1, b"more")).await;
+    mux.peer.send(&data(NO_FLAGS, 1, b"more")).await;
     let expected = [Frame::bare(UPDATE, RST, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
     stream.read_u8().await.unwrap_err();
     other.write_all(b"lives").await.unwrap();
-    assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"lives")]);
+    assert_eq!(mux.peer.frames().await, [Frame::data(NO_FLAGS, 3, b"lives")]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,7 +136,7 @@ async fn peer_reset_wakes_all_waiters() {
     let mut stream = mux.open(1).await;
     let first = stream.broken();
     let second = stream.broken();
-    mux.peer.send(&data(0, 1, b"request")).await;
+    mux.peer.send(&data(NO_FLAGS, 1, b"request")).await;
     mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
 
     // FIN alone does not break the stream.
@@ -159,7 +159,7 @@ async fn closing_the_connection_breaks_all_streams() {
     let mut mux = AcceptingMux::start(settings());
     let mut first = mux.open(1).await;
     let second = mux.open(3).await;
-    mux.peer.send(&data(0, 1, b"request")).await;
+    mux.peer.send(&data(NO_FLAGS, 1, b"request")).await;
 
     drop(mux.peer);
     assert!(matches!(mux.end.await.unwrap(), CloseReason::Closed));
@@ -175,13 +175,14 @@ async fn closing_the_connection_breaks_all_streams() {
 
 #[tokio::test(start_paused = true)]
 async fn dropping_a_mux_breaks_its_streams() {
-    let (ours, peers) = duplex(1_024);
-    let mut peer = Peer(peers);
+    let (mux_end, peer_end) = duplex(1_024);
+    let mut peer = Peer(peer_end);
     peer.send(&header(UPDATE, SYN, 1, 0)).await;
     let (sender, mut opened) = mpsc::channel(1);
-    let serving = serve(ours, settings(), move |stream| {
+    let serving = serve(mux_end, settings(), move |stream| {
         sender.try_send(stream).unwrap();
     });
+    // The timeout drops the future, and with it the mux.
     let timeout = tokio::time::timeout(Duration::from_secs(1), serving);
     assert!(timeout.await.is_err(), "the mux should run until it is dropped");
     opened.recv().await.unwrap().broken().await;
@@ -192,7 +193,7 @@ async fn window_reopens_on_read_not_on_receive() {
     let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
     let half = usize::try_from(WINDOW / 2).unwrap();
-    mux.peer.send(&data(0, 1, &vec![1; 2 * half])).await;
+    mux.peer.send(&data(NO_FLAGS, 1, &vec![1; 2 * half])).await;
     assert_eq!(mux.peer.frames().await, []);
 
     // A window update is sent once half of the window has been read.
@@ -200,7 +201,7 @@ async fn window_reopens_on_read_not_on_receive() {
     stream.read_exact(&mut bytes).await.unwrap();
     assert_eq!(mux.peer.frames().await, []);
     stream.read_u8().await.unwrap();
-    let expected = [Frame::bare(UPDATE, 0, 1, WINDOW / 2)];
+    let expected = [Frame::bare(UPDATE, NO_FLAGS, 1, WINDOW / 2)];
     assert_eq!(mux.peer.frames().await, expected);
 }
 
@@ -220,9 +221,9 @@ async fn write_beyond_the_window_waits_for_an_update() {
 
     // The blocked stream does not block others.
     other.write_all(b"other").await.unwrap();
-    assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"other")]);
+    assert_eq!(mux.peer.frames().await, [Frame::data(NO_FLAGS, 3, b"other")]);
 
-    mux.peer.send(&header(UPDATE, 0, 1, 200_000)).await;
+    mux.peer.send(&header(UPDATE, NO_FLAGS, 1, 200_000)).await;
     let received = mux.peer.frames().await;
     assert_eq!(payload_bytes(&received), 400_000 - usize::try_from(WINDOW).unwrap());
     assert_eq!(received.last(), Some(&Frame::bare(UPDATE, FIN, 1, 0)));
@@ -238,13 +239,13 @@ async fn syn_is_sent_with_the_first_data() {
     assert_eq!(mux.peer.frames().await, [Frame::data(SYN, 1, b"request")]);
 
     mux.peer.send(&header(UPDATE, ACK, 1, 0)).await;
-    mux.peer.send(&data(0, 1, b"answer")).await;
+    mux.peer.send(&data(NO_FLAGS, 1, b"answer")).await;
     let mut answer = [0; 6];
     stream.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"answer");
 
     stream.write_all(b"another").await.unwrap();
-    assert_eq!(mux.peer.frames().await, [Frame::data(0, 1, b"another")]);
+    assert_eq!(mux.peer.frames().await, [Frame::data(NO_FLAGS, 1, b"another")]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -260,6 +261,7 @@ async fn unused_stream_closes_without_frames() {
 
     let mut third = mux.opener.open().unwrap();
     third.write_all(b"request").await.unwrap();
+    // The two unused streams took the IDs 1 and 3.
     assert_eq!(mux.peer.frames().await, [Frame::data(SYN, 5, b"request")]);
 }
 
@@ -269,7 +271,7 @@ async fn go_away_keeps_open_streams_and_rejects_new_ones() {
     let mut stream = mux.opener.open().unwrap();
     stream.write_all(b"request").await.unwrap();
 
-    mux.peer.send(&header(GO_AWAY, 0, 0, 0)).await;
+    mux.peer.send(&header(GO_AWAY, NO_FLAGS, MUX_ID, 0)).await;
     mux.peer.send(&data(ACK, 1, b"answer")).await;
     let mut answer = [0; 6];
     stream.read_exact(&mut answer).await.unwrap();
@@ -291,7 +293,7 @@ async fn mux_closes_when_its_last_opener_and_stream_are_dropped() {
     stream.shutdown().await.unwrap();
     drop(stream);
     // All data is sent before the connection closes.
-    let expected = [Frame::data(0, 1, b"last"), Frame::bare(UPDATE, FIN, 1, 0)];
+    let expected = [Frame::data(NO_FLAGS, 1, b"last"), Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(peer.last_frames().await, expected);
 }
 
@@ -327,6 +329,7 @@ async fn shutdown_completes_once_fin_is_sent() {
     });
 
     wait_until_done.await.unwrap();
+    // The paused clock has not advanced, so no timer was needed to wake the task.
     assert_eq!(started.elapsed(), before);
 }
 
@@ -347,11 +350,11 @@ async fn streams_are_interleaved() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_connections_have_no_buffers() {
-    let (ours, peers) = duplex(1 << 20);
-    let mut peer = Peer(peers);
+    let (mux_end, peer_end) = duplex(1 << 20);
+    let mut peer = Peer(peer_end);
     let side = Side::Accepting { max_streams: 10 };
     let shared = Arc::new(Shared::new(MuxState::new(side)));
-    let mut driver = Driver::new(ours, settings(), shared);
+    let mut driver = Driver::new(mux_end, settings(), shared);
     peer.send(&data(SYN, 1, b"request")).await;
     let mut streams = Vec::new();
 
@@ -380,6 +383,7 @@ async fn idle_streams_have_no_buffers() {
         stream.write_all(b"answer").await.unwrap();
         stream.flush().await.unwrap();
         streams.push(stream);
+        // Read the responses now and then, so that the connection's buffer stays small.
         if number % 1_000 == 0 {
             mux.peer.read_until_idle().await;
         }

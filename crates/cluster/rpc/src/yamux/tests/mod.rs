@@ -22,15 +22,24 @@ use super::shared::Shared;
 use super::state::{MuxState, Side};
 use super::{CloseReason, Opener, Settings, Stream};
 
+// The types of frames.
 const DATA: u8 = 0;
 /// The frame type of a window update.
 const UPDATE: u8 = 1;
 const PING: u8 = 2;
 const GO_AWAY: u8 = 3;
+
+// The flags of frames.
+const NO_FLAGS: u16 = 0;
 const SYN: u16 = 1;
 const ACK: u16 = 2;
 const FIN: u16 = 4;
 const RST: u16 = 8;
+
+/// The stream ID of frames that concern the whole mux.
+const MUX_ID: u32 = 0;
+/// The reason code of a go-away after a protocol error. It is sent in the length field.
+const PROTOCOL_ERROR: u32 = 1;
 /// The size of a frame header: version, type, flags, stream ID and length.
 const HEADER_BYTES: usize = 12;
 
@@ -46,7 +55,8 @@ fn settings() -> Settings {
 
 /// Encodes a yamux frame header.
 fn header(kind: u8, flags: u16, stream: u32, length: u32) -> Vec<u8> {
-    let mut bytes = vec![0, kind];
+    let version = 0;
+    let mut bytes = vec![version, kind];
     bytes.extend(flags.to_be_bytes());
     bytes.extend(stream.to_be_bytes());
     bytes.extend(length.to_be_bytes());
@@ -174,13 +184,13 @@ impl AcceptingMux {
 
     /// Starts a mux on a connection that buffers the given number of bytes in each direction.
     fn start_with_buffer(settings: Settings, connection_bytes: usize) -> Self {
-        let (ours, peers) = duplex(connection_bytes);
+        let (mux_end, peer_end) = duplex(connection_bytes);
         let (sender, opened) = mpsc::channel(10_000);
         let (ended, end) = oneshot::channel();
         let max_streams = settings.max_streams;
         let state = settings.apply_to(MuxState::new(Side::Accepting { max_streams }));
         let shared = Arc::new(Shared::new(state));
-        let mut driver = Driver::new(ours, settings, Arc::clone(&shared));
+        let mut driver = Driver::new(mux_end, settings, Arc::clone(&shared));
 
         let tasks = Tasks::new();
         tasks.spawn(async move {
@@ -190,7 +200,7 @@ impl AcceptingMux {
             };
             let _ = ended.send(driver.run(accept).await);
         });
-        Self { peer: Peer(peers), shared, opened, end, _tasks: tasks }
+        Self { peer: Peer(peer_end), shared, opened, end, _tasks: tasks }
     }
 
     async fn accept(&mut self) -> Stream {
@@ -226,8 +236,12 @@ struct OpeningMux {
 
 impl OpeningMux {
     fn start() -> Self {
-        let (ours, peers) = duplex(1 << 20);
+        let (mux_end, peer_end) = duplex(1 << 20);
         let tasks = Tasks::new();
-        Self { peer: Peer(peers), opener: Opener::start(ours, settings(), &tasks), _tasks: tasks }
+        Self {
+            peer: Peer(peer_end),
+            opener: Opener::start(mux_end, settings(), &tasks),
+            _tasks: tasks,
+        }
     }
 }

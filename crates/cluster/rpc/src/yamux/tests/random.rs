@@ -106,7 +106,9 @@ fn step(state: &mut MuxState, handles: &mut Vec<u32>, action: Action, choice: us
         Action::WriteFrames => {
             let mut out = Vec::new();
             state.write_frames(&mut out, waker);
+            // A batch ends with the frame that takes it beyond 64 KiB.
             assert!(out.len() < 100_000);
+            // Parsing panics unless the output consists of whole frames.
             parse_frames(&out);
         }
     }
@@ -127,7 +129,9 @@ fn run_events(side: Side, events: Vec<Event>) {
         }
         step(&mut state, &mut handles, action, choice);
 
-        // Each stream has two queues, and a queue at most doubles when it grows.
+        // Each stream has two queues: up to one window of unread bytes, and up to 64 KiB of unsent
+        // bytes. A queue at most doubles when it grows. The last term allows for the queues of the
+        // mux itself.
         let window = usize::try_from(WINDOW).unwrap();
         let bound = 2 * (window + 65_536) * handles.len() + 32_768;
         assert!(state.memory() <= bound, "{} {bound}", state.memory());
@@ -165,7 +169,7 @@ proptest! {
     #[test]
     fn fragmentation_does_not_affect_parsing(
         bytes in prop::collection::vec(frame(), 0..10),
-        cut in 1_usize..50,
+        piece_len in 1_usize..50,
     ) {
         let bytes = bytes.concat();
         let run = |length: usize| {
@@ -183,7 +187,7 @@ proptest! {
             state.write_frames(&mut out, std::task::Waker::noop());
             (result, opened, out)
         };
-        prop_assert_eq!(run(cut), run(usize::MAX));
+        prop_assert_eq!(run(piece_len), run(usize::MAX));
     }
 }
 

@@ -31,6 +31,7 @@ impl Pair {
     /// Opens a stream and returns both ends.
     async fn open(&mut self) -> (Stream, Stream) {
         let mut near = self.opener.open().unwrap();
+        // The far end learns of a stream only with its first byte.
         near.write_all(b"!").await.unwrap();
         let mut far = self.opened.recv().await.unwrap();
         far.read_u8().await.unwrap();
@@ -119,18 +120,27 @@ proptest! {
             .enable_time()
             .build()
             .unwrap();
-        runtime.block_on(exchange(connection_bytes, &lengths, chunk_bytes, 0));
+        let unread = 0;
+        runtime.block_on(exchange(connection_bytes, &lengths, chunk_bytes, unread));
     }
 }
 
 #[tokio::test]
 async fn unread_streams_do_not_block_others() {
-    exchange(10_000, &[1_000_000, 500_000, 0, 1], 16_384, 5).await;
+    let connection_bytes = 10_000;
+    let lengths = [1_000_000, 500_000, 0, 1];
+    let chunk_bytes = 16_384;
+    let unread = 5;
+    exchange(connection_bytes, &lengths, chunk_bytes, unread).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn muxes_work_across_threads() {
-    exchange(10_000, &[50_000; 100], 3_000, 3).await;
+    let connection_bytes = 10_000;
+    let lengths = [50_000; 100];
+    let chunk_bytes = 3_000;
+    let unread = 3;
+    exchange(connection_bytes, &lengths, chunk_bytes, unread).await;
 }
 
 #[tokio::test(start_paused = true)]

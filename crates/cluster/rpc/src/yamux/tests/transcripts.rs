@@ -61,6 +61,7 @@ fn mux_transcripts() -> Vec<Transcript> {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/vectors/rpc/transport.json");
     let mut muxes: Vec<Transcript> =
         serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    // The data of the first step is the protocol byte.
     muxes.retain(|transcript| transcript.transcript[0].1 == MUX_PROTOCOL_HEX);
     assert_eq!(muxes.len(), 13);
     muxes
@@ -105,7 +106,8 @@ async fn serve_stream(mut stream: Stream, responses: Responses) {
     let mut request = Vec::new();
     while let Ok(byte) = stream.read_u8().await {
         request.push(byte);
-        // No request starts with the byte 6, which selects an unsupported protocol.
+        // One recording sends the protocol byte 6, which is not supported, inside a stream. No
+        // request starts with that byte.
         if request == [6] {
             break;
         }
@@ -122,8 +124,8 @@ async fn serve_stream(mut stream: Stream, responses: Responses) {
     let _ = stream.shutdown().await;
 }
 
-/// Replays a connection in pieces of at most `length` bytes, and returns all that the mux has sent.
-async fn replay(transcript: &Transcript, responses: &Responses, length: usize) -> Received {
+/// Replays a connection in pieces of at most `piece_len` bytes. Returns all that the mux has sent.
+async fn replay(transcript: &Transcript, responses: &Responses, piece_len: usize) -> Received {
     let AcceptingMux { mut peer, mut opened, _tasks, .. } = AcceptingMux::start(settings());
     let tasks = Tasks::new();
     let stream_tasks = tasks.clone();
@@ -136,12 +138,12 @@ async fn replay(transcript: &Transcript, responses: &Responses, length: usize) -
 
     let mut received = Received::default();
     let parts = transcript.parts(">");
-    for piece in parts.iter().flat_map(|part| part.chunks(length)) {
+    for piece in parts.iter().flat_map(|part| part.chunks(piece_len)) {
         if peer.0.write_all(piece).await.is_err() {
             break;
         }
         // Wait until idle between pieces, so that responses keep their order.
-        if length > 1 {
+        if piece_len > 1 {
             received.append(peer.read_until_idle().await);
         }
     }
@@ -167,8 +169,8 @@ async fn responses_match_those_recorded_from_consul() {
     let muxes = mux_transcripts();
     let responses = recorded_responses(&muxes);
     for transcript in muxes.iter().filter(|mux| !mux.is_closed_by_server()) {
-        for length in [7, 24, 1 << 20] {
-            let Received { bytes, closed } = replay(transcript, &responses, length).await;
+        for piece_len in [7, 24, 1 << 20] {
+            let Received { bytes, closed } = replay(transcript, &responses, piece_len).await;
             let received = parse_frames(&bytes);
             let recorded = parse_frames(&transcript.bytes("<"));
             assert_eq!(without_acks(&received), without_acks(&recorded), "{}", transcript.name);
@@ -189,13 +191,17 @@ async fn protocol_violations_close_the_mux_as_in_consul() {
             continue;
         }
         seen += 1;
-        for length in [1, 24, 1 << 20] {
-            let Received { bytes, closed } = replay(transcript, &responses, length).await;
+        for piece_len in [1, 24, 1 << 20] {
+            let Received { bytes, closed } = replay(transcript, &responses, piece_len).await;
             let received = parse_frames(&bytes);
             assert!(closed, "{}", transcript.name);
             let last = received.last().unwrap();
-            // Code 1 means a protocol error.
-            assert_eq!(*last, Frame::bare(GO_AWAY, 0, 0, 1), "{}", transcript.name);
+            assert_eq!(
+                *last,
+                Frame::bare(GO_AWAY, NO_FLAGS, MUX_ID, PROTOCOL_ERROR),
+                "{}",
+                transcript.name
+            );
         }
     }
     assert_eq!(seen, 4);
@@ -212,8 +218,8 @@ async fn empty_streams_do_not_affect_others() {
             continue;
         }
         seen += 1;
-        for length in [1, 24, 1 << 20] {
-            let Received { bytes, closed } = replay(transcript, &responses, length).await;
+        for piece_len in [1, 24, 1 << 20] {
+            let Received { bytes, closed } = replay(transcript, &responses, piece_len).await;
             let received = parse_frames(&bytes);
             assert!(!closed, "{}", transcript.name);
             // The last recorded frame is a request on stream 3, which must still be answered.

@@ -1,8 +1,7 @@
 //! Tests of a mux (a yamux session) whose peer violates the protocol or exceeds limits.
 //!
 //! `header` and `Frame::bare` take a frame's type, flags, stream ID and length. `data` and
-//! `Frame::data` take its flags, stream ID and payload. In a go-away frame, a length of 1 means a
-//! protocol error.
+//! `Frame::data` take its flags, stream ID and payload.
 
 use super::*;
 use crate::yamux::WINDOW;
@@ -15,11 +14,14 @@ fn window() -> usize {
 async fn exceeding_the_window_closes_the_mux() {
     let mut mux = AcceptingMux::start(settings());
     let mut stream = mux.open(1).await;
-    mux.peer.send(&data(0, 1, &vec![7; window()])).await;
+    mux.peer.send(&data(NO_FLAGS, 1, &vec![7; window()])).await;
     assert_eq!(mux.peer.frames().await, []);
 
-    mux.peer.send(&data(0, 1, &[7])).await;
-    assert_eq!(mux.peer.last_frames().await, [Frame::bare(GO_AWAY, 0, 0, 1)]);
+    mux.peer.send(&data(NO_FLAGS, 1, &[7])).await;
+    assert_eq!(
+        mux.peer.last_frames().await,
+        [Frame::bare(GO_AWAY, NO_FLAGS, MUX_ID, PROTOCOL_ERROR)]
+    );
     assert!(matches!(mux.end.await.unwrap(), CloseReason::Protocol(_)));
 
     // Data received earlier can still be read.
@@ -33,7 +35,10 @@ async fn exceeding_the_window_closes_the_mux() {
 async fn stream_zero_cannot_be_opened() {
     let mut mux = AcceptingMux::start(settings());
     mux.peer.send(&header(UPDATE, SYN, 0, 0)).await;
-    assert_eq!(mux.peer.last_frames().await, [Frame::bare(GO_AWAY, 0, 0, 1)]);
+    assert_eq!(
+        mux.peer.last_frames().await,
+        [Frame::bare(GO_AWAY, NO_FLAGS, MUX_ID, PROTOCOL_ERROR)]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -42,12 +47,12 @@ async fn window_update_that_overflows_resets_only_its_stream() {
     let mut first = mux.open(1).await;
     let mut second = mux.open(3).await;
 
-    mux.peer.send(&header(UPDATE, 0, 1, u32::MAX)).await;
+    mux.peer.send(&header(UPDATE, NO_FLAGS, 1, u32::MAX)).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 1, 0)]);
     let error = first.read_u8().await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
     second.write_all(b"lives").await.unwrap();
-    assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"lives")]);
+    assert_eq!(mux.peer.frames().await, [Frame::data(NO_FLAGS, 3, b"lives")]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,11 +70,12 @@ async fn a_stream_may_be_opened_with_a_larger_window() {
 async fn data_for_unknown_streams_is_discarded_without_buffering() {
     let mut mux = AcceptingMux::start(settings());
     // 5 MB are announced, and no memory is reserved for them.
-    mux.peer.send(&header(DATA, 0, 99, 5_000_000)).await;
+    mux.peer.send(&header(DATA, NO_FLAGS, 99, 5_000_000)).await;
     for _ in 0..500 {
         mux.peer.send(&[1; 10_000]).await;
         assert!(mux.memory() < 1_000);
     }
+    // The parser has found the end of the payload, so the next frame opens a stream as usual.
     let _stream = mux.open(1).await;
 }
 
@@ -81,10 +87,10 @@ async fn new_streams_are_reset_while_the_stream_limit_is_reached() {
     let mut second = mux.open(3).await;
 
     mux.peer.send(&data(SYN, 5, b"request")).await;
-    mux.peer.send(&data(0, 5, b"more of it")).await;
+    mux.peer.send(&data(NO_FLAGS, 5, b"more of it")).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 5, 0)]);
     second.write_all(b"lives").await.unwrap();
-    assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"lives")]);
+    assert_eq!(mux.peer.frames().await, [Frame::data(NO_FLAGS, 3, b"lives")]);
 
     drop(first);
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 1, 0)]);
@@ -93,6 +99,7 @@ async fn new_streams_are_reset_while_the_stream_limit_is_reached() {
 
 #[tokio::test(start_paused = true)]
 async fn accepting_side_cannot_open_streams() {
+    // Here the peer is the accepting side, and the mux under test resets the peer's stream.
     let mut mux = OpeningMux::start();
     mux.peer.send(&data(SYN, 2, b"request")).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 2, 0)]);
@@ -121,7 +128,7 @@ async fn flood(
 #[tokio::test(start_paused = true)]
 async fn ping_flood_pauses_reading_and_times_out() {
     let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
-    let (accepted, end) = flood(&mut mux, |round| header(PING, SYN, 0, round)).await;
+    let (accepted, end) = flood(&mut mux, |round| header(PING, SYN, MUX_ID, round)).await;
     assert!(accepted < 64 * 1_024, "{accepted}");
     assert!(mux.memory() < 64 * 1_024);
     assert!(matches!(end, CloseReason::Silent(_)), "{end}");
@@ -133,7 +140,7 @@ async fn syn_flood_pauses_reading_and_times_out() {
     let open = |round| header(UPDATE, SYN, 2 * round + 1, 0);
     let (accepted, end) = flood(&mut mux, open).await;
     assert!(accepted < 64 * 1_024, "{accepted}");
-    assert!(mux.streams() <= 100);
+    assert!(mux.streams() <= settings().max_streams);
     assert!(matches!(end, CloseReason::Silent(_)), "{end}");
 }
 
@@ -147,7 +154,7 @@ async fn opened_and_reset_streams_do_not_accumulate() {
         let mut bytes = header(UPDATE, SYN, number, 0);
         bytes.extend(header(UPDATE, RST, number, 0));
         mux.peer.send(&bytes).await;
-        assert!(mux.streams() <= 100);
+        assert!(mux.streams() <= settings().max_streams);
         assert!(mux.memory() < 64 * 1_024);
         mux.peer.read_until_idle().await;
     }
@@ -180,19 +187,19 @@ async fn unread_bytes_are_bounded_across_streams() {
     let mut mux = AcceptingMux::start(settings);
     let mut first = mux.open(1).await;
     let mut second = mux.open(3).await;
-    mux.peer.send(&data(0, 1, &vec![1; 60_000])).await;
-    mux.peer.send(&data(0, 3, &vec![3; 40_000])).await;
+    mux.peer.send(&data(NO_FLAGS, 1, &vec![1; 60_000])).await;
+    mux.peer.send(&data(NO_FLAGS, 3, &vec![3; 40_000])).await;
     assert_eq!(mux.peer.frames().await, []);
 
     // One more byte exceeds the limit. The stream that receives it is reset and its buffer is
     // freed.
-    mux.peer.send(&data(0, 3, &[3])).await;
+    mux.peer.send(&data(NO_FLAGS, 3, &[3])).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 3, 0)]);
     second.read_u8().await.unwrap_err();
     assert_eq!(overflows.get(), 1);
 
     // The other stream continues, and can use the freed capacity.
-    mux.peer.send(&data(0, 1, &vec![1; 40_000])).await;
+    mux.peer.send(&data(NO_FLAGS, 1, &vec![1; 40_000])).await;
     let mut bytes = vec![0; 100_000];
     first.read_exact(&mut bytes).await.unwrap();
     assert!(bytes.iter().all(|byte| *byte == 1));
@@ -203,6 +210,7 @@ async fn unread_bytes_are_bounded_across_streams() {
 async fn unsent_bytes_are_bounded_across_streams() {
     let mut mux = AcceptingMux::start(settings());
     let mut streams = Vec::new();
+    // Open 100 streams, with odd IDs.
     for number in (1..200).step_by(2) {
         let mut stream = mux.open(number).await;
         // Use up the stream's window. The peer reads the data but sends no window update.
@@ -224,7 +232,7 @@ async fn unsent_bytes_are_bounded_across_streams() {
 
     // Each stream continues once its window reopens.
     for (stream, number) in streams.iter_mut().zip((1..200).step_by(2)) {
-        mux.peer.send(&header(UPDATE, 0, number, WINDOW)).await;
+        mux.peer.send(&header(UPDATE, NO_FLAGS, number, WINDOW)).await;
         stream.flush().await.unwrap();
         mux.peer.frames().await;
         stream.write_all(&[3; 4_096]).await.unwrap();
