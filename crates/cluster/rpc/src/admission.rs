@@ -1,8 +1,10 @@
 //! Decides which connections to the server port are served, so that neither unauthenticated peers
-//! nor agents can keep the servers from reaching each other.
+//! nor agents can keep the servers from reaching each other. A connection's handshake lasts until
+//! its protocol is known. "The total" is the limit on the number of all connections.
 //!
 //! **Invariant**: connections that have not finished their handshake take only a small part of the
-//! total. A new one displaces the oldest of the address that has the most.
+//! total. At that limit, a new connection displaces (closes) the oldest handshake of the address
+//! that has the most handshakes.
 //! **Invariant**: Raft has a reserve of connections beyond the total.
 
 use std::cmp::Reverse;
@@ -16,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use herald_runtime::conn_limit::{ConnectionLimiter, ConnectionPermit, LimitReached};
 
-/// Bounds of the limit on unfinished handshakes, which is otherwise a quarter of all connections.
-/// The maximum is below the default limit per address, so that unfinished handshakes cannot lock
-/// out a server that shares their address.
+/// Lower bound of the limit on unfinished handshakes, which is otherwise a quarter of the total.
 const MIN_HANDSHAKES: usize = 8;
+/// Upper bound of the limit on unfinished handshakes. It is below the default limit per address, so
+/// that unfinished handshakes cannot lock out a server that shares their address.
 const MAX_HANDSHAKES: usize = 768;
 /// The connections that only Raft may use, in total and per address.
 const RAFT_RESERVE: usize = 64;
@@ -52,7 +54,7 @@ struct Handshake {
     displaced: CancellationToken,
 }
 
-/// One connection's share of the limits. Dropping it releases that.
+/// One connection's share of the limits, which is released on drop.
 #[derive(Debug)]
 pub(super) struct Admission {
     limits: Arc<Limits>,
@@ -61,7 +63,8 @@ pub(super) struct Admission {
     number: u64,
     /// Cancelled if a newer connection displaces this one during its handshake.
     pub(super) displaced: CancellationToken,
-    /// `None` while the connection is beyond the total.
+    /// `None` if the total was reached when the connection arrived. `finish_handshake` then tries
+    /// again to get a permit.
     permit: Option<ConnectionPermit>,
 }
 
@@ -78,11 +81,13 @@ impl Limits {
         })
     }
 
-    /// Lets a new connection begin its handshake. Returns `None` if its address has too many.
+    /// Lets a new connection begin its handshake. Returns `None` if its address has too many
+    /// connections.
     pub(super) fn admit(self: &Arc<Self>, peer: IpAddr) -> Option<Admission> {
         let permit = match self.connections.try_acquire(peer) {
             Ok(permit) => Some(permit),
-            // Only the handshake tells whether this is another server.
+            // Admit the connection without a permit for now. It may come from another server and be
+            // entitled to the reserve for Raft, which only the handshake tells.
             Err(LimitReached::All) => None,
             Err(LimitReached::Client) => return None,
         };
@@ -133,6 +138,7 @@ impl Handshakes {
     /// Removes a handshake, if it is there, and returns its token.
     fn remove(&mut self, peer: IpAddr, number: u64) -> Option<CancellationToken> {
         let queue = self.by_address.get_mut(&peer)?;
+        // The queue is sorted by number, because handshakes are appended as they begin.
         let position = queue.binary_search_by_key(&number, |handshake| handshake.number).ok()?;
         let handshake = queue.remove(position)?;
         if queue.is_empty() {
@@ -142,7 +148,7 @@ impl Handshakes {
         Some(handshake.displaced)
     }
 
-    /// Ends the oldest handshake of the address that has the most.
+    /// Closes the connection with the oldest handshake of the address that has the most handshakes.
     fn displace_one(&mut self) {
         // Among addresses with equally many, the one with the oldest handshake loses it.
         let victim = self
@@ -188,6 +194,7 @@ mod tests {
     fn only_raft_is_served_beyond_the_total() {
         let limits = limits(2);
         let mut served = Vec::new();
+        // The first two connections use up the total, since `served` keeps them open.
         for (is_raft, is_served) in [(false, true), (false, true), (false, false), (true, true)] {
             let mut admission = limits.admit(OTHER).unwrap();
             assert_eq!(admission.finish_handshake(is_raft), is_served);

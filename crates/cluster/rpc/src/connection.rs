@@ -32,7 +32,7 @@ use super::{AUTO_ENCRYPT_SIGN, ConnectionHandler, IoStream, protocol, snapshot, 
 
 /// Maximum size of a Consul agent's request for a certificate, in bytes.
 const MAX_AUTO_ENCRYPT_BYTES: usize = 32_768;
-/// Maximum time to read and answer that request.
+/// Maximum time to read and answer a Consul agent's request for a certificate.
 const AUTO_ENCRYPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a peer presented a certificate signed by a configured CA.
@@ -70,8 +70,9 @@ async fn hand_over(
         return handler.serve(Box::new(connection), peer).await;
     };
     let served = runtime.spawn(async move {
-        // A socket belongs to the runtime that registered it, which would have to wake this one for
-        // each message. If it cannot be registered again, it still works, only more slowly.
+        // Register the socket with the handler's runtime. Otherwise the listener's runtime, with
+        // which it is registered now, would have to wake the handler's for each message. If this
+        // fails, the socket still works, only more slowly.
         if let Some(socket) = connection.socket()
             && let Ok(duplicate) = socket.as_fd().try_clone_to_owned()
             && let Ok(registered) = TcpStream::from_std(duplicate.into())
@@ -80,6 +81,7 @@ async fn hand_over(
         }
         handler.serve(Box::new(connection), peer).await;
     });
+    // If this future is dropped, the handle aborts the task on the other runtime too.
     drop(AbortOnDropHandle::new(served).await);
 }
 
@@ -89,10 +91,11 @@ pub(super) struct Server {
     pub(super) raft: Option<Arc<dyn ConnectionHandler>>,
     pub(super) enrolment: Option<Arc<dyn ConnectionHandler>>,
     pub(super) subscriptions: Option<Arc<dyn ConnectionHandler>>,
-    /// Receives the peer's address whenever an agent's mux or a server's connection closes.
+    /// Announces the peer's address whenever an agent's mux or a server's Raft connection closes.
     pub(super) disconnects: broadcast::Sender<IpAddr>,
     pub(super) metrics: RpcMetrics,
     pub(super) tls: Option<Tls>,
+    /// Whether plaintext connections are rejected.
     pub(super) tls_only: bool,
     pub(super) rejection_log: OncePerAddress,
     pub(super) handshake_timeout: Duration,
@@ -105,7 +108,7 @@ pub(super) struct Server {
     pub(super) response_memory: QuotaPool,
     /// Quota of open streams, across all muxes.
     pub(super) streams: QuotaPool,
-    /// A second quota, with a small share for each peer, for when `streams` is used up.
+    /// The reserve: further streams for when `streams` is used up. Each peer has a small share.
     pub(super) reserved_streams: QuotaPool,
     pub(super) tasks: Tasks,
     pub(super) drain: Drain,
@@ -119,6 +122,7 @@ impl Server {
         peer: SocketAddr,
         mut admission: Admission,
     ) {
+        // If too many handshakes are unfinished, a newer connection may displace this one.
         let displaced = admission.displaced.clone();
         let result = tokio::select! {
             biased;
@@ -141,7 +145,8 @@ impl Server {
         let deadline = clock::now() + self.handshake_timeout;
         match read_protocol_byte(&mut connection, deadline).await? {
             protocol::TLS => self.serve_tls(connection, peer, deadline, admission).await,
-            // The caller is not authenticated, so this counts as a handshake until it ends.
+            // The callers of the next two protocols are not authenticated. `finish_handshake` is
+            // never called for them, so a newer connection can displace them at any time.
             protocol::ENROLMENT => self.serve_enrolment(connection, peer, deadline).await,
             protocol::AUTO_ENCRYPT => {
                 // Boxed, so that it does not enlarge the future of every other connection.
@@ -160,7 +165,8 @@ impl Server {
         }
     }
 
-    /// Applies the limit on all connections, now that the protocol is known.
+    /// Applies the limit on the total number of connections. This has to wait for the protocol
+    /// byte, because Raft may exceed the limit.
     fn finish_handshake(
         &self,
         admission: &mut Admission,
@@ -221,7 +227,7 @@ impl Server {
         };
 
         let tls = tls.for_enrolment();
-        // The future is boxed, so that it does not enlarge that of every other connection.
+        // Boxed, so that it does not enlarge the future of every other connection.
         let handshake = Box::pin(self.handshake(&tls, connection, peer, deadline));
         let (protocol_byte, tls_stream) = handshake.await?;
         if protocol_byte != protocol::ENROLMENT {
@@ -244,6 +250,8 @@ impl Server {
         let Some(tls) = &self.tls else {
             return Err(self.reject_enrolment(peer));
         };
+        // The `Service` answers this request. The enrolment handler is not called: its presence
+        // only shows that this server issues certificates.
         if self.enrolment.is_none() {
             return Err(self.reject_enrolment(peer));
         }
@@ -407,7 +415,8 @@ impl Server {
         // The future is boxed because spawning stores it twice. Unboxed, the two copies would be
         // most of an idle stream's memory.
         self.tasks.spawn(Box::pin(async move {
-            // This reference makes the task capture the guard.
+            // This reference moves the guard into the task, so that the stream is counted until the
+            // task ends.
             let _gauge = &gauge;
             // This future resolves when the stream is reset or the mux closes.
             let broken = stream.broken();

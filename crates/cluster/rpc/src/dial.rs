@@ -36,7 +36,8 @@ pub async fn dial(
     dial_from(None, server, protocol_byte, tls).await
 }
 
-/// Like [`dial`], but binds to the local address `source` if that is of the server's family.
+/// Like [`dial`], but binds to the local address `source` if it has the same address family (IPv4
+/// or IPv6) as `server`.
 ///
 /// # Errors
 /// As [`dial`], and also if `source` is not an address of this machine.

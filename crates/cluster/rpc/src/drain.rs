@@ -13,16 +13,17 @@ use tokio_util::task::TaskTracker;
 pub struct Drain {
     /// Cancelled when the drain starts.
     pub(crate) started: CancellationToken,
-    /// Counts the open muxes.
+    /// Counts the open muxes (yamux sessions).
     pub(crate) muxes: TaskTracker,
 }
 
 impl Drain {
     /// Closes the port and asks the connected agents to send their further calls elsewhere. Returns
-    /// when they have all disconnected, or after `limit`. An open blocking query keeps its agent
-    /// connected until then.
+    /// when all agents have disconnected, or after `limit`. An agent with an open blocking query
+    /// stays connected, so it can use up the whole `limit`.
     pub async fn run(&self, limit: Duration) {
         self.started.cancel();
+        // `wait` completes only on a tracker that is closed. This closes no mux.
         self.muxes.close();
         drop(tokio::time::timeout(limit, self.muxes.wait()).await);
     }

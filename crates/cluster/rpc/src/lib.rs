@@ -9,8 +9,8 @@
 //! 1. `Listener` accepts the connection, within the limits of `admission`.
 //! 2. `connection` reads the first byte, after a TLS handshake if the peer requests one. This
 //!    protocol byte selects plain RPC, a yamux session (called a mux in this crate), a snapshot
-//!    request, Raft, enrolment or subscriptions. The last three go to a `ConnectionHandler`. Any
-//!    other connection is closed and counted.
+//!    request, Raft, enrolment (an agent's request for a certificate) or subscriptions. The last
+//!    three go to a `ConnectionHandler`. Any other connection is closed and counted.
 //! 3. For a mux, `yamux::serve` yields streams, each served by its own task.
 //! 4. `CallServer` reads a header and a body with `ValueReader`, calls the `Service`, and writes
 //!    the response. The memory for both is charged to per-peer quotas (`PeerContext`).
@@ -24,7 +24,7 @@
 //!    there is none.
 //! 3. The request is sent and the response is read. `CallError` says whether a failed call may have
 //!    been executed. `RotatePolicy` says which errors move a server to the back of the rotation.
-//! 4. While a blocking query waits, `probe` pings its server, so that a dead server is noticed long
+//! 4. While a blocking query waits, `Pool` pings its server, so that a dead server is noticed long
 //!    before the query times out.
 //!
 //! # Invariants
@@ -82,13 +82,13 @@ pub mod protocol {
     pub const MUX: u8 = 0x04;
     /// A single snapshot request.
     pub const SNAPSHOT: u8 = 0x05;
-    /// A Consul agent's request for a certificate. TLS without a client certificate follows, and
-    /// inside it one call of [`AUTO_ENCRYPT_SIGN`](super::AUTO_ENCRYPT_SIGN).
+    /// A Consul agent's request for a certificate. A TLS handshake without a client certificate
+    /// follows. The agent then makes one call of [`AUTO_ENCRYPT_SIGN`](super::AUTO_ENCRYPT_SIGN).
     pub const AUTO_ENCRYPT: u8 = 0x07;
     /// HTTP/2, for the streaming subscriptions of newer Consul agents.
     pub const SUBSCRIBE: u8 = 0x08;
-    /// A herald agent's request for a certificate. TLS without a client certificate follows, and
-    /// inside it this byte again.
+    /// A herald agent's request for a certificate. A TLS handshake without a client certificate
+    /// follows. The agent then sends this byte again, inside the TLS session.
     pub const ENROLMENT: u8 = 0x45;
     /// Raft between herald servers.
     pub const RAFT: u8 = 0x48;
@@ -177,7 +177,8 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
-    /// Runs before the first call or subscription of an agent's connection is served.
+    /// Called with the peer's address when an agent opens a mux or a connection for subscriptions.
+    /// Nothing on that connection is served until the future completes.
     fn agent_connected(&self, _: IpAddr) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }

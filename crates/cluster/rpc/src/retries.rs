@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a read is retried, counted from its first broken connection. This time plus a
-/// subsequent wait for a leader stays below the default lock-delay of 15 s, so a lock holder's read
-/// fails before another client can take the lock.
+/// How long a read is retried, counted from its first broken connection. A lock holder's read must
+/// fail before another client can take the lock. So this time, plus a subsequent wait for a leader,
+/// stays below the default lock-delay: the 15 s for which a lost lock cannot be taken.
 const MAX_RETRY_WINDOW: Duration = Duration::from_secs(5);
 /// A call that lasts longer than this was blocking on a healthy server. A call to a server without
 /// a leader fails after 7 s, and a call to an unresponsive server after 2 s.
@@ -23,7 +23,8 @@ impl RetryBudget {
     /// Records a call that was sent at `sent_at` and has failed at `now`. Returns whether to retry
     /// on another server.
     pub fn should_retry(&mut self, server_count: usize, sent_at: Instant, now: Instant) -> bool {
-        // The earlier failures belong to a past outage, so start counting again.
+        // This call was waiting on a healthy server, so the earlier failures belong to a past
+        // outage. Start counting again.
         if now > sent_at + HEALTHY_AFTER {
             *self = Self::default();
         }

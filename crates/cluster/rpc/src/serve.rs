@@ -3,8 +3,9 @@
 //! **Invariant**: responses are sent in request order, each with its request's sequence number and
 //! method.
 //! **Invariant**: memory for requests and responses is bounded, both in total and per peer address.
-//! **Invariant**: a blocking query holds no memory that another kind of call needs, and a reserved
-//! stream only if it is the agent's own.
+//! **Invariant**: a blocking query holds no memory that another kind of call needs.
+//! **Invariant**: a blocking query waits on a reserved stream (see `StreamPermit`) only if the
+//! agent makes the query for its own work, rather than for a client of its API.
 
 use std::io;
 use std::net::IpAddr;
@@ -67,9 +68,10 @@ pub(super) struct PeerContext {
     pub(super) peer: IpAddr,
     /// Whether the peer presented a certificate signed by a configured CA.
     pub(super) verified: bool,
-    /// Quota for requests being read, and for calls that end soon.
+    /// Quota for requests that are being read, and for the requests of running calls other than
+    /// blocking queries.
     pub(super) request_memory: MemoryBudget,
-    /// Quota for the requests of blocking queries, in the same unit.
+    /// Quota for the requests of blocking queries, in the same unit as `request_memory`.
     pub(super) query_memory: Quota,
     /// Quota for responses being written.
     pub(super) response_memory: Quota,
@@ -90,7 +92,8 @@ pub(super) enum CallTransport {
 #[derive(Debug)]
 pub(super) struct StreamPermit {
     _reservation: Reservation,
-    /// Whether it comes from the reserve, which is for when all other streams are in use.
+    /// Whether the permit comes from the reserve: a second quota, which is used only when the
+    /// ordinary quota of streams is exhausted.
     is_reserved: bool,
 }
 
@@ -178,7 +181,7 @@ impl CallServer {
         }
     }
 
-    /// Serves a single call on `stream`, and rejects it unless it is one of `method`.
+    /// Serves a single call on `stream`. A call of any method other than `method` is rejected.
     pub(super) async fn serve_only(
         &self,
         method: &str,
@@ -222,7 +225,8 @@ impl CallServer {
             // After an invalid body, the start of the next request cannot be found.
             let must_close = matches!(outcome, Err(ServiceError::BadRequest(_)));
             let sending = self.send(reader.stream(), header, outcome, &context.response_memory);
-            // Boxed, so that a stream whose call is still waiting has no memory for it.
+            // Boxed, so that the future for sending takes no memory while the call is still
+            // waiting.
             Box::pin(tokio::time::timeout(RESPONSE_TIMEOUT, sending)).await??;
             if must_close {
                 return Err(ServeError::BadRequest);
@@ -231,7 +235,8 @@ impl CallServer {
         Ok(())
     }
 
-    /// Reads one request. An invalid body is no error here, but part of the [`Request`].
+    /// Reads one request. An invalid body does not make this function fail: its error is returned
+    /// in `Request::body`.
     async fn receive(
         &self,
         reader: &mut ValueReader<impl IoStream>,
@@ -248,7 +253,9 @@ impl CallServer {
         Ok(Request { header, body })
     }
 
-    /// Runs a call that has been read, unless it exceeds a limit on blocking queries.
+    /// Runs a call that has been read, unless it exceeds a limit on blocking queries. `Ok` holds
+    /// the response to send, which may be an error. `Err` means that the connection is lost, so no
+    /// response is sent.
     async fn handle(
         &self,
         reader: &mut ValueReader<impl IoStream>,
@@ -260,19 +267,22 @@ impl CallServer {
         let call =
             Call { method: &header.method, body, peer: context.peer, verified: context.verified };
 
-        // A caller's blocking query must not occupy a reserved stream.
+        // A blocking query that the agent makes for a client of its API must not occupy a reserved
+        // stream.
         if let CallTransport::Stream(permit) = transport
             && permit.is_reserved
             && !header.is_own_query
             && self.service.is_blocking(call)
         {
-            // Streams are reused, so an ordinary permit may have become free since this one opened.
+            // Try to swap the reserved permit for an ordinary one. Streams are reused, so an
+            // ordinary permit may have become free since this stream was opened.
             let Some(ordinary) = StreamPermit::acquire_ordinary(&context.streams) else {
                 return Ok(Err(self.refuse(&QueryRefused::Streams)));
             };
             *permit = ordinary;
         }
 
+        // The guard keeps the request charged until the call ends.
         let _memory = match self.charge_request(call, reader.take_reservation(), context) {
             Ok(memory) => memory,
             Err(refused) => return Ok(Err(self.refuse(&refused))),
@@ -283,16 +293,15 @@ impl CallServer {
         }
     }
 
-    /// Returns the memory that a call holds while it runs. A blocking query releases the memory
-    /// that was reserved for reading its request, and takes the same amount from the quota for
-    /// queries.
+    /// Returns the reservation that a call holds while it runs, or `None` if its request is too
+    /// small to be charged. `reserved` is the memory that was reserved for reading the request. A
+    /// blocking query releases that memory, and takes the same amount from the quota for queries.
     fn charge_request(
         &self,
         call: Call<'_>,
         reserved: Option<Reservation>,
         context: &PeerContext,
     ) -> Result<Option<Reservation>, QueryRefused> {
-        // A small request is free.
         let Some(reserved) = reserved else {
             return Ok(None);
         };
@@ -326,6 +335,7 @@ impl CallServer {
 
     fn call_in_span<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         let span = served_span(call.method, call.peer);
+        // With or without a span, the future is a `BoxFuture`, so `into_inner` can unwrap it.
         in_span(span, self.service.call(call), log_served).into_inner()
     }
 
@@ -431,7 +441,8 @@ async fn write_response(
     };
 
     let body_len = body.parts().iter().map(|part| part.len()).sum::<usize>();
-    // A copy of shared bytes is charged to no quota, so it must be small.
+    // Coalescing copies the body. The quota counts shared bytes only once for all responses, so a
+    // copy of them would be charged to no quota and must be small.
     let max_coalesced_len =
         if body.shared.is_some() { UNMETERED_RESPONSE_BYTES } else { MAX_COALESCED_BYTES };
     let coalesce = body_len <= max_coalesced_len;

@@ -1,7 +1,8 @@
 //! Snapshot connections, for both server and client. Each carries one request and one response.
 //!
-//! Both are a msgpack value followed by an archive, which may be empty and ends where its sender
-//! shuts its side down. No transfer has a deadline; it fails only if it stalls.
+//! The request and the response each consist of a header, which is one msgpack value, followed by
+//! an archive. The archive may be empty, and ends where its sender shuts down its side of the
+//! connection. No transfer has a deadline; it fails only if it stalls.
 
 use std::io::{self, Cursor};
 use std::time::Duration;
@@ -24,7 +25,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for the response after a complete upload. A large state takes a while to verify and
 /// apply.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum wait for the response after a failed upload, which the server may have rejected.
+/// Maximum wait for the response after a failed upload. The upload may have failed because the
+/// server rejected the request, and then the response says why.
 const REJECTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// Bytes copied at a time.
 const COPY_BUFFER_BYTES: usize = 64 << 10;
@@ -32,15 +34,16 @@ const COPY_BUFFER_BYTES: usize = 64 << 10;
 /// A snapshot connection to a server, on which nothing has been requested yet.
 pub struct SnapshotClient(pub(super) Box<dyn IoStream>);
 
-/// Reads the request within `limit`, and sends the response.
+/// Serves one snapshot connection. The header of the request must arrive within `header_timeout`.
 pub(super) async fn serve(
     connection: impl IoStream,
     service: &dyn Service,
     context: PeerContext,
-    limit: Duration,
+    header_timeout: Duration,
 ) -> Result<(), FrameError> {
     let mut reader = ValueReader::new(connection, context.request_memory);
-    let request = timeout(limit, reader.next_value(MAX_HEADER_BYTES));
+    let request = timeout(header_timeout, reader.next_value(MAX_HEADER_BYTES));
+    // `None` means that the peer closed the connection without sending a request.
     let Some(body) = request.await.map_err(io::Error::from)?? else {
         return Ok(());
     };
@@ -48,6 +51,7 @@ pub(super) async fn serve(
     let call =
         Call { method: "Snapshot", body: &body, peer: context.peer, verified: context.verified };
     let (buffered, mut stream) = reader.into_parts();
+    // The reader may have read past the header, into the start of the archive.
     let mut upload = Cursor::new(buffered).chain(&mut stream);
     let span = served_span(call.method, call.peer);
     let serving = service.snapshot(call, &mut upload);
@@ -60,7 +64,7 @@ pub(super) async fn serve(
 }
 
 impl SnapshotClient {
-    /// Sends `request` and `upload`, and returns the response with its archive.
+    /// Sends `request` and `upload`, and returns the header and the archive of the response.
     ///
     /// # Errors
     /// The connection or `upload` failed. If the whole upload was sent, it may have been restored.
@@ -95,7 +99,7 @@ impl SnapshotClient {
     }
 }
 
-/// Copies all of `input` to `output`, and shuts that down.
+/// Copies all of `input` to `output`, and then shuts `output` down.
 ///
 /// # Errors
 /// Either side failed, or stalled for 30 s.

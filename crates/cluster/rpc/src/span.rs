@@ -9,6 +9,7 @@ use tracing::field::Empty;
 
 /// Returns the span of a call of `method` that this server serves for `peer`.
 pub fn served_span(method: &str, peer: IpAddr) -> Span {
+    // `record_accessor` fills in `accessor` once the call's token is known.
     tracing::debug_span!("rpc", rpc = method, peer = %peer.to_canonical(), accessor = Empty)
 }
 

@@ -20,8 +20,11 @@ use super::yamux::{self, Settings, Stream};
 /// Timeout for things that should happen immediately.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An empty request.
+/// An empty request: a msgpack map without entries.
 pub(super) const EMPTY_REQUEST: &[u8] = &[0x80];
+
+/// Maximum size of a request's body, and the memory budget of each stream.
+const MAX_BODY_BYTES: usize = 1 << 24;
 
 /// Returns a deadline that no test reaches unless time is paused.
 pub(super) fn far_deadline() -> Instant {
@@ -160,14 +163,14 @@ async fn serve_calls(
     stats: &watch::Sender<ServerStats>,
     disconnect: &CancellationToken,
 ) -> bool {
-    let mut incoming = ValueReader::new(stream, MemoryBudget::new(1 << 24));
+    let mut incoming = ValueReader::new(stream, MemoryBudget::new(MAX_BODY_BYTES));
     loop {
         let header = match incoming.next_value(1_024).await {
             Ok(Some(header)) => RequestHeader::read(&header).unwrap(),
             Ok(None) => return true,
             Err(_) => return false,
         };
-        let Ok(Some(body)) = incoming.next_value(1 << 24).await else {
+        let Ok(Some(body)) = incoming.next_value(MAX_BODY_BYTES).await else {
             return false;
         };
 
@@ -184,6 +187,7 @@ async fn serve_calls(
                 incoming.stream().broken().await;
                 return false;
             }
+            // Returning drops the stream, which resets it.
             "Test.Reset" => return false,
             // This method simulates an election: the first two calls find no leader.
             "Test.Elects" if stats.borrow().count("Test.Elects") < 3 => {
@@ -213,6 +217,7 @@ fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
         "Test.Twice" => [success(), success()].concat(),
         // This method responds with the wrong sequence number.
         "Test.Other" => response(sequence + 1, method, "", body),
+        // This method's response ends inside its header.
         "Test.Half" => success()[..10].to_vec(),
         "Test.Huge" => {
             // A msgpack string of 65 MiB: the marker 0xdb, four bytes of length, and the content.

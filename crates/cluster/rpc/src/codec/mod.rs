@@ -33,8 +33,8 @@ pub(super) const HEADER_OVERHEAD_BYTES: usize = 64;
 pub(super) struct RequestHeader {
     pub(super) method: String,
     pub(super) sequence: u64,
-    /// Whether this is a blocking query for the agent's own work, rather than for one of its callers.
-    /// Consul neither sends nor reads this field.
+    /// Whether this is a blocking query that the agent makes for its own work, rather than for a
+    /// client of its API. Consul neither sends nor reads this field.
     pub(super) is_own_query: bool,
 }
 
@@ -72,6 +72,7 @@ pub(super) struct ValueReader<S> {
     /// Progress in finding the end of the current value.
     scanner: Option<Scanner>,
     budget: MemoryBudget,
+    /// The part of `budget` that this reader holds. `None` if it holds none.
     reservation: Option<Reservation>,
 }
 
@@ -143,8 +144,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         Ok(self.read().await? > 0)
     }
 
-    /// Waits for the end of the stream by reading ahead. Once `CHUNK_BYTES` bytes are buffered, it
-    /// stops reading and never resolves. Cancel-safe.
+    /// Waits for the end of the stream by reading ahead. Once `CHUNK_BYTES` bytes are buffered, the
+    /// future stops reading and never resolves. Cancel-safe.
     ///
     /// # Errors
     /// The stream failed.
@@ -157,7 +158,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         std::future::pending().await
     }
 
-    /// Takes over the memory that is reserved for the values read so far, if any is.
+    /// Hands the reservation for the values read so far to the caller, who releases the memory by
+    /// dropping it. Returns `None` if the values were too small to need a reservation.
     pub(super) fn take_reservation(&mut self) -> Option<Reservation> {
         self.reservation.take()
     }
@@ -175,8 +177,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
     /// Reserves memory and reads once. Returns whether any bytes arrived.
     async fn fill(&mut self) -> Result<bool, FrameError> {
         let reserved_chunks = self.reservation.as_ref().map_or(0, Reservation::units);
-        // The first read is not charged to the budget, so that small requests do not wait for large
-        // ones.
+        // The `+ 1` is the first chunk, which is not charged to the budget, so that small requests
+        // do not wait for large ones.
         if self.buffer.len() >= (reserved_chunks + 1) * CHUNK_BYTES {
             let chunk = tokio::time::timeout(MEMORY_TIMEOUT, self.budget.0.reserve_one())
                 .await

@@ -145,6 +145,7 @@ async fn recorded_headers_round_trip() {
         header.write(&mut written);
         // The recordings come from Consul agents and from a test client. Agents write `Seq` first,
         // as herald does; the test client writes `ServiceMethod` first.
+        // 0x82 starts a map of two pairs. 0xa3 and 0xad start strings of 3 and 13 bytes.
         if bytes.starts_with(b"\x82\xa3Seq") {
             from_agents += 1;
             assert_eq!(written, bytes);
@@ -229,6 +230,7 @@ async fn eof_inside_a_value_is_an_error() {
 async fn values_decode_the_same_for_any_chunk_size() {
     let largest = recorded_calls().into_iter().max_by_key(|call| call.response.len());
     let bytes = largest.unwrap().response;
+    // The last two sizes lie on either side of `CHUNK_BYTES`.
     for chunk_size in [1, 2, 3, 7, 100, 4_095, 4_097] {
         let (mut writer, reader) = tokio::io::duplex(chunk_size);
         let mut incoming = ValueReader::new(reader, MemoryBudget::new(1 << 20));
@@ -262,7 +264,7 @@ async fn idle_stream_holds_no_memory() {
     writer.write_all(&long).await.unwrap();
     assert!(incoming.wait_for_data().await.unwrap());
     assert_eq!(incoming.next_value(1 << 20).await.unwrap().unwrap(), long);
-    // The budget is counted in chunks of 4 KiB, and has 256 of them in all.
+    // The budget has 256 chunks of 4 KiB in all. The reader still holds about eight of them.
     assert!(budget.0.try_reserve(250).is_none());
 
     // Waiting for the next value releases the buffer and its reservation.
@@ -279,7 +281,7 @@ async fn large_value_waits_for_memory_but_small_value_does_not() {
     // A msgpack string of 32 KiB, twice the size of the budget.
     let long = [&b"\xdb\x00\x00\x80\x00"[..], &vec![b'x'; 32_768]].concat();
     let mut first = ValueReader::new(&long[..20_000], budget.clone());
-    // The first reader gets no more data, and keeps its reservation.
+    // The first reader takes the whole budget before its input ends, and keeps its reservation.
     assert!(matches!(first.next_value(1 << 20).await, Err(FrameError::Io(_))));
     let mut second = ValueReader::new(&long[..], budget.clone());
     let started = herald_runtime::clock::now();
@@ -301,6 +303,7 @@ async fn eof_is_detected_with_bounded_read_ahead() {
     assert_eq!(incoming.next_value(10).await.unwrap().unwrap(), b"\x02");
     assert!(!incoming.wait_for_data().await.unwrap());
 
+    // With this much input before the end, the reader stops reading ahead and keeps waiting.
     let many = vec![7; 100_000];
     let mut incoming = ValueReader::new(&many[..], MemoryBudget::new(1 << 20));
     assert!(poll_once(incoming.wait_for_eof()).await.is_none());

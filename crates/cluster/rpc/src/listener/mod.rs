@@ -41,15 +41,16 @@ const MAX_CONNECTIONS: usize = 16_384;
 /// Maximum bytes of requests, across all connections. Blocking queries that have been read count
 /// against a separate quota of the same size.
 const MAX_REQUEST_MEMORY: usize = 64 << 20;
-/// Maximum share of one peer address in each of these two quotas, in bytes.
+/// Maximum bytes that one peer address may hold of the quota for requests, and also of the quota
+/// for blocking queries.
 const MAX_REQUEST_MEMORY_PER_PEER: usize = 16 << 20;
 /// Maximum open streams, across all yamux sessions (muxes).
 const MAX_STREAMS: usize = 65_536;
 /// Maximum open streams per peer address: enough for a blocking query from each HTTP connection of
 /// an agent, and for its own calls.
 const MAX_STREAMS_PER_PEER: usize = 32_768;
-/// Further streams for when a few agents have used up [`MAX_STREAMS`], so that the others can sync.
-/// The blocking queries of an agent's callers may not use them.
+/// Further streams for when a few agents have used up [`MAX_STREAMS`], so that the other agents can
+/// still sync. A blocking query that an agent makes for a client of its API may not use them.
 const RESERVED_STREAMS: usize = 32_768;
 /// Maximum reserved streams per peer address.
 const RESERVED_STREAMS_PER_PEER: usize = 128;
@@ -169,7 +170,7 @@ impl Listener {
         Arc::clone(&self.max_conns_per_client)
     }
 
-    /// Starts accepting connections, until `tasks` stop or the returned handle is run.
+    /// Starts accepting connections, until `tasks` stop or [`Drain::run`] is called on the result.
     pub fn serve(self, handlers: Handlers, metrics: &Metrics, tasks: &Tasks) -> Drain {
         self.start(handlers, RpcMetrics::new(metrics), tasks)
     }
@@ -259,7 +260,7 @@ async fn accept_loop(socket: TcpListener, server: Arc<Server>, limits: Arc<Limit
     }
 }
 
-/// Serves a connection in its own task, or closes it if its address has too many.
+/// Serves a connection in its own task, or closes it if its address has too many connections.
 fn admit(connection: TcpStream, peer: SocketAddr, server: &Arc<Server>, limits: &Arc<Limits>) {
     let Some(admission) = limits.admit(peer.ip()) else {
         server.metrics.rejected.with([RejectReason::ClientConnections.into()]).inc();

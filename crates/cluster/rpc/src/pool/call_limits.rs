@@ -1,5 +1,7 @@
 //! Limits the number of concurrent calls from one pool to each server.
 //!
+//! An agent calls servers for its own work, and on behalf of its callers: the clients of its API.
+//!
 //! **Invariant**: a call waits only for calls that end soon, never for a blocking query.
 //! **Invariant**: an agent's own calls never wait for those of its callers.
 
@@ -12,8 +14,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{CallError, PoolConfig};
 
-/// Maximum number of an agent's own blocking queries at one server. Its cache and token watches stay
-/// below this, unless it watches thousands of names in other datacenters.
+/// Maximum number of an agent's own blocking queries at one server. The queries that keep the
+/// agent's cache and tokens up to date stay below this number, unless the agent watches thousands
+/// of names in other datacenters.
 const MAX_OWN_BLOCKING_QUERIES: usize = 4_096;
 
 /// The kind of call that a pool makes, which determines its limit.
@@ -25,7 +28,7 @@ pub enum CallClass {
     Blocking,
     /// Like `Short`, for the agent's own work.
     OwnShort,
-    /// Like `Blocking`, for the agent's own work.
+    /// Like `Blocking`, for the agent's own work. Its limit is fixed.
     OwnBlocking,
 }
 
@@ -59,7 +62,8 @@ impl CallLimits {
         Self { class, max_calls, servers: Mutex::default() }
     }
 
-    /// Returns a permit for a call to `server`.
+    /// Returns a permit for a call to `server`. At the limit, a short call waits for a permit, and
+    /// a blocking query fails.
     ///
     /// # Errors
     /// [`CallError::TooManyQueries`].

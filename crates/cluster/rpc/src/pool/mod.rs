@@ -89,7 +89,7 @@ struct Inner {
 #[derive(Debug)]
 struct ServerState {
     address: SocketAddr,
-    /// The number of completed dials.
+    /// The number of dials that have ended, whether they succeeded or failed.
     dials: AtomicU64,
     /// Locked while dialling, so that callers share one dial.
     slot: tokio::sync::Mutex<MuxSlot>,
@@ -105,7 +105,8 @@ struct MuxSlot {
     dial_error: Option<DialError>,
 }
 
-/// The parts of an `io::Error`, which cannot be cloned for each caller that shares a failed dial.
+/// The parts of an `io::Error`. Each caller that shares a failed dial needs a copy of the error,
+/// but `io::Error` cannot be cloned.
 #[derive(Debug)]
 struct DialError {
     kind: io::ErrorKind,
@@ -158,8 +159,8 @@ impl Pool {
         deadline: Instant,
     ) -> Result<Vec<u8>, CallError> {
         let inner = &self.inner;
-        // The call is counted here rather than in `Inner::call`, so that the liveness pings of the
-        // module `probe` are not counted.
+        // The call is counted here rather than in `Inner::call`, so that the pings of
+        // `wait_until_unresponsive` are not counted.
         inner.metrics.calls.inc();
         let calling = inner.call(server, &self.limits, method, body, deadline);
         let outcome = in_span(outbound_span(method, server), calling, log_outbound).await;
@@ -191,8 +192,9 @@ impl Pool {
     /// Waits until the server at `address` misses a ping. No ping is sent during the first second.
     pub(crate) async fn wait_until_unresponsive(&self, address: SocketAddr) {
         if self.inner.config.mux.ping_interval <= PROBE_INTERVAL {
-            // The yamux keepalive is fast enough with this setting. It is also more accurate, since
-            // it is not misled by a ping that is queued on a slow link.
+            // With this setting, the yamux keepalive detects a dead server fast enough. The
+            // keepalive is also more accurate: it accepts any data as a response, so a ping that is
+            // queued on a slow link does not mislead it.
             return std::future::pending().await;
         }
 
@@ -201,6 +203,7 @@ impl Pool {
         sleep(PROBE_INTERVAL).await;
 
         let server = self.inner.server_state(address);
+        // The lock is held for the whole loop, so that only one of the waiting calls sends pings.
         let mut probe = server.probe.lock().await;
         // A ping that was sent for another waiting call also ends this wait, if it failed after
         // this call started.
@@ -258,14 +261,14 @@ impl Inner {
         let _in_flight = InFlightGuard::new(&mux);
         let max_bytes = self.config.max_response_bytes;
         let exchange = mux.exchange(&mut checkout.stream, limits.class, method, body, max_bytes);
-        let timeout = deadline.saturating_duration_since(started);
+        let allowed_time = deadline.saturating_duration_since(started);
         // The `select!` is biased, so that a response that has already arrived wins over an
         // eviction.
         let result = tokio::select! {
             biased;
             result = timeout_at(deadline, exchange) => match result {
                 Ok(result) => result,
-                Err(_elapsed) => Err(CallError::Deadline(timeout)),
+                Err(_elapsed) => Err(CallError::Deadline(allowed_time)),
             },
             () = server.evicted.cancelled() => return Err(CallError::Broken(evicted_error())),
         };
@@ -325,7 +328,8 @@ impl Inner {
             return Arc::clone(server);
         }
 
-        // Forget servers that have neither calls nor a connection.
+        // Forget servers that have neither calls nor a connection. The map holds one reference, and
+        // each call holds another.
         servers.retain(|_, server| Arc::strong_count(server) > 1 || server.is_connected());
         let server = Arc::new(ServerState {
             address,
@@ -348,7 +352,8 @@ impl Inner {
         {
             return Ok(Arc::clone(mux));
         }
-        // Callers that waited during the dial share its failure.
+        // If a dial failed while this caller waited for the lock, return that failure instead of
+        // dialling again.
         if let Some(DialError { kind, message }) = &slot.dial_error
             && server.dials.load(Ordering::Acquire) != dials_before
         {
@@ -392,7 +397,8 @@ impl Inner {
         Ok(Opener::start(connection, settings, &self.tasks))
     }
 
-    /// Spawns a task that drops the mux once it is idle. The mux closes with its last stream.
+    /// Spawns a task that drops the mux once it is idle. Its connection closes when its last stream
+    /// is dropped.
     fn close_when_idle(&self, server: &Arc<ServerState>, mux: &Arc<Mux>) {
         // The task holds weak references, so that it does not keep an evicted server's mux open.
         let timeout = self.config.idle_timeout;

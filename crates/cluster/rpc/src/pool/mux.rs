@@ -24,8 +24,9 @@ use crate::yamux::{Opener, Stream};
 
 /// Maximum size of the error message in a response header, in bytes.
 const MAX_ERROR_BYTES: usize = 64 << 10;
-/// Maximum number of callers' streams that the server has yet to accept. The agent's own calls have
-/// a separate limit of the same size. Consul's servers reset new streams once 256 are waiting.
+/// Maximum number of new streams that the server has yet to accept. The limit applies twice: to the
+/// agent's own calls, and to the calls for its clients (see `CallClass`). Together they stay within
+/// 256, the number of waiting streams beyond which Consul's servers reset new ones.
 pub(super) const MAX_OPENING_STREAMS: usize = 128;
 
 /// A mux to one server. It closes once it and all its streams are dropped.
@@ -35,7 +36,7 @@ pub(super) struct Mux {
     /// Sequence number of the last call.
     sequence: AtomicU64,
     state: Mutex<State>,
-    /// Limits the streams that are being opened for callers.
+    /// Limits the streams that are being opened for the agent's clients.
     opening: Arc<Semaphore>,
     /// Limits the streams that are being opened for the agent's own calls.
     own_opening: Arc<Semaphore>,
@@ -45,7 +46,8 @@ pub(super) struct Mux {
 /// The stream for one call.
 pub(super) struct CallStream {
     pub(super) reader: ValueReader<Stream>,
-    /// A new stream holds this until the server has accepted it.
+    /// The permit under `MAX_OPENING_STREAMS`, which a new stream holds until the server has
+    /// accepted it. `None` for a reused stream.
     opening_permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -215,6 +217,7 @@ async fn round_trip(
 
 /// Returns whether an idle stream has neither unexpected data nor EOF pending.
 fn is_reusable(stream: &mut ValueReader<Stream>) -> bool {
+    // Poll once. A read that would have to wait shows that nothing has arrived.
     let mut readable = pin!(stream.wait_for_data());
     let mut context = Context::from_waker(Waker::noop());
     readable.as_mut().poll(&mut context).is_pending()

@@ -21,6 +21,9 @@ use crate::test_server::{EMPTY_REQUEST, TIMEOUT, TestServer, far_deadline};
 
 type CallOutcome = Result<Vec<u8>, CallError>;
 
+/// The limit on blocking queries in `small_config`. It exceeds `MAX_OPENING_STREAMS`.
+const MAX_QUERIES: usize = 300;
+
 /// A pool with its metrics and tasks.
 struct TestPool {
     pool: Pool,
@@ -75,7 +78,7 @@ fn assert_clock_at(point: Instant) {
 fn small_config() -> PoolConfig {
     PoolConfig {
         max_calls: 2,
-        max_blocking_queries: 300,
+        max_blocking_queries: MAX_QUERIES,
         max_idle_streams: 1,
         idle_timeout: Duration::from_secs(20),
         ..PoolConfig::default()
@@ -123,14 +126,15 @@ async fn blocking_query_beyond_the_limit_fails_instead_of_waiting() {
     let server = TestServer::start().await;
     let mut client = TestPool::new(small_config());
     client.pool = client.pool.for_class(CallClass::Blocking);
-    for _ in 0..300 {
+    for _ in 0..MAX_QUERIES {
         client.park(server.address);
     }
-    server.wait_for(|stats| stats.count("Test.Park") == 300).await;
+    server.wait_for(|stats| stats.count("Test.Park") == MAX_QUERIES).await;
 
     let error = client.call(server.address, "Test.Echo").await.unwrap_err();
 
-    assert!(matches!(error, CallError::TooManyQueries { limit: 300 }), "{error:?}");
+    assert!(matches!(error, CallError::TooManyQueries { limit: MAX_QUERIES }), "{error:?}");
+    // The agent's own queries have a separate limit.
     client.pool = client.pool.for_class(CallClass::OwnBlocking);
     client.call(server.address, "Test.Echo").await.unwrap();
 }
@@ -142,7 +146,7 @@ async fn own_call_passes_the_streams_that_wait_for_the_server_to_accept_others()
     let address = listener.local_addr().unwrap();
     let mut client = TestPool::new(small_config());
     client.pool = client.pool.for_class(CallClass::Blocking);
-    for _ in 0..300 {
+    for _ in 0..MAX_QUERIES {
         client.park(address);
     }
     let (mut connection, _) = listener.accept().await.unwrap();
@@ -152,6 +156,8 @@ async fn own_call_passes_the_streams_that_wait_for_the_server_to_accept_others()
         connection.read_buf(&mut received).await.unwrap();
     }
 
+    // The remaining queries now wait until the server accepts a stream. The agent's own call is
+    // sent nevertheless.
     let own = client.pool.for_class(CallClass::OwnShort);
     client.tasks.spawn(async move {
         drop(own.call(address, "Test.Echo", EMPTY_REQUEST, far_deadline()).await);
@@ -187,6 +193,7 @@ async fn sequential_calls_reuse_one_stream() {
     let client = TestPool::new(small_config());
 
     for number in 0..20_u8 {
+        // A byte below 128 is a complete msgpack integer.
         let body = [number];
         let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline()).await;
         assert_eq!(outcome.unwrap(), body);
@@ -202,7 +209,7 @@ async fn large_response_arrives_intact() {
     let server = TestServer::start().await;
     let client = TestPool::new(small_config());
 
-    // A msgpack string of 2 MiB.
+    // A msgpack string of 2 MiB: the marker 0xdb, four bytes of length, and the content.
     let mut body = vec![0xdb, 0, 0x20, 0, 0];
     body.resize(body.len() + (2 << 20), b'x');
     let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline()).await;
@@ -218,7 +225,7 @@ async fn oversized_response_breaks_the_stream() {
     let server = TestServer::start().await;
     let client = TestPool::new(config);
 
-    // A msgpack string of 4 KiB.
+    // A msgpack string of 4 KiB: the marker 0xda, two bytes of length, and the content.
     let mut body = vec![0xda, 0x10, 0];
     body.resize(body.len() + 0x1000, b'x');
     let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline()).await;
@@ -232,6 +239,7 @@ async fn default_limit_allows_responses_over_64_mib() {
     let server = TestServer::start().await;
     let client = TestPool::new(small_config());
 
+    // `Test.Huge` responds with 65 MiB.
     let result = client.call(server.address, "Test.Huge").await.unwrap();
     assert!(result.len() > 64 << 20);
 }
@@ -258,6 +266,7 @@ async fn dropped_call_resets_its_stream() {
     let server = TestServer::start().await;
     let client = TestPool::new(small_config());
 
+    // The second branch completes once the server has received the call, which drops the call.
     let dropped = tokio::select! {
         _ = client.call(server.address, "Test.Park") => false,
         _ = server.wait_for(|stats| stats.calls.len() == 1) => true,
@@ -337,6 +346,7 @@ async fn nothing_is_sent_after_the_deadline() {
     let server = TestServer::start().await;
     let client = TestPool::new(small_config());
 
+    // The first call leaves an idle stream, so the second could be sent without any wait.
     client.call(server.address, "Test.Echo").await.unwrap();
     let outcome = client.pool.call(server.address, "Test.Park", EMPTY_REQUEST, clock::now()).await;
     let error = outcome.unwrap_err();
@@ -386,6 +396,7 @@ async fn calls_over_the_limit_wait_for_a_permit() {
     assert_eq!(waiting.await.unwrap(), EMPTY_REQUEST);
     assert_eq!(server.stats().count("Test.Echo"), 1);
 
+    // Take both permits again. The server's count of three includes the call that was dropped.
     client.park(server.address);
     server.wait_for(|stats| stats.count("Test.Park") == 3).await;
     let next = client.call(server.address, "Test.Echo");
@@ -430,6 +441,7 @@ async fn mux_with_a_call_in_flight_stays_open() {
     server.wait_for(|stats| stats.calls.len() == 1).await;
 
     pause();
+    // This is longer than the idle timeout of 20 s.
     tokio::time::sleep(Duration::from_secs(25)).await;
     resume();
     client.call(server.address, "Test.Echo").await.unwrap();
@@ -525,6 +537,7 @@ async fn invalid_response_breaks_the_stream() {
         let error = client.call(server.address, method).await.unwrap_err();
         assert!(matches!(error, CallError::Broken(_)), "{method}: {error}");
     }
+    // No stream was reused after its invalid response.
     assert_eq!(server.stats().streams, 3);
     client.call(server.address, "Test.Echo").await.unwrap();
     let stats = server.stats();
@@ -536,6 +549,8 @@ async fn stream_with_an_extra_response_is_not_reused() {
     let server = TestServer::start().await;
     let client = TestPool::new(small_config());
 
+    // `Test.Twice` sends its response twice. The next call has another body, so that it cannot
+    // mistake the second copy for its own response.
     let first = client.call(server.address, "Test.Twice").await;
     assert_eq!(first.unwrap(), EMPTY_REQUEST);
     let outcome = client.pool.call(server.address, "Test.Echo", &[7], far_deadline()).await;

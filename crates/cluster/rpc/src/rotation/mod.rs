@@ -77,7 +77,8 @@ impl Rotation {
         }
     }
 
-    /// Moves `servers` behind all the others.
+    /// Moves `servers` behind all the others, in the preferred order too, so that `restore` does
+    /// not undo the move.
     pub fn move_to_back(&self, servers: &[SocketAddr]) {
         let mut order = self.lock();
         // `false` sorts first. The sort is stable, so both groups keep their relative order.
@@ -160,8 +161,9 @@ pub enum CallerError {
 /// Which errors move a server to the back of the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RotatePolicy {
-    /// Every error except a server's rejection of the call. Another server would reject the call
-    /// too, unless the first one is outdated.
+    /// Every error except a rejection of the call, by the server or by the limit on blocking
+    /// queries. Another server would reject the call too, unless the first server is outdated. A
+    /// server that has no leader or cannot reach the next hop has not rejected the call.
     ExceptRejections,
     /// Only connection errors. This is for calls that the server merely forwards to another server.
     ConnectionErrors,
@@ -171,11 +173,13 @@ impl RotatePolicy {
     fn rotates_on(self, error: &CallError) -> bool {
         match error {
             CallError::Connect { .. } | CallError::Broken(_) => true,
-            // A change of server moves all blocking queries, which would cause even more calls.
+            // Rotating would move all blocking queries to another server, and so cause even more
+            // calls.
             CallError::TooManyQueries { .. } => false,
             CallError::Deadline(_) => self == Self::ExceptRejections,
             CallError::Remote(_) if self == Self::ConnectionErrors => false,
             CallError::Remote(message) => {
+                // Each server that relayed the error has put this prefix in front of it.
                 let message = message.trim_start_matches(HOP_PREFIX);
                 message.starts_with(NO_LEADER) || message.starts_with(UNREACHABLE_PREFIX)
             }
@@ -203,8 +207,9 @@ impl Caller {
     /// Returns a caller for blocking queries that must not miss a change. It shares this caller's
     /// concurrency limit.
     ///
-    /// Its calls fail within 2 s of their server becoming unresponsive. Their 7 s wait for a leader
-    /// starts when a server first reports that it has no leader, not when the call starts.
+    /// A query of the returned caller fails within 2 s of its server becoming unresponsive. The
+    /// query's 7 s wait for a leader starts when a server first reports that it has no leader, not
+    /// when the query starts.
     #[must_use]
     pub fn blocking(&self) -> Self {
         Self { is_blocking: true, ..self.clone() }
@@ -243,8 +248,8 @@ impl Caller {
         self.call_with(method, || Cow::Borrowed(body), deadline).await
     }
 
-    /// Like [`Caller::call`], but builds the request again for each attempt, since a blocking query
-    /// has less time left by then.
+    /// Like [`Caller::call`], but calls `body` to build the request again for each attempt. A
+    /// blocking query needs this, because each attempt has less time left to wait.
     ///
     /// # Errors
     /// As [`Caller::call`].
@@ -256,9 +261,10 @@ impl Caller {
     ) -> Result<Vec<u8>, CallerError> {
         let started = clock::now();
         let retry_cutoff = deadline.checked_sub(MIN_ATTEMPT_TIME).unwrap_or(started);
-        // A blocking query may run for minutes before the leader is lost, so its wait for a leader
-        // starts only at the first `No cluster leader` error.
-        let mut waiting_since = if self.is_blocking { None } else { Some(started) };
+        // `None` means that the wait for a leader has not started. A blocking query may run for
+        // minutes before the leader is lost, so its wait starts only at the first
+        // `No cluster leader` error.
+        let mut leader_wait_start = if self.is_blocking { None } else { Some(started) };
         // Remember which servers have failed. Other calls also advance the rotation, so merely
         // counting attempts could skip the only live server.
         let mut unreachable = Vec::new();
@@ -288,8 +294,8 @@ impl Caller {
 
             let now = clock::now();
             match &error {
-                // This policy is for calls that the server forwards. That server has already waited
-                // for a leader.
+                // This policy is for calls that the server forwards to another server, which has
+                // already waited for a leader.
                 CallError::Remote(_) if self.policy == RotatePolicy::ConnectionErrors => {
                     return Err(error.into());
                 }
@@ -298,9 +304,9 @@ impl Caller {
                     // query ran for this long, there was a leader during it, and the wait for a
                     // leader starts over.
                     if self.is_blocking && now > sent_at + 2 * LEADER_WAIT {
-                        waiting_since = None;
+                        leader_wait_start = None;
                     }
-                    let wait_start = *waiting_since.get_or_insert(now);
+                    let wait_start = *leader_wait_start.get_or_insert(now);
                     let wait_deadline = retry_cutoff.min(wait_start + LEADER_WAIT);
 
                     // Try the unreachable servers again. Otherwise a dead leader, which refuses the
@@ -317,13 +323,15 @@ impl Caller {
                 // The call was rejected, is out of time, or may have been executed.
                 _ => return Err(error.into()),
             }
+            // If every server is unreachable, return the last error.
             server = self.rotation.first_except(&unreachable).ok_or(error)?;
         }
     }
 
-    /// Pings all servers concurrently if one was recently unresponsive, and otherwise returns
-    /// immediately. Without this, a partitioned agent would wait for each server in turn, for
-    /// longer than a lock-delay.
+    /// Checks that at least one server responds. If a server was recently unresponsive, this pings
+    /// all servers concurrently; otherwise it returns immediately. Without this check, a
+    /// partitioned agent would wait for each server in turn. That could outlast a lock-delay, the
+    /// time for which a lost lock cannot be taken by another client.
     ///
     /// # Errors
     /// No server responded within 2 s. Nothing was changed.

@@ -131,6 +131,7 @@ fn restore_returns_to_the_preferred_order() {
 
     rotation.mark_failed(before[0]);
     rotation.mark_failed(before[1]);
+    // Removing the last server leaves the preferred order of the others unchanged.
     rotation.set(&before[..7]);
     assert!(rotation.restore());
     assert_eq!(order(&rotation), before[..7]);
@@ -143,6 +144,8 @@ fn retry_delay_never_passes_the_deadline_for_finding_a_leader() {
     assert_eq!(retry_delay(start, wait_deadline, 0.0), Some(Duration::ZERO));
     assert_eq!(retry_delay(start, wait_deadline, 1.0), Some(Duration::from_micros(437_500)));
 
+    // 100 ms of the wait are left: enough for a tenth of the maximum delay, but not for nine
+    // tenths.
     let late = start + Duration::from_millis(6_900);
     assert_eq!(retry_delay(late, wait_deadline, 0.1), Some(Duration::from_micros(43_750)));
     assert_eq!(retry_delay(late, wait_deadline, 0.9), None);
@@ -270,6 +273,7 @@ async fn unreachable_servers_are_tried_once_each() {
     assert_eq!(*last_tried, servers[2]);
     let text = client.metrics.to_openmetrics();
     assert!(text.contains("herald_rpc_client_dials_failed_total 3"), "{text}");
+    // Three rotations of three servers lead back to the original order.
     assert_eq!(client.order(), servers);
 }
 
@@ -289,6 +293,7 @@ async fn possibly_executed_call_is_not_retried() {
     let error = outcome.unwrap_err();
     assert!(matches!(error, CallerError::Call(CallError::Deadline(_))), "{error}");
     assert_eq!((first.stats().calls.len(), second.stats().calls.len()), (1, 1));
+    // Each of the two failures has moved its server to the back.
     assert_eq!(client.order(), [first.address, second.address]);
 }
 
@@ -311,6 +316,7 @@ async fn preferred_server_is_retried_after_two_to_three_minutes() {
     assert_eq!(server.stats().calls, ["Test.Echo"]);
 
     tokio::time::pause();
+    // This makes 181 s in all, which is beyond the longest interval.
     tokio::time::advance(Duration::from_secs(62)).await;
     tokio::time::resume();
     // The rebalancer finds that the preferred server does not respond, so the live server becomes

@@ -40,6 +40,7 @@ async fn pipelined_requests_are_answered_in_order() {
         plain.write_all(&[*byte]).await.unwrap();
     }
     assert_eq!(read_bytes(&mut plain, responses.len()).await, responses);
+    // The three calls, of which one fails, were each made twice.
     assert_eq!(listener.metrics.calls.get(), 6);
     assert_eq!(listener.metrics.failures.get(), 2);
 
@@ -130,6 +131,7 @@ async fn calls_are_cancelled_with_their_stream_mux_or_connection() {
     stream.write_all(&frame(UPDATE, FIN, 3, b"")).await.unwrap();
     let echo = frame(DATA, SYN, 5, &request(1, "Test.Echo", b"\x05"));
     stream.write_all(&echo).await.unwrap();
+    // Frames are handled in order, so the response to the echo shows that the FIN has been handled.
     next_frame(&mut stream).await;
     assert_eq!(*listener.parked.borrow(), 1);
 
@@ -145,6 +147,7 @@ async fn calls_are_cancelled_with_their_stream_mux_or_connection() {
     plain.set_zero_linger().unwrap();
     drop(plain);
     listener.wait_for_parked(0).await;
+    // One call was cancelled with its stream, one with its mux and one with its connection.
     assert_eq!(listener.metrics.abandoned.get(), 3);
 }
 
@@ -202,7 +205,8 @@ async fn waiting_call_uses_little_memory() {
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
     let context = listener.server.peer_context(peer, Identity::Unverified);
     let (_near, far) = duplex(100);
-    let permit = StreamPermit::acquire(&context.streams, &context.streams).unwrap();
+    let reserve = listener.server.reserved_streams.for_address(peer.ip());
+    let permit = StreamPermit::acquire(&context.streams, &reserve).unwrap();
     let mut transport = CallTransport::Stream(permit);
     let serving = listener.server.calls.serve(far, &context, &mut transport);
     // A stream with a waiting call uses memory for this future and for its request. The runtime and
@@ -224,7 +228,11 @@ async fn drain_keeps_calls_in_flight_and_refuses_new_ones_before_they_are_sent()
         () = listener.wait_for_parked(1) => {}
     }
 
+    // The drain starts when the `select!` below first polls it, and must not end while the parked
+    // call is in flight.
     let mut drained = std::pin::pin!(listener.drain.run(Duration::MAX));
+    // Calls succeed until the pool learns of the drain, so repeat until one fails. The error must
+    // be `Connect`, which means that nothing was sent.
     let refused = async {
         loop {
             if let Err(error) = call("Test.Echo").await {
@@ -239,6 +247,7 @@ async fn drain_keeps_calls_in_flight_and_refuses_new_ones_before_they_are_sent()
         error = refused => assert!(matches!(error, crate::CallError::Connect { .. }), "{error}"),
     }
 
+    // Cancelling the last call closes the mux, which ends the drain.
     drop(parked);
     drained.await;
 }

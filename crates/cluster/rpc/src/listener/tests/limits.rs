@@ -1,7 +1,8 @@
 //! Tests of rejected connections and resource limits.
 //!
 //! `frame(kind, flags, stream, payload)` encodes a yamux frame. `Test.Large` responds with as many
-//! MiB as its one-byte body says, and a call to `Test.Park` never completes.
+//! MiB as its one-byte body says, and a call to `Test.Park` never completes. Bodies are msgpack:
+//! `\x80` is an empty map, and `\x05` is the number 5.
 
 use std::sync::atomic::Ordering;
 
@@ -20,8 +21,10 @@ async fn unsupported_protocols_are_closed_and_counted() {
         (0x02, RejectReason::ProtocolByte),
         (protocol::TLS, RejectReason::Tls),
         (0x06, RejectReason::ProtocolByte),
-        (0x07, RejectReason::ProtocolByte),
+        // This listener issues no certificates and has no handler for subscriptions.
+        (protocol::AUTO_ENCRYPT, RejectReason::ProtocolByte),
         (protocol::SUBSCRIBE, RejectReason::ProtocolByte),
+        // This byte starts a TLS handshake that no protocol byte has announced.
         (0x16, RejectReason::ProtocolByte),
         // This listener has no Raft handler.
         (protocol::RAFT, RejectReason::ProtocolByte),
@@ -49,6 +52,7 @@ async fn per_client_connection_limit_is_enforced_and_reloadable() {
         let mut stream = listener.connect(&[protocol::RPC]).await;
         let echo = request(1, "Test.Echo", b"\x05");
         stream.write_all(&echo).await.unwrap();
+        // The first byte of the response shows that the connection has been admitted.
         read_bytes(&mut stream, 1).await;
         open.push(stream);
     }
@@ -72,6 +76,7 @@ async fn idle_connections_do_not_keep_others_out() {
         idle.push(listener.connect(b"").await);
     }
 
+    // Newer connections have displaced the oldest one, long before its handshake timeout.
     assert_eq!(read_until_closed(&mut idle[0]).await, b"");
     listener.assert_responsive().await;
 }
@@ -106,6 +111,7 @@ async fn partial_request_times_out() {
         stream.write_all(&call[..cut]).await.unwrap();
         let mut bytes = Vec::new();
         stream.read_to_end(&mut bytes).await.unwrap();
+        // The server allows 60 s from the first byte of a request to its last.
         assert_eq!(started.elapsed().as_secs(), 60);
         assert_eq!(bytes, b"");
     }
@@ -117,6 +123,7 @@ async fn unread_response_closes_its_stream() {
     let mut stream = listener.duplex(&[protocol::RPC]).await;
     let call = request(1, "Test.Large", b"\x05");
     stream.write_all(&call).await.unwrap();
+    // Read nothing for longer than the 60 s that the server allows for writing a response.
     tokio::time::sleep(Duration::from_secs(200)).await;
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).await.unwrap();
@@ -148,6 +155,7 @@ async fn responses_over_the_per_peer_quota_become_errors() {
         let mut stream = listener.connect(&[protocol::RPC]).await;
         let call = request(1, "Test.Large", b"\x10");
         stream.write_all(&call).await.unwrap();
+        // The first byte shows that the response has been charged to the quota.
         read_bytes(&mut stream, 1).await;
         waiting.push(stream);
     }
@@ -166,6 +174,7 @@ async fn responses_over_the_per_peer_quota_become_errors() {
 
 #[tokio::test]
 async fn one_peer_cannot_take_all_request_memory() {
+    // 1 MiB in total, and 512 KiB for each peer.
     let quotas = MemoryBudget::per_peer(1 << 20, 1 << 19);
     let first = quotas.for_address([127, 0, 0, 1].into());
     let second = quotas.for_address([127, 0, 0, 2].into());
@@ -198,6 +207,7 @@ async fn large_blocking_query_leaves_the_request_memory_to_other_calls() {
     let expected = response(1, "Test.Park", error, b"\x80");
     assert_eq!(read_bytes(&mut other, expected.len()).await, expected);
 
+    // The waiting query holds none of the request memory, so an equally large call succeeds.
     let echo = request(2, "Test.Echo", &body);
     other.write_all(&echo).await.unwrap();
     let expected = response(2, "Test.Echo", "", &body);
@@ -207,7 +217,8 @@ async fn large_blocking_query_leaves_the_request_memory_to_other_calls() {
 #[tokio::test]
 async fn stream_over_the_per_peer_limit_is_reset() {
     let mut listener = TestListener::start(config());
-    // Others have used up all streams, and the reserve has one per peer.
+    // No ordinary stream is available, as if other peers had used them up. The reserve has three
+    // streams, of which each peer may use one.
     let server = Arc::get_mut(&mut listener.server).unwrap();
     server.streams = QuotaPool::new(0, 0);
     server.reserved_streams = QuotaPool::new(3, 1);
@@ -215,7 +226,7 @@ async fn stream_over_the_per_peer_limit_is_reset() {
     let header = RequestHeader { method: "Test.Park".to_owned(), sequence: 1, is_own_query: true };
     let mut park = Vec::new();
     header.write(&mut park);
-    park.push(0x80);
+    park.extend(b"\x80");
     let mut first = listener.duplex(&[protocol::MUX]).await;
     first.write_all(&frame(DATA, SYN, 1, &park)).await.unwrap();
     listener.wait_for_parked(1).await;
@@ -233,6 +244,7 @@ async fn stream_over_the_per_peer_limit_is_reset() {
     let mut stream_id = 1;
     let reply = loop {
         // The permit may not have been released yet, so retry on new streams until one is accepted.
+        // A client's streams have odd IDs.
         stream_id += 2;
         let call = frame(DATA, SYN, stream_id, &echo);
         second.write_all(&call).await.unwrap();
@@ -251,6 +263,7 @@ async fn blocking_query_of_a_caller_waits_on_no_reserved_stream() {
     let server = Arc::get_mut(&mut listener.server).unwrap();
     server.streams = QuotaPool::new(1, 1);
     server.reserved_streams = QuotaPool::new(1, 1);
+    // Another peer takes the only ordinary permit, so the stream below gets the reserved one.
     let other_peer = server.streams.for_address([127, 0, 0, 2].into());
     let all_streams = other_peer.try_reserve(1).unwrap();
     let park = request(1, "Test.Park", b"\x80");
@@ -264,7 +277,7 @@ async fn blocking_query_of_a_caller_waits_on_no_reserved_stream() {
     // Once an ordinary permit is free, the same stream may wait, and leaves the reserve to another
     // call.
     drop(all_streams);
-    mux.write_all(&frame(DATA, 0, 1, &park)).await.unwrap();
+    mux.write_all(&frame(DATA, NO_FLAGS, 1, &park)).await.unwrap();
     listener.wait_for_parked(1).await;
     let echo = request(2, "Test.Echo", b"\x05");
     mux.write_all(&frame(DATA, SYN, 3, &echo)).await.unwrap();

@@ -83,6 +83,7 @@ impl Service for TestService {
 /// Returns a msgpack string whose size in MiB is the first byte of `body`.
 fn large_value(body: &[u8]) -> Vec<u8> {
     let length = usize::from(body[0]) << 20;
+    // The marker of a string and four bytes of length precede the content.
     let mut value = vec![0xdb];
     value.extend(u32::try_from(length).unwrap().to_be_bytes());
     value.resize(5 + length, b'x');
@@ -153,6 +154,7 @@ impl TestListener {
         let (mut client_end, server_end) = duplex(1 << 20);
         let server = Arc::clone(&self.server);
         let peer = SocketAddr::from(([127, 0, 0, 9], 9));
+        // Each in-memory connection gets limits of its own, so it is always admitted.
         let admission = Limits::new(1, Arc::new(1.into())).admit(peer.ip()).unwrap();
         self.tasks.spawn(async move { server.serve(server_end, peer, admission).await });
         client_end.write_all(first).await.unwrap();
@@ -202,14 +204,15 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), count: usize) -> Vec<
 async fn read_until_closed(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     let mut bytes = Vec::new();
     let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut bytes));
-    // Closing a connection with unread data resets it.
+    // Ignore an error: if the server closes with unread data, the connection is reset.
     let _ = read.await.expect("the connection is closed in time");
     bytes
 }
 
 /// Encodes a yamux frame.
 fn frame(kind: u8, flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = vec![0, kind];
+    let version = 0;
+    let mut bytes = vec![version, kind];
     bytes.extend(flags.to_be_bytes());
     bytes.extend(stream.to_be_bytes());
     bytes.extend(u32::try_from(payload.len()).unwrap().to_be_bytes());
@@ -223,6 +226,7 @@ const UPDATE: u8 = 1;
 const GO_AWAY: u8 = 3;
 
 // The flags of yamux frames.
+const NO_FLAGS: u16 = 0;
 const SYN: u16 = 1;
 const FIN: u16 = 4;
 const RST: u16 = 8;
@@ -242,7 +246,7 @@ struct Frame {
 impl Frame {
     /// Returns a data frame without flags.
     fn data(stream: u32, payload: Vec<u8>) -> Self {
-        Self { kind: DATA, flags: 0, stream, payload }
+        Self { kind: DATA, flags: NO_FLAGS, stream, payload }
     }
 
     /// Returns the frame that closes the sender's half of `stream`.

@@ -76,6 +76,7 @@ async fn assert_receives_frames(stream: &mut TcpStream, mut recorded: &[u8]) {
                 return;
             }
         }
+        // Reading from the slice advances it past the frame.
         let expected = next_frame(&mut recorded).await;
         assert_eq!(next_frame(stream).await, expected);
     }
