@@ -28,9 +28,9 @@ impl AgentCache {
         // Index 0 means that the caller does not want to block.
         let min_index = request.index.filter(|index| *index > Index::ZERO);
 
-        // Do not evict a cached response to make space for a blocking query. A query that is
-        // blocked on the evicted response would return, be sent again and evict another response in
-        // turn.
+        // Do not evict a cached response to make space for a blocking query, because the evictions
+        // would never end: a query that is blocked on the evicted response would return, be sent
+        // again and evict another response in turn.
         if !is_hit && min_index.is_some() && !self.responses.has_capacity() {
             return Ok(None);
         }
@@ -49,7 +49,8 @@ impl AgentCache {
             // A timeout is not an error: a blocking query then returns the unchanged response.
             drop(timeout(request.wait, wait_for_change(&mut versions, min_index)).await);
         }
-        // The entry was removed during the wait, perhaps because its token was deleted.
+        // An error means that the entry was removed during the wait, perhaps because its token was
+        // deleted.
         if versions.has_changed().is_err() {
             return Ok(None);
         }
@@ -64,7 +65,9 @@ impl AgentCache {
     }
 }
 
-/// Waits until the Raft index of a cached response exceeds `min_index`, or its entry is removed.
+/// Waits until the Raft index of a cached response has reached `min_index` and then differs from
+/// it. Returns early if the entry is removed, or does not reach `min_index` within
+/// `FUTURE_INDEX_WAIT`.
 async fn wait_for_change(versions: &mut watch::Receiver<CachedResponse>, min_index: Index) {
     // The entry may lag behind the caller's index, so give it a moment to catch up. If it does not,
     // the servers' indexes were reset, and the query returns so that the caller notices.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use smart_default::SmartDefault;
 
-/// Maximum number of concurrent blocking queries. It is a little below the number of concurrent
-/// calls that the connection allows, so that the entry of the `consul` service, which serves as the
+/// Maximum number of concurrent blocking queries for DNS names. It is below the number of blocking
+/// queries that the RPC pool allows, so that the entry of the `consul` service, which serves as the
 /// heartbeat, can always be read.
 pub(super) const MAX_BLOCKING_QUERIES: usize = 1_000;
 
@@ -17,8 +17,8 @@ pub(super) struct Config {
     /// Maximum number of entries of DNS names.
     #[default(8_192)]
     pub(super) max_entries: usize,
-    /// Maximum memory of all entries together, in bytes. The newest entry is retained whatever its
-    /// size.
+    /// Maximum size of the cached catalog, in bytes. The newest entry is retained whatever its
+    /// size. The responses to `?cached` reads have a separate limit.
     #[default(u64::MAX)]
     pub(super) max_bytes: u64,
     /// Maximum delay before retrying a failed read of the `consul` entry, which detects when the

@@ -27,6 +27,7 @@ struct Replica {
     by_name: Arc<ArcSwap<BTreeMap<String, Failover>>>,
     /// Signals the first use. An agent that gets no DNS queries never reads the list.
     requested: Notify,
+    /// Set once a server has responded, with or without the list.
     loaded: SetOnce<()>,
 }
 
@@ -58,12 +59,12 @@ impl Replica {
         let mut index = Index::ZERO;
         let mut invalidations = api.access().dns_changes.subscribe();
         loop {
-            // `index` is zero until this read succeeds, so that the read after a failure or an
-            // invalidation does not block.
+            // `take` leaves `index` at zero, and only a successful read sets it again. So the read
+            // after a failure or an invalidation does not block.
             let min_index = std::mem::take(&mut index);
             let result = tokio::select! {
                 result = self.read(&api, min_index) => result,
-                // Another token may see other services.
+                // The DNS token or its permissions have changed, so other services may be visible.
                 Ok(()) = invalidations.changed() => continue,
             };
             let delay = match result {

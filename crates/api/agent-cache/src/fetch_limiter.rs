@@ -64,6 +64,8 @@ mod tests {
     use super::*;
     use herald_runtime::clock;
 
+    const PER_SECOND: u32 = 500;
+
     /// Attempts 2,000 fetches that finish at once, and returns how many were admitted.
     fn admitted_of_burst(limiter: &mut FetchLimiter) -> usize {
         let mut admitted = 0;
@@ -78,7 +80,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rate_is_limited() {
-        let mut limiter = FetchLimiter::new(500, 64, clock::now());
+        let max_in_flight = 64;
+        let mut limiter = FetchLimiter::new(PER_SECOND, max_in_flight, clock::now());
         assert_eq!(admitted_of_burst(&mut limiter), 500);
 
         tokio::time::advance(Duration::from_millis(100)).await;
@@ -92,7 +95,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrency_is_limited() {
-        let mut limiter = FetchLimiter::new(500, 2, clock::now());
+        let max_in_flight = 2;
+        let mut limiter = FetchLimiter::new(PER_SECOND, max_in_flight, clock::now());
         // Both kinds of fetch count against the limit of two.
         assert!(limiter.try_acquire(clock::now()));
         assert!(limiter.try_acquire_ignoring_rate());

@@ -1,12 +1,13 @@
 //! Heartbeats: a cheap way to wait for a change of `consul`, the service that lists the servers,
 //! while confirming that a server has a leader.
 //!
-//! Every agent has a cache entry for `consul`.
-//! An agent that also has other entries sends a heartbeat every two seconds, because it must know how
-//! old those entries may be. An agent without other entries is idle: it leaves one heartbeat pending
-//! for minutes, and counts as up to date meanwhile, because the server responds as soon as it loses
-//! its leader. If the server becomes unresponsive, the wait ends when gossip reports the failure,
-//! or at the latest when a ping fails after 40 s.
+//! Every agent has a cache entry for `consul`. An agent that also has other entries sends a
+//! heartbeat every two seconds, because it must know how old those entries may be.
+//!
+//! An agent without other entries is idle: it leaves one heartbeat pending for minutes. The agent
+//! counts as up to date during that wait, because the server responds as soon as it loses its
+//! leader. If the server becomes unresponsive, the wait ends when gossip reports the failure, or at
+//! the latest when a ping fails after 40 s.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,8 +27,8 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
     let mut has_leader = false;
     loop {
         if shared.source.take_server_changed() {
-            // Heartbeats now go to another server and say nothing about the previous one, so move
-            // the blocking queries to the new server too.
+            // Wake the watchers, so that their blocking queries move to the new server too.
+            // Heartbeats now go to that server, and say nothing about the previous one.
             shared.wakeup.send_replace(());
         }
 
@@ -53,7 +54,8 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
 
         report_contact(shared, update.last_contact).await;
         has_leader = update.has_leader;
-        // A server without a leader responds immediately, so sleep a whole interval.
+        // A server without a leader responds immediately instead of blocking. Sleep for a whole
+        // interval then, to keep the same rate of heartbeats.
         let delay = if has_leader { MIN_READ_INTERVAL } else { HEARTBEAT_INTERVAL };
         tokio::time::sleep(delay).await;
     }

@@ -1,7 +1,7 @@
-//! The agent cache: the parts of a catalog that this agent does not hold. An entry is the cached copy of
-//! one service, node or address owner (the node or service that has an IP address). Each name that
-//! DNS looks up is fetched from the servers once and then kept up to date, so that later queries
-//! are answered from memory.
+//! The agent cache: copies of parts of a catalog that this agent does not hold in full. A name is a
+//! service, a node or an IP address that DNS looks up. An entry is the cached copy of one service,
+//! node or address owner (the node or service that has an IP address). Each name is fetched from
+//! the servers once and then kept up to date, so that later queries are answered from memory.
 //!
 //! The entries together form a local, partial copy of the catalog, whose single `Writer` this crate
 //! owns. The first request for a name causes one stale read, which all concurrent callers share. A
@@ -21,8 +21,8 @@
 //! evicted, except that of `consul`. A request for a name that does not exist never evicts an entry,
 //! unless it is made through `AgentCache::watch`.
 //!
-//! **Invariant**: `?cached` reads have limits of their own, so they neither evict a DNS name nor take
-//! its fetch or its blocking query.
+//! **Invariant**: `?cached` reads have limits of their own. They never evict a DNS name, and never
+//! use up the fetches or the blocking queries that DNS names need.
 //!
 //! **Invariant**: while no server is reachable, no entry expires for being unused.
 
@@ -70,7 +70,9 @@ const MAX_QUEUED_REQUESTS: usize = 4_096;
 #[derive(Clone, Debug)]
 pub struct AgentCache {
     requests: mpsc::Sender<EntryRequest>,
+    /// Makes all entries read again soon, because the server to use may have changed.
     wakeup: watch::Sender<()>,
+    /// The number of entries.
     count: Arc<AtomicUsize>,
     absent: AbsentNames,
     responses: ForwardedResponses,
@@ -90,6 +92,7 @@ impl AgentCache {
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Option<Self> {
+        // `None` selects the local datacenter.
         let source = Arc::new(ServerSource(api.cache_client(None).ok()?));
         let dependencies =
             Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
@@ -158,7 +161,8 @@ impl AgentCache {
         self.send_request(key, RequestKind::Watched).await
     }
 
-    /// Checks with the leader whether a name exists, with a read that starts after this call.
+    /// Like [`AgentCache::fetch`], but asks the leader even if the name is cached. The result comes
+    /// from a read that starts after this call.
     ///
     /// # Errors
     /// [`CacheError`].
@@ -179,6 +183,7 @@ impl AgentCache {
             mpsc::error::TrySendError::Full(_) => CacheError::Busy,
             mpsc::error::TrySendError::Closed(_) => CacheError::Stopping,
         })?;
+        // The cache task drops a request without a reply only when it stops.
         response.await.unwrap_or(Err(CacheError::Stopping))
     }
 }

@@ -29,8 +29,11 @@ impl CacheSource for ServerSource {
     fn read<'a>(&'a self, key: &'a CacheKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
         Box::pin(async move {
             let update = self.fetch_update(key, options).await?;
-            let is_missing = update.content.is_none() && !options.is_watch;
-            if is_missing && !update.has_leader && options.consistency == Consistency::Stale {
+            let fetch_found_nothing = update.content.is_none() && !options.is_watch;
+            if fetch_found_nothing
+                && !update.has_leader
+                && options.consistency == Consistency::Stale
+            {
                 // This server may be partitioned, and then cannot be sure that the name does not
                 // exist. Repeat the read through the leader.
                 let leader_options =
@@ -83,6 +86,8 @@ impl ServerSource {
             token: read.token.clone(),
             // A polled read is repeated on a timer instead of blocking.
             index: (!read.is_polled).then_some(options.index),
+            // The read is made for an HTTP client, so it counts against the limits of the agent's
+            // callers, not against those of its own work.
             is_own: false,
             ..self.read_context(options)
         };
@@ -124,6 +129,7 @@ impl ServerSource {
         let (fetched, update) =
             self.fetch_rows(method, &request, ResponseRows::Health, options).await?;
         if fetched.service(name).is_none() {
+            // An update without content means that the service does not exist.
             return Ok(update);
         }
         Ok(update.with_content(Some(EntryContent::Service(Box::new(fetched)))))
@@ -150,6 +156,7 @@ impl ServerSource {
         ip: IpAddr,
         options: &ReadOptions,
     ) -> Result<EntryUpdate, MethodError> {
+        // With index zero, the reads do not block.
         let options = &ReadOptions { index: Index::ZERO, ..options.clone() };
 
         let method = catalog::ListNodes::METHOD;
@@ -204,6 +211,7 @@ impl ServerSource {
         request: &[u8],
         options: &ReadOptions,
     ) -> Result<Vec<u8>, MethodError> {
+        // With a wait, the client sends the read as a blocking query.
         let wait = options.is_watch.then_some(options.wait);
         self.0.read(context, method, request, wait).await
     }

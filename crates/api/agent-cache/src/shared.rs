@@ -37,7 +37,8 @@ pub(super) struct FetchKey {
 /// The state that all watchers share.
 #[derive(Clone, derive_more::Debug)]
 pub(super) struct Shared {
-    // If the source had to be `Debug`, its vtable would link that of the whole store.
+    // Requiring `Debug` of the source would link the `Debug` code of the whole store into the
+    // binary, through the source's vtable.
     #[debug(skip)]
     pub(super) source: Arc<dyn CacheSource>,
     pub(super) config: Config,
@@ -55,12 +56,14 @@ pub(super) struct Shared {
 pub(super) enum ReadReport {
     /// A fetch that callers are waiting for has finished.
     Fetched(FetchKey, Result<EntryUpdate, MethodError>),
-    /// A watcher has read its entry again. There is no update if nothing changed.
+    /// A watcher has read its entry again.
     Watched {
         key: CacheKey,
         /// Distinguishes this entry from earlier entries of the same key.
         generation: u64,
+        /// The time since the server that responded last heard from the leader.
         last_contact: Duration,
+        /// `None` if nothing has changed.
         update: Option<EntryUpdate>,
     },
     /// A server has responded. Holds the time since that server last heard from the leader.

@@ -20,14 +20,15 @@ use super::key::CacheKey;
 pub(crate) struct ReadOptions {
     /// The required consistency.
     pub(crate) consistency: Consistency,
-    /// The read blocks until the result's Raft index exceeds this one. With zero, it does not
-    /// block.
+    /// The read blocks until the result's Raft index exceeds this index. With zero, the read does
+    /// not block.
     pub(crate) index: Index,
     /// Maximum time to block.
     pub(crate) wait: Duration,
     /// Timeout of the read, on top of the wait.
     pub(crate) timeout: Duration,
-    /// Whether the read updates an existing entry, rather than being an initial fetch.
+    /// Whether a watcher makes the read, to keep its entry up to date. Otherwise the read is a
+    /// fetch, for which a caller is waiting.
     pub(crate) is_watch: bool,
 }
 
@@ -73,7 +74,9 @@ pub(crate) trait CacheSource: Send + Sync + 'static {
     /// Reads one name.
     fn read<'a>(&'a self, key: &'a CacheKey, options: &'a ReadOptions) -> UpdateFuture<'a>;
 
-    /// Subscribes to changes of what the source may read, which invalidate the entries of names.
+    /// Subscribes to changes of the permissions with which the source reads. Each change
+    /// invalidates the entries of DNS names. Returns `None` if the source never reports such
+    /// changes.
     fn invalidations(&self) -> Option<watch::Receiver<()>> {
         None
     }
@@ -82,8 +85,8 @@ pub(crate) trait CacheSource: Send + Sync + 'static {
     fn take_server_changed(&self) -> bool;
 
     /// Waits up to `wait` until the Raft index of the `consul` service exceeds `index`, or the
-    /// server has no leader. Returns an update without content, or `None` if the call times out or
-    /// the servers do not support heartbeats.
+    /// server has no leader. Returns an update without content. Returns `None` if the call fails,
+    /// if it takes `timeout` longer than `wait`, or if the servers do not support heartbeats.
     fn heartbeat(
         &self,
         index: Index,

@@ -42,7 +42,8 @@ use super::watcher::EntryWatcher;
 const MAX_ADDRESS_ENTRIES: usize = 256;
 /// Time after which an unused entry is removed.
 const MAX_IDLE: Duration = Duration::from_secs(600);
-/// Time after which an unused address entry is removed. It is polled until then.
+/// Time after which an unused address entry is removed. It is short, because the servers are polled
+/// for as long as the entry exists.
 const MAX_ADDRESS_IDLE: Duration = Duration::from_secs(30);
 /// Time after which an unused cached response is removed, as in Consul. A response that is polled
 /// is removed after `MAX_IDLE` instead.
@@ -96,11 +97,11 @@ pub(super) struct EntryRequest {
 /// What a caller needs to know about a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// Whether it exists; a cached result is enough.
+    /// Whether the name exists; a cached result is enough.
     Cached,
-    /// Whether it exists, as confirmed by the leader.
+    /// Whether the name exists, as confirmed by the leader.
     Fresh,
-    /// An entry of it, whether or not it exists.
+    /// Whether the name exists; in either case it gets an entry, which notices when that changes.
     Watched,
 }
 
@@ -111,8 +112,9 @@ struct Entry {
     generation: u64,
     /// The Raft index of the latest accepted response.
     index: Index,
-    /// The result of the latest response. It is `None` before the first response, which only the
-    /// entry of `consul` has to wait for.
+    /// Whether the name exists, according to the latest accepted response. `None` until the entry
+    /// has accepted one. Only the entry of `consul` stays in that state, because every other entry
+    /// is created from a response.
     presence: Option<Presence>,
     /// Number of consecutive responses with an index older than `index`.
     regressions: u8,
@@ -164,6 +166,7 @@ pub(super) struct CacheTask {
     address_entries: usize,
     /// The number of entries whose key is an API read.
     response_entries: usize,
+    /// The generation of the newest entry.
     last_generation: u64,
     /// The fetches in flight.
     fetches: HashMap<FetchKey, Waiters>,
@@ -171,11 +174,13 @@ pub(super) struct CacheTask {
     missing: NegativeCache<CacheKey>,
     /// The number of names in `missing`, for its gauge.
     missing_count: Arc<AtomicUsize>,
-    /// Names that retain their entry even while they do not exist. Each has an entry or a fetch in
-    /// flight.
+    /// The names that were requested with `RequestKind::Watched`, which retain their entry even
+    /// while they do not exist. Each has an entry or a fetch in flight. (Every entry has a watcher
+    /// task, whether or not its name is in this set.)
     watched: HashSet<CacheKey>,
     /// The names in `watched` that do not exist, published for DNS.
     pub(super) absent: AbsentNames,
+    /// The cached responses to `?cached` reads.
     pub(super) responses: ForwardedResponses,
     /// Limits the fetches of DNS names.
     name_limiter: FetchLimiter,
@@ -260,11 +265,13 @@ impl CacheTask {
             tokio::select! {
                 request = requests.recv() => match request {
                     Some(request) => self.handle_request(request),
+                    // Every `AgentCache` handle has been dropped.
                     None => return,
                 },
                 // `shared` holds a sender, so this channel never closes.
                 Some(report) = self.reports.recv() => self.handle_report(report),
                 _ = sweep.tick() => self.sweep(),
+                // The permissions with which the names were fetched have changed.
                 Some(()) = next_invalidation(invalidations.as_mut()) => self.invalidate(),
             }
             self.missing_count.store(self.missing.len(), Ordering::Relaxed);
@@ -308,8 +315,8 @@ impl CacheTask {
         }
     }
 
-    /// Returns whether a name exists, if its entry or the negative cache knows. Marks the entry as
-    /// used.
+    /// Returns whether a name exists, according to its entry or the negative cache. Returns `None`
+    /// if neither knows, so that the name must be fetched. Marks the entry as used.
     fn use_cached(&mut self, cache_key: &CacheKey, now: Instant) -> Option<Presence> {
         if let Some(entry) = self.entries.get_mut(cache_key)
             && let Some(presence) = entry.presence
@@ -325,7 +332,8 @@ impl CacheTask {
         if cache_key.is_address() && self.address_fetches() >= MAX_ADDRESS_FETCHES {
             return false;
         }
-        // A name that is already cached does not count against the fetch rate.
+        // A name that is already cached does not count against the fetch rate. Only a request for a
+        // fresh result fetches such a name again.
         let is_cached = self.entries.get(cache_key).is_some_and(|entry| entry.presence.is_some());
         let limiter = self.limiter(cache_key);
         if is_cached { limiter.try_acquire_ignoring_rate() } else { limiter.try_acquire(now) }
@@ -403,6 +411,7 @@ impl CacheTask {
             if let Err(error) = self.remove(&cache_key) {
                 tracing::error!("{cache_key} could not be evicted: {error}");
             }
+            // The entry of `consul` must always exist, so start it again without data.
             if is_pinned(&cache_key) {
                 self.start_entry(cache_key, Index::ZERO, None);
             }
@@ -440,7 +449,8 @@ impl CacheTask {
         }
 
         if !waiters.next.is_empty() {
-            // The limiter was released above, so acquiring it again cannot fail.
+            // Count the next fetch as in flight. The finished fetch was released above, so this
+            // cannot fail.
             self.limiter(cache_key).try_acquire_ignoring_rate();
             self.start_fetch(key, waiters.next);
         }
@@ -468,8 +478,8 @@ impl CacheTask {
 
         let is_stale = last_contact > MAX_LAST_CONTACT;
         if self.was_stale && !is_stale {
-            // The servers have a leader again, but blocking queries may still be waiting on the
-            // server that had lost it. Make the watchers send them again.
+            // A server with a leader has responded again, but blocking queries may still be waiting
+            // on the server that had lost its leader. Make the watchers send their queries again.
             self.shared.wakeup.send_replace(());
         }
         self.was_stale = is_stale;
@@ -477,7 +487,8 @@ impl CacheTask {
         (self.on_contact)(last_contact);
     }
 
-    /// Applies a server's update. It is visible to DNS when this returns.
+    /// Applies a server's update, which is visible to DNS when this returns. Returns whether the
+    /// name exists. If the update is discarded as too old, the result is that of the cached entry.
     fn apply_update(
         &mut self,
         cache_key: &CacheKey,
@@ -528,6 +539,7 @@ impl CacheTask {
                 self.catalog.writer.set_owner(*ip, Some(owner));
             }
             (CacheKey::Read(read), EntryContent::Response(body)) => {
+                // The data is as old as the server's last contact with the leader.
                 let current_at = now.checked_sub(update.last_contact).unwrap_or(now);
                 let response = CachedResponse { body, index, current_at };
                 self.responses.put(read, response);
@@ -553,6 +565,7 @@ impl CacheTask {
             // Retain the entry and its watcher, and drop only the data.
             Some(entry) if is_watched || is_pinned(cache_key) => {
                 entry.accept(index, Presence::Missing);
+                // Only watched names are published as absent. `consul` need not be among them.
                 self.set_absent(cache_key, is_watched);
                 self.release_data(cache_key)
             }
@@ -630,7 +643,8 @@ impl CacheTask {
         Ok(())
     }
 
-    /// Evicts the least recently used entries if the count is at its limit.
+    /// Makes space for a new entry of `cache_key`: evicts the least recently used entries if the
+    /// count is at its limit.
     fn enforce_count_limit(
         &mut self,
         cache_key: &CacheKey,
@@ -654,6 +668,7 @@ impl CacheTask {
         // Only evicting an address entry frees capacity under the address limit.
         let frees_capacity =
             |key: &CacheKey| if is_address { key.is_address() } else { !key.is_read() };
+        // Evict at least enough for the new entry to fit.
         let evict_count = (count - max + 1).max(max / EVICTION_DIVISOR);
         for oldest in self.oldest_first(now).filter(frees_capacity).take(evict_count) {
             self.remove(&oldest)?;
@@ -680,7 +695,8 @@ impl CacheTask {
         Ok(())
     }
 
-    /// Returns whether the limit that applies to entries of this kind is exceeded.
+    /// Returns whether the memory limit that applies to the entry of `cache_key` is exceeded. For
+    /// cached responses, this includes the limit on their number.
     fn is_memory_full(&self, cache_key: &CacheKey) -> bool {
         // Cached responses have their own limits, so that they never evict a DNS name.
         if cache_key.is_read() {
@@ -752,7 +768,7 @@ impl CacheTask {
     }
 }
 
-/// Returns whether this is the entry of `consul`, which is never removed.
+/// Returns whether this is the entry of `consul`, which is pinned: it is never evicted.
 fn is_pinned(cache_key: &CacheKey) -> bool {
     matches!(cache_key, CacheKey::Service(name) if name.as_str() == SERVERS_SERVICE)
 }

@@ -46,7 +46,8 @@ fn wait_time(entries: usize) -> Duration {
     MAX_WAIT.min(ROUND_TIME * permits / entries.max(1))
 }
 
-/// Returns the exponential backoff after consecutive `failures`, with jitter.
+/// Returns the exponential backoff after consecutive `failures`, with jitter. `is_heartbeat` says
+/// whether the entry is that of `consul`, which has a lower maximum.
 fn backoff(config: &Config, failures: u32, is_heartbeat: bool) -> Duration {
     let max = if is_heartbeat { config.max_heartbeat_backoff } else { config.max_backoff };
     jittered(Backoff::new(MIN_BACKOFF, max).delay_after(failures))
@@ -61,7 +62,8 @@ pub(super) struct EntryWatcher {
     pub(super) generation: u64,
     /// The Raft index of the latest known data.
     pub(super) index: Index,
-    /// Number of consecutive responses with an older index.
+    /// Number of consecutive responses with an index older than `index`. Responses from a server
+    /// without a leader do not count.
     pub(super) regressions: u8,
     /// Whether this is the entry of the `consul` service, whose reads serve as the heartbeat that
     /// shows whether servers are reachable.
@@ -115,8 +117,9 @@ impl EntryWatcher {
     /// Performs one read and reports the result to the cache task.
     async fn read(&mut self, wakeup: &mut watch::Receiver<()>) -> Outcome {
         let permits = Arc::clone(&self.shared.permits);
-        // The heartbeat needs no permit, so that other entries cannot starve it. Cached responses
-        // take none, so that they cannot make DNS names wait; their number has its own limit.
+        // The entry of `consul` needs no permit, so that other entries cannot starve it. The
+        // entries of `?cached` reads need none either, so that they cannot make DNS names wait. The
+        // number of those entries has its own limit.
         let _permit = if self.is_heartbeat || self.key.is_read() {
             None
         } else {
@@ -142,11 +145,13 @@ impl EntryWatcher {
             }
         };
 
-        // A response can change with its token's permissions, which does not move its index.
-        let may_differ = self.key.is_polled() || self.key.is_read();
-        // After a response with an older index, the cache task may have accepted the older data. It
-        // must then see this update, even if the index seems unchanged.
-        let has_changed = may_differ || update.index != self.index || self.regressions > 0;
+        // Some results can change although their index stays the same: those that are polled, and
+        // the response to a `?cached` read when its token's permissions change.
+        let may_change_at_same_index = self.key.is_polled() || self.key.is_read();
+        // After a response with an older index, the cache task may have accepted the older data.
+        // The cache task must then see this update, even if the index seems unchanged.
+        let has_changed =
+            may_change_at_same_index || update.index != self.index || self.regressions > 0;
         self.record_index(&update);
 
         let report = ReadReport::Watched {
@@ -162,8 +167,8 @@ impl EntryWatcher {
     }
 
     fn read_options(&self) -> ReadOptions {
-        // If the last response had an older index, the server's indexes may have been reset. Do not
-        // block then, because they may never reach this entry's index.
+        // If the last response had an older index, the servers' indexes may have been reset, and
+        // may never reach this entry's index again. So read with index zero, which does not block.
         let index = if self.regressions > 0 { Index::ZERO } else { self.index };
         let wait = if self.is_heartbeat {
             HEARTBEAT_INTERVAL
@@ -233,6 +238,7 @@ mod tests {
     fn wait_shrinks_when_entries_exceed_permits() {
         assert_eq!(wait_time(1), MAX_WAIT);
         assert_eq!(wait_time(1_000), MAX_WAIT);
+        // Two entries share each permit, so each gets half of `ROUND_TIME`.
         assert_eq!(wait_time(2_000), Duration::from_secs(10));
         assert!(wait_time(8_192) * 8_192 / 1_000 <= ROUND_TIME);
     }
@@ -245,6 +251,7 @@ mod tests {
             (2, true, 200),
             (3, false, 400),
             (30, true, 5_000),
+            // This many doublings would overflow 32 bits.
             (33, true, 5_000),
             (u32::MAX, false, 60_000),
         ] {

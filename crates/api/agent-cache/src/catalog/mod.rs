@@ -4,7 +4,7 @@
 //! An update is a server's response about one name. Each is applied as one command, so that no
 //! reader sees half of it.
 //!
-//! Entries that share a node may differ in age. Two entries can cover the same data: the node, its
+//! Two entries of different ages can cover the same data: a node that they share, that node's
 //! checks, or an instance or check that has moved from one service to another. For such data, the
 //! update with the higher Raft index wins, because nothing in an update changed later than its
 //! index.
@@ -49,7 +49,7 @@ pub(super) struct PartialCatalog {
 struct NodeIndexes {
     node: Index,
     checks: Index,
-    /// Whether the node has its own entry, in addition to the services on it.
+    /// Whether the node has its own entry. Otherwise it is cached only for the services on it.
     has_entry: bool,
 }
 
@@ -170,7 +170,8 @@ impl PartialCatalog {
         // This catalog numbers its commands itself; the numbers are unrelated to the servers' Raft
         // indexes.
         let index = Index(self.writer.applied().0 + 1);
-        let command = Command::new(0, operations);
+        let request_id = 0;
+        let command = Command::new(request_id, operations);
         let outcomes = self.writer.apply(vec![(index, command)])?;
         match outcomes.into_iter().next() {
             Some(Outcome::Refused(error)) => Err(error.into()),
@@ -192,7 +193,8 @@ impl PartialCatalog {
         self.nodes.get(node).copied().unwrap_or_default()
     }
 
-    /// Returns the index of the update that this service's instances and checks came from.
+    /// Returns the index of the update that this service's instances and checks came from, or zero
+    /// if the service is not cached.
     fn index_of(&self, name: &ServiceName) -> Index {
         self.services.get(name).copied().unwrap_or_default()
     }
@@ -207,47 +209,49 @@ impl ServiceDiff<'_> {
         }
         for (name, instances) in &instances_by_node {
             // An update always contains the node of each of its instances.
-            let Some(entry) = update.node(name) else {
+            let Some(updated_node) = update.node(name) else {
                 continue;
             };
-            self.put_node(entry);
+            self.put_node(updated_node);
             for instance in instances {
-                self.put_instance(entry, instance);
+                self.put_instance(updated_node, instance);
             }
         }
         self.remove_missing(update, &instances_by_node);
     }
 
     /// Updates the node and its own checks, unless newer versions are cached.
-    fn put_node(&mut self, entry: &NodeEntry) {
-        let name = &entry.node.name;
+    fn put_node(&mut self, updated_node: &NodeEntry) {
+        let name = &updated_node.node.name;
         let cached_node = self.before.node(name);
         let mut indexes = self.cache.indexes_of(name);
-        // The checks have their own index, because a node entry updates the node without them.
+        // The node's checks have their own index, because the node's own cache entry updates the
+        // node without them.
         if indexes.checks <= self.index {
             indexes.checks = self.index;
             if let Some(cached_node) = cached_node {
-                self.remove_missing_node_checks(cached_node, entry);
+                self.remove_missing_node_checks(cached_node, updated_node);
             }
 
-            let checks = entry
+            let checks = updated_node
                 .node_checks()
                 .filter(|stored| !self.has_newer_owner(cached_node, &stored.check.id, None))
                 .map(|stored| stored.check.clone())
                 .collect();
-            let mut registration = register_node(&entry.node, checks);
-            // The node's own entry may have stored a newer version of the node, even though these
-            // checks are the newest.
+            let mut registration = register_node(&updated_node.node, checks);
+            // The node's own cache entry may have stored a newer version of the node, even though
+            // these checks are the newest.
             registration.skip_node_update = indexes.node > self.index;
             self.register(registration);
 
             let was_unreachable = cached_node.is_some_and(|node| node.unreachable);
-            if was_unreachable != entry.unreachable {
-                let mark = Operation::SetUnreachable(name.clone(), entry.unreachable);
+            if was_unreachable != updated_node.unreachable {
+                let mark = Operation::SetUnreachable(name.clone(), updated_node.unreachable);
                 self.operations.push(mark);
             }
         } else if indexes.node <= self.index {
-            self.register(register_node(&entry.node, Vec::new()));
+            // Newer checks are cached, so update only the node.
+            self.register(register_node(&updated_node.node, Vec::new()));
         }
 
         indexes.node = indexes.node.max(self.index);
@@ -265,7 +269,7 @@ impl ServiceDiff<'_> {
     }
 
     /// Updates an instance and its checks, unless a newer version is cached.
-    fn put_instance(&mut self, entry: &NodeEntry, instance: &Instance) {
+    fn put_instance(&mut self, updated_node: &NodeEntry, instance: &Instance) {
         let cached_node = self.before.node(&instance.node);
         let cached = cached_node.and_then(|node| node.instance(&instance.service.id));
         if let Some(cached) = cached {
@@ -279,14 +283,16 @@ impl ServiceDiff<'_> {
             if cached_service == self.name && cached.is_same(instance) && has_same_history {
                 return;
             }
-            // The cached instance has been replaced by a new one with the same ID.
+            // `never_healthy` has become true, so the cached instance has been replaced by a new
+            // one with the same ID. Remove the cached one, so that the new one does not inherit its
+            // history.
             if instance.never_healthy && !cached.never_healthy {
                 let id = instance.service.id.clone();
                 self.remove(Deregistration::Service(instance.node.clone(), id));
             }
             // A registration only adds checks, so remove those that have disappeared.
             for check in &cached.checks {
-                if entry.check(&check.check.id).is_none() {
+                if updated_node.check(&check.check.id).is_none() {
                     let id = check.check.id.clone();
                     self.remove(Deregistration::Check(instance.node.clone(), id));
                 }
@@ -304,12 +310,13 @@ impl ServiceDiff<'_> {
             // `put_node` has already decided whether to update the node.
             skip_node_update: true,
             service: Some((*instance.service).clone()),
-            ..register_node(&entry.node, checks)
+            ..register_node(&updated_node.node, checks)
         };
 
-        // A catalog derives `never_healthy` from the changes that it sees, and the cached one may have
-        // missed the time when the instance was healthy. So register it as healthy first. Readers see
-        // only the state at the end of the command.
+        // Make the cached `never_healthy` match the servers'. A catalog derives that flag from the
+        // changes that it sees, and this catalog may have missed the time when the instance was
+        // healthy. So register the instance as healthy first. Readers see only the state at the end
+        // of the command.
         if instance.has_critical_check() && !instance.never_healthy {
             let mut healthy = registration.clone();
             for check in &mut healthy.checks {
@@ -328,18 +335,18 @@ impl ServiceDiff<'_> {
         id: &CheckId,
         owner: Option<&ServiceId>,
     ) -> bool {
-        let Some(entry) = cached_node else {
+        let Some(cached_node) = cached_node else {
             return false;
         };
-        let Some(cached) = entry.check(id) else {
+        let Some(cached) = cached_node.check(id) else {
             return false;
         };
         if cached.check.service_id.as_ref() == owner {
             return false;
         }
-        let owner_index = match entry.owner_of(cached) {
+        let owner_index = match cached_node.owner_of(cached) {
             Some(instance) => self.cache.index_of(&instance.service.name),
-            None => self.cache.indexes_of(&entry.node.name).checks,
+            None => self.cache.indexes_of(&cached_node.node.name).checks,
         };
         owner_index > self.index
     }

@@ -17,6 +17,8 @@ const NODES: u8 = 3;
 const SERVICES: u8 = 3;
 /// The number of distinct instance IDs per node.
 const IDS: u8 = 2;
+/// The number of distinct check IDs per node.
+const CHECKS: u8 = 3;
 
 /// An event on the servers or in an entry. The numbers identify nodes, instances, services and
 /// checks.
@@ -52,10 +54,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => (0..NODES, 1..4_u8).prop_map(|(node, address)| Step::Move(node, address)),
         6 => (0..NODES, 0..IDS, 0..SERVICES, 80..82_u16)
             .prop_map(|(node, id, service, port)| Step::Instance(node, id, service, port)),
-        6 => (0..NODES, 0..3_u8, prop::option::of(0..IDS), status)
+        6 => (0..NODES, 0..CHECKS, prop::option::of(0..IDS), status)
             .prop_map(|(node, check, owner, status)| Step::Check(node, check, owner, status)),
         2 => (0..NODES, 0..IDS).prop_map(|(node, id)| Step::RemoveInstance(node, id)),
-        2 => (0..NODES, 0..3_u8).prop_map(|(node, check)| Step::RemoveCheck(node, check)),
+        2 => (0..NODES, 0..CHECKS).prop_map(|(node, check)| Step::RemoveCheck(node, check)),
         1 => (0..NODES).prop_map(Step::RemoveNode),
         8 => (0..SERVICES).prop_map(Step::Fetch),
         8 => (0..SERVICES).prop_map(Step::Deliver),
@@ -82,6 +84,7 @@ fn check_id(check: u8) -> CheckId {
     format!("check{check}").parse().unwrap()
 }
 
+/// Builds the node with this number. `address` is the last byte of its IP address.
 fn node(node: u8, address: u8) -> Node {
     Node {
         id: None,
@@ -93,12 +96,11 @@ fn node(node: u8, address: u8) -> Node {
     }
 }
 
-/// Builds an instance. `name` is the number of its service, and `number` is that of its instance
-/// ID.
-fn service(name: u8, number: u8, port: u16) -> Service {
+/// Builds an instance of the service with the number `service_number`.
+fn service(service_number: u8, id_number: u8, port: u16) -> Service {
     Service {
-        id: id(number),
-        name: service_name(name),
+        id: id(id_number),
+        name: service_name(service_number),
         tags: [format!("t{port}").into()].into(),
         address: Address::None,
         port,
@@ -110,6 +112,7 @@ fn service(name: u8, number: u8, port: u16) -> Service {
     }
 }
 
+/// Builds a check. `owner` is the number of its instance ID, or `None` for a node check.
 fn check(number: u8, owner: Option<u8>, status: Status) -> Check {
     Check {
         id: check_id(number),
@@ -176,7 +179,8 @@ impl TestCatalogs {
 
     fn apply_on_servers(&mut self, operation: Operation) {
         let index = Index(self.servers.applied().0 + 1);
-        let command = Command::new(0, vec![operation]);
+        let request_id = 0;
+        let command = Command::new(request_id, vec![operation]);
         // A check of a missing instance is rejected, which is fine here.
         drop(self.servers.apply(vec![(index, command)]).unwrap());
     }
@@ -316,11 +320,11 @@ fn dns_entry(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     let slot = reader.dns().service(&name.folded())?;
     let loaded = slot.load();
     let view = loaded.as_ref()?;
-    // `eligible(false)` returns the instances that DNS answers with, including those with a
-    // warning.
+    // DNS answers with the eligible instances, including those that have a warning.
+    let only_passing = false;
     let mut lines: Vec<_> = view
         .all
-        .eligible(false)
+        .eligible(only_passing)
         .instances()
         .iter()
         .map(|instance| {
@@ -399,6 +403,7 @@ fn older_update_does_not_overwrite_a_node() {
 
     for name in [first, second] {
         let lines = dns_entry(&world.reader, &name).unwrap();
+        // The node's check is still critical, so neither service has an eligible instance.
         assert_eq!(lines, ["1 critical of 1"], "{name:?}");
     }
 }

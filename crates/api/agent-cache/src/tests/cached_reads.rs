@@ -19,6 +19,7 @@ async fn name_is_fetched_during_a_flood_of_cached_reads() {
     let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     let mut requests: Vec<BoxedFetch<'_>> = Vec::new();
+    // These are more than the 64 reads that may be in flight at once.
     for number in 0..100 {
         requests.push(Box::pin(world.cache.fetch(cached_read(number))));
     }

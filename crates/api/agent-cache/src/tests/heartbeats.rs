@@ -1,6 +1,6 @@
 //! Tests of heartbeats, with which a client agent confirms that the servers are reachable, and of
-//! the blocking queries that keep its cache entries up to date. The
-//! agent always has an entry of the `consul` service, and is idle if it has no other.
+//! the blocking queries that keep its cache entries up to date. The agent always has an entry of
+//! the `consul` service, and is idle if it has no other.
 
 use super::*;
 
@@ -22,8 +22,10 @@ async fn count_calls_for_a_minute(world: &TestCache) -> Counts {
         watches: servers.watches.swap(0, Ordering::Relaxed),
         contacts: world.contacts.swap(0, Ordering::Relaxed),
     };
+    // Wake the pending calls, so that they notice the flags that the test has set.
     servers.changed.notify_waiters();
     advance(SECOND * 5).await;
+    // Discard what was counted up to now.
     take_counts();
     advance(SECOND * 60).await;
     take_counts()
@@ -90,6 +92,7 @@ async fn blocking_queries_follow_the_heartbeat_to_another_server() {
     };
     let (with_switches, ()) = tokio::join!(count_calls_for_a_minute(&world), switch_servers);
 
+    // The query for `web` is normally renewed once a minute. Each switch sends it again at once.
     assert_eq!(without_switches.watches, 1);
     assert_eq!(with_switches.watches, 5);
 }

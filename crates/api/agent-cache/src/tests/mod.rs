@@ -24,10 +24,13 @@ use super::*;
 /// Fake servers whose services each have one instance.
 #[derive(Debug, Default)]
 struct FakeServers {
-    /// The port and the Raft index of the last change of each service's instance.
+    /// For each service, the port of its instance and the Raft index of its last change.
     ports: Mutex<BTreeMap<ServiceName, (u16, Index)>>,
+    /// The servers' latest Raft index.
     index: Mutex<u64>,
+    /// Wakes the blocking queries and heartbeats, which then look at the state again.
     changed: Notify,
+    /// Whether every call fails.
     down: AtomicBool,
     /// Whether the servers have no leader, so that their data may be stale.
     partitioned: AtomicBool,
@@ -71,7 +74,7 @@ impl FakeServers {
         match key {
             CacheKey::Service(name) => match self.ports.lock().get(name) {
                 Some(&(port, index)) => {
-                    present(EntryContent::Service(Box::new(state_of(name, port))), index)
+                    present(EntryContent::Service(Box::new(catalog_with(name, port))), index)
                 }
                 None => missing,
             },
@@ -155,7 +158,7 @@ fn node() -> Node {
 }
 
 /// Builds a catalog with one instance of `name`, on the node `n1`.
-fn state_of(name: &ServiceName, port: u16) -> herald_store::catalog::Catalog {
+fn catalog_with(name: &ServiceName, port: u16) -> herald_store::catalog::Catalog {
     let service = Service {
         id: name.as_str().parse().unwrap(),
         name: name.clone(),
@@ -251,6 +254,7 @@ async fn concurrent_requests_share_one_fetch_and_later_ones_need_none() {
     }
     assert_eq!((world.reads(), world.port("web")), (1, Some(80)));
 
+    // Names are case-insensitive, so this finds the same entry.
     assert_eq!(world.fetch("WEB").await, Ok(Presence::Present));
     assert_eq!(world.reads(), 1);
 }
@@ -291,6 +295,7 @@ async fn entries_track_changes_and_removals() {
     assert_eq!(world.fetch("web").await, Ok(Presence::Missing));
     assert_eq!(world.reads(), 1, "the watcher reported the removal");
 
+    // The name can be fetched again after its second in the negative cache.
     world.servers.set("web", Some(82));
     advance(SECOND).await;
     assert_eq!(world.fetch("web").await, Ok(Presence::Present));
@@ -322,6 +327,7 @@ async fn nodes_and_address_owners_are_entries_too() {
     assert_eq!(world.reader.dns().owner_of(ip), None, "not fetched yet");
     assert_eq!(world.cache.fetch(CacheKey::Address(ip)).await, Ok(Presence::Present));
     assert!(world.reader.dns().owner_of(ip).is_some());
+    // An unused address entry is evicted after 30 s.
     advance(SECOND * 60).await;
     assert_eq!(world.reader.dns().owner_of(ip), None, "evicted as unused");
 }
@@ -354,6 +360,7 @@ async fn cached_entries_survive_an_outage_but_fetching_new_names_fails() {
     world.servers.down.store(true, Ordering::Relaxed);
     world.servers.changed.notify_waiters();
     advance(SECOND * 3_600).await;
+    // During a second hour of the outage, no contact is reported and the entry stays cached.
     let contacts = world.contacts.load(Ordering::Relaxed);
     advance(SECOND * 3_600).await;
     assert_eq!(world.contacts.load(Ordering::Relaxed), contacts);
@@ -390,6 +397,7 @@ async fn flood_of_missing_names_evicts_nothing() {
         }
     }
 
+    // The rate limit admits a burst of 500 fetches, and rejects most of the 20,000 requests.
     assert!(rejected > 10_000 && missing >= 500, "{missing} {rejected}");
     assert_eq!(missing + rejected, 20_000);
     assert_eq!(world.port("web"), Some(80));
@@ -425,7 +433,7 @@ async fn fresh_fetch_does_not_share_a_read_already_in_flight() {
     world.servers.set("web", Some(80));
     let early = world.cache.fetch_fresh(service("web"));
     let late = async {
-        // The first read is in flight.
+        // A read takes 1 ms, so after half of that the first one is still in flight.
         advance(SECOND / 2_000).await;
         world.servers.set("web", Some(81));
         world.cache.fetch_fresh(service("web")).await
@@ -438,6 +446,7 @@ async fn fresh_fetch_does_not_share_a_read_already_in_flight() {
 #[tokio::test(start_paused = true)]
 async fn index_reset_is_eventually_accepted() {
     let world = TestCache::new(Config::default());
+    // Twenty changes raise the Raft index to 20, and leave the port at 99.
     for port in 80..100 {
         world.servers.set("web", Some(port));
     }
@@ -457,6 +466,7 @@ async fn index_reset_is_eventually_accepted() {
 #[tokio::test(start_paused = true)]
 async fn older_data_from_leaderless_servers_is_never_accepted() {
     let world = TestCache::new(Config::default());
+    // Twenty changes raise the Raft index to 20, and leave the port at 99.
     for port in 80..100 {
         world.servers.set("web", Some(port));
     }
@@ -477,6 +487,7 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
     // The entry also ignores leaderless servers that report the service as missing: they may never
     // have received its registration.
     world.servers.set("web", None);
+    // A missing name is reported with the latest index. Keep that below the entry's index.
     *world.servers.index.lock() = 3;
     advance(SECOND * 60).await;
     assert_eq!(world.port("web"), Some(99));
