@@ -50,15 +50,15 @@ impl CommitFile {
         // The file is never synced, so a torn write is expected. It counts as no stored commit
         // index.
         let body = verify_checksum(FILE_NAME.as_bytes(), content).ok();
-        let position = body.and_then(|body| decode_log_id(&mut Decoder::new(body, 0)).ok());
-        Ok((Self(file), position))
+        let committed = body.and_then(|body| decode_log_id(&mut Decoder::new(body, 0)).ok());
+        Ok((Self(file), committed))
     }
 
-    /// Records that the log is committed up to `position`. A failure is not fatal, since the log
+    /// Records that the log is committed up to `committed`. A failure is not fatal, since the log
     /// file records the same index shortly afterwards.
-    pub(super) fn write(&self, position: &LogId) {
+    pub(super) fn write(&self, committed: &LogId) {
         let mut out = Encoder::with_capacity(FILE_BYTES);
-        encode_log_id(position, &mut out);
+        encode_log_id(committed, &mut out);
         let mut body = out.into_bytes();
         body.resize(BODY_BYTES, 0);
         let content = add_checksum(FILE_NAME.as_bytes(), body);

@@ -403,19 +403,19 @@ impl RaftLogStorage<Types> for LogStore {
         self.shared().append(entries, waiter).await
     }
 
-    async fn truncate_after(&mut self, position: Option<LogId>) -> io::Result<()> {
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
         // This does not wait for the disk: changes are written in order, so the truncation is
         // durable before any later change is acknowledged.
         self.shared().modify(Waiter::Nobody, |log| {
-            let first_removed = log.truncate(position);
+            let first_removed = log.truncate(last_kept);
             Some(LogChange::Truncate(first_removed))
         })
     }
 
-    async fn purge(&mut self, position: LogId) -> io::Result<()> {
+    async fn purge(&mut self, last_purged: LogId) -> io::Result<()> {
         self.shared().modify(Waiter::Nobody, |log| {
-            let has_purged = log.purge(position);
-            has_purged.then_some(LogChange::Metadata(MetadataUpdate::Purged(position)))
+            let has_purged = log.purge(last_purged);
+            has_purged.then_some(LogChange::Metadata(MetadataUpdate::Purged(last_purged)))
         })
     }
 }

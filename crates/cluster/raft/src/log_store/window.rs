@@ -107,17 +107,17 @@ impl Window {
         Ok(())
     }
 
-    /// Removes the entries after `position`, or all of them if it is `None`. Returns the first
+    /// Removes the entries after `last_kept`, or all of them if it is `None`. Returns the first
     /// removed index.
-    pub(super) fn truncate(&mut self, position: Option<LogId>) -> u64 {
-        let requested = position.map_or(self.first, |position| position.index + 1);
+    pub(super) fn truncate(&mut self, last_kept: Option<LogId>) -> u64 {
+        let requested = last_kept.map_or(self.first, |last_kept| last_kept.index + 1);
         let from = requested.clamp(self.first, self.next);
         if from == self.next {
             return from;
         }
 
         // If no entry remains, the log ends at the last purged one.
-        self.last = if from > self.first { position } else { self.metadata.purged };
+        self.last = if from > self.first { last_kept } else { self.metadata.purged };
         while self.next > from {
             self.next -= 1;
             // The removed range may extend past the cached entries.
@@ -130,15 +130,15 @@ impl Window {
         from
     }
 
-    /// Removes the entries up to and including `position`. Returns `false` if they were already
+    /// Removes the entries up to and including `last_purged`. Returns `false` if they were already
     /// purged.
-    pub(super) fn purge(&mut self, position: LogId) -> bool {
-        if self.metadata.purged.is_some_and(|purged| purged.index >= position.index) {
+    pub(super) fn purge(&mut self, last_purged: LogId) -> bool {
+        if self.metadata.purged.is_some_and(|purged| purged.index >= last_purged.index) {
             return false;
         }
 
-        self.metadata.purged = Some(position);
-        self.first = position.index + 1;
+        self.metadata.purged = Some(last_purged);
+        self.first = last_purged.index + 1;
         while self.recent_first() < self.first
             && let Some(entry) = self.recent.pop_front()
         {
@@ -147,7 +147,7 @@ impl Window {
         // Purging past the end, as after installing a snapshot, moves the end of the log too.
         if self.next <= self.first {
             self.next = self.first;
-            self.last = Some(position);
+            self.last = Some(last_purged);
         }
         self.durable = self.durable.max(self.first);
         true

@@ -121,7 +121,7 @@ struct Queue {
     entries: usize,
     bytes: usize,
     /// The lowest index that the changes append or truncate.
-    lowest: Option<u64>,
+    lowest_index: Option<u64>,
 }
 
 impl Shared {
@@ -251,14 +251,14 @@ impl Shared {
     ///
     /// # Errors
     /// The log is closed. Nothing changed.
-    pub(super) fn set_committed(&self, position: LogId) -> io::Result<()> {
+    pub(super) fn set_committed(&self, committed: LogId) -> io::Result<()> {
         // The commit file is written outside the lock, since the write is a system call.
         if let Some(disk) = &self.disk {
-            disk.commit_file.write(&position);
+            disk.commit_file.write(&committed);
         }
         let mut state = self.state.lock();
         state.ensure_open()?;
-        state.window.metadata.committed = Some(position);
+        state.window.metadata.committed = Some(committed);
         // Only the first change starts the delay, so that steady commits cannot postpone the write.
         if self.disk.is_some() && state.commit_dirty_since.is_none() {
             state.commit_dirty_since = Some(clock::monotonic());
@@ -364,9 +364,9 @@ impl Shared {
         }
     }
 
-    /// Waits for `time`, or until the log should close. Returns whether the log should close.
-    fn wait_for_close(&self, time: Duration) -> bool {
-        let until = clock::monotonic() + time;
+    /// Waits for `timeout`, or until the log should close. Returns whether the log should close.
+    fn wait_for_close(&self, timeout: Duration) -> bool {
+        let until = clock::monotonic() + timeout;
         let mut state = self.state.lock();
         loop {
             let now = clock::monotonic();
@@ -415,15 +415,15 @@ impl Shared {
 
             let deadlines = [commit_deadline, state.shutdown_deadline, state.shrink_at];
             let wake_at = deadlines.into_iter().flatten().min();
-            let limit = wake_at.map(|deadline| deadline.saturating_duration_since(now));
-            self.wait(&mut state, limit);
+            let timeout = wake_at.map(|deadline| deadline.saturating_duration_since(now));
+            self.wait(&mut state, timeout);
         }
     }
 
-    /// Releases the lock until there is work, or `limit` has passed.
-    fn wait(&self, state: &mut Guard<'_>, limit: Option<Duration>) {
-        match limit {
-            Some(limit) => _ = self.work_available.wait_for(state, limit),
+    /// Releases the lock until there is work, or `timeout` has passed.
+    fn wait(&self, state: &mut Guard<'_>, timeout: Option<Duration>) {
+        match timeout {
+            Some(timeout) => _ = self.work_available.wait_for(state, timeout),
             None => self.work_available.wait(state),
         }
     }
@@ -432,7 +432,7 @@ impl Shared {
     fn finish_batch(&self) {
         let mut state = self.state.lock();
         // Everything is durable except what has been queued since this batch was taken.
-        let first_not_durable = state.queue.lowest.unwrap_or(u64::MAX);
+        let first_not_durable = state.queue.lowest_index.unwrap_or(u64::MAX);
         state.window.set_durable(first_not_durable);
     }
 
@@ -526,7 +526,7 @@ impl Queue {
 
     /// Records that a queued change appends or truncates at `index`.
     fn note_index(&mut self, index: u64) {
-        self.lowest = Some(self.lowest.map_or(index, |lowest| lowest.min(index)));
+        self.lowest_index = Some(self.lowest_index.map_or(index, |lowest| lowest.min(index)));
     }
 
     fn notify(self, result: &io::Result<()>) {

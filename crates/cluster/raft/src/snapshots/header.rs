@@ -37,8 +37,8 @@ pub(crate) enum HeaderError {
 /// Writes the header.
 pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()> {
     let mut body = Encoder::default();
-    encode_position(meta.last_log_id.as_ref(), &mut body);
-    encode_position(meta.last_membership.log_id().as_ref(), &mut body);
+    encode_optional_log_id(meta.last_log_id.as_ref(), &mut body);
+    encode_optional_log_id(meta.last_membership.log_id().as_ref(), &mut body);
     codec::encode_membership(meta.last_membership.membership(), &mut body);
     let body = body.into_bytes();
 
@@ -86,8 +86,8 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     }
 
     let mut fields = Decoder::new(&body, prefix.len());
-    let last_log_id = decode_position(&mut fields)?;
-    let membership_id = decode_position(&mut fields)?;
+    let last_log_id = decode_optional_log_id(&mut fields)?;
+    let membership_id = decode_optional_log_id(&mut fields)?;
     let membership = codec::decode_membership(&mut fields)?;
     codec::expect_end(&fields)?;
     Ok(SnapshotMeta {
@@ -97,14 +97,14 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
 }
 
 /// Writes whether there is an id, followed by the id if so.
-fn encode_position(id: Option<&LogId>, out: &mut Encoder) {
+fn encode_optional_log_id(id: Option<&LogId>, out: &mut Encoder) {
     id.is_some().encode(out);
     if let Some(id) = id {
         codec::encode_log_id(id, out);
     }
 }
 
-fn decode_position(from: &mut Decoder<'_>) -> Result<Option<LogId>, StoredError> {
+fn decode_optional_log_id(from: &mut Decoder<'_>) -> Result<Option<LogId>, StoredError> {
     let has_id: bool = from.required()?;
     if !has_id {
         return Ok(None);

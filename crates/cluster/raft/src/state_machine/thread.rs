@@ -32,7 +32,7 @@ pub(super) struct CommittedEntry {
 type Outcomes = Vec<Option<Outcome>>;
 
 #[derive(Debug)]
-enum Work {
+enum Request {
     Apply(Vec<CommittedEntry>, oneshot::Sender<io::Result<Outcomes>>),
     Install(Index, Box<State>, oneshot::Sender<io::Result<()>>),
     State(oneshot::Sender<Arc<State>>),
@@ -41,8 +41,8 @@ enum Work {
 /// A handle to the thread, which exits when this is dropped.
 #[derive(Debug)]
 pub(super) struct ApplyThread {
-    work: mpsc::Sender<Work>,
-    /// Never contended, because the state machine awaits each piece of work.
+    requests: mpsc::Sender<Request>,
+    /// Never contended, because the state machine awaits each request.
     pub(super) applier: Arc<Mutex<Applier>>,
 }
 
@@ -60,16 +60,16 @@ impl ApplyThread {
         progress: ApplyProgress,
         tasks: &Tasks,
     ) -> io::Result<Self> {
-        // The state machine awaits each piece of work, so there is never more than one.
-        let (work, mut queue) = mpsc::channel(1);
+        // The state machine awaits each request, so there is never more than one.
+        let (requests, mut queue) = mpsc::channel(1);
         let applier = Arc::new(Mutex::new(Applier { writer, progress }));
         let shared = Arc::clone(&applier);
         tasks.spawn_thread("herald-apply", move || {
-            while let Some(work) = queue.blocking_recv() {
-                shared.lock().handle(work);
+            while let Some(request) = queue.blocking_recv() {
+                shared.lock().handle(request);
             }
         })?;
-        Ok(Self { work, applier })
+        Ok(Self { requests, applier })
     }
 
     /// Applies and publishes a batch. Returns the outcome of each command.
@@ -84,7 +84,7 @@ impl ApplyThread {
                 return self.applier.lock().apply(&batch, commands);
             }
         }
-        self.call(|reply| Work::Apply(batch, reply)).await?
+        self.call(|reply| Request::Apply(batch, reply)).await?
     }
 
     /// Replaces the whole state with `state`, from a snapshot that ends at log index `index`.
@@ -93,17 +93,17 @@ impl ApplyThread {
     /// The state is not newer than the current one.
     pub(super) async fn install(&self, index: Index, state: State) -> io::Result<()> {
         let state = Box::new(state);
-        self.call(|reply| Work::Install(index, state, reply)).await?
+        self.call(|reply| Request::Install(index, state, reply)).await?
     }
 
     /// Returns the applied state, or `None` if the thread has exited.
     pub(super) async fn state(&self) -> Option<Arc<State>> {
-        self.call(Work::State).await.ok()
+        self.call(Request::State).await.ok()
     }
 
-    async fn call<T>(&self, work: impl FnOnce(oneshot::Sender<T>) -> Work) -> io::Result<T> {
+    async fn call<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> io::Result<T> {
         let (sender, reply) = oneshot::channel();
-        self.work.send(work(sender)).await.map_err(thread_exited)?;
+        self.requests.send(request(sender)).await.map_err(thread_exited)?;
         reply.await.map_err(thread_exited)
     }
 }
@@ -136,15 +136,15 @@ pub(super) struct Applier {
 }
 
 impl Applier {
-    fn handle(&mut self, work: Work) {
+    fn handle(&mut self, request: Request) {
         // Sending a reply fails if the caller has been cancelled, which is not an error.
-        match work {
-            Work::Apply(batch, reply) => {
+        match request {
+            Request::Apply(batch, reply) => {
                 let outcomes = decode_all(&batch).and_then(|commands| self.apply(&batch, commands));
                 drop(reply.send(outcomes));
             }
-            Work::Install(index, state, reply) => drop(reply.send(self.install(index, *state))),
-            Work::State(reply) => drop(reply.send(self.writer.state())),
+            Request::Install(index, state, reply) => drop(reply.send(self.install(index, *state))),
+            Request::State(reply) => drop(reply.send(self.writer.state())),
         }
     }
 

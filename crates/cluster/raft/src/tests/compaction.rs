@@ -38,12 +38,12 @@ async fn a_few_large_entries_trigger_compaction() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let context = RequestContext::default();
-    let raft = &leader.raft.node.core.openraft;
+    let openraft = &leader.raft.node.core.openraft;
 
     // The test writes far too few entries to reach the limit on their number, so only their size
     // can trigger compaction.
     let mut written = 0;
-    while raft.metrics().borrow_watched().purged.is_none() {
+    while openraft.metrics().borrow_watched().purged.is_none() {
         assert!(written < 100, "nothing is purged");
         let outcome = leader.raft.propose(&context, large_command(3 << 20)).await;
         assert!(matches!(outcome, Ok(Outcome::Applied { .. })), "{outcome:?}");

@@ -17,7 +17,7 @@ use crate::types::Types;
 const STRANGER: ServerId = ServerId(9);
 
 /// Returns the ID of an entry written by `STRANGER` as leader.
-fn position(term: u64, index: u64) -> LogIdOf<Types> {
+fn stranger_log_id(term: u64, index: u64) -> LogIdOf<Types> {
     let node_id = STRANGER;
     LogIdOf::<Types>::new(LeaderId { term, node_id }, index)
 }
@@ -32,7 +32,7 @@ async fn unreadable_snapshot_is_not_installed() {
     let voters = vec![std::collections::BTreeSet::from([STRANGER])];
     let peers = BTreeMap::from([(STRANGER, leader.config.peer.clone())]);
     let servers = Membership::new(voters, peers).unwrap();
-    let last = Some(position(term, before.0 + 100));
+    let last = Some(stranger_log_id(term, before.0 + 100));
     let meta = SnapshotMetaOf::<Types> {
         last_log_id: last,
         last_membership: StoredMembership::new(last, servers),
@@ -63,7 +63,7 @@ async fn entries_that_contradict_the_committed_log_are_rejected() {
     // The request claims that the committed entry is from a later term than it really is.
     let request = AppendEntriesRequest::<Types> {
         vote: VoteOf::<Types>::new_committed(term, STRANGER),
-        prev_log_id: Some(position(term, committed.index)),
+        prev_log_id: Some(stranger_log_id(term, committed.index)),
         entries: Vec::new(),
         leader_commit: None,
     };
@@ -82,7 +82,7 @@ async fn leadership_transfer_to_a_non_voter_is_rejected() {
     let is_follower = |server: &&TestServer| server.id() != leader;
     let follower = cluster.servers.iter().find(is_follower).unwrap();
     let vote = VoteOf::<Types>::new(term + 1, STRANGER);
-    let mut request = openraft::raft::VoteRequest::new(vote, Some(position(term, 1_000)));
+    let mut request = openraft::raft::VoteRequest::new(vote, Some(stranger_log_id(term, 1_000)));
     request.leadership_transfer_from = Some(VoteOf::<Types>::new_committed(term, leader));
 
     // `false` makes this a real vote request, not a pre-vote.
@@ -99,7 +99,7 @@ async fn server_that_has_only_voted_is_not_initialized() {
     let node = &server.raft.node;
     let vote = VoteOf::<Types>::new(1, STRANGER);
     // A new server votes only for a candidate whose log ends at the bootstrap entry, index 0.
-    let request = openraft::raft::VoteRequest::new(vote, Some(position(0, 0)));
+    let request = openraft::raft::VoteRequest::new(vote, Some(stranger_log_id(0, 0)));
 
     let response = node.vote(request, false).await.unwrap();
     assert!(response.vote_granted);

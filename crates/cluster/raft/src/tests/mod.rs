@@ -154,15 +154,15 @@ impl TestServer {
 /// Takes a snapshot of everything applied, and purges the log up to it.
 async fn compact(server: &TestServer) {
     let openraft = &server.raft.node.core.openraft;
-    let position = server.reader.applied().0;
+    let applied_index = server.reader.applied().0;
     openraft.trigger().snapshot().await.unwrap();
     let waiter = openraft.wait(Some(TIMEOUT));
     waiter
-        .metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= position), "snapshot")
+        .metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= applied_index), "snapshot")
         .await
         .unwrap();
 
-    openraft.trigger().purge_log(position).await.unwrap();
+    openraft.trigger().purge_log(applied_index).await.unwrap();
     openraft
         .wait(Some(TIMEOUT))
         .metrics(|metrics| metrics.purged.is_some(), "purged")

@@ -85,7 +85,7 @@ impl Contents {
                     self.extents.push_back(extent);
                 }
                 Record::Truncation(from) => {
-                    self.extents.truncate(self.position(from));
+                    self.extents.truncate(self.count_before(from));
                     // The truncation may start in a segment that has been removed. A later record
                     // then purges the entries before it.
                     self.first = self.first.min(from);
@@ -93,7 +93,7 @@ impl Contents {
                 Record::Metadata(update) => {
                     self.metadata.set(update);
                     let keep_from = self.metadata.purged.map_or(0, |purged| purged.index + 1);
-                    self.extents.drain(..self.position(keep_from));
+                    self.extents.drain(..self.count_before(keep_from));
                     self.first = self.first.max(keep_from);
                 }
             }
@@ -112,7 +112,7 @@ impl Contents {
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
 
-        let positions = self.position(range.start)..self.position(range.end);
+        let positions = self.count_before(range.start)..self.count_before(range.end);
         let mut extents = Vec::new();
         let mut bytes = 0;
         for extent in self.extents.range(positions) {
@@ -126,7 +126,7 @@ impl Contents {
     }
 
     /// Returns the number of entries before `index`.
-    fn position(&self, index: u64) -> usize {
+    fn count_before(&self, index: u64) -> usize {
         let count = index.clamp(self.first, self.next()) - self.first;
         usize::try_from(count).expect("the entries are in memory")
     }

@@ -14,9 +14,9 @@ use crate::log_store::metadata::LogChange;
 /// The size at which the next segment is started. It is small in tests, so that they have many.
 pub(super) const SEGMENT_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 16 << 20 };
 /// A file grows in steps of this size.
-const EXTENT_BYTES: u64 = SEGMENT_BYTES / 64;
+const GROWTH_STEP_BYTES: u64 = SEGMENT_BYTES / 64;
 /// A segment with more bytes of batches than this is worth replacing to free its space.
-const LARGE_SEGMENT_BYTES: u64 = 4 * EXTENT_BYTES;
+const LARGE_SEGMENT_BYTES: u64 = 4 * GROWTH_STEP_BYTES;
 
 /// The last segment, to which batches are appended.
 #[derive(Debug)]
@@ -113,7 +113,7 @@ impl Tail {
 
         file.write_all_at(batch, self.end)?;
         if end > zeroed_end {
-            zeroed_end = end.next_multiple_of(EXTENT_BYTES);
+            zeroed_end = end.next_multiple_of(GROWTH_STEP_BYTES);
             let zeros = vec![0; usize::try_from(zeroed_end - end).unwrap_or(0)];
             file.write_all_at(&zeros, end)?;
         }
