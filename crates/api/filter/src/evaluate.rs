@@ -48,7 +48,7 @@ impl Predicate {
 impl Condition {
     fn evaluate<R: Row>(&self, row: &R) -> bool {
         let field = self.target.field;
-        if self.target.repeated {
+        if self.target.is_per_check {
             // The selector names a field of the row's checks. One matching check is enough, even
             // for a negated condition.
             return row.any_check(|check| self.evaluate_value(check.value(field)));
@@ -109,7 +109,7 @@ impl Comparison {
 fn as_str<'a>(value: &'a Value<'_>) -> Option<&'a str> {
     match value {
         Value::String(text) => Some(text),
-        Value::Inline(short) => std::str::from_utf8(short.as_bytes()).ok(),
+        Value::Formatted(text) => std::str::from_utf8(text.as_bytes()).ok(),
         _ => None,
     }
 }

@@ -127,7 +127,7 @@ macro_rules! fields {
 
 fields!(Node: NodeField of row: NodeRow {
     Id "ID": String = match row.node.id {
-        Some(id) => Value::Inline(InlineString::new(format_args!("{id}"))),
+        Some(id) => Value::Formatted(InlineString::new(format_args!("{id}"))),
         None => Value::String(""),
     },
     Name "Node": String = Value::String(row.node.name.as_str()),
@@ -261,9 +261,9 @@ pub(super) struct SelectorTarget {
     pub(super) field: Field,
     pub(super) part: FieldPart,
     /// The type of that part.
-    pub(super) kind: FieldType,
+    pub(super) part_type: FieldType,
     /// Whether the row has several such values, any of which may satisfy a condition.
-    pub(super) repeated: bool,
+    pub(super) is_per_check: bool,
 }
 
 /// The selected part of a field: all of it, or one map entry.
@@ -292,11 +292,11 @@ impl SelectorTarget {
         let mut columns = columns_by_row.into_iter().flatten().chain(&checks_column);
 
         let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
-        columns.find_map(|&(name, field, kind)| {
+        columns.find_map(|&(name, field, field_type)| {
             let field_selector = row_kind.selector(field, name)?;
             let field_parts: Vec<&str> = field_selector.split('.').collect();
             let rest = parts.strip_prefix(field_parts.as_slice())?;
-            Self::within_field(row_kind, field, kind, rest)
+            Self::within_field(row_kind, field, field_type, rest)
         })
     }
 
@@ -308,7 +308,7 @@ impl SelectorTarget {
         field_type: FieldType,
         rest: &[&str],
     ) -> Option<Self> {
-        let (part, kind) = match (field_type, rest) {
+        let (part, part_type) = match (field_type, rest) {
             (_, []) => (FieldPart::Whole, field_type),
             (FieldType::StringMap, &[key]) => (FieldPart::Key(key.into()), FieldType::String),
             (FieldType::ListMap, &[key]) => (FieldPart::Key(key.into()), FieldType::StringList),
@@ -324,7 +324,7 @@ impl SelectorTarget {
             _ => return None,
         };
         // Only a health row has several checks.
-        let repeated = row_kind == RowKind::Health && matches!(field, Field::Check(_));
-        Some(Self { field, part, kind, repeated })
+        let is_per_check = row_kind == RowKind::Health && matches!(field, Field::Check(_));
+        Some(Self { field, part, part_type, is_per_check })
     }
 }

@@ -48,7 +48,7 @@ pub(super) enum Token {
     Path {
         parts: Vec<String>,
         /// Whether the path uses brackets, in which case it cannot be a value.
-        indexed: bool,
+        has_brackets: bool,
     },
     /// A number as written.
     Number(String),
@@ -112,7 +112,7 @@ impl<'a> Lexer<'a> {
 
     fn path(&mut self) -> Result<Token, SyntaxError> {
         let mut parts = vec![self.word()?];
-        let mut indexed = false;
+        let mut has_brackets = false;
         loop {
             match self.peek() {
                 Some('.') => {
@@ -120,10 +120,10 @@ impl<'a> Lexer<'a> {
                     parts.push(self.word()?);
                 }
                 Some('[') => {
-                    indexed = true;
+                    has_brackets = true;
                     parts.push(self.key()?);
                 }
-                _ => return Ok(Token::Path { parts, indexed }),
+                _ => return Ok(Token::Path { parts, has_brackets }),
             }
         }
     }

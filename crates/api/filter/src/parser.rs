@@ -96,7 +96,7 @@ impl Parser<'_> {
             return Err(SyntaxError::other(self.position, message));
         }
         let condition = match first {
-            Token::Path { parts, indexed } => self.parse_after_path(parts, indexed)?,
+            Token::Path { parts, has_brackets } => self.parse_after_path(parts, has_brackets)?,
             // A literal can only start `value [not] in selector`.
             Token::Number(value) | Token::Quoted(value) => {
                 let negated = self.negation_before("in")?;
@@ -107,9 +107,9 @@ impl Parser<'_> {
         Ok(Expression::Condition(condition))
     }
 
-    /// Parses the rest of a condition that starts with the path `parts`. `indexed` says whether the
+    /// Parses the rest of a condition that starts with the path `parts`. `has_brackets` says whether the
     /// path uses brackets.
-    fn parse_after_path(&mut self, parts: Vec<String>, indexed: bool) -> Result<Condition> {
+    fn parse_after_path(&mut self, parts: Vec<String>, has_brackets: bool) -> Result<Condition> {
         if matches!(self.token, Token::Equal | Token::NotEqual) {
             let negated = self.token == Token::NotEqual;
             self.advance()?;
@@ -124,7 +124,7 @@ impl Parser<'_> {
         }
         let negated = self.eat_word("not")?;
         // Before `in`, the path is a bare value rather than a selector.
-        if self.is_word("in") && !indexed {
+        if self.is_word("in") && !has_brackets {
             return self.parse_in_selector(parts.join("."), negated);
         }
         if self.eat_word("contains")? {
@@ -168,7 +168,7 @@ impl Parser<'_> {
     fn parse_value(&mut self) -> Result<String> {
         let value = match &self.token {
             // A bare word such as `web.example.net` lexes as a path; join it again.
-            Token::Path { parts, indexed } if !indexed => parts.join("."),
+            Token::Path { parts, has_brackets } if !has_brackets => parts.join("."),
             Token::Number(value) | Token::Quoted(value) => value.clone(),
             _ => return self.fail_expecting(EXPECTED_VALUE),
         };

@@ -58,14 +58,14 @@ impl Resolver {
             reason: error.to_string(),
         };
         let is_collection = matches!(
-            target.kind,
+            target.part_type,
             FieldType::StringList
                 | FieldType::StringMap
                 | FieldType::ListMap
                 | FieldType::AddressMap
         );
         // Convert the value now, so that evaluating a row cannot fail.
-        let comparison = match (&condition.operator, target.kind) {
+        let comparison = match (&condition.operator, target.part_type) {
             (Operator::Equal(value), FieldType::String) => {
                 Comparison::String(value.as_str().into())
             }
@@ -77,13 +77,13 @@ impl Resolver {
                 let flag = parse_bool(value).map_err(|error| invalid_value(value, error))?;
                 Comparison::Bool(flag)
             }
-            (Operator::Matches(expression), FieldType::String) => {
-                Comparison::Matches(self.compile(expression)?)
+            (Operator::Matches(regex), FieldType::String) => {
+                Comparison::Matches(self.compile(regex)?)
             }
-            (Operator::In(value), kind) if is_collection || kind == FieldType::String => {
+            (Operator::In(value), part_type) if is_collection || part_type == FieldType::String => {
                 Comparison::In(value.as_str().into())
             }
-            (Operator::Empty, kind) if is_collection || kind == FieldType::List => {
+            (Operator::Empty, part_type) if is_collection || part_type == FieldType::List => {
                 Comparison::Empty
             }
             _ => {
@@ -94,13 +94,13 @@ impl Resolver {
         Ok(Condition { target, comparison, negated: condition.negated })
     }
 
-    fn compile(&mut self, expression: &str) -> Result<Pattern, FilterError> {
+    fn compile(&mut self, regex: &str) -> Result<Pattern, FilterError> {
         // Check before compiling: each pattern costs time and memory.
         self.regex_count += 1;
         if self.regex_count > MAX_REGEXES {
             return Err(FilterError::TooManyRegexes);
         }
-        Pattern::new(expression).map_err(|error| FilterError::Regex(expression.into(), error))
+        Pattern::new(regex).map_err(|error| FilterError::Regex(regex.into(), error))
     }
 }
 

@@ -16,7 +16,7 @@ pub enum Value<'a> {
     String(&'a str),
     /// An IP address or node ID, formatted without allocating. The capacity fits the longest such
     /// value, an IPv6 address with an embedded IPv4 address.
-    Inline(InlineString<45>),
+    Formatted(InlineString<45>),
     /// A number.
     Number(i64),
     /// A boolean.
@@ -46,8 +46,8 @@ impl<'a> From<&'a Address> for Value<'a> {
     fn from(address: &'a Address) -> Self {
         match address {
             Address::None => Self::String(""),
-            Address::V4(ip) => Self::Inline(InlineString::new(format_args!("{ip}"))),
-            Address::V6(ip) => Self::Inline(InlineString::new(format_args!("{ip}"))),
+            Address::V4(ip) => Self::Formatted(InlineString::new(format_args!("{ip}"))),
+            Address::V6(ip) => Self::Formatted(InlineString::new(format_args!("{ip}"))),
             Address::Text(text) => Self::String(text),
         }
     }
