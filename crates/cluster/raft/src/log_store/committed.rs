@@ -1,7 +1,7 @@
 //! Stores the commit index in a file next to the log.
 //!
-//! The log file records the commit index only a few times a second, whereas the commit file is
-//! written immediately. The commit file is never synced, but it survives a crash of the process.
+//! The log's segments record the commit index only a few times a second, whereas this commit file
+//! is written immediately. The commit file is never synced, but it survives a crash of the process.
 //! The restarted server then applies everything that it had acknowledged, and its applied index
 //! never decreases. After a power failure the commit file may be outdated or torn, so it is only a
 //! hint that is verified against the log.
@@ -18,10 +18,10 @@ use crate::types::LogId;
 
 /// The name of the file. The checksum covers this name as well as the content.
 const FILE_NAME: &str = "committed";
-/// The size of the content without its checksum. Zeros fill it up, so that a write replaces all of
-/// the previous one.
+/// The size of the content without its checksum. The content is padded with zeros to this size, so
+/// that each write completely replaces the previous one.
 const BODY_BYTES: usize = 60;
-/// The size of the file.
+/// The size of the file: the content and its 4-byte checksum.
 const FILE_BYTES: usize = BODY_BYTES + 4;
 
 /// The open commit index file.
@@ -34,8 +34,8 @@ impl CommitFile {
         directory.join(FILE_NAME).try_exists()
     }
 
-    /// Opens or creates the file in `directory`. Also returns the stored commit index, unless it is
-    /// corrupt.
+    /// Opens or creates the file in `directory`. Also returns the id of the last committed entry,
+    /// or `None` if the file is new or corrupt.
     ///
     /// # Errors
     /// The file cannot be opened or read.
@@ -54,8 +54,8 @@ impl CommitFile {
         Ok((Self(file), committed))
     }
 
-    /// Records that the log is committed up to `committed`. A failure is not fatal, since the log
-    /// file records the same index shortly afterwards.
+    /// Records that the log is committed up to `committed`. A failure is not fatal, since the
+    /// segments record the same index shortly afterwards.
     pub(super) fn write(&self, committed: &LogId) {
         let mut out = Encoder::with_capacity(FILE_BYTES);
         encode_log_id(committed, &mut out);

@@ -26,8 +26,8 @@ impl DirLock {
     pub(crate) fn acquire(directory: &Path) -> Result<Self, OpenError> {
         let directory = directory.to_owned();
         let open_error = |source| open_io_error(&directory, source);
-        // This comes before anything in the directory is touched, so that the release that wrote
-        // it can still save a snapshot.
+        // Reject a log of an older release before anything in the directory is touched. That
+        // release can then still open the log and save a snapshot.
         let old_log = directory.join(OLD_LOG_FILE);
         if old_log.try_exists().map_err(open_error)? {
             return Err(OpenError::OlderFormat { path: directory });

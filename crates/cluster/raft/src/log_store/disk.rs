@@ -25,9 +25,10 @@ const NEW_SEGMENTS: &str = "segments.new";
 #[derive(Debug)]
 pub(super) struct Disk {
     pub(super) directory: PathBuf,
+    /// `None` once the log is closed.
     open: Mutex<Option<OpenFiles>>,
-    /// A separate file that holds the commit index until the log records it. A power failure may
-    /// lose its content.
+    /// A separate file that gets each commit index at once, whereas the segments get it with a
+    /// delay. A power failure may lose its content.
     pub(super) commit_file: CommitFile,
     /// Whether the next write should start a new segment, if the last one is large.
     pub(super) wants_segment: AtomicBool,
@@ -61,7 +62,8 @@ impl Disk {
         }
 
         let (commit_file, hint) = CommitFile::open(&directory).map_err(open_error)?;
-        // Note which entry the log has at the hinted index, to verify the hint below.
+        // `hint` is the last committed entry according to the commit file, which is never synced.
+        // Note which entry the log has at that index, to verify the hint below.
         let mut id_at_hint = None;
         let mut visit = |id: LogId| {
             if hint.is_some_and(|hint| hint.index == id.index) {
@@ -69,7 +71,7 @@ impl Disk {
             }
         };
         let (segments, mut window) = Segments::open(&folder, max_recent_bytes, &mut visit)?;
-        // The commit file is only a hint, so use it only as far as the log confirms it.
+        // Use the hint only as far as the log confirms it.
         let confirmed = hint.and_then(|hint| verify_commit(hint, id_at_hint, window.last));
         window.metadata.committed = window.metadata.committed.max(confirmed);
 

@@ -57,6 +57,7 @@ pub(crate) enum OpenError {
 
 /// Returns the directory that holds the whole log, of which `path` is a part.
 fn raft_directory(path: &Path) -> &Path {
+    // `path` is either the folder of the segments or a file in it.
     let mut folders = path.ancestors().skip(1);
     folders.find(|folder| !folder.ends_with(SEGMENTS)).unwrap_or(path)
 }

@@ -1,10 +1,10 @@
 //! Stores the Raft log and the vote, on disk or in memory.
 //!
-//! The submodule `window` holds the in-memory state of the log, `disk` stores it in `segments`, and
-//! `writer` moves changes from memory to the disk. `record` and `metadata` define the on-disk
-//! format. Entries are readable as soon as they are accepted, and acknowledged once they are
-//! durable. The log file records the commit index with a delay, so the submodule `committed` also
-//! writes it to a separate file.
+//! The submodule `window` holds the in-memory state of the log, `disk` stores the log in
+//! append-only files (`segments`), and `writer` moves changes from memory to the disk. `record` and
+//! `metadata` define the on-disk format. Entries are readable as soon as they are accepted, and
+//! acknowledged once they are durable. The segments record the commit index with a delay, so the
+//! submodule `committed` also writes it to a separate file at once.
 //!
 //! **Invariant**: everything acknowledged survives a power failure.
 //! **Invariant**: a read returns what was written, or an error.
@@ -60,7 +60,7 @@ const MAX_RECENT_BYTES: usize = 16 << 20;
 /// Maximum bytes of the log in one read, and so in one message to another server.
 const MAX_READ_BYTES: usize = 1 << 20;
 
-/// A server's Raft log. Clones share it, and the file is closed after the last one is dropped.
+/// A server's Raft log. Clones share it, and its files are closed once all are dropped.
 #[derive(Clone, derive_more::Debug)]
 #[debug("LogStore {{ last: {:?}, .. }}", self.last_log_id())]
 pub(crate) struct LogStore {
@@ -120,8 +120,9 @@ impl LogStore {
         Ok(Self { handle, lease: Arc::default() })
     }
 
-    /// Returns a function that separates the entries so far from later ones, so that purging them
-    /// frees their space. Unlike a clone, it does not keep the log open.
+    /// Returns a function that makes the next write start a new segment, if the last one is large.
+    /// Space is freed only in whole segments, so this lets a purge of the entries so far free
+    /// theirs. Unlike a clone of the `LogStore`, the function does not keep the log open.
     pub(super) fn end_segment_fn(&self) -> impl Fn() + Send + use<> {
         let shared = Arc::clone(&self.handle.0);
         move || shared.request_segment()
@@ -138,7 +139,7 @@ impl LogStore {
         self.shared().subscribe_status()
     }
 
-    /// Returns how long a write takes, if the disk is slow.
+    /// Returns how long a write takes if the disk is slow, and otherwise `None`.
     pub(super) fn slow_write(&self) -> Option<Duration> {
         self.shared().slow_write()
     }
@@ -292,8 +293,8 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// Streams the entries in `range` in chunks. After each read, `validate` checks that the chunk
-    /// is still valid.
+    /// Streams the entries in `range`, which are read in chunks. `validate` runs after each read.
+    /// If it fails, the stream returns its error instead of that chunk.
     fn stream_chunks<'a, E: From<io::Error> + Send + 'a>(
         &'a self,
         range: Range<u64>,
@@ -344,8 +345,9 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Checking the vote after each chunk is enough, because the vote changes before any of the
-        // old leader's entries are truncated.
+        // The stream must return entries only from the log as it was under `leader`. Checking the
+        // vote after each chunk is enough for that, because the vote changes before any of that
+        // leader's entries are truncated.
         self.stream_chunks(half_open(&range), move |log: &Self| {
             match log.shared().with_window(|log| log.metadata.vote) {
                 Some(vote) if vote.committed && vote.leader_id == leader => Ok(()),
@@ -377,6 +379,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        // This vote may help to elect another leader, so reads under the lease must stop first.
         self.lease.revoke();
         let update = MetadataUpdate::Vote(*vote);
         self.shared().set_metadata(update).await
@@ -460,6 +463,6 @@ pub fn reencode_entry(body: &[u8]) -> Option<Vec<u8>> {
     // Any index will do as the key, as long as `decode_entry` gets the same one.
     let key = 1_u64.to_be_bytes();
     let entry = record::decode_entry(1, &crate::codec::add_checksum(&key, body.to_vec())).ok()?;
-    let sealed = record::encode_entry(&entry);
-    Some(crate::codec::verify_checksum(&key, &sealed).ok()?.to_vec())
+    let encoded = record::encode_entry(&entry);
+    Some(crate::codec::verify_checksum(&key, &encoded).ok()?.to_vec())
 }

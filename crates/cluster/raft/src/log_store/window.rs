@@ -41,7 +41,7 @@ pub(super) struct Window {
     next: u64,
     /// The last entry, or the last purged one if the log is empty.
     pub(super) last: Option<LogId>,
-    /// The tail of the log, limited by size.
+    /// The most recent entries, limited by size.
     recent: VecDeque<Entry>,
     recent_bytes: usize,
     /// `None` for an in-memory log, which retains everything.
@@ -66,7 +66,7 @@ impl Window {
         }
     }
 
-    /// Returns the commit index, limited to the local log.
+    /// Returns the id of the last committed entry, limited to the local log.
     ///
     /// An interrupted snapshot install can leave the log shorter than the stored commit index. The
     /// log then counts as committed only if the same leader wrote its last entry and the committed
@@ -80,6 +80,7 @@ impl Window {
         } else if committed.leader_id == last.leader_id {
             Some(last)
         } else {
+            // Only committed entries are ever purged, so this much is certain.
             self.metadata.purged
         }
     }
@@ -108,7 +109,7 @@ impl Window {
     }
 
     /// Removes the entries after `last_kept`, or all of them if it is `None`. Returns the first
-    /// removed index.
+    /// removed index, or the index of the next entry if nothing was removed.
     pub(super) fn truncate(&mut self, last_kept: Option<LogId>) -> u64 {
         let requested = last_kept.map_or(self.first, |last_kept| last_kept.index + 1);
         let from = requested.clamp(self.first, self.next);
@@ -153,8 +154,8 @@ impl Window {
         true
     }
 
-    /// Records that all entries before `index` are durable. Evicts the oldest durable entries from
-    /// memory while the window is over its size limit.
+    /// Records that all entries before `index` are durable; `u64::MAX` stands for the whole log.
+    /// Evicts the oldest durable entries from memory while the window is over its size limit.
     pub(super) fn set_durable(&mut self, index: u64) {
         self.durable = index.min(self.next);
         let Some(max_recent_bytes) = self.max_recent_bytes else {

@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// A write that takes this long is slow. Each write of a caller waits for one or two of them.
+/// A write of the log that takes this long is slow. Each command that a caller proposes waits for
+/// one or two writes of the log.
 const SLOW_WRITE: Duration = Duration::from_millis(100);
-/// A write that has been in flight for this long makes the disk slow by itself.
+/// A single write that has been in flight for this long is enough to count the disk as slow.
 const STALLED_WRITE: Duration = Duration::from_secs(2);
 /// The number of recent writes that are considered. The disk is slow if most of them were slow.
 const RECENT_WRITES: usize = 5;
@@ -44,7 +45,8 @@ impl WriteTimes {
         self.in_flight_since.is_some()
     }
 
-    /// Returns how long a write takes, if the disk is slow.
+    /// Returns `None` unless the disk is slow. Otherwise returns how long a stalled write has been
+    /// in flight, or else the duration of the fastest of the recent slow writes.
     pub(super) fn slow_write(&self, now: Instant) -> Option<Duration> {
         if let Some(start) = self.in_flight_since {
             let in_flight = now.saturating_duration_since(start);
@@ -71,7 +73,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the record of consecutive writes that take these times in ms, and when the last ends.
+    /// Returns the record of consecutive writes that take these times in ms, and when the last
+    /// ends.
     fn after_writes(durations: &[u64]) -> (WriteTimes, Instant) {
         let mut times = WriteTimes::default();
         let mut now = clock::monotonic();
@@ -88,7 +91,9 @@ mod tests {
         for (durations, expected) in [
             (&[][..], None),
             (&[900, 1, 900, 1, 1], None),
+            // Three of five are slow, and the fastest of the three is reported.
             (&[900, 1, 150, 1, 300], Some(150)),
+            // The first write is no longer among the last five.
             (&[900, 900, 900, 1, 1, 1], None),
         ] {
             let (times, now) = after_writes(durations);

@@ -5,9 +5,9 @@
 //! [`LogStatus::DiskFull`] makes a leader transfer leadership to another server.
 //!
 //! Any other failed write closes the log, because it is unknown whether the write is durable, and
-//! openraft cannot continue. All waiters get the error, the file is closed,
-//! and the status becomes [`LogStatus::Failed`]. The log can then be reopened, and still has
-//! everything that was acknowledged.
+//! openraft cannot continue. All waiters get the error, the files are closed, and the status
+//! becomes [`LogStatus::Failed`]. The log can then be reopened, and still has everything that was
+//! acknowledged.
 //!
 //! **Invariant**: changes reach the disk in the order in which they were accepted.
 //! **Invariant**: nothing is acknowledged before it is durable.
@@ -41,7 +41,7 @@ use crate::types::{Entry, LogId, Types};
 const MAX_QUEUED_ENTRIES: usize = 65_536;
 /// Maximum bytes queued for the disk, unless a single append is larger.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// Minimum interval between writes of the commit index to the log file. A separate, unsynced file
+/// Minimum interval between writes of the commit index to the segments. A separate, unsynced file
 /// (the commit file) gets every new commit index immediately.
 const COMMIT_WRITE_DELAY: Duration = Duration::from_millis(100);
 /// How long changes are still accepted after the agent starts to shut down.
@@ -52,8 +52,8 @@ const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// bytes.
 const MIN_FREE_BYTES: u64 = 8 << 20;
 
-/// How long the log must have been idle after a purge before its file is shrunk. Writes wait for
-/// the shrinking, and a busy log soon reuses the space anyway.
+/// How long the log must have been idle after a purge before it is shrunk (see `Disk::shrink`). The
+/// delay spares a busy log, whose writes would have to wait for the shrinking.
 const SHRINK_AFTER_IDLE: Duration = Duration::from_secs(2);
 
 /// The waiter to notify when a change is durable.
@@ -90,6 +90,7 @@ pub(super) struct Shared {
     state: Mutex<State>,
     work_available: Condvar,
     capacity_available: Notify,
+    /// `None` for an in-memory log, which has no writer thread.
     disk: Option<Disk>,
     status: watch::Sender<LogStatus>,
     write_times: Mutex<WriteTimes>,
@@ -101,15 +102,16 @@ struct State {
     /// The in-memory state of the log: its bounds, its metadata and its most recent entries.
     window: Window,
     queue: Queue,
-    /// When the commit index first changed since it was last written to the log file.
+    /// When the commit index first changed after it was last written to the segments. `None` if the
+    /// segments have the current one.
     commit_dirty_since: Option<Instant>,
-    /// When the file is shrunk, unless another batch is written first.
+    /// When the log is to be shrunk, unless another batch is written first.
     shrink_at: Option<Instant>,
     /// The log was closed, or its last handle dropped.
     closing: bool,
     /// When the shutdown grace period ends.
     shutdown_deadline: Option<Instant>,
-    /// Why changes are no longer accepted.
+    /// Why changes are no longer accepted; `None` while the log is open.
     close_reason: Option<Arc<str>>,
 }
 
@@ -120,7 +122,8 @@ struct Queue {
     waiters: Vec<Waiter>,
     entries: usize,
     bytes: usize,
-    /// The lowest index that the changes append or truncate.
+    /// The lowest index that the changes append or truncate. From this index on, the disk is
+    /// outdated, so the entries must stay in memory.
     lowest_index: Option<u64>,
 }
 
@@ -151,7 +154,7 @@ impl Shared {
         self.status.subscribe()
     }
 
-    /// Returns how long a write takes, if the disk is slow.
+    /// Returns how long a write takes if the disk is slow, and otherwise `None`.
     pub(super) fn slow_write(&self) -> Option<Duration> {
         self.write_times.lock().slow_write(clock::monotonic())
     }
@@ -174,7 +177,8 @@ impl Shared {
     pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> io::Result<FoundEntries> {
         let state = self.state.lock();
         let lookup = state.window.find(range, max_bytes);
-        // Locate them under the lock, so that they contain no change accepted later.
+        // Locate the entries on disk while the lock is held, so that they and the entries from
+        // memory come from the same state of the log.
         let on_disk = match &self.disk {
             Some(disk) if !lookup.on_disk.is_empty() => {
                 Some(disk.entry_range(lookup.on_disk, max_bytes)?)
@@ -221,7 +225,7 @@ impl Shared {
         state.ensure_open()?;
         match change(&mut state.window) {
             Some(change) => {
-                // The file keeps the truncated entries until this change is written, so reads of
+                // The disk keeps the truncated entries until this change is written, so reads of
                 // these indexes must be served from memory.
                 if let LogChange::Truncate(from) = change {
                     state.queue.note_index(from);
@@ -246,8 +250,8 @@ impl Shared {
         done.await.unwrap_or_else(|_| Err(closed_error("it is closed")))
     }
 
-    /// Records the commit index in memory and in the commit file. A later transaction writes it to
-    /// the log file.
+    /// Records the commit index in memory and in the commit file. A later batch writes it to the
+    /// segments.
     ///
     /// # Errors
     /// The log is closed. Nothing changed.
@@ -303,7 +307,7 @@ impl Shared {
             queue.notify(&Ok(()));
         }
 
-        // After a failure, `close` keeps the reason that it was given above.
+        // After a failed write the log is already closed, and `close` keeps the first reason.
         self.close("the agent is shutting down", disk);
         // The status is published last, because subscribers may reopen the file as soon as they see
         // it.
@@ -470,6 +474,7 @@ impl Shared {
     fn push(&self, mut state: Guard<'_>, change: LogChange, waiter: Waiter) {
         // An in-memory log has nothing to write, so the change is complete.
         if self.disk.is_none() {
+            // Reset what the caller has counted towards the queue.
             state.queue = Queue::default();
             drop(state);
             waiter.notify(Ok(()));

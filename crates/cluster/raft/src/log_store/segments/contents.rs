@@ -14,7 +14,8 @@ use crate::log_store::metadata::LogMetadata;
 use crate::log_store::record::decode_entry;
 use crate::types::Entry;
 
-/// The bytes that an entry takes in memory beyond its stored size; see `approximate_size`.
+/// What `approximate_size` counts for an entry beyond its stored size. Adding it makes a limit in
+/// bytes cover about the same entries on disk as in memory.
 const ENTRY_OVERHEAD_BYTES: usize = 74;
 /// Entries with a gap of less than this between them are read with one system call.
 const MAX_GAP_BYTES: u64 = 4_096;
@@ -25,6 +26,7 @@ pub(super) struct Contents {
     pub(super) metadata: LogMetadata,
     /// The index of the entry at the front of `extents`.
     pub(super) first: u64,
+    /// The location of each entry that is neither purged nor truncated, in order of index.
     extents: VecDeque<Extent>,
 }
 
@@ -43,7 +45,8 @@ struct Extent {
     length: usize,
 }
 
-/// The extents of consecutive entries. Stored bytes never change, so they are read consistently.
+/// The locations of consecutive entries. A stored entry is never overwritten, so it can be read
+/// without a lock, even if the log is truncated or purged meanwhile.
 #[derive(Debug)]
 pub(in crate::log_store) struct EntryRange {
     first: u64,
@@ -86,12 +89,15 @@ impl Contents {
                 }
                 Record::Truncation(from) => {
                     self.extents.truncate(self.count_before(from));
-                    // The truncation may start in a segment that has been removed. A later record
-                    // then purges the entries before it.
+                    // While the log is being opened, `from` may lie before `first`, in a segment
+                    // that has since been removed. The replacement entries start at `from`, so move
+                    // `first` back. A later record then purges the entries before `from`.
                     self.first = self.first.min(from);
                 }
                 Record::Metadata(update) => {
                     self.metadata.set(update);
+                    // The update may be a purge. For any other update, the following changes
+                    // nothing.
                     let keep_from = self.metadata.purged.map_or(0, |purged| purged.index + 1);
                     self.extents.drain(..self.count_before(keep_from));
                     self.first = self.first.max(keep_from);

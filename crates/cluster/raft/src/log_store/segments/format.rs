@@ -13,8 +13,11 @@
 //!         kind 2  metadata (see `metadata`)
 //! ```
 //!
-//! Each part has a page of its own, so rewriting the progress cannot tear the header or a batch. The
-//! salt is random, so the content of an entry can never pass for the head of a batch.
+//! A batch holds the changes of one write, and its first 16 bytes are its head.
+//!
+//! The header and the progress each have a page of their own, so rewriting the progress cannot tear
+//! the header or a batch. The checksum of a batch's head covers the segment's random salt, so the
+//! content of an entry can never pass for the head of a batch.
 
 use std::io;
 
@@ -35,6 +38,7 @@ const HEADER_BYTES: usize = 8 + 2 + 4 * 8 + 4;
 /// The size of the two fields of [`Progress`] and the checksum.
 const PROGRESS_BYTES: usize = 8 + 1 + 4;
 const BATCH_MAGIC: &[u8; 4] = b"btch";
+/// The size of a batch's magic number, its length and its two checksums.
 const BATCH_HEAD_BYTES: usize = 16;
 
 // The kinds of records.
@@ -46,6 +50,7 @@ const METADATA: u16 = 2;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Header {
     pub(super) number: u64,
+    /// A random number that goes into the checksum of the head of each batch.
     pub(super) salt: u64,
     /// Where the batches of the previous segment end.
     pub(super) previous_end: u64,
@@ -57,7 +62,9 @@ pub(super) struct Header {
 /// file's end can be distinguished from a write that never completed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
+    /// The batches are durable at least up to this offset.
     pub(super) synced_end: u64,
+    /// Whether the next segment has been created. If so, its absence is damage.
     pub(super) has_successor: bool,
 }
 
@@ -70,6 +77,7 @@ pub(super) enum Record<'a> {
         offset: u64,
         value: &'a [u8],
     },
+    /// Removes the entries from this index on.
     Truncation(u64),
     Metadata(MetadataUpdate),
 }
@@ -84,7 +92,9 @@ impl Header {
         add_checksum(b"header", bytes)
     }
 
-    /// Decodes the header of the file `content`. A later format keeps its size and first fields.
+    /// Decodes the header from `content`, which is the whole file. Later formats must keep the
+    /// header's size, magic number and format field, so that this release recognises them as newer
+    /// rather than as corrupt.
     pub(super) fn decode(content: &[u8]) -> Result<Self, StoredError> {
         let bytes = Decoder::new(content, 0).bytes(HEADER_BYTES)?;
         let mut fields = Decoder::new(verify_checksum(b"header", bytes)?, 0);
@@ -141,8 +151,8 @@ impl Header {
         is_intact.then_some(batch)
     }
 
-    /// Returns whether the file `content` has the head of a batch after `offset`. A batch is written
-    /// only once all earlier ones are durable.
+    /// Returns whether the file `content` has the head of a batch after `offset`. If so, the batch
+    /// at `offset` was once durable, because a batch is written only once all earlier ones are.
     pub(super) fn has_batch_after(self, content: &[u8], offset: usize) -> bool {
         (offset + 1..content.len()).any(|start| self.batch_head(content, start).is_some())
     }
@@ -204,7 +214,8 @@ fn encode_change(change: &LogChange, out: &mut Encoder) {
     }
 }
 
-/// Iterates over the records of `batch`, which is at `offset` of its file. Stop at the first error.
+/// Iterates over the records of `batch`, which is at `offset` of its file. The caller must stop at
+/// the first error.
 pub(super) fn records(
     batch: &[u8],
     offset: u64,
@@ -224,6 +235,7 @@ fn next_record<'a>(fields: &mut Decoder<'a>, batch_end: u64) -> Result<Record<'a
         ENTRY => {
             let index = fields.required()?;
             let length = fields.length()?;
+            // The value starts here, and `fields` holds the rest of the batch.
             let offset = batch_end - fields.len() as u64;
             Ok(Record::Entry { index, offset, value: fields.bytes(length)? })
         }

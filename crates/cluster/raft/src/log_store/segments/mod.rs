@@ -5,10 +5,11 @@
 //! system's journal. Each segment starts with a copy of the metadata, so the older ones can be
 //! removed once their entries are purged.
 //!
-//! A power failure can leave any part of the last batch unwritten. That batch was never
-//! acknowledged, and is dropped. Damage anywhere else is an error: it shows in a later batch, in the
-//! next segment's header, or in the segment's recorded progress. As other logs do, this relies on a
-//! write not destroying the unchanged bytes in its sectors.
+//! A power failure can leave any part of the last batch unwritten (a torn write). That batch was
+//! never acknowledged, and is dropped. Damage to any other batch is an error. Three things show
+//! that an unreadable batch was once durable: a later batch, the next segment's header, and the
+//! segment's progress, which records how far the file has been synced. As other logs do, this
+//! relies on a write not destroying the unchanged bytes in its sectors.
 //!
 //! No library fits: redb takes four times the CPU time for a batch, raft-log 0.4.6 does not open
 //! after a torn write, and fjall 3.1.13 silently drops what follows damage (see `findings/`).
@@ -110,7 +111,8 @@ impl Segments {
 
         let offset = tail.end;
         let batch = tail.header.encode_batch(offset, changes)?;
-        // The commit index is written ten times a second at most, and once after the last entry.
+        // Record the progress along with the commit index. That is seldom enough (ten times a
+        // second at most), and it happens once more after the last entry.
         let records_progress = changes.iter().any(LogChange::is_commit);
         if let Err(error) = tail.append(&batch, records_progress) {
             return Err(with_path(&path_of(&self.folder, tail.header.number), &error));
@@ -118,7 +120,9 @@ impl Segments {
         self.contents.lock().apply(&tail.segment, offset, &batch).map_err(io::Error::other)?;
 
         if changes.iter().any(LogChange::is_vote) {
-            // No commit index may follow for a long time. See `close`.
+            // Record the progress now, since it may be long until the next commit index. Without
+            // it, damage to this batch would be taken for a torn write. A failure loses only that
+            // distinction.
             drop(tail.write_progress(Successor::Absent));
         }
         if changes.iter().any(LogChange::is_purge) {
@@ -127,11 +131,14 @@ impl Segments {
         Ok(())
     }
 
-    /// Starts a new segment if the last one is large, so that later entries do not keep it on the disk.
+    /// Starts a new segment if the last one is large. That one can then be removed once its current
+    /// entries are purged, whatever is appended later.
     pub(super) fn rotate_if_large(&self) {
         let tail = &mut *self.tail.lock();
+        // The retry of a failed batch must overwrite it, and so must go to the same segment.
         if tail.is_large() && !tail.has_failed_batch {
-            // The next write continues the segment, or reports the error if it cannot.
+            // If this fails, the next write continues the old segment, or reports the error if that
+            // segment is sealed.
             drop(self.rotate(tail));
         }
     }
@@ -162,7 +169,7 @@ impl Segments {
         drop(tail.sync_progress(Successor::Absent));
     }
 
-    /// Starts the next segment if the last one is full or sealed.
+    /// Starts the next segment if the last one is full, or is sealed (see `Tail::is_sealed`).
     fn rotate_if_due(&self, tail: &mut Tail) -> io::Result<()> {
         let is_due = tail.is_sealed || (tail.end >= SEGMENT_BYTES && !tail.has_failed_batch);
         if !is_due {
@@ -170,7 +177,8 @@ impl Segments {
         }
         match self.rotate(tail) {
             Err(error) if tail.is_sealed => Err(with_path(&self.folder, &error)),
-            // After a failure, such as a lack of file descriptors, the segment just grows further.
+            // A segment that is not sealed just grows further if the next one cannot be started,
+            // for example for lack of file descriptors.
             _ => Ok(()),
         }
     }
@@ -187,13 +195,15 @@ impl Segments {
         let mut next = match Tail::create(&self.folder, header, &metadata) {
             Ok(next) => next,
             Err(error) => {
-                // The failure may have come after the file got its name.
+                // The failure may have come after the new file got its name. Its header records
+                // where this segment ends, so this segment must then not grow.
                 tail.is_sealed = path_of(&self.folder, number).try_exists().unwrap_or(true);
                 return Err(error);
             }
         };
 
-        // This only helps to notice if the new file goes missing.
+        // A failure is ignored, since this record only helps to notice if the new file goes
+        // missing.
         drop(tail.sync_progress(Successor::Present));
         next.earlier = std::mem::take(&mut tail.earlier);
         next.earlier.push_back(tail.header.number);
@@ -204,10 +214,12 @@ impl Segments {
     /// Removes the segments before the oldest entry. The next purge retries after a failure.
     fn remove_purged(&self, tail: &mut Tail) {
         let contents = self.contents.lock();
-        // A log that was never purged must keep its first segment.
+        // A log that was never purged must keep its first segment, or `replay_all` would report it
+        // as missing.
         if contents.metadata.purged.is_none() {
             return;
         }
+        // If the log has no entries, none of the earlier segments is needed.
         let oldest_needed = contents.oldest_segment().unwrap_or(u64::MAX);
         drop(contents);
 
@@ -248,6 +260,7 @@ fn replay_all(folder: &Path, contents: &mut Contents) -> Result<Replayed, OpenEr
     if progress.has_successor {
         return Err(missing_segment(folder, tail.header.number + 1));
     }
+    // Check that no segment is missing at the start. Only purged entries may be gone.
     let oldest = tail.earlier.front().copied().unwrap_or(tail.header.number);
     let has_all_entries = match contents.metadata.purged {
         Some(purged) => contents.first == purged.index + 1,
@@ -279,12 +292,14 @@ fn replay(
         if previous.header.number + 1 != number {
             return Err(missing_segment(folder, number - 1));
         }
+        // The header records where the previous segment ended, which reveals lost batches there.
         if previous.end != header.previous_end {
             return Err(damaged_batch(folder, number - 1, previous.end));
         }
         earlier = previous.earlier;
         earlier.push_back(number - 1);
     } else {
+        // This is the oldest segment. Any entries before it were in segments that are gone.
         contents.first = header.next_index;
     }
 
@@ -296,8 +311,9 @@ fn replay(
         end += batch.len();
     }
 
-    // No intact batch is at `end`. That is damage, not a torn write, if one was durable there. The
-    // first batch was durable before the file got its name.
+    // No intact batch is at `end`. That is the normal end of the segment or a torn write, unless a
+    // batch was once durable there, in which case it is damage. The first batch always was: it is
+    // synced before the file gets its name.
     let progress = Progress::decode(&bytes).unwrap_or_default();
     let was_durable = end == FIRST_BATCH_OFFSET
         || progress.synced_end > end as u64

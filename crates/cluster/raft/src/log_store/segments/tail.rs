@@ -25,11 +25,12 @@ pub(super) struct Tail {
     pub(super) header: Header,
     /// Where the durable batches end.
     pub(super) end: u64,
-    /// Where the zeros after them end.
+    /// Where the zeros end that have been written ahead of the batches.
     pub(super) zeroed_end: u64,
-    /// The numbers of the earlier segments.
+    /// The numbers of the earlier segments that still exist, oldest first.
     pub(super) earlier: VecDeque<u64>,
-    /// Whether a segment after this one may exist, so that this one must not grow.
+    /// Whether this segment must not grow. That is so if a failed attempt to start the next segment
+    /// may have left its file behind, because that file's header records where this segment ends.
     pub(super) is_sealed: bool,
     /// Whether the file may hold a batch whose write failed. Its retry must overwrite it.
     pub(super) has_failed_batch: bool,
@@ -48,7 +49,8 @@ impl Tail {
         self.end > FIRST_BATCH_OFFSET as u64 + LARGE_SEGMENT_BYTES
     }
 
-    /// Creates a segment whose first batch is `metadata`. It gets its name only once it is complete.
+    /// Creates a segment whose first batch is `metadata`. It gets its name only once it is
+    /// complete.
     pub(super) fn create(
         folder: &Path,
         header: Header,
@@ -84,12 +86,14 @@ impl Tail {
         }
     }
 
-    /// Cuts off a torn batch, and makes sure that what was read is on the disk. Without a reboot, the
-    /// last batches and the file's name may exist only in the page cache.
+    /// Cuts off a torn batch, and makes sure that the batches read at startup are on the disk. If
+    /// only the process has restarted, and not the machine, the last batches and the file's name
+    /// may exist only in the page cache.
     pub(super) fn make_durable(&mut self, folder: &Path, progress: Progress) -> io::Result<()> {
         let file = &self.segment.file;
         let start = progress.synced_end.max(FIRST_BATCH_OFFSET as u64);
-        // After a failed sync, Linux marks the pages as clean, so they must be written again.
+        // Write the batches after the recorded progress again. If an earlier sync of them failed,
+        // Linux has marked their pages as clean, and another sync alone would skip them.
         let mut batches = vec![0; usize::try_from(self.end - start).map_err(io::Error::other)?];
         file.read_exact_at(&mut batches, start)?;
         file.write_all_at(&batches, start)?;
@@ -100,7 +104,8 @@ impl Tail {
         File::open(folder)?.sync_all()
     }
 
-    /// Writes and syncs `batch`. With `records_progress`, the same sync also covers the progress.
+    /// Writes and syncs `batch`. With `records_progress`, also writes the progress up to the start
+    /// of `batch`, which the same sync covers.
     pub(super) fn append(&mut self, batch: &[u8], records_progress: bool) -> io::Result<()> {
         let file = &self.segment.file;
         let end = self.end + batch.len() as u64;
@@ -112,6 +117,8 @@ impl Tail {
         self.has_failed_batch = true;
 
         file.write_all_at(batch, self.end)?;
+        // Grow the file by a whole step, so that the syncs of the next batches need not wait for
+        // the file system's journal.
         if end > zeroed_end {
             zeroed_end = end.next_multiple_of(GROWTH_STEP_BYTES);
             let zeros = vec![0; usize::try_from(zeroed_end - end).unwrap_or(0)];

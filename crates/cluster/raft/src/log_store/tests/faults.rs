@@ -17,6 +17,7 @@ use openraft::type_config::TypeConfigExt;
 
 use crate::types::Types;
 
+/// The environment variable that gives the child process the directory of its log.
 const DIRECTORY_ENV: &str = "HERALD_TEST_LOG";
 /// The test that acts as the child process when [`DIRECTORY_ENV`] is set.
 const CHILD_TEST: &str = "log_store::tests::faults::acknowledged_entries_survive_a_kill";
@@ -28,7 +29,8 @@ const WRITES_IN_FLIGHT: usize = 16;
 async fn run_as_child(directory: &str) {
     let tasks = Tasks::new();
     let mut log = LogStore::open(Some(Path::new(directory)), &tasks).unwrap();
-    // This one has a batch to itself, so that it is acknowledged even if the next batch fails.
+    // The first entry gets a batch to itself, so that at least one entry is acknowledged even if
+    // the next batch fails.
     append(&mut log, vec![command(1, 0, 1_000)]).await.unwrap();
     println!("acknowledged 0");
 
@@ -209,6 +211,8 @@ async fn corruption_is_detected_or_harmless() {
 async fn truncated_file_is_rejected_or_intact() {
     let directory = TempDir::new();
     let bytes = create_log(&directory).await;
+    // Cut the file in and after the header, at and after the progress (offset 4,096), in the
+    // middle, and before the last byte.
     for length in [1, 100, 4_096, 5_000, bytes.len() / 2, bytes.len() - 1] {
         fs::write(directory.file(), &bytes[..length]).unwrap();
         match LogStore::open(Some(&directory.0), &Tasks::new()) {
@@ -225,7 +229,8 @@ async fn truncated_file_is_rejected_or_intact() {
 async fn newer_format_is_rejected_and_left_unchanged() {
     let directory = TempDir::new();
     let mut bytes = create_log(&directory).await;
-    // The header has 42 bytes and a checksum. The format follows the magic number.
+    // Set the format, which follows the 8-byte magic number, to 99. Then recompute the checksum
+    // that follows the header's 42 bytes.
     bytes[8..10].copy_from_slice(&99_u16.to_be_bytes());
     let header = add_checksum(b"header", bytes[..42].to_vec());
     bytes[..header.len()].copy_from_slice(&header);
@@ -247,6 +252,7 @@ async fn log_of_an_older_release_is_rejected_and_left_unchanged() {
     let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
     assert!(matches!(error, OpenError::OlderFormat { .. }), "{error}");
     assert!(error.to_string().contains("herald snapshot save"), "{error}");
+    // Nothing was created next to `log.redb`.
     assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 1);
 }
 

@@ -168,6 +168,7 @@ async fn everything_survives_a_restart() {
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(make_log_id(1, 4)));
     assert_eq!(state.last_log_id, Some(make_log_id(2, 20)));
+    // The entries up to index 4 were purged.
     assert_eq!(read_all(&mut log).await, entries[5..]);
 }
 
@@ -203,6 +204,7 @@ async fn limited_read_returns_at_most_1_mib_but_at_least_one_entry() {
         let mut log = LogStore::open_with(path, 1, &tasks).unwrap();
         let entries: Vec<_> = (0..10).map(|index| command(1, index, 400_000)).collect();
         append(&mut log, entries.clone()).await.unwrap();
+        // Two entries of 400,000 bytes fit in 1 MiB, but three do not.
         let read = log.limited_get_log_entries(0, 10).await.unwrap();
         assert_eq!(read, entries[..2], "a read is limited to 1 MiB");
 
@@ -258,6 +260,7 @@ async fn log_is_private_and_exclusively_locked() {
     let path = directory.0.display().to_string();
     assert!(error.to_string().contains(&path), "{error}");
 
+    // Closing the log releases the lock, so it can be opened again.
     close(log).await;
     open(&directory, &tasks);
 }
@@ -316,6 +319,7 @@ async fn commit_index_is_clamped_to_the_end_of_the_log() {
     ] {
         let mut log = open(&directory, &tasks);
         log.truncate_after(None).await.unwrap();
+        // Both entries are from term 2.
         append(&mut log, vec![membership(0), membership(1)]).await.unwrap();
         let last = log.get_log_state().await.unwrap().last_log_id;
         assert_eq!(last, Some(make_log_id(2, 1)));

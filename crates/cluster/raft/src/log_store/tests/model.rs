@@ -75,6 +75,7 @@ impl Model {
                 let kept_entries = self.entries.values().take(usize::try_from(kept).unwrap());
                 let last_kept = kept_entries.last().map(|entry| entry.log_id).or(self.purged);
                 let first_removed = last_kept.map_or(0, |id| id.index + 1);
+                // This drops the entries from `first_removed` on.
                 self.entries.split_off(&first_removed);
                 log.truncate_after(last_kept).await.unwrap();
             }

@@ -37,7 +37,8 @@ fn last_segment(image: &Image) -> PathBuf {
     image.keys().last().unwrap().clone()
 }
 
-/// Opens a copy of `image`, and returns its entries. Checks that it then accepts and keeps a write.
+/// Opens a log from a copy of the segments in `image`, and returns its entries. Also checks that
+/// this log accepts a write, and still has it after being reopened.
 async fn recover(image: &Image) -> Result<Vec<EntryOf<Types>>, OpenError> {
     let directory = TempDir::new();
     let tasks = Tasks::new();
@@ -65,6 +66,7 @@ async fn filled_log(directory: &TempDir, batches: u64) -> LogStore {
     log
 }
 
+/// Asserts that `error` reports the file `path` as damaged, and tells the operator what to do.
 #[track_caller]
 fn assert_named(error: &OpenError, path: &Path) {
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
@@ -73,7 +75,8 @@ fn assert_named(error: &OpenError, path: &Path) {
     assert!(text.contains("start again"), "{text}");
 }
 
-/// Returns what a power failure may leave of a file that was `durable` and then became `written`.
+/// Returns what a power failure may leave of a file. `durable` is its content at the last sync, and
+/// `written` is its content after the write that the failure interrupts.
 fn tear(durable: &[u8], written: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let mut torn = written.to_vec();
     // At least half of the time, the file keeps its whole length.
@@ -108,13 +111,15 @@ async fn power_failure_loses_only_the_unacknowledged_batch() {
     let mut log = filled_log(&directory, 0).await;
     let mut dropped = 0;
 
-    // These batches grow files, fill zeros, and start two segments.
+    // These 25 batches cover each kind of write: one that grows the file, one that overwrites
+    // zeros, and one that starts a new segment.
     for start in (0..400).step_by(16) {
         let before = image_of(&directory);
         append(&mut log, commands(start..start + 16)).await.unwrap();
         let after = image_of(&directory);
         let path = last_segment(&after);
-        // A new segment is durable up to the batch, which is the last one with its magic number.
+        // If the append has started a new segment, everything before the new batch was durable.
+        // That batch starts at the last magic number in the file.
         let written = &after[&path];
         let batch_start = written.windows(4).rposition(|window| window == b"btch").unwrap();
         let durable = match before.get(&path) {
@@ -122,6 +127,7 @@ async fn power_failure_loses_only_the_unacknowledged_batch() {
             None => &written[..batch_start],
         };
 
+        // Tear each batch in four random ways, which makes 100 images in all.
         for _ in 0..4 {
             let mut image = after.clone();
             image.insert(path.clone(), tear(durable, written, &mut rng));
@@ -142,6 +148,7 @@ async fn power_failure_loses_only_the_unacknowledged_batch() {
 #[tokio::test]
 async fn damage_to_any_acknowledged_batch_is_named() {
     let directory = TempDir::new();
+    // 35 batches take up three segments.
     close(filled_log(&directory, 35).await).await;
     let intact = image_of(&directory);
     let damages: [fn(&mut Vec<u8>, usize); 3] = [
@@ -152,7 +159,8 @@ async fn damage_to_any_acknowledged_batch_is_named() {
 
     for (path, content) in intact.iter().filter(|(path, _)| path.starts_with("segments")) {
         let end = content.iter().rposition(|byte| *byte != 0).unwrap();
-        // Try offsets throughout the batches, at both of their ends, and in the header.
+        // Try offsets throughout the batches, in the header (0 and 20), and at both ends of the
+        // batches.
         let in_batches = (FIRST_BATCH_OFFSET..end).step_by(997);
         for offset in in_batches.chain([0, 20, FIRST_BATCH_OFFSET, end]) {
             for damage in damages {
@@ -175,7 +183,8 @@ async fn damage_after_a_crash_is_told_from_a_torn_write() {
     let _log = filled_log(&directory, 5).await;
     // The log is still open, so it has recorded no progress. The later batches reveal the damage.
     let mut image = image_of(&directory);
-    image.get_mut(&segment(1)).unwrap()[9_000..9_000 + SECTOR_BYTES].fill(0);
+    let inside_first_entries = 9_000..9_000 + SECTOR_BYTES;
+    image.get_mut(&segment(1)).unwrap()[inside_first_entries].fill(0);
     assert_named(&recover(&image).await.unwrap_err(), &segment(1));
 }
 
@@ -197,6 +206,7 @@ async fn purged_segments_are_removed_and_the_metadata_survives() {
     assert!(segments <= 2, "{:?}", image.keys());
     let mut log = open(&directory, &Tasks::new());
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
+    // The last purge went up to and including entry 2,950.
     assert_eq!(read_all(&mut log).await, commands(2_951..3_000));
 }
 
