@@ -1,8 +1,8 @@
 //! The stored encoding of Raft's types, which the log and the snapshots share.
 //!
-//! It is built on [`herald_store::stored`], and does not depend on how openraft serialises its types,
-//! so an upgrade of openraft cannot change it. openraft's types have functions here, because this
-//! crate cannot implement [`Stored`] for them.
+//! The encoding is built on [`herald_store::stored`]. It does not depend on how openraft serialises
+//! its types, so an upgrade of openraft cannot change it. This crate cannot implement [`Stored`]
+//! for openraft's types, so they are encoded and decoded by plain functions.
 
 use std::collections::BTreeMap;
 
@@ -101,8 +101,9 @@ pub(crate) fn expect_end(from: &Decoder<'_>) -> Result<(), StoredError> {
     Err(from.malformed("there are trailing bytes"))
 }
 
-/// Appends the crc32c of `key` and `body` to `body`. The key is not stored, so a value that is read
-/// under another key is detected too.
+/// Appends a crc32c checksum to `body`, computed over `key` and `body`. `key` identifies the value,
+/// as an index identifies a log entry. It is not stored, but a value that is read under the wrong
+/// key fails the checksum.
 pub(crate) fn add_checksum(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(key, &body);
     body.extend(checksum.to_be_bytes());

@@ -15,6 +15,7 @@ pub(crate) struct CommitTimes(Family<Labels, Histogram, fn() -> Histogram>);
 
 impl CommitTimes {
     pub(crate) fn new(metrics: &Metrics) -> Self {
+        // The buckets double from 0.25 ms to about 8 s.
         let new_histogram: fn() -> Histogram =
             || Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
         let histograms = Family::new_with_constructor(new_histogram);
@@ -22,9 +23,10 @@ impl CommitTimes {
         Self(metrics.register("raft_commit_seconds", help, histograms))
     }
 
-    /// Returns the function that records the time that `command` has taken since now.
+    /// Starts timing `command`. Calling the returned function records the elapsed time.
     pub(crate) fn start(&self, command: &Command) -> impl FnOnce() + use<'_> {
-        // Earlier operations only describe the last one, or check a condition for it.
+        // The last operation decides the table. Any earlier ones only describe it, or check a
+        // condition for it.
         let table = match command.operations.last() {
             Some(Operation::Catalog(_)) => "catalog",
             Some(Operation::Key(_)) => "kv",

@@ -15,8 +15,8 @@ use crate::types::{Peer, ServerId};
 /// Limits of the proposal queue.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct QueueLimits {
-    /// Maximum queued commands. Further ones are rejected immediately, except that this server's
-    /// own have a reserve. Default 4,096.
+    /// Maximum queued commands. Further ones are rejected immediately, except that extra slots are
+    /// reserved for the commands that this server issues itself. Default 4,096.
     #[default(4_096)]
     pub max_queue_length: usize,
     /// Maximum commands from this server's own callers in a batch. Default 512. On the leader,
@@ -42,7 +42,7 @@ keys! {
     }
 }
 
-/// Parses a number of entries. As in Consul, 0 means the default.
+/// Parses a number of entries. As in Consul, 0 means the default, so it yields `None`.
 fn parse_entry_count(field: &mut Field<'_>) -> Option<u64> {
     field.integer(0..=16_777_216).filter(|count| *count > 0)
 }

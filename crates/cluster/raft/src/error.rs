@@ -69,7 +69,8 @@ pub enum ChangeError {
     /// The only server of a new cluster has not elected itself in time.
     #[error("this server is not the leader yet")]
     NotElected,
-    /// A learner that is to be promoted has not been admitted in time.
+    /// The leader has not admitted a learner that is to be promoted in time. Until it is admitted,
+    /// a server that started without a log acknowledges no entries.
     #[error("a learner has not acknowledged any entry")]
     NotAdmitted,
     /// The change was not committed within this time, but may still be.
@@ -78,7 +79,8 @@ pub enum ChangeError {
     /// Raft's thread did not complete the change.
     #[error("this server is shutting down, or is stuck")]
     Stopped,
-    /// openraft has refused the change, or it or the disk has failed, with this message.
+    /// openraft has refused the change, or openraft or the disk has failed. Holds the error
+    /// message.
     #[error("{0}")]
     Failed(String),
 }

@@ -1,16 +1,19 @@
-//! The leader's lease, in memory, so that a read need not ask openraft's thread for it.
+//! A copy of the leader's lease, so that a read need not ask openraft's thread. The lease is the
+//! time during which no other server can be elected, so the leader may serve reads without
+//! contacting the others.
 //!
-//! A read that does ask renews the lease here. Until it expires, other reads only compare the clock
-//! and the applied index.
+//! A read that finds no valid lease here asks openraft, and renews this copy with the answer. Until
+//! the copy expires, other reads only check the clock and the applied index.
 //!
 //! **Invariant**: the lease is revoked before this server votes, and before it lets others vote by
 //! transferring its leadership.
 //!
-//! **Invariant**: a commit index is announced here before any other server learns it. A follower can
-//! therefore never have shown a write that a read under the lease would miss.
+//! **Invariant**: a commit index is announced here before any other server learns it. A follower
+//! can therefore never have shown a write that a read under the lease would miss.
 //!
-//! **Invariant**: the lease also runs out while the machine is suspended. openraft's clock stops
-//! then, so the lease is measured in the time since boot.
+//! **Invariant**: the lease also runs out while the machine is suspended. openraft's monotonic
+//! clock stops during a suspend, so the lease is measured in the time since boot, which keeps
+//! running.
 
 use std::time::{Duration, Instant};
 
@@ -27,17 +30,22 @@ use crate::types::LogId;
 #[derive(Debug, Default)]
 pub(crate) struct Lease {
     state: Mutex<State>,
-    /// The highest commit index that a follower is known to be waiting for.
+    /// The highest index for which a follower is waiting to learn that it is committed. The link to
+    /// a follower watches this, and sends such a commit index without delay.
     pub(crate) awaited: watch::Sender<Index>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The end of the lease, as a time since boot.
+    /// The end of the lease, as a time since boot. `None` before the first renewal and after a
+    /// revocation.
     until: Option<Duration>,
+    /// The index up to which the log must be applied before a read is served. It never decreases.
     read_index: Index,
+    /// The number of revocations so far, by which a renewal detects one that happened meanwhile.
     revocations: u64,
-    /// The reading by which a later monotonic time is converted to a time since boot.
+    /// An earlier reading of both clocks. openraft reports monotonic times, and this converts them
+    /// to times since boot.
     reference: Option<Clocks>,
 }
 
@@ -48,11 +56,13 @@ pub(crate) struct Clocks {
     pub(crate) monotonic: Instant,
 }
 
-/// The start of a renewal.
+/// A renewal in progress: what was known before openraft was asked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Renewal {
+    /// The value of `State::revocations` when the renewal began.
     revocations: u64,
-    /// The end of the lease according to the last acknowledgement, unless that has passed.
+    /// The end of the lease according to the last acknowledgement by a majority. `None` if that
+    /// time has passed or is unknown.
     until: Option<Duration>,
 }
 
@@ -89,8 +99,8 @@ impl Lease {
         (since_boot < until).then_some(state.read_index)
     }
 
-    /// Starts a renewal. `acked` is when the last request that a majority has acknowledged was sent.
-    /// Call this before asking openraft.
+    /// Starts a renewal. `acked` is when the last request that a majority has acknowledged was
+    /// sent. Call this before asking openraft.
     pub(crate) fn begin_renewal(&self, now: Clocks, acked: Option<Instant>) -> Renewal {
         let mut state = self.state.lock();
         let without_lease = Renewal { revocations: state.revocations, until: None };
@@ -98,13 +108,15 @@ impl Lease {
             state.reference = Some(now);
             return without_lease;
         };
+        // An acknowledgement from before the reference cannot be converted, so it does not count.
         let Some(start) = acked.and_then(|acked| reference.earliest_since_boot(acked)) else {
             return without_lease;
         };
 
         let until = start + READ_LEASE;
         if now.since_boot >= until {
-            // After a suspend, the old reference would make every acknowledgement look too old.
+            // Take a new reference, in case the machine has been suspended since the old one. The
+            // old reference would then make every later acknowledgement look too old as well.
             state.reference = Some(now);
             return without_lease;
         }
@@ -169,6 +181,7 @@ mod tests {
         // The first renewal only takes the reference.
         lease.renew(lease.begin_renewal(now, None), Index(7));
         assert_eq!(lease.read_index(now.since_boot), None);
+        // The second one starts the lease. Its lower read index does not replace the 7.
         lease.renew(lease.begin_renewal(now, Some(now.monotonic)), Index(5));
         lease
     }

@@ -19,26 +19,28 @@
 //! `Raft::wait_until_fresh` obtains a read index from the leader, and waits until the log is
 //! applied locally up to that index. The leader answers either under its lease (the time during
 //! which no other leader can be elected) or after a majority has confirmed its leadership.
-//! Concurrent reads share one request. On the leader, reads under the lease need none (`Lease`).
+//! Concurrent reads share one request for the read index. On the leader, a read under the lease
+//! needs no request at all (`Lease`).
 //!
 //! # Startup and recovery
 //!
 //! 1. `Storage::open` locks the directory, verifies the log and loads the latest snapshot.
 //! 2. `start` applies the committed entries after the snapshot, and publishes the state once.
 //! 3. If a server is not at the address that the log records for it, it is dialled at its address
-//!    in gossip (`AddressHints`). It must prove that it knows the cluster id before it is sent
-//!    anything.
+//!    in gossip (`AddressHints`). The server that answers there must prove that it knows the
+//!    cluster id before it is sent anything.
 //! 4. If a majority is lost for good, `StoppedServer` makes one server the only voter of a new
-//!    cluster. The new cluster rejects servers that still have the old log, and those stand down
-//!    once they are shown its [`RecoveryProof`].
+//!    cluster. The new cluster rejects the servers that still have the old log. These are "left
+//!    out", and stand down (stop Raft for good) once they see the new cluster's [`RecoveryProof`].
 //!
 //! # Invariants
 //!
 //! - An acknowledged command is durable on a majority and applied on this server.
 //! - openraft never sees `ENOSPC`: the log store blocks until there is space.
 //! - openraft never sees a snapshot error, as long as the log is intact: the operation is retried.
-//! - A server that lost its log acknowledges nothing until a leader that a majority has confirmed
-//!   without it admits it, and votes for nobody until it has caught up (`VoteGuard`).
+//! - A server that lost its log acknowledges nothing until a leader admits it. To do so, the leader
+//!   must first be confirmed by a majority that does not include that server. The server also votes
+//!   for nobody until it has caught up (`VoteGuard`).
 //! - An error that a retry does not cure is logged, and reported as a [`Problem`] while it lasts.
 //! - No other crate uses openraft.
 //!
@@ -181,7 +183,8 @@ impl Raft {
         let limit = context.deadline.unwrap_or(self.node.core.write_timeout);
         let context = context.clone();
 
-        // Whichever comes first sets this: the start of the proposal, or its abandonment.
+        // The Raft thread sets this flag when it starts the proposal, and the caller sets it when
+        // it gives up waiting. Whoever sets it first decides whether the command is proposed.
         let is_claimed = Arc::new(AtomicBool::new(false));
         let claim = Arc::clone(&is_claimed);
         let proposal = async move {
@@ -237,7 +240,8 @@ impl Raft {
         &self,
         consistency: Consistency,
     ) -> Result<Index, FreshnessError> {
-        // These avoid a task on the Raft thread, and a stale read must work even if that is stuck.
+        // Stale reads and reads under the lease are answered here, which saves a task on the Raft
+        // thread. A stale read must also work while that thread is stuck.
         if consistency == Consistency::Stale {
             return Ok(*self.node.core.applied.borrow());
         }
@@ -251,8 +255,8 @@ impl Raft {
         self.node.run_on_raft_thread(wait).await.unwrap_or(Err(FreshnessError::NoLeader))
     }
 
-    /// Returns a Raft index that is applied locally, if this server can serve a default read at once:
-    /// it holds the leader's lease, and has applied all that it has reported as committed.
+    /// Returns a Raft index that is applied locally, if this server can serve a default read at
+    /// once: it holds the leader's lease, and has applied all that it has reported as committed.
     pub fn leased_read_index(&self) -> Option<Index> {
         self.node.core.leased_read_index()
     }
@@ -265,7 +269,8 @@ impl Raft {
     /// Returns the proofs of the latest recoveries that have led to this server's cluster.
     pub fn recovery_proofs(&self) -> Vec<RecoveryProof> {
         let mut proofs = self.node.log.recovery_proofs();
-        // A recovery that was interrupted has stored its proof, but has not replaced the cluster.
+        // A recovery stores its proof before the new cluster id. If it was interrupted in between,
+        // the proof names the current cluster, which has not been replaced. Withhold that proof.
         if let Some(cluster) = self.node.log.cluster_id() {
             let premature = RecoveryProof::replacing(cluster);
             proofs.retain(|proof| *proof != premature);
@@ -274,14 +279,16 @@ impl Raft {
     }
 
     /// Stops Raft for good if `proof` shows that a recovery has replaced this server's cluster. The
-    /// log is kept, and records this for later starts.
+    /// log is kept. It records that this server is left out, so the server also stands down after a
+    /// restart.
     pub async fn stand_down_if_replaced(&self, proof: RecoveryProof) {
         let expected_proof = self.node.log.cluster_id().map(RecoveryProof::replacing);
         if expected_proof != Some(proof) || self.is_left_out() {
             return;
         }
 
-        // These run concurrently, so that a full disk delays only the record, not the shutdown.
+        // These run concurrently, so that a full disk delays only the write to the log, and not the
+        // stop of Raft.
         let (recorded, ()) =
             tokio::join!(self.node.log.set_left_out(true), self.node.core.stand_down());
         if let Err(error) = recorded {
@@ -294,8 +301,9 @@ impl Raft {
         self.node.log.is_left_out()
     }
 
-    /// Returns whether the `Writer` or the Raft thread is stuck. Waiting for the disk, a restore or
-    /// a quorum does not count, and neither does a stop after an error.
+    /// Returns whether the `Writer` or the Raft thread is stuck, that is, makes no progress and has
+    /// no reason to wait. Waiting for the disk, a restore or a quorum does not count, and neither
+    /// does a stop after an error.
     pub fn is_stuck(&self) -> bool {
         self.node.core.problems.has(problem::ProblemKind::Stuck)
     }
@@ -373,8 +381,9 @@ impl Raft {
         self.node.run_on_raft_thread(step_down).await.unwrap_or(true)
     }
 
-    /// If this server is the leader, makes one attempt to transfer leadership to `target`, or else to
-    /// any voter. Waits a few seconds at most. Returns whether this server is no longer the leader.
+    /// If this server is the leader, makes one attempt to transfer leadership to `target`, or else
+    /// to any voter. Waits a few seconds at most. Returns whether this server is no longer the
+    /// leader.
     pub async fn transfer_leadership(&self, target: Option<ServerId>) -> bool {
         let core = self.node.core.clone();
         let transfer = async move { core.transfer_leadership(target).await };

@@ -67,7 +67,8 @@ pub(super) trait PeerService: Send + Sync + 'static {
     async fn vote(&self, request: VoteRequest, pre_vote: bool)
     -> Result<VoteResponse, NodeFailure>;
 
-    /// Handles the answer to [`AppendResponse::NotAdmitted`].
+    /// Handles the leader's admission of this server, which this server has requested by responding
+    /// with [`AppendResponse::NotAdmitted`].
     async fn admit(&self, admission: Admission) -> Result<(), NodeFailure>;
 
     /// Records that a follower has been able to call this server.
@@ -141,7 +142,8 @@ pub(super) enum PeerError {
 /// identity requests; openraft sends the replication and election requests itself.
 #[async_trait]
 pub(super) trait PeerClient: Send + Sync + 'static {
-    /// Forwards commands to the presumed leader. Returns one result per command.
+    /// Forwards commands to the presumed leader. The outer error means that the leader has not
+    /// responded. Otherwise there is one result per command.
     async fn propose(
         &self,
         leader: ServerId,
@@ -150,7 +152,8 @@ pub(super) trait PeerClient: Send + Sync + 'static {
     ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError>;
 
     /// Asks the leader for the Raft index up to which the log must be applied before a read is
-    /// served.
+    /// served. The outer error means that the leader has not responded, and the inner one is the
+    /// leader's refusal.
     async fn read_index(
         &self,
         leader: ServerId,

@@ -30,13 +30,15 @@ pub enum Problem {
     /// What the leader sends cannot be accepted, for this reason.
     #[display("it cannot catch up with the leader: {_0}")]
     CannotFollow(String),
-    /// The servers with these names respond to this leader, but cannot call it.
+    /// The servers with these names respond to this leader's requests, but their own requests do
+    /// not reach it.
     #[display("{_0} cannot call this leader, and so cannot forward writes")]
     CannotBeCalled(String),
     /// A write of the log takes this long.
     #[display("its disk is slow: a write of the log takes {} ms", _0.as_millis())]
     SlowDisk(Duration),
-    /// The server has rejected requests for a while, because the leader has not admitted it.
+    /// This server has started without a complete log, and has been waiting for a while for the
+    /// leader to admit it. Until then it accepts no entries.
     #[display("it has started without a complete log, and the leader has not admitted it")]
     NotAdmitted,
     /// A restore, or the installation of the leader's snapshot, has been running for a while.

@@ -124,8 +124,9 @@ impl StoppedServer {
 
     /// Makes this server the only member of a new cluster, keeping its whole log.
     ///
-    /// With `discard_from`, the log is kept only up to the entry before that one. This is for an entry
-    /// that no server can apply: neither it nor any later entry has been acknowledged.
+    /// With `discard_from`, the entry at that index and all later ones are discarded. This is meant
+    /// for an entry that no server can apply. No acknowledged write is lost then, because a write
+    /// is acknowledged only once it has been applied.
     ///
     /// # Errors
     /// [`RecoverError::NoMembership`], [`RecoverError::NotDiscardable`] or [`RecoverError::Io`].
@@ -150,6 +151,7 @@ impl StoppedServer {
         let peers = BTreeMap::from([(self.id, peer.clone())]);
         let membership = Membership::new(vec![[self.id].into()], peers);
 
+        // The proof is derived from the old cluster id, so store it before that id is overwritten.
         if let Some(replaced) = self.log.cluster_id() {
             let proofs = RecoveryProof::replacing(replaced).append_to(self.log.recovery_proofs());
             self.log.set_recovery_proofs(proofs).await?;
@@ -160,6 +162,7 @@ impl StoppedServer {
         self.log.save_vote(&vote).await?;
 
         if last_kept != last_log_id {
+            // The commit index must not point at a discarded entry.
             let committed = self.log.read_committed().await?;
             self.log.save_committed(committed.min(Some(last_kept))).await?;
             self.log.truncate_after(Some(last_kept)).await?;
@@ -172,12 +175,14 @@ impl StoppedServer {
 
         // This log now defines the cluster's history, so nothing can be missing from it.
         self.log.set_complete().await?;
-        // Recovering from a server that an earlier recovery has left out undoes that one.
+        // An earlier recovery may have left this server out. Recovering from its log undoes that
+        // earlier recovery, so the server must no longer stand down.
         self.log.set_left_out(false).await?;
         Ok(peer)
     }
 
-    /// Returns the entry before `index`, provided that the entries from `index` on can be discarded.
+    /// Returns the entry before `index`, provided that the entries from `index` on can be
+    /// discarded.
     async fn entry_before(&mut self, index: u64, last: LogId) -> Result<LogId, RecoverError> {
         let snapshot_end = latest_snapshot(&self.directory)?.and_then(|meta| meta.last_log_id);
         // Entry 0 is the first membership, so there is always an entry to keep.
@@ -187,7 +192,8 @@ impl StoppedServer {
             return Err(not_discardable);
         }
 
-        // The log may have been purged up to the end of the snapshot.
+        // The entry before `first` is the last one that the snapshot covers. It may have been
+        // purged from the log, so take its id from the snapshot.
         if let Some(end) = snapshot_end
             && index == first
         {

@@ -1,9 +1,10 @@
-//! The proof that a cluster has been recovered, on which the servers that were left out stand down.
+//! The proof that a recovery has replaced a cluster with a new one. A server that still belongs to
+//! the old cluster stands down (stops Raft) when it sees the proof.
 //!
-//! It is an HMAC-SHA-256 (RFC 2104), cut to 128 bits and keyed with the id of the cluster that the
-//! recovery has replaced. Only a server of that cluster can create or check it, and it does not reveal
-//! the id, so it can be announced in gossip. It needs no protection against replay: what it says
-//! stays true, because every recovery creates a new id.
+//! The proof is an HMAC-SHA-256 (RFC 2104), cut to 128 bits and keyed with the id of the old
+//! cluster. Only a server of that cluster can create or check it. It does not reveal the id, so it
+//! can be announced in gossip. A replay does no harm: every recovery creates a new id, so a cluster
+//! that has been replaced stays replaced.
 
 use std::num::ParseIntError;
 use std::str::FromStr;
@@ -33,8 +34,9 @@ impl RecoveryProof {
         Self(u128::from_be_bytes(*first_half))
     }
 
-    /// Returns `earlier` followed by this proof, without those in between if there are too many.
-    /// The first is kept, because the usual reason for many is one recovery that took several attempts.
+    /// Returns `earlier` with this proof appended. If that exceeds [`MAX_PROOFS`], the second
+    /// oldest proof is dropped. The oldest is kept, because many proofs usually come from one
+    /// recovery that took several attempts, and only the oldest names the original cluster.
     pub(crate) fn append_to(self, mut earlier: Vec<Self>) -> Vec<Self> {
         // The proof is already in the list if an interrupted recovery is being repeated.
         earlier.retain(|proof| *proof != self);
@@ -78,6 +80,7 @@ mod tests {
     #[test]
     fn first_and_latest_proofs_are_kept() {
         let mut proofs = Vec::new();
+        // The fourth proof pushes out the second. Repeating the fourth changes nothing.
         for cluster in [1, 2, 3, 4, 4] {
             proofs = RecoveryProof::replacing(cluster).append_to(proofs);
         }

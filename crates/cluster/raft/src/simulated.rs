@@ -86,6 +86,7 @@ impl SimulatedNetwork {
             to: id,
             signals: Signals::default(),
         };
+        // The simulated network has no handshake, so nothing listens for the cluster id.
         let cluster = watch::channel(None).0;
         NetworkParts { network: connection.clone(), peer_client: Arc::new(connection), cluster }
     }
@@ -137,7 +138,8 @@ impl SimulatedNetwork {
         state.blocked_calls.clear();
     }
 
-    /// Drops the requests of `from` to `to`, as a firewall in front of that server's port does.
+    /// Drops the requests that `from` sends to `to`, as a firewall in front of the port of `to`
+    /// does. Requests in the other direction, and their responses, still arrive.
     pub(super) fn block_calls(&self, from: ServerId, to: ServerId) {
         self.state().blocked_calls.insert((from, to));
     }
@@ -252,6 +254,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> AppendOutcome {
+        // Keep the invariants of `Lease`, as the real transport does.
         self.signals.lease.announce(request.leader_commit);
         let range = AppendRange::of(&request);
         let response = self.raft_call(async |node| node.append(request).await).await?;
@@ -301,6 +304,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: TransferLeaderRequest<Types>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        // The successor does not wait for the lease to expire.
         self.signals.lease.revoke();
         self.raft_call(async |node| node.transfer_leadership(request).await).await
     }

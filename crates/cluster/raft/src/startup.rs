@@ -29,8 +29,8 @@ pub async fn start(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
-    // The network is created before the node, so it learns the cluster id through a channel once
-    // the node has one.
+    // The network needs the cluster id, but is created before the node that knows it. The node
+    // therefore sends the id through this channel.
     let (cluster, cluster_rx) = watch::channel(None);
     let id = storage.config.id;
     let tls = storage.config.tls.clone();

@@ -95,8 +95,8 @@ impl Status {
         }
     }
 
-    /// Makes this the status of a server that has been stuck since `since`, and so has missed whatever
-    /// has happened after that.
+    /// Updates the status of a server that has been stuck since `since`. Such a server has missed
+    /// whatever happened after that time, so it can no longer tell who the leader is.
     pub(super) fn mark_stuck(&mut self, since: Instant) {
         if self.role == Role::Leader {
             self.role = Role::Follower;
@@ -115,8 +115,9 @@ impl Status {
     /// Returns whether the local server, `local_id`, has a complete copy of the cluster's state,
     /// even if that copy is outdated.
     ///
-    /// This is true of the leader, of a voter, and of a learner that has applied everything that it
-    /// knows to be committed. It is false of a new server until that server has caught up.
+    /// This is true of the leader. Any other server must be a member whose log is complete and has
+    /// been applied at least in part. A learner must also have applied everything that it knows to
+    /// be committed. So this is false of a new server until it has caught up.
     pub fn has_state(&self, local_id: ServerId) -> bool {
         let is_local_with_state = |server: &Server| {
             server.id == local_id && (server.voter || self.applied >= self.committed)

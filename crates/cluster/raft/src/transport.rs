@@ -11,6 +11,7 @@ use crate::types::Types;
 pub(crate) trait Transport:
     RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = SnapshotImage>>
 {
-    /// Sets where the network reports on the requests that it sends.
+    /// Sets the [`Signals`] through which the network notifies the node of the requests that it
+    /// sends.
     fn with_signals(self, signals: Signals) -> Self;
 }

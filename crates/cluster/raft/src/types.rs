@@ -58,13 +58,16 @@ pub(super) struct Incarnation(pub(super) u128);
 /// entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Admission {
-    /// The run of the server that asked for it.
+    /// The run of the server that asked to be admitted. The admission is not valid for a later run.
     pub(super) incarnation: Incarnation,
     /// The leader and its term.
     pub(super) leader: Vote,
-    /// The index of an entry that follows everything that the server can have acknowledged before.
+    /// The index of the blank entry that the leader has committed to confirm its leadership. It
+    /// comes after every entry that the admitted server can have acknowledged before it lost its
+    /// log.
     pub(super) entry: u64,
-    /// The proofs of the cluster's recoveries, which every server of it announces.
+    /// The proofs of the cluster's recoveries. The admitted server needs them, because every server
+    /// of the cluster announces them.
     pub(super) recovery_proofs: Vec<RecoveryProof>,
 }
 
@@ -72,7 +75,8 @@ impl From<AppendResult> for AppendResponse {
     fn from(result: AppendResult) -> Self {
         match result {
             Ok(_) => Self::Success,
-            // Without the hint, the leader finds the last common entry by bisection.
+            // openraft's hint at where the logs diverge is not sent. The leader finds the last
+            // common entry by bisection instead.
             Err(AppendError::Conflict { .. }) => Self::Conflict,
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
         }

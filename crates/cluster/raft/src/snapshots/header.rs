@@ -135,13 +135,14 @@ pub(crate) mod tests {
             (ServerId(8), peer("two", 2)),
             (ServerId(u128::MAX), peer("three", 3)),
         ]);
-        let configs =
+        // Server 8 is losing its vote, and the third server is the learner.
+        let voter_sets =
             vec![BTreeSet::from([ServerId(7), ServerId(8)]), BTreeSet::from([ServerId(7)])];
         SnapshotMeta {
             last_log_id: Some(LogId::new(leader, index)),
             last_membership: StoredMembership::new(
                 Some(LogId::new(leader, 5)),
-                Membership::new(configs, peers).unwrap(),
+                Membership::new(voter_sets, peers).unwrap(),
             ),
         }
     }

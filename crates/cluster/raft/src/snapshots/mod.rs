@@ -118,8 +118,8 @@ pub(super) struct PartialSnapshot {
     sink: Sink,
     written: u64,
     max_bytes: u64,
-    /// For a snapshot from another server, the slot that entitles it to be received. Only one
-    /// snapshot is received at a time.
+    /// Only one snapshot is received at a time, and the transfer that holds the slot is that one.
+    /// `None` for a snapshot that this server writes itself.
     slot: Option<Arc<ReceiveSlot>>,
 }
 
@@ -167,8 +167,8 @@ impl io::Write for PartialSnapshot {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let length = self.written + bytes.len() as u64;
         let limit = self.max_bytes;
-        // The size is not announced, so this limit is all that stops a sender from filling the
-        // disk.
+        // The sender does not announce the snapshot's size, so only this limit stops it from
+        // filling the disk.
         if length > limit {
             let text = format!("the snapshot exceeds {limit} bytes");
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));

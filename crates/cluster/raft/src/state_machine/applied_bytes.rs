@@ -9,11 +9,12 @@ use herald_types::Index;
 /// Bytes of commands that trigger the next snapshot. The log also retains about this many bytes
 /// after a snapshot.
 const COMPACTION_BYTES: u64 = 64 << 20;
-/// The number of marks that are taken while the threshold's worth of bytes is applied.
+/// The number of [`Mark`]s that are recorded per `AppliedBytes::threshold` bytes applied.
 const MARKS_PER_THRESHOLD: u64 = 8;
-/// The log counts as large once it has grown by the threshold divided by this.
+/// The log counts as large once it has grown by `threshold / LARGE_LOG_DIVISOR` bytes (16 MiB).
 const LARGE_LOG_DIVISOR: u64 = 4;
-/// The log counts as idle if it has grown by at most the threshold divided by this.
+/// The log counts as idle if it grows by at most `threshold / IDLE_LOG_DIVISOR` bytes (64 KiB)
+/// while the compaction task watches it.
 const IDLE_LOG_DIVISOR: u64 = 1_024;
 
 /// The bytes applied since this server started.
@@ -21,8 +22,9 @@ const IDLE_LOG_DIVISOR: u64 = 1_024;
 pub(crate) struct AppliedBytes {
     /// The number of bytes that triggers a snapshot, and that the log retains.
     threshold: u64,
-    /// The minimum number of applied bytes between two consecutive samples in `marks`.
+    /// The minimum number of applied bytes between two consecutive marks.
     step: u64,
+    /// The bytes of all commands applied so far.
     total: u64,
     /// The total when the last snapshot was taken.
     at_snapshot: u64,
@@ -30,7 +32,7 @@ pub(crate) struct AppliedBytes {
     at_full_purge: u64,
     /// The last applied index.
     last: Index,
-    /// Samples taken once per `step` bytes, oldest first.
+    /// One mark per `step` bytes, oldest first. They translate a number of bytes to a log index.
     marks: VecDeque<Mark>,
 }
 
@@ -92,14 +94,16 @@ impl AppliedBytes {
         self.total - self.at_snapshot >= self.threshold
     }
 
-    /// Returns the total, if the log has grown by enough to be worth emptying once it is idle.
+    /// Returns the total bytes applied, if the log has grown enough to be worth emptying once it is
+    /// idle. To find out whether it is idle, wait and pass the total to [`Self::take_idle_index`].
     pub(crate) fn total_if_large(&self) -> Option<u64> {
         let growth = self.total - self.at_full_purge;
         (growth >= self.threshold / LARGE_LOG_DIVISOR).then_some(self.total)
     }
 
-    /// Returns the last applied index if hardly anything was applied since the total was `earlier`, and
-    /// records that the log is purged up to there.
+    /// Returns the last applied index if the log is idle, that is, if hardly anything has been
+    /// applied since the total was `earlier`. The caller is then expected to purge the log up to
+    /// that index, so the log no longer counts as large.
     pub(crate) fn take_idle_index(&mut self, earlier: u64) -> Option<Index> {
         let growth = self.total - earlier;
         if growth > self.threshold / IDLE_LOG_DIVISOR {
@@ -109,8 +113,9 @@ impl AppliedBytes {
         Some(self.last)
     }
 
-    /// Returns the index up to which the log can be purged. Enough entries remain after it for a
-    /// server that was briefly offline to catch up without a snapshot.
+    /// Returns the index up to which the log can be purged, or `None` if the log is still too
+    /// small. At least `threshold` bytes of entries remain after that index, so that a server that
+    /// was briefly offline can catch up without a snapshot.
     pub(crate) fn purge_index(&self) -> Option<Index> {
         let oldest = self.marks.front()?;
         (self.total - oldest.total >= self.threshold).then_some(oldest.index)
@@ -123,6 +128,8 @@ mod tests {
 
     #[test]
     fn large_log_is_purged_once_and_only_when_idle() {
+        // With this threshold, the log is large from 1,024 bytes on, and idle if it has grown by at
+        // most 4 bytes.
         let mut applied = AppliedBytes::new(4_096);
         applied.add(Index(1), 1_000);
         assert_eq!(applied.total_if_large(), None);
@@ -162,6 +169,7 @@ mod tests {
             assert_eq!(applied.purge_index(), None);
         }
 
+        // Each entry gets a mark, and the last 8 entries make up the 800 bytes that are retained.
         for index in 9..=1_000 {
             applied.add(Index(index), 100);
             assert_eq!(applied.purge_index(), Some(Index(index - 8)));
@@ -183,6 +191,7 @@ mod tests {
             }
         }
 
+        // There is one mark per 100 entries. The newest one with 800 bytes after it is at 200.
         assert_eq!(checks, 10);
         assert_eq!(applied.purge_index(), Some(Index(200)));
     }

@@ -6,7 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use herald_store::{Command, CorruptState};
 use herald_types::Index;
 
-/// Runs `apply` on the commands, which it must take one at a time.
+/// Runs `apply` on the commands. `apply` must apply each command before it takes the next from the
+/// iterator, because a panic is blamed on the command that was taken last.
 ///
 /// # Errors
 /// `apply` has failed or panicked. Its state must not be used again.
@@ -21,7 +22,8 @@ pub(super) fn apply_guarded<T>(
     let mut remaining = commands.into_iter();
     let mut commands = std::iter::from_fn(|| {
         let next = remaining.next();
-        // Once all are taken, they are published together, so any of them may be the cause.
+        // After the last command, `apply` publishes all changes together. Any command may be the
+        // cause of a panic there, so the error names the first.
         current.set(next.as_ref().map_or(first, |(index, _)| *index));
         next
     });
@@ -63,6 +65,7 @@ mod tests {
     #[test]
     fn panic_after_the_last_command_names_the_first_entry() {
         let applied = apply_guarded(entries_4_to_8(), |commands| {
+            // This takes all five commands and then panics on purpose.
             assert_eq!(commands.count(), 0, "publishing fails");
             Ok(())
         });

@@ -2,7 +2,8 @@
 //! builds and installs snapshots.
 //!
 //! The submodule `thread` runs the writer on its own thread, since applying is CPU-bound and must
-//! not block other tasks. Only a few small writes are applied in place.
+//! not block other tasks. Only small batches of quick commands are applied directly on the Raft
+//! thread.
 //!
 //! Only the log and the snapshots are durable. The state itself is in memory, so on startup
 //! `recovery` loads the latest snapshot and applies the log after it.
@@ -52,8 +53,8 @@ pub(super) use recovery::recover;
 const MAX_BATCH_LENGTH: usize = 512;
 /// The delays before a failed snapshot operation is retried.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
-/// The delays while the disk is full. They grow longer, because each attempt uses disk space that the
-/// log needs.
+/// The delays while the disk is full. They grow longer, because each attempt uses disk space that
+/// the log needs.
 const DISK_FULL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 /// The store, as openraft's state machine.
@@ -127,6 +128,7 @@ impl StateMachine {
             responders.push(responder);
         }
 
+        // The monitor reports the writer as stuck if it keeps seeing the same first index.
         let first = committed.first().map_or(0, |entry| entry.index.0);
         let _applying = self.progress.activity.begin(Work::Applying(first));
         let outcomes = self.thread.apply(committed).await?;
@@ -190,14 +192,15 @@ impl RaftStateMachine<Types> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotImage,
     ) -> io::Result<()> {
+        // This may take minutes. Mark it, so that the monitor does not report the writer as stuck.
         let _restoring = self.progress.activity.begin(Work::Restoring);
 
         let snapshots = self.snapshots.clone();
         let expected = meta.clone();
         let image = snapshot.clone();
         let load = move || load_snapshot(&snapshots, &expected, &image);
-        // The log already depends on this snapshot, so there is no way to continue if the snapshot
-        // is corrupt or missing.
+        // By now the log relies on this snapshot to replace its earlier entries. A corrupt or
+        // missing snapshot is therefore fatal, and only other errors are retried.
         let LoadedSnapshot { meta: stored_meta, state } =
             retry(&self.progress, is_corrupt_or_missing, load).await?;
 

@@ -74,7 +74,8 @@ pub(crate) async fn recover(
     Ok((writer, position))
 }
 
-/// Sends the entries after `position`, up to `committed`, to be applied, and advances `position`.
+/// Reads the entries after `position` up to `committed`, and sends their commands to `chunks` to be
+/// applied. Advances `position` past each entry.
 async fn read_log(
     log: &mut LogStore,
     committed: Option<LogId>,

@@ -18,7 +18,7 @@ use super::{ApplyProgress, activity};
 
 /// Maximum length of a batch that is applied without the thread.
 const MAX_INLINE_ENTRIES: usize = 8;
-/// Maximum size of its commands in total.
+/// Maximum total size of the commands in a batch that is applied without the thread.
 const MAX_INLINE_BYTES: usize = 16 << 10;
 
 /// A committed log entry.
@@ -29,8 +29,10 @@ pub(super) struct CommittedEntry {
     pub(super) command: Option<Bytes>,
 }
 
+/// One item per entry of a batch; `None` for an entry that has no command.
 type Outcomes = Vec<Option<Outcome>>;
 
+/// A request to the apply thread, with the channel for the reply.
 #[derive(Debug)]
 enum Request {
     Apply(Vec<CommittedEntry>, oneshot::Sender<io::Result<Outcomes>>),
@@ -42,7 +44,8 @@ enum Request {
 #[derive(Debug)]
 pub(super) struct ApplyThread {
     requests: mpsc::Sender<Request>,
-    /// Never contended, because the state machine awaits each request.
+    /// Shared with the thread, so that small batches can be applied without it. The lock is never
+    /// contended, because the state machine awaits each request.
     pub(super) applier: Arc<Mutex<Applier>>,
 }
 
@@ -77,7 +80,8 @@ impl ApplyThread {
     /// # Errors
     /// An entry cannot be applied; nothing of the batch is published.
     pub(super) async fn apply(&self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
-        // Two hand-offs between threads cost several times as much as a small write.
+        // Apply a small batch right here. Handing it to the thread and back would cost several
+        // times as much as applying it.
         if is_small(&batch) {
             let commands = decode_all(&batch)?;
             if commands.iter().all(|(_, command)| command.is_quick()) {
@@ -118,7 +122,8 @@ fn is_small(batch: &[CommittedEntry]) -> bool {
     total_bytes <= MAX_INLINE_BYTES
 }
 
-/// Decodes the commands of a batch. This comes first, so that a bad entry leaves nothing applied.
+/// Decodes the commands of a batch. All are decoded before any is applied, so that an unreadable
+/// entry leaves nothing of its batch applied.
 fn decode_all(batch: &[CommittedEntry]) -> io::Result<Vec<(Index, Command)>> {
     let mut commands = Vec::new();
     for entry in batch {
@@ -129,6 +134,7 @@ fn decode_all(batch: &[CommittedEntry]) -> io::Result<Vec<(Index, Command)>> {
     Ok(commands)
 }
 
+/// The store's writer, and the progress that it reports after each batch.
 #[derive(Debug)]
 pub(super) struct Applier {
     writer: Writer,
@@ -155,6 +161,8 @@ impl Applier {
     ) -> io::Result<Outcomes> {
         let start = clock::monotonic();
         let last = batch.last().map(|entry| entry.index);
+        // A restore may take minutes. Mark it, so that the monitor does not report the writer as
+        // stuck.
         let is_restore = commands.iter().any(|(_, command)| command.is_restore());
         let _restoring = if is_restore {
             Some(self.progress.activity.begin(activity::Work::Restoring))

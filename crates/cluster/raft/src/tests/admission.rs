@@ -1,4 +1,5 @@
-//! Tests of voters that return without their log.
+//! Tests of servers that start without their log. Such a server acknowledges nothing until the
+//! leader has admitted it.
 
 use super::*;
 
@@ -36,6 +37,8 @@ async fn server_that_lost_its_log_does_not_confirm_a_deposed_leader() {
     let acknowledged = cluster.server(successor).write().await;
     let wiped = if successor == one { other } else { one };
 
+    // The successor's follower returns without its log, and can reach only the deposed leader. The
+    // two would be a majority, but both lack the acknowledged write.
     let config = cluster.wipe(wiped).await;
     cluster.network.isolate(successor);
     cluster.network.reconnect(deposed, wiped);
@@ -101,6 +104,8 @@ async fn learners_that_are_promoted_at_once_are_admitted_first() {
         raft.change_membership(add).await.unwrap();
     }
 
+    // The learners start only while the promotion is running, so it has to wait for their
+    // admission.
     let promote = MembershipChange::Promote([ServerId(2), ServerId(3)].into());
     let start_learners = async {
         for learner in learners {

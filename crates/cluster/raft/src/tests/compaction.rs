@@ -56,6 +56,7 @@ async fn a_few_large_entries_trigger_compaction() {
 
 #[tokio::test]
 async fn damaged_snapshot_at_the_leader_is_replaced() {
+    // The snapshot is either corrupted or removed.
     let damages: [fn(&std::path::Path); 2] = [
         |path| {
             let mut bytes = std::fs::read(path).unwrap();
@@ -73,6 +74,7 @@ async fn damaged_snapshot_at_the_leader_is_replaced() {
             damage(&snapshot.unwrap().path());
         }
 
+        // The log is purged, so a new server can catch up only from a snapshot.
         let new = config(2, None);
         let add = MembershipChange::AddLearner(new.id, new.peer.clone());
         cluster.start_server(new).await;

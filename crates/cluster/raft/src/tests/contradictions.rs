@@ -81,12 +81,13 @@ async fn leadership_transfer_to_a_non_voter_is_rejected() {
     let term = cluster.leader().await.status().term;
     let is_follower = |server: &&TestServer| server.id() != leader;
     let follower = cluster.servers.iter().find(is_follower).unwrap();
+    // `STRANGER` asks for a vote, and claims that the leader has transferred leadership to it.
     let vote = VoteOf::<Types>::new(term + 1, STRANGER);
     let mut request = openraft::raft::VoteRequest::new(vote, Some(stranger_log_id(term, 1_000)));
     request.leadership_transfer_from = Some(VoteOf::<Types>::new_committed(term, leader));
 
-    // `false` makes this a real vote request, not a pre-vote.
-    let rejected = follower.raft.node.vote(request, false).await;
+    let is_pre_vote = false;
+    let rejected = follower.raft.node.vote(request, is_pre_vote).await;
     assert!(rejected.is_err(), "{rejected:?}");
     assert_eq!(follower.raft.node.log_position().term, term);
     cluster.stop().await;
@@ -101,7 +102,8 @@ async fn server_that_has_only_voted_is_not_initialized() {
     // A new server votes only for a candidate whose log ends at the bootstrap entry, index 0.
     let request = openraft::raft::VoteRequest::new(vote, Some(stranger_log_id(0, 0)));
 
-    let response = node.vote(request, false).await.unwrap();
+    let is_pre_vote = false;
+    let response = node.vote(request, is_pre_vote).await.unwrap();
     assert!(response.vote_granted);
     assert!(!node.is_initialized());
     assert_eq!(node.log_position().term, 1);

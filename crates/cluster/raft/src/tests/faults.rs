@@ -40,6 +40,7 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
 
     // The isolated server still serves stale reads.
     let stale = isolated.raft.wait_until_fresh(Consistency::Stale).await.unwrap();
+    // It has the write from before the partition, but not the new leader's write.
     assert!((before..index).contains(&stale));
     assert_eq!(isolated.status().leader, None);
 
@@ -110,6 +111,7 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
     others[0].write().await;
 
     tokio::time::sleep(SEVERAL_ELECTIONS).await;
+    // Replacing the leader may take a few elections, and each raises the term.
     let terms = cluster.servers.iter().map(|server| server.status().term);
     assert!(terms.max().unwrap() <= term + 4, "elections did not stop");
     let written = others[0].write().await;
@@ -250,6 +252,8 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
     let [deposed, ..] = cluster.roles().await;
     let old = cluster.server(deposed);
     cluster.network.isolate(deposed);
+    // The isolated leader appends entries that are never committed, so its log diverges and reaches
+    // past the end of the snapshot below.
     for _ in 0..20 {
         let lost = Proposal(herald_store::stored::encode(&command("lost")));
         old.raft.node.core.openraft.write(lost).await.unwrap();
@@ -272,8 +276,8 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
 
 #[tokio::test]
 async fn follower_reports_the_backlog_of_the_leader_as_such() {
-    // Filling the backlog can take many seconds on a busy machine. Meanwhile the leader must neither
-    // count as stuck nor lose an election.
+    // Filling the backlog can take many seconds on a busy machine. Meanwhile the leader must
+    // neither count as stuck nor lose an election.
     let with_long_timeouts = |number| Config {
         monitor_interval: Duration::from_secs(60),
         multiplier: 10,
@@ -287,6 +291,8 @@ async fn follower_reports_the_backlog_of_the_leader_as_such() {
     // As with a slow disk, the leader's writes stay in its backlog.
     let blocker = leader.block_writer().await;
     let context = RequestContext::default();
+    // The backlog holds 64 MiB, so 21 commands of 3 MiB fit. The 22nd is rejected at once, and so
+    // is the first to finish.
     let large = || super::compaction::large_command(3 << 20);
     let mut pending: FuturesUnordered<_> =
         (0..22).map(|_| leader.raft.propose(&context, large())).collect();

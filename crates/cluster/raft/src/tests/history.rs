@@ -141,6 +141,7 @@ async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
         4 => network.set_faults(random.random_range(0..200), Duration::from_millis(30)),
         5 => network.set_faults(0, Duration::from_millis(random.random_range(0..300))),
         6 => drop(leader.raft.step_down().await),
+        // Two of the nine cases clear all faults, and restore the network's default delay.
         _ => {
             network.heal();
             network.set_faults(0, Duration::from_millis(2));

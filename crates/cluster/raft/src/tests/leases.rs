@@ -4,8 +4,8 @@ use herald_runtime::clock;
 
 use super::*;
 
-/// How long every server refuses other candidates after a heartbeat, whatever its
-/// `raft_multiplier`.
+/// For at least this long after a heartbeat, every server refuses to vote for another candidate,
+/// whatever its `raft_multiplier`. The leader's lease relies on this promise.
 const PROMISE: Duration = Duration::from_millis(400);
 
 #[tokio::test]
@@ -17,12 +17,15 @@ async fn restarted_follower_is_not_elected_within_the_lease_that_it_has_renewed(
         cluster.leader().await.write().await;
         cluster.converge().await;
         let [leader, cut_off, restarted] = cluster.roles().await;
+        // Once `cut_off` has given up on the leader, the lease rests on `restarted` alone.
         cluster.network.separate(leader, cut_off);
         eventually("the follower would vote for another server", async || {
             cluster.server(cut_off).status().leader.is_none()
         })
         .await;
 
+        // The two followers are a majority. They could elect a leader at once if the restart made
+        // `restarted` forget its promise.
         cluster.network.separate(leader, restarted);
         let separated_at = clock::now();
         let config = cluster.stop_server(restarted).await;

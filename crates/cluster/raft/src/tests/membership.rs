@@ -67,7 +67,8 @@ async fn lease_ends_with_a_leadership_transfer() {
     let index = leader.write().await;
     assert!(leader.raft.leased_read_index().is_none_or(|read_index| read_index >= index));
 
-    // The successor does not wait for the lease to expire.
+    // The successor is elected without waiting for the lease to expire, so the transfer itself must
+    // end the lease.
     assert!(leader.raft.step_down().await);
     assert_eq!(leader.raft.leased_read_index(), None);
     cluster.stop().await;
@@ -150,6 +151,7 @@ async fn cluster_size_is_limited() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let peer = leader.config.peer.clone();
+    // The leader is server 1, so this fills the cluster to its limit of 64.
     for number in 2..=64 {
         let learner = MembershipChange::AddLearner(ServerId(number), peer.clone());
         assert_eq!(leader.raft.change_membership(learner).await, Ok(()));
@@ -209,8 +211,12 @@ async fn interrupted_change_can_be_completed() {
     network.isolate(leader.id());
     let openraft = leader.raft.node.core.openraft.clone();
     let promote = ChangeMembers::AddVoterIds(BTreeSet::from([second.id(), third.id()]));
+    let keep_removed_as_learners = true;
+    // Leaving the `select!` drops the change, so its second step never runs.
     tokio::select! {
-        changed = openraft.change_membership(promote, true) => panic!("{changed:?}"),
+        changed = openraft.change_membership(promote, keep_removed_as_learners) => {
+            panic!("{changed:?}")
+        }
         () = eventually("joint consensus begins", async || leader.status().joint_consensus) => {}
     }
     network.heal();

@@ -61,7 +61,8 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
     assert!(held.is_ok(), "timed out waiting until: {what}");
 }
 
-/// Returns a command that deregisters `node`.
+/// Returns a command that deregisters `node`. It is applied even if no such node exists, so tests
+/// use it wherever they need some write.
 fn command(node: &str) -> Command {
     Command::new(
         rand::random(),
@@ -124,8 +125,9 @@ impl TestServer {
         }
     }
 
-    /// Keeps the `Writer` from applying large commands until the result is dropped. A small one would
-    /// block the Raft thread.
+    /// Blocks the store's `Writer` until the result is dropped. Meanwhile, propose only large
+    /// commands. A small one may be applied on the Raft thread, and would then block that thread
+    /// too.
     async fn block_writer(&self) -> Blocker {
         let openraft = &self.raft.node.core.openraft;
         let applier = openraft
@@ -136,6 +138,7 @@ impl TestServer {
         let (blocker, block) = Blocker::new();
         let (locked, is_locked) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || {
+            // Commands are applied under this lock, so holding it blocks the `Writer`.
             let _applier = applier.lock();
             locked.send(()).unwrap();
             block();
@@ -246,7 +249,8 @@ impl Cluster {
         server.expect("the server is running")
     }
 
-    /// Waits for the leader of three servers, and returns its id followed by those of its followers.
+    /// Waits for the leader of three servers, and returns its id followed by those of its
+    /// followers.
     async fn roles(&mut self) -> [ServerId; 3] {
         let leader = self.leader().await.id();
         let mut followers = (1..=3).map(ServerId).filter(|id| *id != leader);

@@ -14,7 +14,8 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     let index = cluster.leader().await.write().await;
     cluster.converge().await;
-    // The simulated network has no handshake, in which the servers would learn the id.
+    // Servers learn the cluster id in the handshake. The simulated network has none, so set the id
+    // by hand.
     for server in &cluster.servers {
         server.raft.node.log.set_cluster_id(1).await.unwrap();
     }
@@ -55,10 +56,12 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let third = TestServer::start(third, &network).await.unwrap();
     assert_ne!(third.raft.node.cluster_id(), first.raft.node.cluster_id());
 
-    // It stands down on the proof that every server of the new cluster has, and on no other.
+    // Every server of the new cluster has the proof that the old cluster was replaced. The third
+    // server stands down on that proof, but not on the proof for an unrelated cluster.
     let proofs = second.raft.recovery_proofs();
     assert_eq!(proofs, first.raft.recovery_proofs());
-    third.raft.stand_down_if_replaced(RecoveryProof::replacing(7)).await;
+    let unrelated_proof = RecoveryProof::replacing(7);
+    third.raft.stand_down_if_replaced(unrelated_proof).await;
     assert!(!third.raft.is_left_out());
     for server in [&first, &third] {
         server.raft.stand_down_if_replaced(proofs[0]).await;
@@ -77,7 +80,8 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     assert_recovery_can_be_undone(third.stop().await, proofs[0], index).await;
 }
 
-/// Recovers from a server that `proof` has made stand down, and whose log reaches `index`.
+/// Runs a second recovery on a server that has stood down because of `proof`. Asserts that the
+/// server then ignores `proof`, and continues its log after `index`.
 async fn assert_recovery_can_be_undone(config: Config, proof: RecoveryProof, index: Index) {
     let directory = config.directory.as_ref().unwrap();
     let mut stopped = StoppedServer::open(directory).await.unwrap();
@@ -131,6 +135,7 @@ async fn cluster_starts_again_without_an_entry_that_no_server_can_apply() {
     let data_dir = config.directory.clone().unwrap();
 
     let mut stopped = StoppedServer::open(&data_dir).await.unwrap();
+    // Entry 0 must always be kept, and entry 1,000 is beyond the end of the log.
     for index in [0, 1_000] {
         let refused = stopped.force_new_cluster(Some(index)).await;
         assert!(matches!(refused, Err(RecoverError::NotDiscardable { .. })), "{refused:?}");

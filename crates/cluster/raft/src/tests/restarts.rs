@@ -173,8 +173,9 @@ async fn partial_log_request(config: &Config) -> AppendEntriesRequest<Types> {
     AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: last_log_id }
 }
 
-/// Like the previous test, but the server that lost its log gets part of it back and then restarts.
-/// Its log is no longer empty but is still incomplete, so it must not vote.
+/// Like `server_that_lost_its_log_cannot_elect_an_outdated_leader`, but the server that lost its
+/// log gets part of it back and then restarts. Its log is no longer empty but is still incomplete,
+/// so it must not vote.
 #[tokio::test]
 async fn partly_restored_server_does_not_vote_after_a_restart() {
     let directory = TempDir::new();
@@ -198,6 +199,8 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     let Ok(AppendResponse::NotAdmitted(incarnation)) = node.append(request.clone()).await else {
         panic!("the entries must be refused at first");
     };
+    // Admit the server as the leader would. The admission names the entry that the request leaves
+    // out, so the log stays incomplete.
     let admission = Admission {
         incarnation,
         leader: request.vote,

@@ -5,7 +5,7 @@ use herald_runtime::clock;
 use super::compaction::large_command;
 use super::*;
 
-/// With this interval, a server is stuck after two seconds.
+/// With this interval, a server counts as stuck after two seconds (ten checks).
 const MONITOR_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts a cluster whose servers check for problems every [`MONITOR_INTERVAL`].
@@ -16,6 +16,7 @@ async fn start_monitored(count: u128) -> Cluster {
     cluster
 }
 
+/// Waits until `server` reports that `thread` is stuck, and checks that its status says so.
 async fn wait_until_reported(server: &TestServer, thread: &'static str) {
     eventually("the server reports that it is stuck", async || {
         server.raft.problems().contains(&Problem::Stuck(thread))
@@ -33,6 +34,7 @@ async fn stuck_raft_thread_fails_requests_until_it_recovers() {
     let cluster = start_monitored(1).await;
     let server = &cluster.servers[0];
     let (blocker, block) = Blocker::new();
+    // Block the Raft thread.
     server.raft.node.runtime.spawn(async { block() });
 
     // This write is queued for the thread before anybody knows that it is stuck.
@@ -53,12 +55,14 @@ async fn stuck_raft_thread_fails_requests_until_it_recovers() {
 
 #[tokio::test]
 async fn answers_are_stale_before_a_silent_raft_thread_counts_as_stuck() {
-    // The longer interval leaves seconds between the two.
+    // Answers are stale after five checks, and the thread counts as stuck after ten. The longer
+    // interval leaves three seconds between the two.
     let config = Config { monitor_interval: 3 * MONITOR_INTERVAL, ..config(1, None) };
     let mut cluster = Cluster::from_configs(vec![config]).await;
     let server = cluster.leader().await;
     let (blocker, block) = Blocker::new();
 
+    // Block the Raft thread.
     server.raft.node.runtime.spawn(async { block() });
 
     eventually("the answers are stale", async || server.status().leader_lost).await;
@@ -95,7 +99,8 @@ async fn server_without_a_quorum_is_not_stuck() {
     cluster.network.isolate(leader);
     let server = cluster.server(leader);
 
-    // The write waits for a leader for longer than it takes to be stuck.
+    // The write waits for a leader for longer than the ten checks after which a server without
+    // progress would count as stuck.
     let start = clock::now();
     server.propose().await.unwrap_err();
 

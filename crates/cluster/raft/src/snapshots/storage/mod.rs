@@ -43,8 +43,8 @@ pub(crate) struct SnapshotStore(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     directory: Option<PathBuf>,
-    /// The slot that the snapshot being received holds, if any. There is only one slot, because
-    /// only one snapshot is received at a time.
+    /// Refers to the slot of the transfer in progress, if there is one. Only one snapshot is
+    /// received at a time.
     receiving: Mutex<Weak<ReceiveSlot>>,
     next_temp_number: AtomicU64,
     files: Mutex<Files>,
@@ -59,7 +59,8 @@ struct Shared {
 struct Files {
     /// The retained snapshots, from oldest to newest.
     images: Vec<(SnapshotMeta, SnapshotImage)>,
-    /// The files of older snapshots, which a transfer to another server may still be reading.
+    /// The files of snapshots that are no longer retained. Each is removed once no transfer to
+    /// another server is reading it.
     replaced: Vec<Arc<PathBuf>>,
 }
 
@@ -117,6 +118,7 @@ impl SnapshotStore {
             };
             match read {
                 Ok((meta, state)) => {
+                    // The paths are listed newest first, but `images` is ordered oldest first.
                     files.images.insert(0, (meta.clone(), image));
                     if let Some(state) = state {
                         newest = Some(LoadedSnapshot { meta, state });
@@ -167,6 +169,7 @@ impl SnapshotStore {
     /// # Errors
     /// The file cannot be created.
     pub(crate) fn begin_write(&self) -> io::Result<PartialSnapshot> {
+        // Unlike a received snapshot, a local one needs no slot and has no size limit.
         self.create_partial(None, u64::MAX)
     }
 
@@ -317,6 +320,7 @@ impl Files {
 
         // Remove the file of an old snapshot only once no transfer to another server is using it.
         self.replaced.retain(|path| {
+            // Each clone of a `SnapshotImage` shares this `Arc`, and one reference is this list's.
             let is_in_use = Arc::strong_count(path) > 1;
             if !is_in_use {
                 remove(path);

@@ -68,6 +68,7 @@ fn persist_can_be_retried_after_its_rename() {
     let (store, _) = directory.open();
     let image = write(&meta(8), &State::default(), store.begin_write().unwrap()).unwrap();
 
+    // The second call finds that the temporary file has already been renamed.
     for _ in 0..2 {
         store.persist(&meta(8), image.clone()).unwrap();
     }
@@ -153,11 +154,13 @@ fn transfer_from_the_leader_preempts_another_transfer() {
 #[test]
 fn received_snapshot_has_a_size_limit() {
     let directory = TempDir::new();
+    // The limit is 4 GiB on disk and 1 GiB in memory.
     for (directory, max_bytes) in [(Some(directory.0.as_path()), 4 << 30), (None, 1 << 30)] {
         let (store, _) = SnapshotStore::open(directory).unwrap();
         let mut incoming = store.begin_receive(FROM_OTHER_SERVER).unwrap();
         assert_eq!(incoming.max_bytes, max_bytes);
 
+        // Lower the limit to exactly the length of the first write.
         incoming.max_bytes = 10;
         incoming.write_all(b"half of it").unwrap();
         let error = incoming.write_all(b"x").unwrap_err();
