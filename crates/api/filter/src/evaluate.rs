@@ -49,8 +49,7 @@ impl Condition {
     fn evaluate<R: Row>(&self, row: &R) -> bool {
         let field = self.target.field;
         if self.target.is_per_check {
-            // The selector names a field of the row's checks. One matching check is enough, even
-            // for a negated condition.
+            // One matching check is enough, even for a negated condition.
             return row.any_check(|check| self.evaluate_value(check.value(field)));
         }
         self.evaluate_value(row.value(field))
@@ -109,6 +108,7 @@ impl Comparison {
 fn as_str<'a>(value: &'a Value<'_>) -> Option<&'a str> {
     match value {
         Value::String(text) => Some(text),
+        // The bytes were written from strings, so the conversion always succeeds.
         Value::Formatted(text) => std::str::from_utf8(text.as_bytes()).ok(),
         _ => None,
     }

@@ -65,7 +65,8 @@ pub(super) enum FieldType {
     AddressMap,
     /// One entry of an `AddressMap`. It has no operators; only its subfields can be compared.
     AddressEntry,
-    /// Supports `is empty`. A condition on a subfield is true if it is true for any element.
+    /// A list of structures, such as `Checks`. Supports only `is empty`. A condition on a subfield,
+    /// such as `Checks.Status`, is true if it is true for any element.
     List,
 }
 
@@ -93,7 +94,8 @@ pub enum RowKind {
 /// single `match` that the compiler can inline.
 ///
 /// The heading `Node: NodeField of row: NodeRow` gives the `RowKind`, the enum to define, the name
-/// by which the values refer to the row, and the row's type.
+/// by which the values refer to the row, and the row's type. The line `Port "Port": Number = value`
+/// gives the variant, the name in selectors, the `FieldType` and the value.
 macro_rules! fields {
     ($kind:ident: $fields:ident of $row:ident: $type:ident {
         $($field:ident $name:literal: $holds:ident = $value:expr,)*
@@ -102,10 +104,12 @@ macro_rules! fields {
         pub enum $fields { $($field),* }
 
         impl<'a> $type<'a> {
+            /// The name, the identifier and the type of each field of this row.
             const COLUMNS: &'static [(&'static str, Field, FieldType)] =
                 &[$(($name, Field::$kind($fields::$field), FieldType::$holds)),*];
 
-            /// Returns the value of `field`, borrowed from the catalog rather than from this row.
+            /// Returns the value of `field`. Unlike the result of `Row::value`, it borrows from the
+            /// catalog rather than from `self`, so it can outlive a temporary row.
             fn value_of(&self, field: Field) -> Value<'a> {
                 let $row = self;
                 match field {
@@ -233,8 +237,8 @@ impl Row for HealthRow<'_> {
 }
 
 impl RowKind {
-    /// Returns the selector of the field `name` in this kind of row, or `None` if the row has no
-    /// such field.
+    /// Returns the full selector of `field` in this kind of row, or `None` if the row has no such
+    /// field. `name` is the field's own name: `Port` becomes `Service.Port` in a health row.
     fn selector(self, field: Field, name: &str) -> Option<String> {
         Some(match (self, field) {
             // Catalog rows are flat, so Consul prefixes their field names instead of nesting them.
@@ -260,9 +264,10 @@ impl RowKind {
 pub(super) struct SelectorTarget {
     pub(super) field: Field,
     pub(super) part: FieldPart,
-    /// The type of that part.
+    /// The type of `part`.
     pub(super) part_type: FieldType,
-    /// Whether the row has several such values, any of which may satisfy a condition.
+    /// Whether `field` belongs to each of the row's checks rather than to the row itself. A
+    /// condition on it is then evaluated once per check.
     pub(super) is_per_check: bool,
 }
 
@@ -279,7 +284,7 @@ pub(super) enum FieldPart {
 }
 
 impl SelectorTarget {
-    /// Looks up `selector` in the given kind of row.
+    /// Looks up `selector` in the given kind of row. Returns `None` if it names no field there.
     pub(super) fn find(row_kind: RowKind, selector: &Selector) -> Option<Self> {
         let checks_column = [("Checks", Field::Checks, FieldType::List)];
         let columns_by_row = [
@@ -292,6 +297,7 @@ impl SelectorTarget {
         let mut columns = columns_by_row.into_iter().flatten().chain(&checks_column);
 
         let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
+        // Try the fields of all rows. `RowKind::selector` rules out those that this kind lacks.
         columns.find_map(|&(name, field, field_type)| {
             let field_selector = row_kind.selector(field, name)?;
             let field_parts: Vec<&str> = field_selector.split('.').collect();

@@ -93,7 +93,8 @@ impl<'a> Lexer<'a> {
             '"' | '`' => Token::Quoted(self.string()?),
             '-' | '0'..='9' => Token::Number(self.number()?),
             'a'..='z' | 'A'..='Z' => self.path()?,
-            // The character is not consumed. The parser rejects this token, so it cannot loop.
+            // The character is not consumed, so another call would return the same token. That is
+            // harmless, because the parser always fails on this token.
             _ => Token::Unknown,
         };
         Ok((token, start))
@@ -104,6 +105,7 @@ impl<'a> Lexer<'a> {
         token
     }
 
+    /// Reads `==` or `!=`, and returns `token`. The caller has only peeked at the first character.
     fn equality_operator(&mut self, token: Token) -> Result<Token, SyntaxError> {
         self.bump();
         self.expect('=', &["\"=\""])?;
@@ -157,7 +159,8 @@ impl<'a> Lexer<'a> {
             number.extend(self.bump());
         }
         let digits = self.digits()?;
-        // Go would read the value as octal, which is rarely what the user means.
+        // `parse_int` follows Go and would read such a number as octal, which is rarely what the
+        // user means.
         if digits.len() > 1 && digits.starts_with('0') {
             let text = "a number cannot have a leading zero; put other values in quotes";
             return Err(SyntaxError::other(self.position, text));
@@ -232,7 +235,8 @@ impl<'a> Lexer<'a> {
             code = (code << 4) | digit;
         }
 
-        // `\x` gives a byte, and one outside ASCII would be only part of a UTF-8 character.
+        // `\x` gives a single byte. A byte outside ASCII would be only part of a UTF-8 character,
+        // so it is rejected.
         let is_byte_escape = digit_count == 2;
         match char::from_u32(code) {
             Some(ch) if ch.is_ascii() || !is_byte_escape => Ok(ch),

@@ -7,14 +7,17 @@
 //! without allocating. Callers decide which rows to filter and how to report errors.
 //!
 //! ```text
-//! expression = all { "or" all }            selector op value:  ==  !=  matches  contains
-//! all        = not { "and" not }           selector op:        is empty
+//! expression = all { "or" all }
+//! all        = not { "and" not }
 //! not        = "not" not | "(" expression ")" | condition
-//!                                          value op selector:  in
+//! condition  = selector ( "==" | "!=" | "matches" | "contains" ) value
+//!            | selector "is" "empty"
+//!            | value "in" selector
 //! ```
 //!
-//! The negation of `==` is `!=`. The other operators are negated with `not`, as in `not in` and
-//! `is not empty`. Keywords are lower case and selectors are case-sensitive.
+//! A selector names a field of the row, such as `Service.Port` or `Node.Meta["rack"]`. The negation
+//! of `==` is `!=`. The other operators are negated with `not`, as in `not in` and `is not empty`.
+//! Keywords are lower case and selectors are case-sensitive.
 //!
 //! **Invariant**: a parsed filter has at most [`MAX_CONDITIONS`] conditions, nested at most
 //! [`MAX_NESTING`] deep. At most [`MAX_REGEXES`] of them use a regular expression.
@@ -84,7 +87,8 @@ pub enum FilterError {
 }
 
 impl FilterError {
-    /// Returns the message for an API response. It starts as Consul's does, which clients match.
+    /// Returns the message for an API response. Its prefix is Consul's, because clients match on
+    /// that prefix.
     pub fn to_response_text(&self) -> String {
         format!("Failed to create boolean expression evaluator: {self}")
     }

@@ -37,7 +37,9 @@ pub(super) fn parse(text: &str) -> Result<Expression> {
 /// Parser state, with one token of lookahead.
 struct Parser<'a> {
     lexer: Lexer<'a>,
+    /// The next token, which has not been consumed yet.
     token: Token,
+    /// Where `token` starts.
     position: Position,
     /// Number of conditions parsed so far.
     conditions: usize,
@@ -68,7 +70,7 @@ impl Parser<'_> {
         }
         if self.is_word("not") {
             let word = self.advance()?;
-            // `not` is a field name only if `==` or `!=` follows.
+            // `not` is a negation, unless `==` or `!=` follows. In that case it is a selector.
             if !matches!(self.token, Token::Equal | Token::NotEqual) {
                 return Ok(Expression::Not(Box::new(self.parse_not(depth + 1)?)));
             }
@@ -107,8 +109,7 @@ impl Parser<'_> {
         Ok(Expression::Condition(condition))
     }
 
-    /// Parses the rest of a condition that starts with the path `parts`. `has_brackets` says whether the
-    /// path uses brackets.
+    /// Parses the rest of a condition that starts with the path `parts`.
     fn parse_after_path(&mut self, parts: Vec<String>, has_brackets: bool) -> Result<Condition> {
         if matches!(self.token, Token::Equal | Token::NotEqual) {
             let negated = self.token == Token::NotEqual;
@@ -123,7 +124,8 @@ impl Parser<'_> {
             return Ok(condition(parts, Operator::Empty, negated));
         }
         let negated = self.eat_word("not")?;
-        // Before `in`, the path is a bare value rather than a selector.
+        // Before `in`, the path is a bare value rather than a selector. A path with brackets cannot
+        // be a value.
         if self.is_word("in") && !has_brackets {
             return self.parse_in_selector(parts.join("."), negated);
         }
@@ -157,6 +159,7 @@ impl Parser<'_> {
 
     /// Parses `in` and the selector after it.
     fn parse_in_selector(&mut self, value: String, negated: bool) -> Result<Condition> {
+        // The caller has only peeked at `in`; consume it.
         self.advance()?;
         let start = self.position;
         match self.advance()? {

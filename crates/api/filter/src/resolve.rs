@@ -57,6 +57,7 @@ impl Resolver {
             selector: selector(),
             reason: error.to_string(),
         };
+        // These types support both `in` and `is empty`. A `List` supports only `is empty`.
         let is_collection = matches!(
             target.part_type,
             FieldType::StringList
@@ -130,7 +131,7 @@ fn parse_int(text: &str) -> Result<i64, ValueError> {
         _ => (10, unsigned),
     };
 
-    // `from_str_radix` would accept a sign in this position.
+    // `from_str_radix` would accept a sign after the base prefix, as in `0x-1`, but Go does not.
     if digits.starts_with(['+', '-']) {
         return Err(ValueError::NotAnInteger(text.to_owned()));
     }

@@ -150,6 +150,7 @@ mod grammar {
             ("Service.Address == web.example.net", true),
             // The escapes spell `n1`.
             (r#"Node.Node == "\x6e\u0031""#, true),
+            // This is a line feed followed by `1`.
             (r#"Node.Node == "\n1""#, false),
             (r"Node.Node matches `\w\d`", true),
             (r#"Node.Node matches "\\w\\d""#, true),
@@ -188,6 +189,7 @@ mod grammar {
             ("Service.EnableTagOverride", "1:26 (25)", operators),
             ("Node.Node < 3", "1:11 (10)", operators),
             ("Node.Node ==\n\n  )", "3:3 (16)", VALUE),
+            // `é` is one column but two bytes.
             ("\"é\" in Tags )", "1:13 (13)", after_condition),
             (
                 "(Node.Node == n1",
@@ -389,6 +391,7 @@ mod operators {
             (&mixed, "Checks.Status != passing", true),
             (&mixed, "Checks.Status == critical", true),
             (&mixed, "Checks.Status not matches pass", true),
+            // This form means that all checks are passing. `mixed[..1]` is only the passing one.
             (&mixed, "not Checks.Status != passing", false),
             (&mixed[..1], "not Checks.Status != passing", true),
             (&mixed[..1], "Checks.Status != passing", false),
@@ -424,6 +427,7 @@ mod operators {
         };
         for (text, expected) in [
             ("Checks.CheckID == serfHealth", true),
+            // The node's check has no service, so its service tags and name are empty.
             ("Checks.ServiceTags is empty", true),
             ("Checks.ServiceID == `web-1`", true),
             ("Checks.ServiceName == \"\"", true),
@@ -450,6 +454,7 @@ mod errors {
             ("Node.Meta.a.b == 1", "Node.Meta.a.b"),
             ("Service.TaggedAddresses.lan.Host == 1", "Service.TaggedAddresses.lan.Host"),
             ("a in Node.Node.x", "Node.Node.x"),
+            // Before `==`, the word `not` is a selector.
             ("not == 1", "not"),
         ] {
             let expected = format!("Selector {selector:?} is not valid");
