@@ -21,7 +21,7 @@ const RECEIVE_BUFFER_BYTES: usize = 2 * 1_024 * 1_024;
 /// The sockets of a pool.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    /// The configured address, with the port that both are bound to.
+    /// The configured IP address, with the port that both sockets are bound to.
     pub(crate) address: SocketAddr,
     /// The UDP socket.
     pub(crate) datagrams: PacketSocket,
@@ -32,6 +32,7 @@ pub(crate) struct Sockets {
 /// The UDP socket of a pool.
 #[derive(Debug)]
 pub(crate) struct PacketSocket {
+    /// The handle for receiving, which is registered with the runtime.
     receiver: UdpSocket,
     /// A second, non-blocking handle to the socket. Sending never waits: a packet that the kernel
     /// cannot accept immediately is dropped, as UDP allows.
@@ -96,8 +97,8 @@ fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     let bound = listener.local_addr()?;
     let udp_socket = socket(endpoint, Type::DGRAM)?;
     udp_socket.bind(&bound.into())?;
-    // The result is ignored: an unprivileged process gets the largest buffer that the system
-    // allows.
+    // The result is ignored: if the system does not allow a buffer of this size, an unprivileged
+    // process gets the largest one that it does allow.
     let _ = udp_socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
     let sender = std::net::UdpSocket::from(udp_socket);
     let datagrams = PacketSocket {

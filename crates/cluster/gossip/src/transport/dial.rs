@@ -71,17 +71,17 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> Result<TcpStre
     Ok(stream)
 }
 
-/// Resolves `target`, an IP address or host name with an optional port that defaults to `port`.
+/// Resolves `target`, an IP address or host name whose optional port defaults to `default_port`.
 /// Returns at most 64 distinct addresses. The lookup gives up after the time `limit`.
 ///
 /// # Errors
 /// The target is malformed, or the name does not resolve.
 pub(crate) async fn resolve(
     target: &str,
-    port: u16,
+    default_port: u16,
     limit: Duration,
 ) -> Result<Vec<SocketAddr>, ResolveError> {
-    let (host, port) = split_host_port(target, port)?;
+    let (host, port) = split_host_port(target, default_port)?;
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }

@@ -116,7 +116,9 @@ pub(crate) struct StreamContent {
 /// One stream's share of the memory budget, released on drop.
 #[derive(Debug)]
 struct BudgetShare {
+    /// The bytes charged to this stream.
     bytes: usize,
+    /// The bytes charged to all streams of the pool.
     pool_total: Arc<AtomicUsize>,
 }
 

@@ -24,7 +24,7 @@ pub const MAX_CONTENT_BYTES: usize = 40 << 20;
 /// Maximum size of a message or header whose size does not depend on the number of members.
 const MAX_SMALL_MESSAGE_BYTES: usize = 64 << 10;
 
-/// Size of the type and length that precede the ciphertext.
+/// Size of the type byte and the four-byte length that precede the ciphertext.
 const ENCRYPTED_HEADER_BYTES: usize = 5;
 
 /// Frames the plaintext content of a stream with compression, encryption and label, as configured.
@@ -47,6 +47,7 @@ pub fn seal_stream(
     // sends plaintext.
     let ciphers = if settings.verify_outgoing { Ciphers::new(keyring) } else { Ciphers::default() };
 
+    // The second `ENCRYPTION_OVERHEAD` leaves room for the headers of the label and the ciphertext.
     let mut out =
         Vec::with_capacity(content.len() + 2 * ENCRYPTION_OVERHEAD + settings.label.len());
     append_label(&settings.label, &mut out);
@@ -81,17 +82,25 @@ pub struct Assembler {
     is_final: bool,
 }
 
-/// The layer that the assembler is reading. `bytes` is the length of the ciphertext in `Encrypted`,
-/// and of the plaintext content in `Complete`.
+/// The layer that the assembler is reading, from the outermost to the innermost.
 #[derive(Debug)]
 enum Stage {
+    /// Waiting for the pool's label, if the pool has one.
     Label,
+    /// Waiting for the type byte that tells whether the stream is encrypted, and if it is, for the
+    /// length of the ciphertext.
     DetectEncryption,
+    /// Waiting for a ciphertext of `bytes` bytes.
     Encrypted { bytes: usize },
+    /// Waiting for the type byte of the plaintext.
     Content,
+    /// Looking for the end of the msgpack map that holds the compressed data.
     Compressed(Scanner),
+    /// Looking for the end of the message.
     Message(EndScanner),
+    /// The first `bytes` bytes of the buffer are the whole plaintext content.
     Complete { bytes: usize },
+    /// The stream is invalid.
     Dropped(DropReason),
 }
 
@@ -101,10 +110,11 @@ enum EndScanner {
     /// The message is a single map.
     Map(Scanner),
     /// The message starts with a header map, which gives the size of the rest.
-    Head { kind: u8, scanner: Scanner },
+    Header { kind: u8, scanner: Scanner },
     /// The header has been read. It is followed by the nodes, then by the user state (serf's part
-    /// of a push/pull, or a user message).
-    Body { head_bytes: usize, nodes: Scanner, user_bytes: usize },
+    /// of a push/pull, or a user message). The nodes begin at the offset `nodes_start`, which
+    /// counts the type byte and the header.
+    Body { nodes_start: usize, nodes: Scanner, user_bytes: usize },
 }
 
 impl Assembler {
@@ -119,8 +129,8 @@ impl Assembler {
         }
     }
 
-    /// Adds received bytes. Returns the plaintext content once it is complete, and ignores any
-    /// later input.
+    /// Adds received bytes. Returns `None` while more input is needed, and the plaintext content
+    /// once it is complete. Any later input is ignored.
     ///
     /// # Errors
     /// The stream is invalid, and further input cannot fix it.
@@ -154,9 +164,9 @@ impl Assembler {
                 &mut Stage::Encrypted { bytes } => self.decrypt(bytes)?,
                 Stage::Content => stage_for_content(&self.buffer)?,
                 Stage::Compressed(scanner) => {
-                    let body = self.buffer.get(1..).unwrap_or_default();
-                    match scanner.advance(body).map_err(MessageError::from)? {
-                        Some(bytes) => Some(self.inflate(bytes)?),
+                    let after_type_byte = self.buffer.get(1..).unwrap_or_default();
+                    match scanner.advance(after_type_byte).map_err(MessageError::from)? {
+                        Some(map_bytes) => Some(self.inflate(map_bytes)?),
                         None => None,
                     }
                 }
@@ -177,6 +187,7 @@ impl Assembler {
     fn strip_label(&mut self) -> Result<Option<Stage>, DropReason> {
         let mut label_header = Vec::new();
         append_label(&self.settings.label, &mut label_header);
+        // A pool without a label accepts only streams without one.
         if label_header.is_empty() {
             return match self.buffer.first() {
                 Some(&kind::LABEL) => Err(DropReason::Label),
@@ -223,14 +234,14 @@ impl Assembler {
 
     /// Decrypts the ciphertext of `bytes` bytes, once all of it has arrived.
     fn decrypt(&mut self, bytes: usize) -> Result<Option<Stage>, DropReason> {
-        let Some((head, rest)) = self.buffer.split_at_checked(ENCRYPTED_HEADER_BYTES) else {
+        let Some((header, rest)) = self.buffer.split_at_checked(ENCRYPTED_HEADER_BYTES) else {
             return Ok(None);
         };
         let Some(sealed) = rest.get(..bytes) else {
             return Ok(None);
         };
 
-        let associated_data = [head, &self.settings.label].concat();
+        let associated_data = [header, &self.settings.label].concat();
         let mut plain = Vec::new();
         self.ciphers.open(&associated_data, sealed, &mut plain)?;
         self.buffer = plain;
@@ -238,10 +249,10 @@ impl Assembler {
         Ok(Some(Stage::Content))
     }
 
-    /// Decompresses a compressed message whose msgpack map occupies the `bytes` bytes after the
+    /// Decompresses a compressed message whose msgpack map occupies `map_bytes` bytes after the
     /// type byte.
-    fn inflate(&mut self, bytes: usize) -> Result<Stage, DropReason> {
-        let body = self.buffer.get(1..=bytes).unwrap_or_default();
+    fn inflate(&mut self, map_bytes: usize) -> Result<Stage, DropReason> {
+        let body = self.buffer.get(1..=map_bytes).unwrap_or_default();
         let compressed = read_compressed(body)?;
         let mut buffer = Vec::new();
         let inflated_bytes =
@@ -271,7 +282,7 @@ fn stage_for_content(content: &[u8]) -> Result<Option<Stage>, DropReason> {
         kind::PING | kind::ACK | kind::ERROR => {
             Stage::Message(EndScanner::Map(Scanner::new(1, MAX_SMALL_MESSAGE_BYTES)))
         }
-        kind::PUSH_PULL | kind::USER => Stage::Message(EndScanner::Head {
+        kind::PUSH_PULL | kind::USER => Stage::Message(EndScanner::Header {
             kind,
             scanner: Scanner::new(1, MAX_SMALL_MESSAGE_BYTES),
         }),
@@ -293,20 +304,20 @@ impl EndScanner {
                 };
                 Ok(Some(Stage::Complete { bytes: 1 + map_bytes }))
             }
-            Self::Head { kind, scanner } => {
+            Self::Header { kind, scanner } => {
                 let Some(header_bytes) = scanner.advance(body)? else {
                     return Ok(None);
                 };
                 let body_scanner = Self::after_header(*kind, header_bytes, body)?;
                 Ok(Some(Stage::Message(body_scanner)))
             }
-            Self::Body { head_bytes, nodes, user_bytes } => {
-                let after_header = content.get(*head_bytes..).unwrap_or_default();
+            Self::Body { nodes_start, nodes, user_bytes } => {
+                let after_header = content.get(*nodes_start..).unwrap_or_default();
                 let Some(nodes_length) = nodes.advance(after_header)? else {
                     return Ok(None);
                 };
                 // The user state is raw bytes, so its end is known only from the header.
-                let bytes = *head_bytes + nodes_length + *user_bytes;
+                let bytes = *nodes_start + nodes_length + *user_bytes;
                 if content.len() < bytes {
                     return Ok(None);
                 }
@@ -315,19 +326,21 @@ impl EndScanner {
         }
     }
 
-    /// Decodes the header at the start of `body` and returns the scanner for the rest of the
-    /// message.
-    fn after_header(kind: u8, bytes: usize, body: &[u8]) -> Result<Self, MessageError> {
-        let mut reader = Reader::new(body.get(..bytes).unwrap_or_default());
-        let (nodes, user_bytes) = if kind == kind::USER {
+    /// Decodes the header in the first `header_bytes` bytes of `body` and returns the scanner for
+    /// the rest of the message.
+    fn after_header(kind: u8, header_bytes: usize, body: &[u8]) -> Result<Self, MessageError> {
+        let mut reader = Reader::new(body.get(..header_bytes).unwrap_or_default());
+        // A user message is scanned like a push/pull without nodes.
+        let (node_count, user_bytes) = if kind == kind::USER {
             (0, read_user_header(&mut reader, LIMITS)?)
         } else {
             let header = PushPullHeader::decode(&mut reader, LIMITS)?;
             (header.nodes, header.user_bytes)
         };
         Ok(Self::Body {
-            head_bytes: 1 + bytes,
-            nodes: Scanner::new(nodes, MAX_CONTENT_BYTES - MAX_USER_BYTES),
+            nodes_start: 1 + header_bytes,
+            // The nodes may take the part of the content that the largest user state leaves free.
+            nodes: Scanner::new(node_count, MAX_CONTENT_BYTES - MAX_USER_BYTES),
             user_bytes,
         })
     }

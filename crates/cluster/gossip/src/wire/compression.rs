@@ -13,7 +13,7 @@ const LITERAL_BITS: u8 = 8;
 /// The ID of the only supported algorithm.
 const LZW: u64 = 0;
 
-/// Minimum size that the output buffer grows to.
+/// Minimum size that the buffer for decompressed data grows to.
 const MIN_BUFFER_BYTES: usize = 4 << 10;
 
 /// Packets smaller than this are sent uncompressed, because compression would enlarge them. The
@@ -24,7 +24,8 @@ const MIN_BUFFER_BYTES: usize = 4 << 10;
 pub(super) const MIN_COMPRESSED_PACKET_BYTES: usize = 100;
 
 /// The bytes between the type byte and the length of the compressed data: the start of a msgpack
-/// map with the keys `Algo` and `Buf`. The length is always encoded in two bytes.
+/// map in which `Algo` is 0 (LZW) and `Buf` holds the data. The last byte, `0xda`, announces a
+/// string whose length is encoded in two bytes.
 const PACKET_HEADER: &[u8] = b"\x82\xa4Algo\x00\xa3Buf\xda";
 
 /// Size of the length that follows [`PACKET_HEADER`].
@@ -54,8 +55,10 @@ impl Compressor {
         false
     }
 
-    /// Appends the compressed payload, giving up as soon as it cannot be shorter than the original.
+    /// Appends the compressed payload. Returns `None` as soon as the result cannot be shorter than
+    /// the original, and may then leave partial output in `out`.
     fn try_append(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
+        // The 1 is the type byte.
         let header_len = 1 + PACKET_HEADER.len() + LENGTH_BYTES;
         // Leave only enough space for a result that is shorter than the payload, so that the
         // encoder stops early if the result would be longer.
@@ -83,6 +86,7 @@ impl Compressor {
     /// Compresses `payload` into the buffer and returns the length, or `None` if it does not fit.
     fn compress(&mut self, mut payload: &[u8], buffer: &mut [u8]) -> Option<usize> {
         self.0.reset();
+        // This tells the encoder in advance that no input follows `payload`.
         self.0.finish();
         let mut filled = 0;
         // The encoder writes the end code in a later call than the one that consumes the last byte.
@@ -93,6 +97,7 @@ impl Compressor {
             match result.status {
                 Ok(LzwStatus::Done) => return Some(filled),
                 Ok(_) if filled < buffer.len() => {}
+                // The buffer is full, or the encoder has failed.
                 _ => return None,
             }
         }
@@ -133,8 +138,8 @@ impl Decompressor {
         Self(decode::Decoder::new(BitOrder::Lsb, LITERAL_BITS))
     }
 
-    /// Decompresses into the buffer, which grows as needed and never shrinks. Returns the
-    /// decompressed length.
+    /// Decompresses into the start of `buffer`, which grows as needed and never shrinks. Returns
+    /// the decompressed length. The rest of the buffer is not part of the result.
     ///
     /// # Errors
     /// The data is invalid or truncated, or it expands beyond the limit.
@@ -166,6 +171,7 @@ impl Decompressor {
                     buffer.reserve_exact(new_length - buffer.len());
                     buffer.resize(new_length, 0);
                 }
+                // The decoder has made progress, so call it again.
                 LzwStatus::Ok if result.consumed_in + result.consumed_out > 0 => {}
                 // No progress despite free space means that the input ended before its end code.
                 _ => return Err(MessageError::TruncatedCompression),
@@ -211,6 +217,7 @@ mod tests {
     fn incompressible_payload_is_sent_unchanged() {
         let all: Vec<u8> = (0..=255).collect();
         assert!(pack(&all).is_none());
+        // This payload would shrink, but it is just below the minimum size for compression.
         assert!(pack(&[7; 99]).is_none());
         assert!(pack(&[]).is_none());
         // The compressed length of this payload would not fit in the packet header.

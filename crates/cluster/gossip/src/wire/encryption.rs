@@ -16,12 +16,12 @@ use super::{DropReason, MessageError};
 use crate::keyring::{Key, Keyring};
 
 const VERSION_PADDED: u8 = 0;
-const VERSION: u8 = 1;
+const VERSION_UNPADDED: u8 = 1;
 const NONCE_BYTES: usize = 12;
 const TAG_BYTES: usize = 16;
 const BLOCK_BYTES: usize = 16;
 
-/// Number of bytes that encryption adds.
+/// Number of bytes that encryption adds: the version, the nonce and the tag.
 pub(super) const ENCRYPTION_OVERHEAD: usize = 1 + NONCE_BYTES + TAG_BYTES;
 
 /// A cipher with its key schedule expanded.
@@ -87,6 +87,7 @@ pub(super) struct Ciphers {
     /// The keyring that the ciphers were built from. Holding the `Arc` prevents its address from
     /// being reused, so comparing pointers reliably detects a new keyring.
     keyring: Option<Arc<Keyring>>,
+    /// One cipher for each key, in the keyring's order: the primary key comes first.
     ciphers: Vec<Cipher>,
 }
 
@@ -125,10 +126,12 @@ impl Ciphers {
         sealed: &[u8],
         text: &mut Vec<u8>,
     ) -> Result<(), DropReason> {
+        // A message that is too short or has an unknown version may be plaintext, so it counts as
+        // one that no key decrypts.
         let (version, after_version) = sealed.split_first().ok_or(DropReason::Key)?;
         let (nonce, after_nonce) = after_version.split_first_chunk().ok_or(DropReason::Key)?;
         let (encrypted, tag) = after_nonce.split_last_chunk().ok_or(DropReason::Key)?;
-        if *version > VERSION {
+        if *version > VERSION_UNPADDED {
             return Err(DropReason::Key);
         }
 
@@ -164,7 +167,7 @@ impl Ciphers {
         // GCM must never reuse a nonce. All members share the key, so the nonce is random rather
         // than a counter.
         rand::rng().fill_bytes(&mut nonce);
-        out.push(VERSION);
+        out.push(VERSION_UNPADDED);
         out.extend_from_slice(&nonce);
 
         let start = out.len();
@@ -199,6 +202,7 @@ mod tests {
         };
         assert_eq!(removed(b"text\x02\x02"), Ok(b"text".to_vec()));
         assert_eq!(removed(&[16; 16]), Ok(vec![]));
+        // The padding is longer than a block, has length 0, is longer than the text, or is missing.
         for invalid in [&[17; 32][..], b"text\x00", b"\x02", b""] {
             let padding = Err(DropReason::Malformed(MessageError::BadPadding));
             assert_eq!(removed(invalid), padding, "{invalid:?}");

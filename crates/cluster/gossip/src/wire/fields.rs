@@ -59,7 +59,7 @@ pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
 /// depending on the release of Go's msgpack encoder. Returns `None` if the field is empty.
 pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
     let marker = reader.remaining().first().copied().unwrap_or_default();
-    // These are the msgpack array markers.
+    // These are the msgpack markers of a short array, and of arrays with a 16- or 32-bit length.
     let is_array = matches!(marker, 0x90..=0x9f | 0xdc | 0xdd);
     if !is_array {
         let bytes = reader.bytes()?;
@@ -126,13 +126,14 @@ impl PingSource<'_> {
     pub(super) fn field_count(source: Option<&PingSource<'_>>) -> usize {
         match source {
             None => 0,
+            // The address and the port are always written, and the name unless it is empty.
             Some(source) if source.node.is_empty() => 2,
             Some(_) => 3,
         }
     }
 
-    /// Writes the source fields, which are adjacent when a map's keys are sorted. An empty name is
-    /// omitted.
+    /// Writes the source fields, and omits an empty name. Messages sort their keys, and these all
+    /// begin with `Source`, so they can be written together.
     pub(super) fn write(&self, writer: &mut Writer<'_>) {
         let ip = self.address.ip().to_canonical();
         writer.key("SourceAddr").ip(ip);
@@ -166,7 +167,7 @@ impl Versions {
     pub const OWN: Self = Self([1, 5, 2, 2, 5, 4]);
 }
 
-/// The sender of a ping, which receives the ack.
+/// The sender of a ping. The ack is sent to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PingSource<'a> {
     /// The address to reply to.

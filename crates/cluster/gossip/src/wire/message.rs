@@ -61,7 +61,7 @@ pub struct IndirectPing<'a> {
     pub target: SocketAddr,
     /// Name of the target.
     pub node: &'a str,
-    /// Whether the sender wants a nack on failure.
+    /// Whether the sender wants a [`Message::Nack`] if the target does not ack.
     pub nack: bool,
     /// The sender.
     pub source: Option<PingSource<'a>>,
@@ -76,10 +76,10 @@ pub struct Ack<'a> {
     pub payload: &'a [u8],
 }
 
-/// The body of a suspect or dead message.
+/// The body of a suspect or dead message: one node's claim that a node may be dead, or is dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accusation<'a> {
-    /// The incarnation that the accusation applies to.
+    /// The incarnation of the accused node that the claim applies to. See [`Alive::incarnation`].
     pub incarnation: u32,
     /// Name of the accused node.
     pub node: &'a str,

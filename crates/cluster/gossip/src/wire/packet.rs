@@ -1,6 +1,8 @@
 //! The framing layers of a packet, outermost first: label, encryption, CRC, compression, and the
 //! compound, which bundles several messages. Each layer is optional, and none may be nested in
 //! itself. The parts of an uncompressed compound may be compressed individually.
+//!
+//! To seal a packet is to add these layers, and to open it is to remove them.
 
 use std::sync::Arc;
 
@@ -47,6 +49,7 @@ pub struct PacketCodec {
     settings: WireSettings,
     keyring: Arc<ArcSwapOption<Keyring>>,
     ciphers: Ciphers,
+    /// Holds the decrypted content of the packet being opened.
     plain: Vec<u8>,
     decompression: Decompression,
     compressor: Compressor,
@@ -62,6 +65,7 @@ impl PacketCodec {
             plain: Vec::new(),
             decompression: Decompression {
                 decompressor: Decompressor::new(),
+                // The extra byte lets the decompressor detect that the limit is exceeded.
                 buffer: vec![0; MAX_DECOMPRESSED_BYTES + 1],
                 bytes_left: 0,
             },
@@ -108,6 +112,7 @@ impl PacketCodec {
 
         let compressor = self.settings.compress.then_some(&mut self.compressor);
         let write = |out: &mut Vec<u8>| append_content(payload, checksum, compressor, out);
+        // While encryption is being rolled out, a node has keys but still sends plaintext.
         if !self.settings.verify_outgoing {
             return write(datagram);
         }
@@ -167,8 +172,8 @@ fn strip_label<'a>(datagram: &'a [u8], label: &[u8]) -> Result<&'a [u8], DropRea
     }
 }
 
-/// Verifies and removes the checksum, if any. Peers accept one only at this position, not inside
-/// other layers.
+/// Verifies and removes the checksum, if any. Peers accept a checksum only directly inside the
+/// encryption, not inside compressed data or a compound.
 fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
     let Some(content) = content.strip_prefix(&[kind::CHECKSUM]) else {
         return Ok(content);
@@ -232,6 +237,7 @@ fn open_compound(
     for length in lengths {
         let length = usize::from(u16::from_be_bytes(*length));
         let Some((part, rest)) = bodies.split_at_checked(length) else {
+            // The error of an earlier part takes precedence.
             return outcome.and(Err(SHORT_PART));
         };
         bodies = rest;
@@ -265,6 +271,7 @@ fn append_content(
     }
     if checksum {
         let sum = crc32fast::hash(&out[content_at..]);
+        // The reserved space lies between the checksum's type byte and the content.
         out[start + 1..content_at].copy_from_slice(&sum.to_be_bytes());
     }
 }

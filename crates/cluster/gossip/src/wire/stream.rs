@@ -46,7 +46,7 @@ pub struct PushPullNode<'a> {
     pub versions: Versions,
 }
 
-/// The full state sent by one side of a push/pull.
+/// One side of a push/pull, in which two nodes send each other their full state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PushPull<'a> {
     /// Whether the initiator is joining.
@@ -221,6 +221,7 @@ impl<'a> PushPullNode<'a> {
             meta: validate_meta(meta_bytes)?,
             incarnation,
             state,
+            // Unlike in an alive message, the versions are optional here. Zeros stand for none.
             versions: versions.unwrap_or(Versions([0; 6])),
         })
     }

@@ -111,6 +111,7 @@ fn encode_alive(name: &[u8], address: &[u8], port: u32, meta: &[u8], versions: &
 
 /// `Versions::OWN`, encoded as a msgpack string of six bytes.
 const VERSIONS: &[u8] = b"\xa6\x01\x05\x02\x02\x05\x04";
+/// A valid IPv4 address.
 const LOCAL: &[u8] = &[127, 0, 0, 9];
 
 #[track_caller]
@@ -173,6 +174,7 @@ fn versions_are_six_bytes_or_an_array_of_six() {
     // Each triple is a minimum, maximum and current version of the memberlist protocol. Neither
     // bound may be zero, and the minimum may not exceed the maximum.
     for nonsense in [[0, 5, 2], [1, 0, 2], [3, 2, 2]] {
+        // 0xa6 begins a string of six bytes, of which the last three are serf's versions.
         let versions = [&[0xa6][..], &nonsense, &[2, 5, 4]].concat();
         assert_eq!(read(&versions), Err(MessageError::VersionRange));
     }
@@ -206,6 +208,7 @@ fn only_a_ping_may_have_an_empty_name() {
     let without_name = |kind| message(kind, 0, |_| {});
     let ping = Ping { sequence: 0, node: "", source: None };
     assert_eq!(Message::decode(&without_name(PING)), Ok(Message::Ping(ping)));
+    // The target's address is missing too, and is checked before the name.
     assert_rejected(&without_name(INDIRECT_PING), MessageError::AddressLength);
     assert_rejected(&without_name(SUSPECT), MessageError::EmptyName);
     assert_rejected(&without_name(DEAD), MessageError::EmptyName);
@@ -383,6 +386,7 @@ fn stream_shorter_than_announced_is_rejected() {
         });
         assert_eq!(rejected(&head), MessageError::Truncated);
     }
+    // An unknown type with an empty map.
     assert_eq!(rejected(&[99, 0x80]), MessageError::UnsupportedOnStreams);
     assert_eq!(rejected(&[]), MessageError::MissingType);
 }

@@ -99,6 +99,7 @@ fn intact_parts_are_delivered_despite_a_malformed_one() {
     assert_eq!(open(&mut codec, &whole), expected);
 
     let body_cut = &whole[..whole.len() - 1];
+    // The last part is now truncated too, but the first error is the one that is reported.
     let expected = (malformed(MessageError::MissingType), vec![ping(1)]);
     assert_eq!(open(&mut codec, body_cut), expected);
 }
@@ -143,7 +144,8 @@ fn decompression_is_limited_to_64_kib_per_packet() {
     let over_limit = malformed(MessageError::InflatesTooMuch);
     assert_eq!(open([&half, &over_half]), (over_limit, vec![half.clone()]));
     // The budget is reset for each packet.
-    assert_eq!(open([&half, &half]).1.len(), 2);
+    let (_, messages) = open([&half, &half]);
+    assert_eq!(messages.len(), 2);
 }
 
 #[test]
@@ -152,9 +154,11 @@ fn a_wrong_checksum_drops_the_packet() {
     let mut datagram = seal_with_checksum(&mut codec, &ping(1));
     assert_eq!(datagram, with_checksum(&ping(1)));
 
+    // Bytes 1 to 4 are the checksum.
     datagram[3] ^= 1;
     assert_eq!(open(&mut codec, &datagram).0, Err(DropReason::Checksum));
 
+    // The checksum layer (type 12) has only three of its four bytes.
     let cut = malformed(MessageError::TruncatedChecksum);
     assert_eq!(open(&mut codec, &[12, 0, 0, 0]), (cut, vec![]));
 }
@@ -172,6 +176,7 @@ fn packet_label_must_match_the_pool() {
     assert_eq!(open(&mut codec("", None), &datagram), label_error);
     assert_eq!(open(&mut codec("blu", None), &datagram), label_error);
     assert_eq!(open(&mut blue, &payload), label_error);
+    // The datagram ends inside its six-byte label header.
     for bytes in 0..6 {
         assert_eq!(open(&mut blue, &datagram[..bytes]), label_error, "{bytes}");
     }
@@ -263,7 +268,9 @@ fn version_0_padding_is_removed() {
     ciphers.seal(b"", &mut sealed, |out| {
         out.extend_from_slice(b"text\x02\x02");
     });
-    sealed[0] = 0; // the version is not authenticated
+    // Turn the message into one of version 0. The version byte is not authenticated, so the message
+    // still decrypts.
+    sealed[0] = 0;
 
     let mut opened = Vec::new();
     assert_eq!(ciphers.open(b"", &sealed, &mut opened), Ok(()));

@@ -59,6 +59,7 @@ fn stream_end_is_detected_from_content() {
                 let sealed = seal_stream(&content, &settings, keyring.as_ref());
                 let longer = [sealed.as_slice(), b"rest"].concat();
                 let assembler = Assembler::new(settings, keyring.as_ref());
+                // Feeding single bytes shows exactly where the assembler finds the end.
                 let outcome = assemble(assembler, &longer, 1);
                 assert_eq!(outcome, Ok(Some((content.clone(), sealed.len()))));
             }
@@ -70,11 +71,12 @@ fn stream_end_is_detected_from_content() {
 fn input_after_the_end_is_ignored() {
     let content = push_pull(1, 1);
     let mut assembler = plain();
+    // The second push is ignored, so it returns the same content as the first.
     for _ in 0..2 {
         assert_eq!(assembler.push(&content), Ok(Some(content.as_slice())));
     }
 
-    // An error ends the stream too.
+    // An error ends the stream too. 99 is an unknown type.
     let mut assembler = plain();
     let unknown = malformed(MessageError::UnsupportedOnStreams);
     assert_eq!(assembler.push(&[99]), unknown);
@@ -110,9 +112,10 @@ fn stream_encryption_must_match_configuration() {
     assert_eq!(assemble(keyed(2), &sealed, 1), Err(DropReason::Key));
 
     let lenient = WireSettings { verify_incoming: false, verify_outgoing: false, ..settings("") };
-    let ours = seal_stream(&content, &lenient, Some(&keyring(1)));
-    assert_eq!(ours, seal_stream(&content, &lenient, None));
-    for bytes in [ours, sealed] {
+    // A lenient node sends plaintext although it has a key, and accepts both forms.
+    let unencrypted = seal_stream(&content, &lenient, Some(&keyring(1)));
+    assert_eq!(unencrypted, seal_stream(&content, &lenient, None));
+    for bytes in [unencrypted, sealed] {
         let assembler = Assembler::new(lenient.clone(), Some(&keyring(1)));
         let (opened, _) = assemble(assembler, &bytes, 7).unwrap().unwrap();
         assert_eq!(opened, content);
@@ -134,6 +137,7 @@ fn the_length_and_the_label_of_a_stream_are_authenticated() {
     assert_eq!(assemble(blue(), &longer, 1), Err(DropReason::Key));
 
     let mut other = sealed.clone();
+    // Replace the label, which follows its type byte and length.
     other[2..6].copy_from_slice(b"teal");
     let teal = Assembler::new(settings("teal"), Some(&keyring(1)));
     assert_eq!(assemble(teal, &other, 1), Err(DropReason::Key));
@@ -170,6 +174,7 @@ fn oversized_stream_is_rejected_before_it_is_read() {
     // the node's meta.
     let head = b"\x06\x81\xa5Nodes\x01\x81\xa4Meta\xdb";
     let node = |bytes: u32| [&head[..], &bytes.to_be_bytes()].concat();
+    // All nodes together may take 20 MiB, so one with 20 MiB of meta is too large.
     assert_eq!(plain().push(&node(20 << 20)), limit);
     assert_eq!(plain().push(&node(19 << 20)), Ok(None));
 }
@@ -186,6 +191,7 @@ fn truncated_content_inside_a_layer_is_rejected() {
         }
     }
 
+    // `settings` enables compression, so sealing twice nests one compressed layer in another.
     let twice = seal_stream(&seal_stream(&content, &settings(""), None), &settings(""), None);
     assert_eq!(assemble(plain(), &twice, 9), malformed(MessageError::NestedCompression));
 }
@@ -207,7 +213,7 @@ proptest! {
 
     #[test]
     fn chunking_does_not_affect_the_result(
-        nodes in 0..20_usize, user_bytes in 0..3_000_usize, piece in 1..4_000_usize,
+        nodes in 0..20_usize, user_bytes in 0..3_000_usize, chunk_bytes in 1..4_000_usize,
         compress: bool, is_keyed: bool, cut in any::<prop::sample::Index>(),
     ) {
         let content = push_pull(nodes, user_bytes);
@@ -215,9 +221,9 @@ proptest! {
         let keyring = is_keyed.then(|| keyring(1));
         let sealed = seal_stream(&content, &settings, keyring.as_ref());
         let assembler = || Assembler::new(settings.clone(), keyring.as_ref());
-        let whole = assemble(assembler(), &sealed, piece);
+        let whole = assemble(assembler(), &sealed, chunk_bytes);
         prop_assert_eq!(whole, Ok(Some((content, sealed.len()))));
-        let part = assemble(assembler(), &sealed[..cut.index(sealed.len())], piece);
+        let part = assemble(assembler(), &sealed[..cut.index(sealed.len())], chunk_bytes);
         prop_assert_eq!(part, Ok(None));
     }
 }
