@@ -9,6 +9,9 @@ use super::config::is_allowed;
 use crate::admission::{Admission, AdmissionError, Candidate, Violation};
 
 /// Checks the allowed networks, then the inner admission rules.
+///
+/// Only `check_node` checks the networks. A node outside them therefore does not fail a whole join,
+/// but is rejected individually during the merge.
 pub(super) struct NetworkAllowlist {
     /// The rules for nodes inside the allowed networks.
     pub(super) inner: Arc<dyn Admission>,

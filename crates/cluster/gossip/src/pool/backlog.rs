@@ -63,6 +63,7 @@ impl Backlog {
         let Some(QueuedMessage { from, mut bytes }) = next else {
             return false;
         };
+        // `push` has encoded these bytes from a valid message, so they decode.
         if let Ok(message) = Message::decode(&bytes) {
             handle(from, message);
         }
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
     use crate::wire::{Accusation, Alive, Versions};
 
-    fn from() -> SocketAddr {
+    fn sender() -> SocketAddr {
         "127.0.0.1:1".parse().unwrap()
     }
 
@@ -92,7 +93,7 @@ mod tests {
         Message::Alive(Alive {
             incarnation,
             node: "n",
-            address: from(),
+            address: sender(),
             meta: b"m",
             versions: Versions::OWN,
         })
@@ -128,8 +129,8 @@ mod tests {
     fn pops_alive_messages_first_and_newest_first() {
         let mut backlog = Backlog::default();
         for number in 1..=2 {
-            assert!(backlog.push(from(), &suspect(number)));
-            assert!(backlog.push(from(), &alive(number)));
+            assert!(backlog.push(sender(), &suspect(number)));
+            assert!(backlog.push(sender(), &alive(number)));
         }
 
         let order = [Popped::Alive(2), Popped::Alive(1), Popped::Suspect(2), Popped::Suspect(1)];
@@ -141,11 +142,11 @@ mod tests {
     fn full_stack_drops_without_affecting_the_other() {
         let mut backlog = Backlog::default();
         for _ in 0..MAX_DEPTH {
-            assert!(backlog.push(from(), &suspect(1)));
+            assert!(backlog.push(sender(), &suspect(1)));
         }
 
-        assert!(!backlog.push(from(), &suspect(2)));
-        assert!(backlog.push(from(), &alive(3)));
+        assert!(!backlog.push(sender(), &suspect(2)));
+        assert!(backlog.push(sender(), &alive(3)));
 
         let messages = drain(&mut backlog);
         assert_eq!(messages.len(), MAX_DEPTH + 1);

@@ -79,10 +79,10 @@ pub enum JoinFailure {
     /// The target rejected the join with this message, which is escaped because it ends up in logs.
     #[error("remote error: {}", .0.escape_debug())]
     Remote(String),
-    /// This agent may not join the target's pool, which has learned nothing about it.
+    /// This agent may not join the target's pool. That pool has learned nothing about this agent.
     #[error(transparent)]
     NotAdmitted(#[from] AdmissionError),
-    /// This agent rejected the target's state, after it had sent its own.
+    /// This agent rejected the target's state. The target has already received this agent's state.
     #[error(transparent)]
     Merge(#[from] serf::SerfError),
     /// The agent is stopping.

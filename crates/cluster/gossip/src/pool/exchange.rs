@@ -2,7 +2,8 @@
 //! with a `StreamRequest`.
 //!
 //! A push/pull is an exchange of the full member state with one peer. An inspection is a push/pull
-//! before a join in which this node sends no state, so that the peer learns nothing about it.
+//! that precedes a join. In it this node sends no state, so that the peer learns nothing about this
+//! node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), 
     let response = dial_and_exchange(shared, to, &content).await?;
     let mut remote = decode_push_pull(to, &response)?;
 
-    // A member that has just stopped is still listed as alive, and must not block the join.
+    // A member that has just stopped is still listed as alive, and must not block the join. So ping
+    // the members that the admission rules would reject, and treat the silent ones as dead.
     let unresponsive = unresponsive_blockers(shared, &remote.nodes).await;
     remote.mark_dead(&unresponsive);
 
@@ -87,6 +89,7 @@ pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
     let task_shared = Arc::clone(shared);
     shared.spawn(async move {
         run_request(&task_shared, request).await;
+        // Naming the permit here moves it into the task, which holds it until the stream has ended.
         drop(permit);
     });
 }
@@ -111,6 +114,7 @@ async fn run_request(shared: &Shared, request: StreamRequest) {
     }
 }
 
+/// Decodes the response of the peer at `to`, which must be its side of a push/pull.
 fn decode_push_pull(to: SocketAddr, response: &[u8]) -> Result<PushPull<'_>, JoinFailure> {
     match StreamMessage::decode(response) {
         Ok(StreamMessage::PushPull(remote)) => Ok(remote),

@@ -59,6 +59,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
             let served = timeout(task_shared.stream_timeout, serving).await;
             let outcome = served.unwrap_or(StreamOutcome::TimedOut);
             task_shared.metrics.record_stream(outcome);
+            // Naming the permit here moves it into the task, which holds it until now.
             drop(permit);
         });
     }
@@ -78,8 +79,8 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
     let response = match StreamMessage::decode(&content) {
         Ok(StreamMessage::PushPull(remote)) => {
             // A member that has just stopped may still be listed as alive, and must not block the
-            // join. Ping such members here, in the stream's task, because the pool's driver task
-            // must never wait for the network.
+            // join. So ping the members that the admission rules would reject. Do that here, in the
+            // stream's task, because the pool's driver task must never wait for the network.
             let unresponsive = if remote.join {
                 unresponsive_blockers(shared, &remote.nodes).await
             } else {
@@ -99,6 +100,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
         }
         // As over UDP, a ping addressed to another node is ignored.
         Ok(StreamMessage::Ping(_)) => return StreamOutcome::Served,
+        // A user message is for the serf layer, and gets no response.
         Ok(StreamMessage::User(_)) => {
             let _ = shared.commands.send(Command::User(from, content)).await;
             return StreamOutcome::Served;

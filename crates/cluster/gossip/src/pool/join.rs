@@ -13,13 +13,13 @@ use crate::serf::SavedState;
 use crate::swim::Name;
 use crate::transport::resolve;
 
-/// How many unknown members of the LAN pool are tried after a successful rejoin. This exceeds the number
-/// of servers, which may all have restarted together.
+/// How many more saved members the LAN pool tries to join after its first successful rejoin. The
+/// limit exceeds the usual number of servers, because all servers may have restarted together.
 const MAX_FURTHER_REJOINS: u32 = 8;
 
 /// An agent to join: a host name or address with an optional port (`10.0.0.1`, `[::1]:8301`,
 /// `agent.example:8301`). The port defaults to the pool's own. A prefix before `/` names the
-/// expected node and is informational only.
+/// expected node, as in `n1/10.0.0.1`, and is informational only.
 pub type JoinTarget = String;
 
 /// The result of a join.
@@ -45,13 +45,14 @@ pub fn format_join_failures(failed: &[(JoinTarget, JoinFailure)]) -> String {
 /// delivered.
 pub(super) async fn join(shared: &Shared, targets: &[JoinTarget], ignore_old: bool) -> JoinOutcome {
     let mut outcome = JoinOutcome::default();
-    // The semaphore is never closed, so the result can be ignored.
+    // Hold a permit until all targets have been tried. Acquiring it cannot fail, because the
+    // semaphore is never closed.
     let _permit = shared.join_permits.acquire().await;
     for target in targets {
         // Strip the optional `NODE/` prefix.
         let host = target.rsplit('/').next().unwrap_or(target);
-        let port = shared.address.port();
-        let addresses = match resolve(host, port, shared.stream_timeout).await {
+        let default_port = shared.address.port();
+        let addresses = match resolve(host, default_port, shared.stream_timeout).await {
             Ok(addresses) => addresses,
             Err(error) => {
                 let failure = JoinFailure::Lookup(error);
@@ -83,10 +84,14 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
     push_pull(shared, to, PushPullOptions { join: true, ignore_old }).await
 }
 
-/// Tries to join the members known before the restart. A member that responds may not know the others:
-/// in the LAN pool, because it has just restarted too, and in the WAN pool, because it knows only its
-/// own datacenter. So the LAN pool also tries a few of those that are still unknown, and the WAN pool all
-/// that are still failed.
+/// Tries to join the members that were saved before the restart.
+///
+/// One successful join is not enough, because the joined member may not know all the others:
+///
+/// - In the LAN pool, that member may have just restarted too. So this node also tries a few saved
+///   members that are still missing from its member list.
+/// - In the WAN pool, that member may know only its own datacenter. So this node tries every saved
+///   member that it still lists as failed.
 pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     let pool = shared.scope.as_str();
     let ignore_old = false;
@@ -97,7 +102,8 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
         let has_rejoined = attempts_left.is_some();
         let should_join = match shared.scope {
             Scope::Lan => !has_rejoined || listed_status(&shared, &name).is_none(),
-            // An earlier join may have brought this WAN member back already.
+            // Saved WAN members are listed as failed from the start. Any other status means that
+            // news of this member has arrived already, for example through an earlier join.
             Scope::Wan => listed_status(&shared, &name) == Some(MemberStatus::Failed),
         };
         if name == shared.name || !should_join {

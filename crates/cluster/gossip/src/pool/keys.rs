@@ -54,7 +54,7 @@ pub(super) struct QueuedOperation {
     pub(super) operation: KeyOperation,
 }
 
-/// Why the keyring was not changed. The message becomes that of the response.
+/// Why the keyring was not changed. The error's text is sent in the response to the query.
 #[derive(Debug, thiserror::Error)]
 enum ChangeError {
     #[error(transparent)]
@@ -123,6 +123,7 @@ async fn perform(
         match spawn_blocking(move || to_save.save(&file)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return save_failure_response(&error.to_string()),
+            // The blocking task was cancelled, because the runtime is shutting down.
             Err(_) => return save_failure_response("the agent is stopping"),
         }
     }
@@ -152,6 +153,7 @@ fn save_failure_response(cause: &str) -> KeyResponse {
     failure_response(format!("cannot write the keyring file: {cause}"))
 }
 
+/// Returns a response with `message` in which `success` is false.
 pub(super) fn failure_response(message: impl Into<String>) -> KeyResponse {
     KeyResponse { message: message.into(), ..KeyResponse::default() }
 }
@@ -162,9 +164,9 @@ mod tests {
 
     use super::*;
 
-    /// Returns a keyring whose only key is the byte `first` repeated 16 times.
-    fn keyring_with(first: u8) -> ArcSwapOption<Keyring> {
-        ArcSwapOption::from_pointee(Keyring::new(Key::new(&[first; 16]).unwrap()))
+    /// Returns a keyring whose only key is `byte` repeated 16 times.
+    fn keyring_with(byte: u8) -> ArcSwapOption<Keyring> {
+        ArcSwapOption::from_pointee(Keyring::new(Key::new(&[byte; 16]).unwrap()))
     }
 
     /// Performs the operations in order and returns the message of each, which is empty on success.

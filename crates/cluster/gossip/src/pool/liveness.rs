@@ -1,9 +1,10 @@
 //! Checks whether the members that would block a merge of two gossip pools are really alive. A
 //! member blocks a merge if the admission rules reject it, for example for a duplicate node ID.
 //!
-//! A stopped agent is listed as alive for a while, so it is pinged before a join is rejected
-//! because of it. A Consul server that herald has just replaced under the same name also stays listed
-//! for a while. Its replacement acks the ping, so the node's current tags are fetched as well.
+//! A stopped agent is listed as alive for a while, so a blocking member is pinged before the join
+//! is rejected. A ping is not enough for a Consul server that a herald server has just replaced
+//! under the same name: the list still has the Consul server's tags, but the herald server acks the
+//! ping. So the current tags of a blocking Consul server are fetched as well.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -43,16 +44,17 @@ pub(super) fn decode_tags(nodes: &[PushPullNode<'_>]) -> Vec<Tags> {
 }
 
 /// Converts the nodes of a push/pull to candidates for the admission rules. A node that reports
-/// port 0 gets `port` instead.
+/// port 0 gets `default_port` instead. `tags` is the result of [`decode_tags`] for the same nodes.
 pub(super) fn candidates<'a>(
     nodes: &[PushPullNode<'a>],
     tags: &'a [Tags],
-    port: u16,
+    default_port: u16,
 ) -> Vec<Candidate<'a>> {
-    nodes.iter().zip(tags).filter_map(|(node, tags)| candidate(node, tags, port)).collect()
+    nodes.iter().zip(tags).filter_map(|(node, tags)| candidate(node, tags, default_port)).collect()
 }
 
-/// Returns the names of the nodes that would block the merge but do not respond to a ping.
+/// Returns the names of the nodes that would block the merge but are gone: they do not respond to a
+/// ping, or they are Consul servers that herald has replaced.
 pub(super) async fn unresponsive_blockers(
     shared: &Shared,
     nodes: &[PushPullNode<'_>],
@@ -93,8 +95,8 @@ fn find_blockers(shared: &Shared, nodes: &[PushPullNode<'_>]) -> Vec<Blocker> {
         .collect()
 }
 
-/// Whether `blocker` does not respond to a ping, or is no longer the Consul server that it is listed
-/// as.
+/// Whether `blocker` does not respond to a ping, or is listed as a Consul server but now runs
+/// herald.
 async fn is_gone(shared: &Shared, blocker: &Blocker) -> bool {
     // A node outside the allowed networks cannot be pinged, so assume that it is alive.
     if !is_allowed(&shared.allowed_networks, blocker.address.ip()) {
@@ -150,7 +152,8 @@ pub(super) async fn responds_to_udp_ping(shared: &Shared, name: &str, address: S
     let exchange = async || {
         let socket = UdpSocket::bind((source, 0)).await?;
         socket.send_to(&datagram, address).await?;
-        // Only a member that has understood the ping responds at all.
+        // Only a member that has understood the ping responds at all, so the content of the
+        // response does not matter, and a buffer of one byte is enough.
         socket.recv(&mut [0; 1]).await
     };
     for _ in 0..UDP_PING_ATTEMPTS {
@@ -173,12 +176,16 @@ fn source_ip(bound: IpAddr, to: SocketAddr) -> IpAddr {
     }
 }
 
-/// Converts one node to a candidate for the admission rules. If it reports port 0, it gets `port`
-/// instead.
-fn candidate<'a>(node: &PushPullNode<'a>, tags: &'a Tags, port: u16) -> Option<Candidate<'a>> {
+/// Converts one node to a candidate for the admission rules. If it reports port 0, it gets
+/// `default_port` instead.
+fn candidate<'a>(
+    node: &PushPullNode<'a>,
+    tags: &'a Tags,
+    default_port: u16,
+) -> Option<Candidate<'a>> {
     let mut address = node.address;
     if address.port() == 0 {
-        address.set_port(port);
+        address.set_port(default_port);
     }
     Some(Candidate {
         name: node.name,

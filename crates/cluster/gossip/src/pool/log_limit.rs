@@ -43,6 +43,7 @@ mod tests {
         assert_eq!(counter.add(at(0)), Some(1));
         assert_eq!(counter.add(at(1)), None);
         assert_eq!(counter.add(at(59)), None);
+        // The count covers the two unreported occurrences and this one.
         assert_eq!(counter.add(at(60)), Some(3));
     }
 }

@@ -77,6 +77,8 @@ pub(super) struct GossipMetrics {
     packets_out: Counter,
     bytes_in: Counter,
     bytes_out: Counter,
+    /// One counter for each variant of `Message`, in the order of their declaration. A
+    /// `MessageType` has the same order, so it serves as the index.
     messages: [Counter; Message::VARIANTS.len()],
 }
 

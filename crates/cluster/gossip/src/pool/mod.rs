@@ -60,8 +60,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Binds the sockets and starts the pool. On its own, the pool joins only the members that its
-    /// snapshot file recorded before the restart.
+    /// Binds the sockets and starts the pool. The pool rejoins the members that its snapshot file
+    /// recorded before the restart. To join any others, call [`Pool::join`].
     ///
     /// # Errors
     /// [`StartError`].
@@ -100,7 +100,8 @@ impl Pool {
         Arc::clone(&self.shared.members.load())
     }
 
-    /// Returns a receiver that is notified whenever the members change.
+    /// Returns a receiver that is notified whenever the members change. Its value counts how often
+    /// the member list has been published.
     pub fn members_changed(&self) -> watch::Receiver<u64> {
         self.shared.changed.subscribe()
     }
@@ -127,8 +128,8 @@ impl Pool {
         self.call(Command::Leave).await
     }
 
-    /// Marks a failed member as left. With `prune`, also removes it immediately. This agent need not
-    /// list the member.
+    /// Marks a failed member as left. With `prune`, also removes it immediately. This works even if
+    /// the member is missing from this agent's member list.
     ///
     /// # Errors
     /// The agent is leaving or stopping.
@@ -137,7 +138,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Broadcasts a user event to all members and returns its Lamport time.
+    /// Broadcasts a user event to all members and returns its Lamport time. With `coalesce`, a
+    /// newer event with the same name supersedes this one.
     ///
     /// # Errors
     /// The event is too large.
@@ -198,7 +200,8 @@ impl Pool {
         Some(own.distance(&other))
     }
 
-    /// Whether `name`, which this agent does not list, has been forced to leave in the last minutes.
+    /// Whether the node `name`, which is missing from this agent's member list, has been forced to
+    /// leave in the last few minutes.
     pub fn was_forced_out(&self, name: &str) -> bool {
         self.shared.protocol().was_forced_out(name)
     }
@@ -221,8 +224,8 @@ impl Pool {
         liveness::responds_to_ping(&self.shared, &member.name, address).await
     }
 
-    /// Whether `member` acks a UDP ping within a second. The ping comes from a port of its own, and
-    /// changes nothing in the pool.
+    /// Whether `member` acks a UDP ping within a second. The ping is sent from a temporary socket
+    /// rather than from the pool's, and changes nothing in the pool.
     pub async fn responds_to_udp_ping(&self, member: &Member) -> bool {
         let address = SocketAddr::new(member.address, member.port);
         liveness::responds_to_udp_ping(&self.shared, &member.name, address).await
@@ -269,7 +272,8 @@ impl Pool {
         result.map_err(PoolError::Serf)
     }
 
-    /// Sends a command to the driver and waits for the reply.
+    /// Sends a command to the driver and waits for the reply. `command` builds the command around
+    /// the sender for that reply.
     async fn call<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, PoolError> {
         self.shared.call(command).await.ok_or(PoolError::Stopped)
     }

@@ -26,8 +26,9 @@ pub(super) async fn ping(
     let exchange = async {
         let stream = match dial(to, limit).await {
             Ok(stream) => stream,
-            // A refused connection shows that the host is up but the agent is gone. A server that
-            // is checking whether the member has failed (the fast prober) can then decide early.
+            // A refused connection shows that the host is up but the agent is gone. Report that, so
+            // that a server which checks whether the member has failed (the fast prober) can decide
+            // without waiting for its timeout.
             Err(error) if error.cause.kind() == ErrorKind::ConnectionRefused => {
                 return Some(Input::StreamRefused { sequence });
             }

@@ -24,9 +24,9 @@ pub struct RetryError {
     pub failed: Vec<(JoinTarget, JoinFailure)>,
 }
 
-/// Retries joining the agents that `targets` finds, until at least one is reached, and returns the
-/// number of agents joined. `targets` is called at most once per `interval`, because it may send
-/// requests to a cloud's API.
+/// Retries joining the agents that `find_targets` returns, until at least one is reached, and
+/// returns the number of agents joined. `find_targets` is called at most once per `interval`,
+/// because it may send requests to a cloud's API.
 ///
 /// `interval` is the delay between attempts. It is capped at about a second if a target was too
 /// busy to respond, as when many agents start together. A `max_attempts` of 0 retries forever. Each
@@ -36,18 +36,18 @@ pub struct RetryError {
 /// No target was reached in `max_attempts` attempts.
 pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
     pool: &Pool,
-    targets: impl Fn() -> F,
+    find_targets: impl Fn() -> F,
     interval: Duration,
     max_attempts: u32,
 ) -> Result<usize, RetryError> {
     let scope = pool.shared.scope.as_str();
-    // Skip the user events from before the join, so that they are not delivered as if they were new.
+    // Skip the user events from before the join, so that they are not delivered as new events.
     let ignore_old = true;
     let mut attempts: u32 = 0;
-    let mut found = targets().await;
+    let mut targets = find_targets().await;
     let mut found_at = clock::now();
     loop {
-        let outcome = pool.join(&found, ignore_old).await;
+        let outcome = pool.join(&targets, ignore_old).await;
         if outcome.reached > 0 {
             return Ok(outcome.reached);
         }
@@ -64,14 +64,15 @@ pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
         tokio::time::sleep(pause).await;
 
         if clock::now().duration_since(found_at) >= interval {
-            found = targets().await;
+            targets = find_targets().await;
             found_at = clock::now();
         }
     }
 }
 
-/// Returns the delay before the next attempt. A busy target closes the stream, and the delay is
-/// then shorter. Jitter spreads out the agents that such a target rejected at the same time.
+/// Returns the delay before the next attempt. It is shorter than `interval` if a target closed the
+/// stream, as a busy agent does. Jitter spreads out the agents that such a target rejected at the
+/// same time.
 fn retry_delay(interval: Duration, failed: &[(JoinTarget, JoinFailure)]) -> Duration {
     let is_any_busy = failed.iter().any(|(_, failure)| matches!(failure, JoinFailure::Closed(..)));
     if !is_any_busy {

@@ -33,7 +33,7 @@ pub(super) enum Command {
     Feed(Input<'static>),
     /// Feed an input to the protocol, and reply with its outcome.
     Apply(Input<'static>, Sender<Result<Outcome, SerfError>>),
-    /// Encode this node's side of a push/pull.
+    /// Encode this node's side of a push/pull, an exchange of the full state with one peer.
     LocalState {
         /// Whether the push/pull is part of a join.
         join: bool,
@@ -95,7 +95,7 @@ pub(super) struct QueryResponses {
 
 /// State that the tasks of a pool share.
 pub(super) struct Shared {
-    /// Whether other members were alive when the agent last stopped.
+    /// Whether other members were alive when the agent last stopped, so that the pool rejoins them.
     pub(super) rejoins: bool,
     pub(super) scope: Scope,
     /// The bound address.
@@ -124,6 +124,7 @@ pub(super) struct Shared {
     pub(super) closing: CancellationToken,
     pub(super) tasks: Tasks,
     pub(super) commands: mpsc::Sender<Command>,
+    /// When the pool started. The protocol's clock counts from this instant.
     pub(super) started: Instant,
     pub(super) serf: Mutex<Serf>,
 }
@@ -145,8 +146,8 @@ impl Shared {
         let _ = self.commands.send(Command::Feed(input)).await;
     }
 
-    /// Sends a command to the driver and waits for the reply. Returns `None` if the pool stops
-    /// first.
+    /// Sends a command to the driver and waits for the reply. `command` builds the command around
+    /// the sender for that reply. Returns `None` if the pool stops first.
     pub(super) async fn call<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Option<T> {
         let (reply, response) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;

@@ -60,8 +60,8 @@ impl Driver {
     }
 
     /// Responds to a peer's push/pull and merges the peer's state. A peer that may not join
-    /// receives the reason instead of the member list, because it would otherwise add those members
-    /// to its own pool.
+    /// receives only the reason. If it received the member list, it would add those members to its
+    /// own pool.
     fn respond(&mut self, protocol: &mut Serf, remote_state: &RemoteState, reply: Sender<Vec<u8>>) {
         let Ok(remote) = remote_state.decode() else {
             // Dropping `reply` makes the stream's task close the connection.
@@ -74,8 +74,8 @@ impl Driver {
             self.shared.metrics.record_rejected();
             StreamMessage::Error(&rejection.to_string()).to_bytes()
         } else {
-            // A version mismatch needs no error message: the peer detects it from the versions in
-            // this node's state.
+            // Send the state even if validation has found incompatible protocol versions. The peer
+            // detects that mismatch itself, from the versions in this node's state.
             let offer = true;
             encode_local_state(protocol, remote.join, offer)
         };
@@ -83,6 +83,7 @@ impl Driver {
         // Respond before merging, so that the response does not echo the peer's own state back to
         // it.
         let _ = reply.send(response);
+        // The merge validates the state again, so a rejected state is not merged but logged here.
         if let Err(error) = self.feed(protocol, remote_state.merge_input(remote)) {
             let pool = self.shared.scope.as_str();
             let from = remote_state.from;
@@ -94,7 +95,8 @@ impl Driver {
     }
 
     fn leave(&mut self, protocol: &mut Serf, reply: Sender<()>) {
-        // Several callers may request a leave. They all wait for the same leave.
+        // Several callers may request a leave. They all wait for the same leave. Check for earlier
+        // callers before removing those that have given up, because their leave goes on.
         let is_first_request = self.leave_waiters.is_empty();
         self.leave_waiters.retain(|waiter| !waiter.is_closed());
         self.leave_waiters.push(reply);
@@ -130,6 +132,7 @@ impl Driver {
             Ok(Outcome::QuerySent(id)) => {
                 self.queries.insert(id, OpenQuery { collected, reply });
             }
+            // `Input::Query` never has another outcome.
             Ok(_) => drop(reply.send(Ok(collected))),
             Err(error) => drop(reply.send(Err(error))),
         }

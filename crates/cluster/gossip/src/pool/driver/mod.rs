@@ -99,13 +99,14 @@ pub(super) struct Driver {
     /// Queues operations for the task that owns the keyring.
     keys: mpsc::Sender<keys::QueuedOperation>,
     queries: HashMap<QueryId, OpenQuery>,
+    /// The callers of `Pool::leave`. This is never empty while a leave is in progress.
     leave_waiters: Vec<oneshot::Sender<()>>,
     snapshot: Option<Arc<Snapshot>>,
     /// Rate-limits log lines about rejected nodes.
     log_throttle: OncePerMinute,
     /// Counts packets that no key decrypts.
     undecryptable: ThrottledCounter,
-    /// Version of the last published member list.
+    /// The protocol's `members_version` when the member list was last published.
     published_version: u64,
     /// The earliest time at which the member list may be published again.
     publish_due: Time,
@@ -138,8 +139,8 @@ impl Driver {
             snapshot_file.as_ref().map(SnapshotFile::saved_state).unwrap_or_default();
         let mut serf = make_protocol(&config, address, &admission, &saved_state, codec.overhead())?;
         let snapshot = Arc::new(Snapshot::default());
-        // Remote datacenters are known only through the WAN pool, so its failed members are
-        // restored too.
+        // Remote datacenters are known only through the WAN pool, so that pool lists its saved
+        // members at once, even those that had failed.
         if config.scope == Scope::Wan {
             wan_snapshot::restore(&mut serf, &mut saved_state, &snapshot);
         }
@@ -249,7 +250,7 @@ impl Driver {
     }
 
     /// Runs one iteration: handles packets, commands, timers and the backlog, then publishes any
-    /// changes.
+    /// changes. `command` is the one that [`Driver::wait`] has already taken from the queue.
     fn step(&mut self, command: Option<Command>) {
         // Lock the protocol through a clone of the `Arc`, so that the guard does not borrow `self`.
         let shared = Arc::clone(&self.shared);
@@ -275,11 +276,11 @@ impl Driver {
             let _ = self.feed(protocol, Input::Tick);
         }
         for _ in 0..MESSAGES_PER_STEP {
-            let handled = self.backlog.pop(|from, message| {
+            let had_message = self.backlog.pop(|from, message| {
                 // A rejected message has no effect.
                 let _ = protocol.handle(now, packet_input(from, message), &mut self.actions);
             });
-            if !handled {
+            if !had_message {
                 break;
             }
         }
@@ -345,8 +346,8 @@ impl Driver {
             self.log_dropped(dropped, from, now);
         }
 
-        // Send acks now rather than after all ready datagrams, because the peer measures the
-        // round-trip time.
+        // Send acks now, before reading the next datagram, because the peer measures the round-trip
+        // time.
         self.execute_actions(protocol);
     }
 
@@ -391,7 +392,7 @@ impl Driver {
                 exchange::spawn_request(shared, request);
             }
 
-            // Take the notices out first, because handling one may append new actions.
+            // Clear the actions before handling the notices, because that may append new actions.
             let notices = std::mem::take(&mut self.actions.notices);
             self.actions.clear();
             if notices.is_empty() {

@@ -17,7 +17,7 @@ impl Driver {
                 log_member_change(pool, change, &member);
                 self.save_wan_member(change, &member);
             }
-            // There may be no subscriber.
+            // Sending fails only if there is no subscriber, which is harmless.
             Notice::Event(event) => drop(self.shared.events.send(event)),
             Notice::Reachability(result) => drop(self.shared.reachability.send(result)),
             Notice::KeyRequest { sender, query, operation } => {
@@ -68,7 +68,8 @@ impl Driver {
         }
         // Save nothing while this node is leaving: the snapshot's `leave` record clears the saved
         // state, and a later record would add a member again.
-        if !self.leave_waiters.is_empty() {
+        let is_leaving = !self.leave_waiters.is_empty();
+        if is_leaving {
             return;
         }
         wan_snapshot::save(snapshot, change, member);

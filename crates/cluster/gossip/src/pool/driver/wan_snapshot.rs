@@ -14,16 +14,21 @@ use crate::actions::Time;
 use crate::serf::{MemberChange, SavedMember, SavedState, Serf, Tags};
 use crate::snapshot::Snapshot;
 
+/// The protocol versions of a member for which the snapshot records none.
+const UNKNOWN_VERSIONS: [u8; 6] = [0; 6];
+
 /// Restores the members from before the restart. Each counts as failed until it is heard from.
 pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Snapshot) {
-    // A snapshot from Consul or from an earlier herald release has no tags, only names of the form
-    // `NODE.DATACENTER`. Derive the `dc` tag from the name.
+    // A snapshot from Consul or from an earlier herald release fills only `state.alive`, which has
+    // no tags. Add these members to `state.members`, and derive the `dc` tag from the name, which
+    // has the form `NODE.DATACENTER`.
     for (name, address) in &state.alive {
         let mut tags = Tags::new();
         if let Some((_, datacenter)) = name.rsplit_once('.') {
             tags.insert("dc".to_owned(), datacenter.to_owned());
         }
-        let member = SavedMember { address: *address, tags, versions: [0; 6], failed_at: None };
+        let member =
+            SavedMember { address: *address, tags, versions: UNKNOWN_VERSIONS, failed_at: None };
         state.members.entry(name.to_string()).or_insert(member);
     }
 
