@@ -27,7 +27,8 @@ pub enum StreamRequest {
         /// The time after which an ack is useless.
         deadline: Time,
     },
-    /// Run a push/pull state exchange with `to`. The result comes back as `serf::Input::PushPull`.
+    /// Run a push/pull, in which this node and the peer at `to` exchange their full state. The
+    /// peer's state comes back as `serf::Input::PushPull`.
     PushPull {
         /// The peer's address.
         to: SocketAddr,

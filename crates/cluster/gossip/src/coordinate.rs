@@ -1,5 +1,6 @@
 //! Network coordinates, which estimate the round-trip time between two nodes without measuring it
-//! (Vivaldi with height, adjustment and gravity, as in serf).
+//! (Vivaldi with height, adjustment and gravity, as in serf). Each node has a position in space,
+//! and the distance between two positions is the estimated round trip in seconds.
 //!
 //! [`Vivaldi`] updates this node's coordinate after each ping whose ack carries the peer's
 //! coordinate. It is deterministic: the random direction that separates two coincident nodes is
@@ -23,7 +24,8 @@ pub const DIMENSIONS: usize = Coordinate::DIMENSIONS;
 const VERSION: u8 = 1;
 /// Longer round trips are discarded because they say nothing about distance.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(10);
-/// The error estimate of a node with no measurements.
+/// Upper bound of the error estimate, which says how uncertain a coordinate is. A node with no
+/// measurements starts with this value.
 const MAX_ERROR: f64 = 1.5;
 /// Maximum weight of a new sample in the error estimate.
 const ERROR_WEIGHT: f64 = 0.25;
@@ -147,9 +149,9 @@ pub struct Vivaldi {
     own: Coordinate,
     /// Recent differences between measured and estimated round trips, in seconds. The adjustment is
     /// computed from them.
-    samples: [f64; ADJUSTMENT_SAMPLES],
-    /// Index of the next sample to overwrite.
-    next: usize,
+    adjustment_samples: [f64; ADJUSTMENT_SAMPLES],
+    /// Index of the entry of `adjustment_samples` that is overwritten next.
+    next_sample: usize,
     peers: BTreeMap<Name, PeerSamples>,
     resets: u64,
     random: StdRng,
@@ -160,8 +162,8 @@ impl Vivaldi {
     pub fn new(seed: u64) -> Self {
         Self {
             own: Coordinate::ORIGIN,
-            samples: [0.0; ADJUSTMENT_SAMPLES],
-            next: 0,
+            adjustment_samples: [0.0; ADJUSTMENT_SAMPLES],
+            next_sample: 0,
             peers: BTreeMap::new(),
             resets: 0,
             random: StdRng::seed_from_u64(seed),
@@ -223,7 +225,7 @@ impl Vivaldi {
         // Finite but huge inputs can overflow to infinity or NaN.
         if !self.own.is_valid() {
             self.own = Coordinate::ORIGIN;
-            self.samples = [0.0; ADJUSTMENT_SAMPLES];
+            self.adjustment_samples = [0.0; ADJUSTMENT_SAMPLES];
             self.resets += 1;
         }
         Ok(())
@@ -238,8 +240,10 @@ impl Vivaldi {
 
         // The less certain this node is compared with the peer, the further it moves.
         let weight = self.own.error / (self.own.error + other.error).max(ZERO_THRESHOLD);
-        let share = ERROR_WEIGHT * weight;
-        let averaged_error = share * relative_error + self.own.error * (1.0 - share);
+
+        // The error estimate is a moving average of the relative errors.
+        let sample_share = ERROR_WEIGHT * weight;
+        let averaged_error = sample_share * relative_error + self.own.error * (1.0 - sample_share);
         self.own.error = averaged_error.min(MAX_ERROR);
 
         let force = FORCE_WEIGHT * weight * (seconds - distance);
@@ -248,10 +252,10 @@ impl Vivaldi {
 
     /// Updates the adjustment, which corrects for latency that the Euclidean model cannot express.
     fn update_adjustment(&mut self, other: &Coordinate, seconds: f64) {
-        self.samples[self.next] = seconds - raw_distance(&self.own, other);
-        self.next = (self.next + 1) % ADJUSTMENT_SAMPLES;
-        let sum: f64 = self.samples.iter().sum();
-        // Each end of a link contributes half of the correction.
+        self.adjustment_samples[self.next_sample] = seconds - raw_distance(&self.own, other);
+        self.next_sample = (self.next_sample + 1) % ADJUSTMENT_SAMPLES;
+        let sum: f64 = self.adjustment_samples.iter().sum();
+        // Take half of the mean, because a distance includes the adjustments of both nodes.
         #[expect(clippy::cast_precision_loss, reason = "20 samples")]
         let divisor = (2 * ADJUSTMENT_SAMPLES) as f64;
         self.own.adjustment = sum / divisor;
@@ -268,8 +272,8 @@ impl Vivaldi {
     /// closer.
     fn apply_force(&mut self, force: f64, other: &Coordinate) {
         let (direction, magnitude) = self.direction_from(other);
-        for (component, share) in self.own.vector.iter_mut().zip(direction) {
-            *component += share * force;
+        for (component, unit_component) in self.own.vector.iter_mut().zip(direction) {
+            *component += unit_component * force;
         }
         // Coincident nodes have no distance to divide by, so the height stays as it is.
         if magnitude > ZERO_THRESHOLD {
@@ -323,6 +327,7 @@ fn raw_distance(one: &Coordinate, other: &Coordinate) -> f64 {
 fn distance(one: &Coordinate, other: &Coordinate) -> f64 {
     let raw = raw_distance(one, other);
     let adjusted = raw + one.adjustment + other.adjustment;
+    // Adjustments can be negative, but a distance must stay positive.
     if adjusted > 0.0 { adjusted } else { raw }
 }
 
@@ -361,6 +366,7 @@ mod tests {
     fn wrong_version_or_dimensions_are_rejected() {
         assert_eq!(read_payload(b""), Err(PayloadError::Version));
         let mut other = payload();
+        // The first byte is the version.
         other[0] = 2;
         assert_eq!(read_payload(&other), Err(PayloadError::Version));
         // Version 1, then the MessagePack map `{"Vec": [0, 0, 0, 0, 0, 0, 0]}`.
@@ -410,6 +416,7 @@ mod tests {
             .into_iter()
             .map(|seconds| peer.record_and_median(seconds))
             .collect();
+        // The outlier 0.9 never becomes the median. Of only two samples, the larger one counts.
         assert_eq!(medians, [0.2, 0.2, 0.2, 0.3, 0.3]);
     }
 
@@ -450,16 +457,19 @@ mod tests {
         assert_ne!(run(3), run(4));
     }
 
-    /// Models two sites 40 ms apart, in which each node has its own access latency.
+    /// Models two sites 40 ms apart, one with the even nodes and one with the odd nodes. Each node
+    /// also has its own access latency.
     fn round_trip(one: usize, other: usize) -> Duration {
-        let between_sites = if one % 2 == other % 2 { 2_000 } else { 40_000 };
-        let access_latency = 100 * (one + other);
-        Duration::from_micros(between_sites + u64::try_from(access_latency).unwrap())
+        let is_same_site = one % 2 == other % 2;
+        let network_micros = if is_same_site { 2_000 } else { 40_000 };
+        let access_micros = 100 * (one + other);
+        Duration::from_micros(network_micros + u64::try_from(access_micros).unwrap())
     }
 
     #[test]
     fn estimates_converge_to_the_round_trips_of_a_network() {
         const NODES: usize = 12;
+        // Each node's number is also its seed.
         let mut nodes: Vec<_> = (0..12).map(Vivaldi::new).collect();
         let mut random = StdRng::seed_from_u64(42);
         for _ in 0..1_000 {

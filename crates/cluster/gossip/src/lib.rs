@@ -11,7 +11,8 @@
 //!
 //! # A packet
 //!
-//! 1. The driver reads it, and `PacketCodec` removes label, encryption, checksum and compression.
+//! 1. The driver reads the packet, and `PacketCodec` removes label, encryption, checksum and
+//!    compression.
 //! 2. Pings and acks are handled immediately. Other messages wait in the `Backlog`.
 //! 3. `Swim` updates its `NodeTable` and queues anything new for broadcast.
 //! 4. `SerfLayer` turns the change into a `Notice`. The driver logs it, writes it to the snapshot
@@ -26,14 +27,14 @@
 //!
 //! # A failure
 //!
-//! 1. A member that misses the direct, indirect and TCP pings becomes suspect. Unless it refutes
-//!    that with a higher incarnation, it is declared dead, sooner if other members confirm the
-//!    suspicion.
-//! 2. Serf reports it as left if a leave intent came first, and as failed otherwise. Intents are
-//!    ordered by Lamport time, not by arrival.
-//! 3. That takes about five seconds, so servers also run a `FastProber`. After a sign of failure,
-//!    such as a closed RPC connection, it pings the member every 50 ms and reports its
-//!    `Reachability` within about 600 ms. The result never changes the member's SWIM state.
+//! 1. A member that misses the direct, indirect and TCP pings becomes suspect. It can refute the
+//!    suspicion by raising its incarnation, the version number of its own state. Otherwise it is
+//!    declared dead, sooner if other members confirm the suspicion.
+//! 2. Serf reports the member as left if it had broadcast an intent to leave, and as failed
+//!    otherwise. Intents are ordered by Lamport time, not by arrival.
+//! 3. These steps take about five seconds, so servers also run a `FastProber`. After a sign of
+//!    failure, such as a closed RPC connection, it pings the member every 50 ms and reports the
+//!    member's `Reachability` within about 600 ms. The result never changes the SWIM state.
 //!
 //! **Invariant**: a single task, the driver, changes the state of a pool and reads its packets. TCP
 //! streams run in separate tasks, which pass complete messages to the driver. No task holds a lock

@@ -59,7 +59,7 @@ pub enum Notice {
         node: Name,
         /// Address of the node that currently holds the name.
         known: SocketAddr,
-        /// Address of the node that claims it.
+        /// Address of the second node, which claims the name too.
         other: SocketAddr,
     },
     /// A Lamport clock or a member's address changed and should be written to the snapshot file,
@@ -137,9 +137,9 @@ pub enum SnapshotRecord {
     NotAlive(Name),
     /// The time of the member clock, which orders joins and leaves.
     Clock(LamportTime),
-    /// The event clock.
+    /// The time of the event clock, which orders user events.
     EventClock(LamportTime),
-    /// The query clock.
+    /// The time of the query clock, which orders queries.
     QueryClock(LamportTime),
     /// This node has left.
     Leave,

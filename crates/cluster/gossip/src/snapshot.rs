@@ -62,6 +62,7 @@ struct PendingRecords {
     clock: Option<LamportTime>,
     event_clock: Option<LamportTime>,
     query_clock: Option<LamportTime>,
+    /// Whether this node has left the pool.
     leave: bool,
 }
 
@@ -73,8 +74,8 @@ pub(crate) struct SnapshotFile {
     size_bytes: u64,
     state: SavedState,
     rejoin_after_leave: bool,
-    /// Whether a failure may have left the file incomplete, or left the handle `file` pointing to a
-    /// file that has been replaced.
+    /// Whether the next write must rewrite the whole file. This is set after a failure that may
+    /// have left the file incomplete, or left the handle `file` pointing to a replaced file.
     needs_compaction: bool,
 }
 
@@ -203,7 +204,7 @@ impl SavedState {
         records.lines()
     }
 
-    /// Applies the lines of a file.
+    /// Applies the lines of a file in order. A clock whose new value is malformed keeps its time.
     fn replay(&mut self, content: &[u8], rejoin_after_leave: bool) {
         for line in content.split(|byte| *byte == b'\n') {
             let Ok(line) = std::str::from_utf8(line) else {
@@ -375,6 +376,10 @@ impl Snapshot {
 mod tests {
     use super::*;
 
+    // The two values of `rejoin_after_leave`.
+    const REJOIN: bool = true;
+    const NO_REJOIN: bool = false;
+
     struct TempDir(PathBuf);
 
     impl TempDir {
@@ -432,7 +437,7 @@ mod tests {
              alive: d [::1]:7946\nnot-alive: a\ncoordinate: {\"Vec\":[0]}\n# comment\n\
              query-clock: 5\nalive: e nowhere\nclock: x\n\nalive: torn 10.0.0.3:79",
         );
-        let saved_state = directory.saved_state(false);
+        let saved_state = directory.saved_state(NO_REJOIN);
 
         let alive = [("b c", "10.0.0.2:7946"), ("d", "[::1]:7946")];
         assert_eq!(
@@ -451,10 +456,10 @@ mod tests {
     fn torn_line_does_not_corrupt_the_next() {
         let directory =
             TempDir::with_content("torn", "alive: z 10.0.0.9:1\nalive: torn 10.0.0.3:79");
-        let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
+        let mut snapshot_file = SnapshotFile::open(&directory.file(), NO_REJOIN).unwrap();
         snapshot_file.append(&sample_records()).unwrap();
 
-        let names = Vec::from_iter(directory.saved_state(false).alive);
+        let names = Vec::from_iter(directory.saved_state(NO_REJOIN).alive);
         let expected = [("a", "10.0.0.1:8301"), ("z", "10.0.0.9:1")];
         assert_eq!(names, expected.map(|(name, text)| (name.into(), address(text))));
     }
@@ -462,7 +467,7 @@ mod tests {
     #[test]
     fn write_after_a_failed_append_restores_the_file() {
         let directory = TempDir::new("failed");
-        let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
+        let mut snapshot_file = SnapshotFile::open(&directory.file(), NO_REJOIN).unwrap();
         // Swap in a read-only handle to make the append fail. Then write a partial line through the
         // original handle, as an interrupted write would.
         let read_only = File::open(directory.file()).unwrap();
@@ -474,7 +479,8 @@ mod tests {
         let next = PendingRecords { clock: Some(9), ..PendingRecords::default() };
         snapshot_file.append(&next).unwrap();
 
-        let saved_state = directory.saved_state(false);
+        // The file has the member `a` from the failed append, and the clock from the next one.
+        let saved_state = directory.saved_state(NO_REJOIN);
         assert_eq!((saved_state.alive.len(), saved_state.clock), (1, 9));
     }
 
@@ -482,11 +488,11 @@ mod tests {
     fn leave_clears_state_unless_rejoin_is_set() {
         let content = "alive: a 10.0.0.1:7946\nclock: 3\nleave\nevent-clock: 4\n";
         let directory = TempDir::with_content("leave", content);
-        let cleared = directory.saved_state(false);
+        let cleared = directory.saved_state(NO_REJOIN);
         assert_eq!(cleared.alive, [].into());
         assert_eq!((cleared.clock, cleared.event_clock), (0, 4));
 
-        let retained = directory.saved_state(true);
+        let retained = directory.saved_state(REJOIN);
         assert_eq!(retained.alive.len(), 1);
         assert_eq!((retained.clock, retained.event_clock), (3, 4));
     }
@@ -494,7 +500,7 @@ mod tests {
     #[test]
     fn compaction_preserves_state() {
         let directory = TempDir::new("compact");
-        let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
+        let mut snapshot_file = SnapshotFile::open(&directory.file(), NO_REJOIN).unwrap();
         let mut longest = 0;
         for clock in 0..1_000 {
             // Records of removed members make the file grow without adding to the state.
@@ -506,18 +512,18 @@ mod tests {
             longest = longest.max(fs::metadata(directory.file()).unwrap().len());
         }
 
-        // The margin allows for one batch of records.
+        // The margin of 2,000 bytes allows for one batch of records.
         assert!(longest <= MIN_COMPACT_BYTES + 2_000, "{longest}");
         let state = snapshot_file.state.clone();
         assert_eq!(state.clock, 999);
         drop(snapshot_file);
-        assert_eq!(SnapshotFile::open(&directory.file(), false).unwrap().state, state);
+        assert_eq!(SnapshotFile::open(&directory.file(), NO_REJOIN).unwrap().state, state);
     }
 
     #[tokio::test]
     async fn pending_records_are_flushed_on_shutdown() {
         let directory = TempDir::new("stop");
-        let snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
+        let snapshot_file = SnapshotFile::open(&directory.file(), NO_REJOIN).unwrap();
         let snapshot = Arc::new(Snapshot::default());
         snapshot.record(SnapshotRecord::Alive("a".into(), address("10.0.0.1:8301")));
         // This record is dropped, because its name would inject a `leave` line.
@@ -528,7 +534,7 @@ mod tests {
         stopping.cancel();
         snapshot.run_writer(snapshot_file, stopping).await;
 
-        let saved_state = directory.saved_state(false);
+        let saved_state = directory.saved_state(NO_REJOIN);
         assert_eq!(saved_state.alive, [("a".into(), address("10.0.0.1:8301"))].into());
         assert_eq!(saved_state.clock, 9);
     }

@@ -9,7 +9,8 @@ use crate::tags::{self, AgentTags, Role, tag_value};
 
 use super::{Admission, AdmissionError, Candidate, Violation};
 
-/// The first Consul release with unique node IDs. Older agents may share their machine's ID.
+/// The first Consul release with unique node IDs. Older agents on one machine may all have that
+/// machine's ID.
 const IDS_UNIQUE_SINCE: Build = Build { major: 0, minor: 8, patch: 5 };
 
 /// The rules of a LAN pool.
@@ -18,8 +19,9 @@ const IDS_UNIQUE_SINCE: Build = Build { major: 0, minor: 8, patch: 5 };
 /// must have distinct node IDs. If this agent is a server, it rejects servers that do not run
 /// herald. Plain serf agents, which are neither Consul nor herald, are admitted.
 ///
-/// Members that are dead or have left may have any ID, and need not run herald. This agent may be
-/// replacing them, or they may have been stopped so that this agent can join.
+/// A member is live if it is reported as alive or suspect. Members that are dead or have left may
+/// have any ID, and need not run herald. This agent may be replacing them, or they may have been
+/// stopped so that this agent can join.
 #[derive(Clone, Debug)]
 pub struct LanAdmission {
     name: String,

@@ -141,9 +141,9 @@ pub trait Admission: Send + Sync + 'static {
     /// The reason why the node is not admitted.
     fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError>;
 
-    /// Returns the positions in `candidates` of those that would prevent a merge. A member that has
-    /// stopped is still listed as alive for a while, so the caller pings these candidates before it
-    /// rejects the merge.
+    /// Returns the indexes of the `candidates` that would prevent a merge only while they are
+    /// alive. A member that has stopped is still listed as alive for a while, so the caller pings
+    /// these candidates before it rejects the merge.
     fn merge_blockers(&self, _candidates: &[Candidate<'_>]) -> Vec<usize> {
         Vec::new()
     }

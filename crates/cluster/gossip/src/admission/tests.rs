@@ -300,12 +300,14 @@ fn rejects_other_cluster_with_same_datacenter_name() {
     let error = rules.check_join(&all).unwrap_err().to_string();
     let expected = "another cluster also uses the datacenter name 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
     assert_eq!(error, expected);
+    // These are the indexes of `new` and `consul` in `all`.
     assert_eq!(rules.merge_blockers(&all), [1, 2]);
 
     // `check_join` above applies when this server joins others, and `check_merge` when others join
-    // this server. The latter accepts the unknown herald server, which may be a new server of this
-    // cluster that has not reached the LAN pool yet. It still rejects the Consul server.
-    assert_eq!(rules.check_merge(&all[..2]), Ok(()));
+    // this server. `check_merge` accepts the unknown herald server, which may be a new server of
+    // this cluster that has not reached the LAN pool yet. It still rejects the Consul server.
+    let herald_servers = &all[..2];
+    assert_eq!(rules.check_merge(herald_servers), Ok(()));
     assert!(rules.check_merge(&all).is_err());
 
     // A dead server of another cluster does not block a join.

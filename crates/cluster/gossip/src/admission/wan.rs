@@ -9,10 +9,10 @@ use herald_types::{Datacenter, MemberStatus};
 use super::{Admission, AdmissionError, Candidate, Violation};
 use crate::tags::Server;
 
-/// Returns whether the server with the given node name is known to be outside the local cluster.
-/// While the local server is new, it does not know its cluster yet, and the result is always
-/// `false`.
-type IsOutside = dyn Fn(&str) -> bool + Send + Sync;
+/// Returns whether the server with the given node name is known to be foreign, which means that it
+/// belongs to another cluster. While the local server is new, it does not know its cluster yet, and
+/// the result is always `false`.
+type IsForeign = dyn Fn(&str) -> bool + Send + Sync;
 
 /// The rules of a WAN pool: every live member must be a server, and a join must not bring in a
 /// second cluster with this datacenter's name. Clones share their state.
@@ -22,7 +22,7 @@ type IsOutside = dyn Fn(&str) -> bool + Send + Sync;
 pub struct WanAdmission {
     datacenter: Datacenter,
     #[debug(skip)]
-    is_outside: Arc<OnceLock<Box<IsOutside>>>,
+    is_foreign: Arc<OnceLock<Box<IsForeign>>>,
 }
 
 /// The side that has started a join.
@@ -35,15 +35,16 @@ enum Initiator {
 impl WanAdmission {
     /// Creates the rules for a server in `datacenter`.
     pub fn new(datacenter: Datacenter) -> Self {
-        Self { datacenter, is_outside: Arc::default() }
+        Self { datacenter, is_foreign: Arc::default() }
     }
 
     /// Installs the predicate that returns `true` for the node name of another cluster's server.
+    /// Only the first call has an effect.
     pub fn set_foreign_server_predicate(
         &self,
-        is_outside: impl Fn(&str) -> bool + Send + Sync + 'static,
+        is_foreign: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) {
-        self.is_outside.get_or_init(|| Box::new(is_outside));
+        self.is_foreign.get_or_init(|| Box::new(is_foreign));
     }
 
     /// Whether the candidate is a server of another cluster that also uses this datacenter's name.
@@ -58,12 +59,13 @@ impl WanAdmission {
         if server.datacenter != self.datacenter || !candidate.is_present() {
             return false;
         }
-        // A herald server that contacts this one may be a new server of this cluster.
+        // When a peer joins this server, accept unknown herald servers. They may be new servers of
+        // this cluster that have not reached the LAN pool yet.
         if initiator == Initiator::Peer && server.is_herald() {
             return false;
         }
         // Until the predicate is installed, no server counts as belonging to another cluster.
-        self.is_outside.get().is_some_and(|is_outside| is_outside(server.node()))
+        self.is_foreign.get().is_some_and(|is_foreign| is_foreign(server.node()))
     }
 
     /// Checks each candidate, and rejects servers of another cluster with this datacenter's name.
@@ -106,6 +108,8 @@ impl Admission for WanAdmission {
     }
 
     fn merge_blockers(&self, candidates: &[Candidate<'_>]) -> Vec<usize> {
+        // Either side may have started the join. The check for `ThisServer` is the stricter one, so
+        // it finds the blockers of both cases.
         candidates
             .iter()
             .positions(|candidate| {
@@ -115,6 +119,8 @@ impl Admission for WanAdmission {
     }
 }
 
+/// Returns the server that the candidate's tags describe, or `None` if they describe no server. A
+/// candidate is not a member yet, so it has no member status.
 fn parse_server(candidate: &Candidate<'_>) -> Option<Server> {
     let ip = candidate.address.ip();
     Server::parse(candidate.name, ip, candidate.tags, MemberStatus::None)

@@ -4,7 +4,9 @@
 //! specific to herald, and Consul agents ignore them. `impl` (`herald/VERSION`) identifies herald
 //! agents. `cmd` is the number of the newest kind of Raft command that a server can apply.
 //! [`RAFT_STOPPED`] marks a server that no longer applies the Raft log, and `tls` holds an
-//! agent's [`TlsMode`]. [`OPEN`] and [`ROTATION`] concern who may join.
+//! agent's [`TlsMode`]. [`OPEN`] and [`ROTATION`] concern who may join. [`RECOVERY`], [`RECOVERED`]
+//! and [`LEFT_OUT`] concern a recovery, in which an operator replaces a cluster's set of servers
+//! with the servers listed in the file `peers.json`.
 //!
 //! **Invariant**: peers' tags are untrusted strings until parsed here. A member whose tags do not
 //! parse as a server's is not a server.
@@ -22,7 +24,8 @@ pub use tls::{Incoming, Outgoing, TlsMismatch, TlsMode, tls_mismatches};
 /// The tag of a server whose Raft has stopped after an error. A restart clears it.
 pub const RAFT_STOPPED: &str = "raft_stopped";
 
-/// The tag of a server that admits agents which have no secret. It serves only to inform operators.
+/// The tag of a server that admits agents which have no join secret. The tag only informs
+/// operators.
 pub const OPEN: &str = "open";
 
 /// The tag in which a server announces the newest rotation of the join secrets.
@@ -32,17 +35,17 @@ pub const ROTATION: &str = "rotation";
 pub const RECOVERY: &str = "recovery";
 
 /// The tag in which a server of a recovered cluster announces the proofs of its recoveries, in
-/// hexadecimal and separated by commas.
+/// hexadecimal and separated by commas. Each proof shows that an earlier cluster has been replaced.
 pub const RECOVERED: &str = "recovered";
 
-/// The tag of a server that a recovery has left out. It serves no other agent.
+/// The tag of a server that a recovery has left out. Such a server no longer serves other agents.
 pub const LEFT_OUT: &str = "left_out";
 
 /// The tag of a server that can import Consul's state. Its value is where that server's log ends.
 pub const IMPORT: &str = "import";
 
 /// Returns `tags` with the tag that says whether ACLs are enabled. Consul's agents resolve tokens
-/// only once the servers advertise that they are.
+/// only once the servers advertise that ACLs are enabled.
 pub fn with_acls(mut tags: Tags, are_enabled: bool) -> Tags {
     let value = if are_enabled { "1" } else { "0" };
     tags.insert(ACLS.to_owned(), value.to_owned());
@@ -129,14 +132,15 @@ impl AgentTags {
 
     fn common_tags(&self, role: &str) -> Tags {
         let base = [
-            // See `with_acls`.
+            // ACLs count as disabled until `with_acls` replaces this value.
             (ACLS, "0".to_owned()),
-            // Consul puts its commit after the colon.
+            // Consul puts its Git commit after the colon, and herald puts its own name there.
             ("build", format!("{}:herald", self.consul_version)),
             ("dc", self.datacenter.to_string()),
             ("id", self.id.to_string()),
             ("impl", format!("{HERALD_IMPL_PREFIX}{}", self.version)),
             ("role", role.to_owned()),
+            // The default network segment has an empty name.
             ("segment", String::new()),
         ];
         let protocol = PROTOCOL.map(|(name, value)| (name, value.to_owned()));

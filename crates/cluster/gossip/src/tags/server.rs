@@ -40,7 +40,8 @@ pub struct Server {
     pub implementation: String,
     /// The number of the newest kind of Raft command that the server can apply, if advertised.
     pub max_command_kind: Option<u16>,
-    /// Whether the agent is alive, but a recovery has left its server out.
+    /// Whether the member is alive, but was left out when the cluster was recovered from
+    /// `peers.json`.
     pub is_left_out: bool,
     /// The member's status. A server that a recovery has left out counts as failed.
     pub status: MemberStatus,
@@ -61,7 +62,8 @@ impl Server {
             return None;
         }
         let port: NonZeroU16 = tag_value(tags, "port").parse().ok()?;
-        // The agent is alive, but its data has been superseded, so nobody may use it as a server.
+        // A server that a recovery has left out still gossips, but its data has been superseded.
+        // It is reported as failed below, so that nobody uses it as a server.
         let is_left_out = status == MemberStatus::Alive && tags.contains_key(LEFT_OUT);
         Some(Self {
             name: name.to_owned(),

@@ -1,4 +1,5 @@
 use super::*;
+use crate::wire::Versions;
 use herald_types::{CONSUL_VERSION, MemberStatus};
 
 const ID: &str = "204be26b-3673-d00d-0bce-ad280c546c67";
@@ -36,7 +37,7 @@ fn member(name: &str, tags: Tags) -> Member {
         port: 8301,
         tags: tags.into(),
         status: MemberStatus::Alive,
-        versions: [1, 5, 2, 2, 5, 4],
+        versions: Versions::OWN.0,
     }
 }
 
@@ -151,8 +152,9 @@ fn largest_tags_fit_the_meta_limit() {
         }))
     };
 
-    // In msgpack, a string has a one-byte header up to length 31 and a three-byte header beyond. A
-    // magic byte and the map header take another four bytes.
+    // A node's metadata, which holds its encoded tags, may have 512 bytes. In msgpack, a string has
+    // a one-byte header up to length 31 and a three-byte header beyond. A magic byte and the map
+    // header take another four bytes.
     let encoded_bytes = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
     let tags = own.lan_tags();
     let sum: usize =
@@ -204,6 +206,7 @@ fn consul_servers_parse_as_non_herald_servers() {
 
 #[test]
 fn member_with_malformed_tags_is_not_a_server() {
+    // An empty value stands for a missing tag.
     for (name, value) in [
         ("role", "node"),
         ("role", ""),

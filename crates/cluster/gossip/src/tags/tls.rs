@@ -1,5 +1,5 @@
-//! The `tls` tag, which says how an agent uses TLS for RPC. It serves only to explain why two agents
-//! cannot connect. No agent ever weakens or changes its own TLS because of this tag.
+//! The `tls` tag, which says how an agent uses TLS for RPC. It serves only to explain why two
+//! agents cannot connect. No agent ever weakens or changes its own TLS because of this tag.
 
 use std::fmt;
 
@@ -109,8 +109,8 @@ impl TlsMode {
     }
 }
 
-/// Returns the first mismatch of each of `members` that has one. A member is given as its name and
-/// its tags.
+/// Returns a mismatch for each of `members` that cannot call some server among them. The mismatch
+/// names the first such server. A member is given as its name and its tags.
 pub fn tls_mismatches<'a>(
     members: impl Iterator<Item = (&'a str, &'a Tags)>,
 ) -> Vec<TlsMismatch<'a>> {
@@ -120,6 +120,7 @@ pub fn tls_mismatches<'a>(
             agents.push(MemberMode { name, mode });
         }
     }
+    // Only servers have an incoming mode.
     let servers: Vec<_> = agents.iter().filter(|agent| agent.mode.incoming.is_some()).collect();
     agents.iter().filter_map(|caller| first_mismatch(caller, &servers)).collect()
 }
@@ -186,7 +187,8 @@ mod tests {
             ),
             ("anonymous", "mutual/mutual", Some("so c needs cert_file and key_file")),
             ("mutual", "plain/plain", Some("so s needs cert_file and key_file")),
-            // A server never calls itself.
+            // The server's outgoing mode does not fit its own incoming mode. That is no mismatch,
+            // because a server never calls itself.
             ("mutual", "plain/mutual", None),
         ] {
             let caller_tags = tags(caller);
