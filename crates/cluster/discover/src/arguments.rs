@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// An entry of `retry_join` is malformed. Arguments are named by their position, counted from 1,
-/// because a misplaced quote can turn part of a secret into a key.
+/// An entry of `retry_join` is malformed. An error identifies an argument by its position, counted
+/// from 1. It never shows the key, because a misplaced quote can turn part of a secret into a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// Nothing follows `exec=`.
@@ -17,7 +17,7 @@ pub enum ParseError {
     /// The provider is `k8s`, which the command of go-discover lacks.
     #[error("provider=k8s is not supported: write the name of the servers' headless Service")]
     Kubernetes,
-    /// The argument at this position is not a pair.
+    /// The argument at this position does not have the form `key=value`.
     #[error(
         "argument {0} is not of the form key=value: write a value that has a space or '=' in \
          double quotes"
@@ -56,12 +56,12 @@ impl Arguments {
         Self(variables.collect())
     }
 
-    /// Returns the value of `name`. An empty one counts as unset.
+    /// Returns the value of `name`, or `None` if that value is missing or empty.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// Returns whether `name` has the value `expected`, in any case.
+    /// Returns whether `name` has the value `expected`, ignoring ASCII case.
     pub(crate) fn has(&self, name: &str, expected: &str) -> bool {
         self.get(name).is_some_and(|value| value.eq_ignore_ascii_case(expected))
     }
@@ -70,8 +70,8 @@ impl Arguments {
         self.0.keys().map(String::as_str)
     }
 
-    /// Replaces each value in `text`, other than the provider's name, with `***`. That includes a
-    /// value that is escaped as in a quoted string or a URL's query.
+    /// Returns `text` with `***` in place of each argument's value, other than the provider's name.
+    /// A value is also replaced where it is escaped as in a quoted string or a URL's query.
     pub(crate) fn redact(&self, text: &str) -> String {
         let mut secrets: Vec<String> = Vec::new();
         for (name, value) in &self.0 {
@@ -91,11 +91,13 @@ impl Arguments {
     }
 }
 
-/// Removes a key or value, and the spaces after it, from the start of `rest`.
+/// Removes a key or value, and the spaces after it, from the start of `rest`. Returns it without
+/// its quotes, or `None` if it is missing or its quoting is malformed.
 fn take_text(rest: &mut &str) -> Option<String> {
     let input = *rest;
     if input.starts_with('"') {
-        // Parse it as a JSON string, which supports those of Go's escapes that an argument needs.
+        // go-discover reads a quoted text as a Go string. Parse it as a JSON string, whose escapes
+        // include all that an argument needs.
         let mut strings = serde_json::Deserializer::from_str(input).into_iter::<String>();
         let text = strings.next()?.ok()?;
         *rest = input.get(strings.byte_offset()..)?.trim_start();
@@ -130,6 +132,7 @@ mod tests {
         for (entry, expected) in [
             ("a=1 b", ParseError::Malformed(2)),
             ("a=1 b=", ParseError::Malformed(2)),
+            // An unquoted value ends at `=`, so a second argument without a key seems to follow.
             ("a=secret==", ParseError::Malformed(2)),
             (r#"a="secret"#, ParseError::Malformed(1)),
             ("a=1 a=2", ParseError::Repeated(2)),

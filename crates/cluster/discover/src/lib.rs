@@ -4,8 +4,9 @@
 //! - `provider=aws …` lists EC2 instances by a tag.
 //! - Any other `provider=…`, except `k8s`, runs `discover`, the command of go-discover.
 //!
-//! **Invariant**: an entry may hold credentials, so no error, warning or formatted [`Source`] has a
-//! value of its arguments, other than the provider's name and the endpoint's address.
+//! **Invariant**: an entry may hold credentials, so the values of its arguments never appear in an
+//! error, a warning or a formatted [`Source`]. The exceptions are the provider's name and the
+//! endpoint's address.
 
 mod arguments;
 mod aws;
@@ -21,13 +22,13 @@ pub use self::program::ProgramError;
 /// The start of an entry that is a program with its arguments.
 const EXEC_PREFIX: &str = "exec=";
 
-/// The program that knows the providers that are not built in.
+/// The program that looks up addresses for the providers that are not built in.
 const DISCOVER: &str = "discover";
 
 /// How long one lookup may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a lookup failed. It changes nothing, and is safe to retry.
+/// Why a lookup failed. A lookup changes nothing, so it is safe to retry.
 #[derive(Debug, thiserror::Error)]
 pub enum LookupError {
     /// The program failed.
@@ -36,7 +37,7 @@ pub enum LookupError {
     /// A request to AWS failed.
     #[error(transparent)]
     Aws(#[from] AwsError),
-    /// The provider needs `discover`.
+    /// The provider needs the program `discover`, which is not installed.
     #[error(
         "only EC2 is built in, and the program `discover` is not in PATH: install it from \
          go-discover, or write \"exec=PROGRAM ARGUMENT…\" for another program that prints addresses"
@@ -56,14 +57,20 @@ pub struct Source {
     method: Method,
 }
 
+/// How the addresses are looked up.
 enum Method {
+    /// Run the program that an `exec=` entry names.
     Program { program: String, arguments: Vec<String> },
+    /// Query the EC2 API.
     Ec2(Arguments),
+    /// Pass the whole `entry` to `discover`. Its parsed `arguments` serve only to redact their
+    /// values in that program's log.
     Discover { entry: String, arguments: Arguments },
 }
 
 impl Source {
-    /// Parses an entry of `retry_join`. Returns `None` if it can only be a host name or an address.
+    /// Parses an entry of `retry_join`. Returns `None` if the entry has neither `exec=` nor
+    /// `provider=`, and so is a host name or an address.
     ///
     /// # Errors
     /// The entry names no program, its arguments are malformed, or its provider is `k8s`.
@@ -125,8 +132,9 @@ impl Source {
                 Err(LookupError::NoDiscover)
             }
             Method::Discover { entry, arguments } => {
-                // `discover` parses the quotes itself, so the entry is one argument. Its flag
-                // `-q` would also discard the reason for a failure.
+                // `discover` parses the quotes itself, so the entry is passed as one argument.
+                // Its log may repeat secrets. The flag `-q` would silence the log, but would also
+                // discard the reason for a failure, so the log is captured instead.
                 let words = ["addrs", entry.as_str()].map(str::to_owned);
                 Ok(program::run_quietly(DISCOVER, &words, arguments).await?)
             }

@@ -8,10 +8,11 @@ use tokio::process::Command;
 
 use crate::arguments::Arguments;
 
-/// Maximum size of the output, which is enough for some thousand addresses.
+/// Maximum size of the program's standard output. It is enough for a few thousand addresses.
 const MAX_OUTPUT_BYTES: u64 = 64 * 1024;
 
-/// Maximum size of a captured log, which may have several lines for each address.
+/// Maximum size of the program's log, which is its captured standard error. A log may have several
+/// lines for each address.
 const MAX_LOG_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Why a program gave no addresses.
@@ -42,8 +43,8 @@ pub(crate) fn is_installed(program: &str) -> bool {
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
-/// Returns the words that a program prints. Its error messages go to the agent's standard error. It
-/// is killed if the future is dropped.
+/// Returns the words that a program prints. Its error messages go to the agent's standard error.
+/// The program is killed if the future is dropped.
 pub(crate) async fn run(program: &str, arguments: &[String]) -> Result<Vec<String>, ProgramError> {
     words(execute(program, arguments, Stdio::inherit()).await?)
 }
@@ -69,6 +70,8 @@ pub(crate) async fn run_quietly(
     words(output)
 }
 
+/// Runs a program to its end and returns its output, whatever its exit status. `log` says where its
+/// standard error goes.
 async fn execute(program: &str, arguments: &[String], log: Stdio) -> Result<Output, ProgramError> {
     let mut child = Command::new(program)
         .args(arguments)
@@ -86,6 +89,7 @@ async fn execute(program: &str, arguments: &[String], log: Stdio) -> Result<Outp
     Ok(Output { status, stdout, stderr })
 }
 
+/// Reads `pipe` to its end. `None` stands for an output that is not captured, and gives no bytes.
 async fn read_pipe(
     pipe: Option<impl AsyncRead + Unpin>,
     max_bytes: u64,
@@ -115,6 +119,7 @@ mod tests {
     use super::*;
 
     async fn run_script(script: &str) -> Result<Vec<String>, ProgramError> {
+        // One secret is the start of the other, so the longer one must be redacted first.
         let secrets = Arguments::parse("provider=gce user=hunter key=hunter/2").unwrap();
         run_quietly("sh", &["-c", script].map(str::to_owned), &secrets).await
     }

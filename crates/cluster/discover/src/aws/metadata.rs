@@ -1,4 +1,5 @@
-//! The region and the credentials of a role, from the metadata service of a container or an instance.
+//! Asks the metadata service of the ECS container or EC2 instance that this agent runs in for the
+//! region, and for the credentials of the container's or instance's IAM role.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use super::request::{AwsError, Request};
 use super::signature::Credentials;
 use crate::arguments::Arguments;
 
-/// Timeout of one request. The services are local, and outside AWS nothing responds.
+/// Timeout of one request. It is short, because the metadata services are local, and because
+/// outside AWS a request gets no response at all.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 const INSTANCE_ENDPOINT: &str = "http://169.254.169.254";
@@ -25,7 +27,7 @@ struct InstanceIdentity {
 
 #[derive(Deserialize)]
 struct Task {
-    /// As in `arn:aws:ecs:eu-west-1:…`.
+    /// The task's Amazon Resource Name, as in `arn:aws:ecs:eu-west-1:…`.
     #[serde(rename = "TaskARN")]
     arn: String,
 }
@@ -42,8 +44,8 @@ pub(super) async fn region(environment: &Arguments) -> Result<String, AwsError> 
         return Ok(region.to_owned());
     }
 
-    let instance = Instance::connect(environment).await?;
-    let text = instance.get("dynamic/instance-identity/document").await?;
+    let session = MetadataSession::connect(environment).await?;
+    let text = session.get("dynamic/instance-identity/document").await?;
     let identity: InstanceIdentity = serde_json::from_str(&text).map_err(|_| malformed())?;
     Ok(identity.region)
 }
@@ -53,16 +55,17 @@ pub(super) async fn credentials(environment: &Arguments) -> Result<Credentials, 
     let text = if let Some(request) = container_request(environment)? {
         fetch(request).await?
     } else {
-        let instance = Instance::connect(environment).await?;
-        let roles = instance.get("meta-data/iam/security-credentials/").await?;
+        let session = MetadataSession::connect(environment).await?;
+        let roles = session.get("meta-data/iam/security-credentials/").await?;
         let role = roles.lines().next().ok_or(AwsError::Malformed("the role"))?;
         let path = format!("meta-data/iam/security-credentials/{role}");
-        instance.get(&path).await?
+        session.get(&path).await?
     };
     serde_json::from_str(&text).map_err(|_| AwsError::Malformed("the credentials"))
 }
 
-/// Returns the request for the credentials of a container, if the environment names their endpoint.
+/// Returns the request for the credentials of a container, or `None` if the environment names no
+/// endpoint for such credentials.
 fn container_request(environment: &Arguments) -> Result<Option<Request>, AwsError> {
     let url = if let Some(path) = environment.get("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
         format!("{CONTAINER_ENDPOINT}{path}")
@@ -83,13 +86,14 @@ fn container_request(environment: &Arguments) -> Result<Option<Request>, AwsErro
 }
 
 /// A session with the instance metadata service.
-struct Instance {
+struct MetadataSession {
     /// The URL of `/latest`.
     base: String,
+    /// The session token, or `None` if the request for one has failed.
     token: Option<String>,
 }
 
-impl Instance {
+impl MetadataSession {
     async fn connect(environment: &Arguments) -> Result<Self, AwsError> {
         if environment.has("AWS_EC2_METADATA_DISABLED", "true") {
             return Err(AwsError::MetadataDisabled);
@@ -105,8 +109,9 @@ impl Instance {
 
         let mut request = Request::new(Method::PUT, &format!("{base}/api/token"))?;
         request.headers.push(("x-aws-ec2-metadata-token-ttl-seconds", "60".to_owned()));
-        // With the default hop limit, the token does not reach a container. Like AWS's own clients,
-        // go on without one, which works unless the instance requires tokens.
+        // By default, the response with the token may travel only one network hop, so it does not
+        // reach a container. Like AWS's own clients, go on without a token. That works unless the
+        // instance requires tokens.
         let token = fetch(request).await.ok();
         Ok(Self { base, token })
     }

@@ -42,7 +42,7 @@ const KNOWN_ARGUMENTS: [&str; 10] = [
 ];
 
 /// Returns a warning for each argument that is ignored or missing. These are not errors, because
-/// Consul starts despite them.
+/// Consul starts with such an entry, too.
 pub(crate) fn warnings(arguments: &Arguments) -> Vec<String> {
     let mut warnings = Vec::new();
     for name in arguments.names() {
@@ -109,7 +109,8 @@ async fn region(arguments: &Arguments, environment: &Arguments) -> Result<String
             .map_err(|error| AwsError::NoRegion(Box::new(error)))?,
     };
 
-    // The region becomes part of the host name to which the credentials are presented.
+    // The region becomes part of the endpoint's host name. Characters such as `.` or `/` could
+    // direct the signed request to another host, so they are rejected.
     if !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
         return Err(AwsError::Region);
     }
@@ -133,7 +134,8 @@ async fn credentials(
         .map_err(|error| AwsError::NoCredentials(Box::new(error)))
 }
 
-/// Reads the credentials whose three parts have these names in `values`.
+/// Reads credentials from `values`, given the names of their three parts. Returns `None` if the key
+/// ID or the secret is missing. The session token is optional.
 fn read_credentials(values: &Arguments, [id, secret, token]: [&str; 3]) -> Option<Credentials> {
     Some(Credentials {
         access_key_id: values.get(id)?.to_owned(),
@@ -150,6 +152,7 @@ fn endpoint(arguments: &Arguments, environment: &Arguments, region: &str) -> Str
     if let Some(url) = configured {
         return url.to_owned();
     }
+    // The regions in China have a domain of their own.
     let domain = if region.starts_with("cn-") {
         "amazonaws.com.cn"
     } else if environment.has("AWS_USE_DUALSTACK_ENDPOINT", "true") {
@@ -180,6 +183,7 @@ fn request_body(arguments: &Arguments, next_token: Option<&str>) -> String {
 /// One response of `DescribeInstances`.
 struct Page {
     addresses: Vec<IpAddr>,
+    /// The token with which to request the next page, or `None` on the last page.
     next_token: Option<String>,
 }
 
@@ -190,7 +194,8 @@ impl Page {
         let document = Document::parse(&text).ok();
         let root = document.as_ref().map(Document::root_element);
         if response.status != StatusCode::OK {
-            // The message is left out, because for a wrong signature it repeats the session token.
+            // Report only EC2's error code. Its message for a wrong signature repeats the session
+            // token, which is a secret.
             let code = root.and_then(error_code).unwrap_or_else(|| "no error code".to_owned());
             return Err(AwsError::Refused { status: response.status, code });
         }
@@ -198,13 +203,14 @@ impl Page {
             .filter(|root| root.has_tag_name("DescribeInstancesResponse"))
             .ok_or(AwsError::Malformed("the instances"))?;
 
-        let within_instance = match address_type {
+        // The path of the address within the XML element of an instance.
+        let address_path = match address_type {
             Some("public_v4") => "ipAddress",
             Some("public_v6") => "networkInterfaceSet/item/ipv6AddressesSet/item/ipv6Address",
             _ => "privateIpAddress",
         };
         let addresses =
-            texts(root, &format!("reservationSet/item/instancesSet/item/{within_instance}"));
+            texts(root, &format!("reservationSet/item/instancesSet/item/{address_path}"));
         Ok(Self {
             addresses: addresses.iter().filter_map(|text| text.parse().ok()).collect(),
             next_token: texts(root, "nextToken").pop(),
@@ -218,7 +224,8 @@ fn error_code(root: Node<'_, '_>) -> Option<String> {
     element.text().map(str::to_owned)
 }
 
-/// Returns the texts of the non-empty elements at `path`, whose names are separated by `/`.
+/// Returns the texts of the non-empty elements at `path` below `root`. `path` consists of element
+/// names separated by `/`.
 fn texts(root: Node<'_, '_>, path: &str) -> Vec<String> {
     let mut nodes = vec![root];
     for name in path.split('/') {

@@ -40,13 +40,16 @@ pub enum AwsError {
     /// The environment forbids the use of the instance's metadata.
     #[error("AWS_EC2_METADATA_DISABLED is true")]
     MetadataDisabled,
-    /// A response does not have the documented form.
+    /// A response does not have the documented form. The field says what the response should have
+    /// held, such as "the region".
     #[error("cannot decode the response with {0}")]
     Malformed(&'static str),
-    /// No source has a region.
+    /// Neither the arguments nor the environment have a region, and the request for it to the
+    /// metadata service failed with this error.
     #[error("no region in the arguments, AWS_REGION or the metadata: {0}")]
     NoRegion(#[source] Box<AwsError>),
-    /// No source has credentials.
+    /// Neither the arguments nor the environment have credentials, and the request for them to the
+    /// metadata service failed with this error.
     #[error("no credentials in the arguments, AWS_ACCESS_KEY_ID or a role: {0}")]
     NoCredentials(#[source] Box<AwsError>),
     /// EC2 refused the request.
@@ -86,7 +89,7 @@ impl Request {
         &self.url[Position::BeforeHost..Position::AfterPort]
     }
 
-    /// Returns the response, whatever its status.
+    /// Sends the request and returns the response, whatever its status.
     pub(super) async fn send(self, timeout: Duration) -> Result<HttpResponse, AwsError> {
         let host = self.url.host_str().ok_or(AwsError::Endpoint)?;
         let port = self.url.port_or_known_default().ok_or(AwsError::Endpoint)?;

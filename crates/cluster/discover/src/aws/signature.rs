@@ -22,8 +22,8 @@ pub(super) struct Credentials {
     pub(super) token: Option<String>,
 }
 
-/// Adds the headers that authenticate `request` at the time `now`, since the Unix epoch. They cover
-/// its body and all its headers.
+/// Adds the headers that authenticate `request`. The signature covers the request's body and all
+/// its headers. `now` is the time since the Unix epoch.
 pub(super) fn sign(
     request: &mut Request,
     credentials: &Credentials,
@@ -33,13 +33,16 @@ pub(super) fn sign(
 ) {
     // The time has the form `20150830T123600Z`.
     let whole_seconds = Duration::from_secs(now.as_secs());
-    let time = Utc::new(whole_seconds).to_exact_string(0).replace(['-', ':'], "");
+    let utc_offset_minutes = 0;
+    let time = Utc::new(whole_seconds).to_exact_string(utc_offset_minutes).replace(['-', ':'], "");
     let date = time.split('T').next().unwrap_or_default();
     request.headers.push(("x-amz-date", time.clone()));
     if let Some(token) = &credentials.token {
         request.headers.push(("x-amz-security-token", token.clone()));
     }
 
+    // The signature is computed over a canonical form of the request, in which the headers are
+    // sorted by name and include `Host`.
     let mut headers = request.headers.clone();
     headers.push(("host", request.host().to_owned()));
     headers.sort();
@@ -47,7 +50,8 @@ pub(super) fn sign(
     let signed_headers = names.join(";");
     let lines: Vec<String> =
         headers.iter().map(|(name, value)| format!("{name}:{value}")).collect();
-    // The empty line after the path is the query string.
+    // The lines are the method, the path, the query string (empty here), the headers, an empty
+    // line, the names of the headers, and the hash of the body.
     let canonical_request = format!(
         "{}\n{}\n\n{}\n\n{signed_headers}\n{}",
         request.method,
@@ -56,6 +60,8 @@ pub(super) fn sign(
         sha256_hex(&request.body)
     );
 
+    // The signing key is derived from the secret by a chain of HMACs, one for each part of the
+    // scope in which the signature is valid.
     let scope_parts = [date, region, service, "aws4_request"];
     let mut signing_key = format!("AWS4{}", credentials.secret_access_key).into_bytes();
     for part in scope_parts {

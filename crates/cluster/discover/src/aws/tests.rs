@@ -22,7 +22,7 @@ impl ScriptedServer {
     }
 }
 
-/// Responds to the next request, and returns it.
+/// Responds to the next request, and returns the text of that request.
 fn respond(listener: &TcpListener, status: u16, body: &str) -> String {
     let mut stream = BufReader::new(listener.accept().unwrap().0);
     let mut request = String::new();
@@ -44,7 +44,8 @@ fn values(text: &str) -> Arguments {
     Arguments::parse(text).unwrap()
 }
 
-/// Returns a page with one instance, whose addresses end in `number`.
+/// Returns a page with one instance, whose addresses end in `number`. An empty `next_token` marks
+/// the last page. The address 10.9.9.9 is nested in a network interface, and must never be chosen.
 fn page(number: u8, next_token: &str) -> String {
     format!(
         r#"<DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
@@ -81,6 +82,7 @@ async fn every_page_gives_the_addresses_of_the_chosen_type() {
 
         let requests = ec2.requests.join().unwrap();
         assert!(requests[0].contains("Filter.1.Name=tag%3Arole&Filter.1.Value.1=server"));
+        // The access key in the arguments takes precedence over the one in the environment.
         assert!(requests[0].contains("Credential=own/"));
         assert!(!requests[0].contains("application/json"));
         assert!(requests[1].ends_with("&NextToken=a%2Bb"));
@@ -89,7 +91,8 @@ async fn every_page_gives_the_addresses_of_the_chosen_type() {
 
 #[tokio::test]
 async fn instance_provides_the_region_and_its_role() {
-    // The lookups of the region and of the credentials each begin by requesting a token.
+    // The lookups of the region and of the credentials each begin by requesting a token. So the
+    // responses are a token, the region, another token, the role's name, and its credentials.
     let bodies = [
         "first",
         r#"{"region": "eu-north-1"}"#,
@@ -106,6 +109,7 @@ async fn instance_provides_the_region_and_its_role() {
 
     let requests = instance.requests.join().unwrap();
     assert!(requests[0].starts_with("PUT /latest/api/token "));
+    // The last request asks for the role's credentials, with the second token in a header.
     assert!(requests[4].starts_with("GET /latest/meta-data/iam/security-credentials/joiner "));
     assert!(requests[4].contains(": second\r\n"));
     let request = ec2.requests.join().unwrap().remove(0);
