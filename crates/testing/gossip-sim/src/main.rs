@@ -9,8 +9,9 @@
 //! | `loss` | ten simulated hours with 20 % packet loss |
 //! | `large` | 10,000 members, of which 1 % die each minute; takes 19 GB of memory |
 //!
-//! `--smoke` runs a scaled-down version of a scenario. Reported CPU times include the simulated
-//! network.
+//! A property is a claim about a pool that must hold for every seed. In a join storm, all members
+//! join at once. `--smoke` runs a scaled-down version of a scenario. Reported CPU times include the
+//! simulated network.
 
 #![expect(clippy::print_stdout, reason = "the simulator prints its results")]
 
@@ -94,6 +95,8 @@ fn main() -> ExitCode {
 /// Counts the live members that packet loss would wrongly remove from DNS answers, with and without
 /// fast probing. With fast probing, the servers ping any member that misses an ack. If it does not
 /// answer, they mark it unreachable without waiting for gossip to declare it dead.
+///
+/// Each of the ten runs simulates a pool of `count` members for `time`.
 fn loss(count: usize, time: Duration) -> Result<()> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
@@ -138,7 +141,8 @@ fn print_per_run(title: &str, pools: &[Network], metric: fn(&Network) -> usize) 
 fn large(count: usize) -> Result<()> {
     let minutes = 2;
     let start = clock::monotonic();
-    let attrition = scenarios::attrition(3, count, minutes)?;
+    let seed = 3;
+    let attrition = scenarios::attrition(seed, count, minutes)?;
     println!(
         "{count} members, 1 % fail in each of {minutes} minutes: no survivor dead or marked unreachable"
     );
@@ -225,9 +229,11 @@ fn check_property(property: &Property, seeds: std::ops::Range<u64>) -> bool {
 /// Runs a join storm, in which all members join through member 0 within two seconds.
 fn storm(count: usize) -> Result<()> {
     let start = clock::monotonic();
-    let Storm { mut network, took } = scenarios::storm(1, count)?;
+    let seed = 1;
+    let Storm { mut network, took } = scenarios::storm(seed, count)?;
     println!("\n{count} members join within 2 s: converged after {took:?}");
     print_cost(count, took, network.traffic, start.elapsed());
+    // Let the broadcast queues drain, so that the steady state is measured.
     network.run_for(MINUTE);
     idle_minute(&mut network)?;
     if network.false_deaths != 0 {
@@ -251,7 +257,9 @@ fn idle_minute(network: &mut Network) -> Result<()> {
 fn cost(count: usize) -> Result<()> {
     println!();
     let region = Region::new(ALLOCATOR);
-    let mut network = Network::new(2, SwimConfig::lan(), count, META_BYTES);
+    let seed = 2;
+    let mut network = Network::new(seed, SwimConfig::lan(), count, META_BYTES);
+    // The members join through member 0, one every 10 ms.
     for member_index in 1..count {
         let after = Duration::from_millis(10) * u32::try_from(member_index).unwrap_or(0);
         network.join(member_index, 0, after);
@@ -266,6 +274,7 @@ fn cost(count: usize) -> Result<()> {
     idle_minute(&mut network)?;
 
     let per_member = bytes / count;
+    // Each member knows all `count` nodes.
     println!("memory: {per_member} bytes per member, {} per known node", per_member / count);
     Ok(())
 }

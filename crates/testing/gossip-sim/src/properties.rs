@@ -23,7 +23,7 @@ const STEP: Duration = Duration::from_millis(500);
 /// The longest time for which a fault freezes a member.
 const LONGEST_PAUSE: Duration = Duration::from_secs(40);
 
-/// Size of each member's metadata.
+/// Size of each member's metadata, which stands for its encoded tags.
 const SMALL_META_BYTES: usize = 60;
 
 /// The measurements of one run.
@@ -85,6 +85,7 @@ pub(crate) fn converged_pool(seed: u64, config: SwimConfig, count: usize) -> Res
 /// Injects loss, duplication, partitions, pauses, kills and restarts. Afterwards each running
 /// member must see exactly the running members as alive.
 fn recovery(seed: u64) -> Result<RunStats> {
+    // The seed also selects the size of the pool, from 3 to 14 members.
     let count = 3 + usize::try_from(seed % 12).expect("below 12");
     let mut network = converged_pool(seed, SwimConfig::lan(), count)?;
 
@@ -136,7 +137,8 @@ fn inject_fault(network: &mut Network) {
             let time = network.random_time(LONGEST_PAUSE);
             network.pause(first, time);
         }
-        // Leave at least one member running to rejoin through.
+        // Kill `first`, and perhaps restart it. `second` must be another member, so that one stays
+        // running through which `first` can rejoin.
         _ if first != second => {
             network.kill(first);
             let restarts: bool = network.random.random();
@@ -166,6 +168,7 @@ pub(crate) fn detection_bound(config: &SwimConfig, nodes: usize) -> Duration {
 
 /// Kills one member. All others must detect it in time, and no other member may be declared dead.
 fn detection(seed: u64) -> Result<RunStats> {
+    // The seed also selects the size of the pool, from 2 to 20 members.
     let count = 2 + usize::try_from(seed % 19).expect("below 19");
     let config = SwimConfig::lan();
     let bound = detection_bound(&config, count);
@@ -186,6 +189,7 @@ fn detection(seed: u64) -> Result<RunStats> {
 /// Kills about a third of the pool at once, with some packet loss. In the end, every survivor must
 /// be seen as alive.
 fn survival(seed: u64) -> Result<RunStats> {
+    // The seed also selects the size of the pool, from 20 to 49 members.
     let count = 20 + usize::try_from(seed % 30).expect("below 30");
     let config = SwimConfig::lan();
     let bound = detection_bound(&config, count) * 2;

@@ -30,7 +30,7 @@ pub(crate) enum Detection {
     FastProbing,
 }
 
-/// Runs a pool on the lossy network for `time`.
+/// Runs a pool of `count` members on the lossy network for `time`.
 pub(crate) fn lossy(seed: u64, count: usize, time: Duration, detection: Detection) -> Network {
     let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
     network.conditions = LOSSY;
@@ -54,7 +54,7 @@ pub(crate) fn false_unreachable_marks(network: &mut Network) -> Result<Vec<Durat
     Ok(std::mem::take(&mut network.unreachable_marks.cleared))
 }
 
-/// The measurements of the attrition scenario.
+/// The measurements of the scenario [`attrition`], in which members fail at a steady rate.
 pub(crate) struct Attrition {
     /// The traffic while members were failing.
     pub(crate) traffic: Traffic,
@@ -88,6 +88,7 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
     let traffic = network.traffic;
     network.run_until(SECOND * 600, SECOND * 5, Network::check_deaths_detected)?;
     let marks = &network.unreachable_marks;
+    // Exactly the killed members must have been marked. A cleared mark was a false one.
     if network.false_deaths > 0 || !marks.cleared.is_empty() || marks.active.len() != deaths.len() {
         bail!("{} false deaths, {marks:?}", network.false_deaths);
     }

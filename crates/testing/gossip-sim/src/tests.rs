@@ -6,6 +6,9 @@ use crate::properties::{self, Property};
 use crate::scenarios::{self, Detection};
 use crate::{Arguments, Scenario};
 
+/// The seed of the tests that run a scenario once.
+const SEED: u64 = 0;
+
 /// Checks `property` with each seed in `0..seeds`.
 fn assert_property(property: &Property, seeds: u64) {
     let name = property.name;
@@ -18,11 +21,13 @@ fn assert_property(property: &Property, seeds: u64) {
 
 #[test]
 fn live_members_converge_after_faults() {
+    // These seeds cover each of the property's 12 pool sizes twice.
     assert_property(&properties::RECOVERY, 24);
 }
 
 #[test]
 fn a_dead_member_is_detected_by_all_in_time() {
+    // These seeds cover each of the property's 19 pool sizes twice.
     assert_property(&properties::DETECTION, 38);
 }
 
@@ -33,7 +38,9 @@ fn survivors_stay_alive_when_a_third_of_the_pool_fails() {
 
 #[test]
 fn nobody_is_marked_unreachable_under_heavy_loss_and_a_forced_mark_is_cleared_within_500_ms() {
-    let mut pool = scenarios::lossy(0, 20, Duration::from_secs(600), Detection::FastProbing);
+    let members = 20;
+    let mut pool =
+        scenarios::lossy(SEED, members, Duration::from_secs(600), Detection::FastProbing);
     assert!(pool.unreachable_marks.active.is_empty() && pool.unreachable_marks.cleared.is_empty());
 
     let times = scenarios::false_unreachable_marks(&mut pool).unwrap();
@@ -44,15 +51,19 @@ fn nobody_is_marked_unreachable_under_heavy_loss_and_a_forced_mark_is_cleared_wi
 
 #[test]
 fn failed_members_are_marked_unreachable_within_a_median_of_2500_ms() {
-    // One of 100 members fails in each of 11 minutes, so `times[5]` is the median.
-    let mut times = scenarios::attrition(0, 100, 11).unwrap().unreachable_after;
+    let members = 100;
+    let minutes = 11;
+    let mut times = scenarios::attrition(SEED, members, minutes).unwrap().unreachable_after;
     times.sort_unstable();
-    assert!(times[5].as_millis() <= 2_500, "{times:?}");
+    // One member fails in each minute, so there are 11 times.
+    let median = times[5];
+    assert!(median.as_millis() <= 2_500, "{times:?}");
 }
 
 #[test]
 fn join_storm_converges_within_ten_seconds() {
-    let took = scenarios::storm(0, 150).unwrap().took;
+    let members = 150;
+    let took = scenarios::storm(SEED, members).unwrap().took;
     assert!(took.as_secs() <= 10, "{took:?}");
 }
 

@@ -44,6 +44,7 @@ fn catch_ignored_signals() -> io::Result<()> {
         // Bit N - 1 of the mask stands for signal N.
         let signal_bit = 1_u64 << (signal as i32 - 1);
         if ignored & signal_bit != 0 {
+            // The handler only sets a flag that nothing reads.
             signal_hook::flag::register(signal as i32, Arc::default())?;
         }
     }
@@ -80,7 +81,8 @@ impl Process {
         self.child.id()
     }
 
-    /// Sends `signal`. Do not call this once the process has been killed or seen to exit.
+    /// Sends `signal`. Do not call this once the process has been killed or seen to exit, because
+    /// its id may then belong to another process.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(kill(Pid::from_raw(self.id().cast_signed()), signal)?)
     }
@@ -96,7 +98,8 @@ impl Process {
         self.child.try_wait()
     }
 
-    /// Returns whether the process runs. Unlike [`Self::exit_status`], this does not reap it.
+    /// Returns whether the process runs. Unlike [`Self::exit_status`], this does not reap a process
+    /// that has exited, so its id stays reserved.
     pub fn is_running(&self) -> bool {
         let Ok(process) = inspect(self.id()) else {
             return false;
@@ -133,7 +136,8 @@ fn spawn(command: &mut Command) -> io::Result<Child> {
 /// # Errors
 /// The process does not exist.
 pub fn cpu_time(process: u32) -> io::Result<Duration> {
-    // `/proc/PID/stat` counts in steps of 10 ms, which is too coarse to measure an idle agent.
+    // Read the process's CPU clock rather than `/proc/PID/stat`. That file counts in steps of
+    // 10 ms, which is too coarse to measure an idle agent.
     let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(process.cast_signed()))?;
     Ok(clock.now()?.into())
 }

@@ -1,4 +1,5 @@
-//! A minimal SWIM delegate that stands in for serf.
+//! A minimal SWIM delegate, which is the layer that SWIM notifies of changes. In an agent, that
+//! layer is serf.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,6 +32,7 @@ impl Delegate for SimDelegate {
     fn on_event(&mut self, _now: Time, event: Event<'_>, _actions: &mut Actions) {
         match event {
             Event::Joined(node) => drop(self.failed.remove(&node.name)),
+            // SWIM reports both a death and a leave as `Left`, but simulated members never leave.
             Event::Left(node) => {
                 self.failed.insert(node.name.clone(), node.address);
                 self.new_deaths.push(node.address);

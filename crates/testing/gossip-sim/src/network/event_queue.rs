@@ -7,7 +7,9 @@ use herald_gossip::actions::Time;
 
 /// Events ordered by time, and by insertion order within the same time.
 pub(super) struct EventQueue<T> {
+    /// `Reverse` makes the heap return the earliest entry first.
     entries: BinaryHeap<Reverse<Entry<T>>>,
+    /// Number of events scheduled so far. It gives each entry its `order`.
     added: u64,
 }
 

@@ -1,6 +1,7 @@
 //! Simulates a gossip pool in one thread, with a virtual clock and network. Every packet and
-//! push/pull passes through the real message encoding and is subject to loss, delay and partitions;
-//! packets can also be duplicated and reordered. One seed determines all random choices.
+//! push/pull (an exchange of the full state over TCP) passes through the real message encoding and
+//! is subject to loss, delay and partitions; packets can also be duplicated and reordered. One seed
+//! determines all random choices.
 //!
 //! This file is long because the event loop, the fault controls and the delivery of packets and
 //! streams all work on the same members, event queue and random generator.
@@ -43,10 +44,10 @@ const JOIN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Size of the IP and UDP headers of a packet.
 const PACKET_HEADER_BYTES: u64 = 28;
 
-/// The traffic that a TCP ping counts as.
+/// Number of bytes that a TCP ping adds to the traffic counters.
 const STREAM_PING_BYTES: usize = 40;
 
-/// The traffic that the ack of a TCP ping counts as.
+/// Number of bytes that the ack of a TCP ping adds to the traffic counters.
 const STREAM_ACK_BYTES: usize = 20;
 
 /// The faults that the network applies to traffic.
@@ -101,7 +102,7 @@ enum SimEvent {
     Tick(usize),
     /// A member's pause ends.
     Resume(usize),
-    /// A member may reconnect to a failed one.
+    /// A member decides whether to try to reconnect to a failed member.
     Reconnect(usize),
     /// A join attempt, repeated until it succeeds.
     Join { joiner: usize, contact: usize },
@@ -128,8 +129,8 @@ pub(crate) struct Network {
     pub(crate) traffic: Traffic,
     /// Number of times a running, unpartitioned member was declared dead.
     pub(crate) false_deaths: u64,
-    /// Number of false deaths declared by member 0. It stands for the leader, which would remove
-    /// those members from DNS answers.
+    /// Number of false deaths declared by member 0. That member stands for the leader, which would
+    /// remove the members that it declares dead from DNS answers.
     pub(crate) false_deaths_at_leader: usize,
     /// When each member was last declared dead by a peer.
     pub(crate) last_declared_dead: BTreeMap<usize, Time>,
@@ -143,7 +144,7 @@ pub(crate) struct Network {
     actions: Actions,
 }
 
-/// Returns the address of member `index`.
+/// Returns the address of member `index`. The last two bytes of the IP address hold the index.
 fn address_of(index: usize) -> SocketAddr {
     let [.., high, low] = index.to_be_bytes();
     SocketAddr::from(([10, 1, high, low], 8301))
@@ -371,6 +372,8 @@ impl Network {
             return;
         }
         member.paused_until = None;
+        // The pending tick may have been skipped during the pause. Forget it, so that
+        // `schedule_tick` schedules a new one.
         member.next_tick = None;
         let buffered = std::mem::take(&mut member.socket);
 
@@ -447,6 +450,8 @@ impl Network {
             return;
         }
 
+        // Move the reusable buffers out of `self`, which the calls below borrow mutably. They are
+        // put back at the end.
         let mut actions = std::mem::take(&mut self.actions);
         member
             .swim
@@ -526,6 +531,7 @@ impl Network {
     /// Encodes a member's side of a push/pull.
     fn local_state(&mut self, index: usize, join: bool) -> Vec<u8> {
         let member = &mut self.members[index];
+        // Include the member's state. An agent omits it only to inspect a pool before joining.
         let offer = true;
         let mut bytes = Vec::new();
         member.swim.write_push_pull(join, offer, &mut member.delegate, &mut bytes);
@@ -544,6 +550,7 @@ impl Network {
         self.merge(from, to, bytes);
     }
 
+    /// Makes the member `to` merge the encoded state that the member `from` has sent.
     fn merge(&mut self, from: usize, to: usize, bytes: &[u8]) {
         if !self.is_awake(to) {
             return;
