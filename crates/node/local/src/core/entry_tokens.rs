@@ -8,7 +8,8 @@ use herald_types::{CheckId, ServiceId, TokenSecret};
 /// The token of a service or check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum EntryToken {
-    /// The token that it was registered with.
+    /// A specific token: the one that the entry was registered with, or that of a caller who
+    /// changed the entry.
     Own(TokenSecret),
     /// One of the agent's tokens, which may change at any time.
     Agent(TokenKind),
@@ -21,11 +22,12 @@ pub(crate) struct EntryTokens {
     pub(crate) checks: BTreeMap<CheckId, EntryToken>,
 }
 
-/// The tokens of the callers whose changes have yet to be synced.
+/// The tokens of the authors of unsynced changes. An author is the caller who made a change.
 #[derive(Debug, Default)]
 pub(crate) struct Authors {
     /// The token of the caller whose change is being applied.
     pub(super) current: Option<TokenSecret>,
+    /// For each changed entry, the token of its latest author.
     pub(super) tokens: EntryTokens,
 }
 

@@ -20,7 +20,8 @@ pub(super) struct FileEntries {
 }
 
 impl FileEntries {
-    /// Forgets a service and its checks because they were registered over HTTP.
+    /// Records that the files no longer own a service and `checks`, which were registered over
+    /// HTTP.
     pub(super) fn forget(&mut self, service: &ServiceId, checks: &Checks) {
         self.services.remove(service);
         for id in checks.keys() {
@@ -28,7 +29,7 @@ impl FileEntries {
         }
     }
 
-    /// Forgets a check because it was registered over HTTP.
+    /// Records that the files no longer own a check, which was registered over HTTP.
     pub(super) fn forget_check(&mut self, id: &CheckId) {
         self.nested_checks.remove(id);
         self.standalone_checks.remove(id);

@@ -113,7 +113,8 @@ impl Core {
             let location = &located.location;
             let planned = with_location(location, self.prepare_service(&located.definition))?;
             let id = planned.service.id.clone();
-            // Remove first, or the map would keep the earlier spelling of the ID.
+            // IDs compare case-insensitively. Remove first, or the map would keep the earlier
+            // spelling of the ID.
             if plan.services.remove(&id).is_some() {
                 tracing::warn!(service = %id, "{location}: this service is defined more than once, using the last definition");
             }
@@ -187,8 +188,8 @@ impl Core {
         Ok(moves)
     }
 
-    /// Returns whether a load may move an existing check. One that came from the files moves only
-    /// if that gives it back the ID that it requested.
+    /// Returns whether a load may move an existing check. A check that was registered over HTTP may
+    /// always move. A check from the previous files may only move back to the ID that it requested.
     fn may_move(&self, check_move: &CheckMove) -> bool {
         if !self.files.defines_check(&check_move.from) {
             return true;
@@ -198,6 +199,7 @@ impl Core {
         existing.is_some_and(|local| local.definition.id.as_ref() == Some(&check_move.to))
     }
 
+    /// Validates a service from a file, with its nested checks.
     fn prepare_service(
         &self,
         definition: &ServiceDefinition,
@@ -211,6 +213,8 @@ impl Core {
         Ok(PlannedService { service: Arc::new(service), checks, token: definition.token.clone() })
     }
 
+    /// Validates a standalone check from a file. Returns the ID that it requests, and its
+    /// definition.
     fn prepare_check(
         &self,
         definition: &CheckDefinition,
@@ -259,7 +263,7 @@ impl Core {
         let service_count = plan.services.len() + http_services.count();
 
         let defined_ids: BTreeSet<&CheckId> = plan.all_checks().map(|(id, _)| id).collect();
-        let retained = self.state.checks().filter(|local| {
+        let http_checks = self.state.checks().filter(|local| {
             let id = &local.check.id;
             let from_files = self.files.defines_check(id);
             let loses_service = local.check.service_id.as_ref().is_some_and(|service| {
@@ -267,7 +271,7 @@ impl Core {
             });
             !from_files && !loses_service && !defined_ids.contains(id)
         });
-        let check_count = defined_ids.len() + retained.count();
+        let check_count = defined_ids.len() + http_checks.count();
 
         let limits = &self.limits;
         for (what, count, limit) in [
@@ -327,8 +331,9 @@ impl Core {
         }
     }
 
-    /// Discards the results that were saved before a restart under an ID that a check of `plan`
-    /// requested but did not get. Such a result may belong to another service's check.
+    /// Discards saved results, from before a restart, whose owner is uncertain. If a check of
+    /// `plan` did not get the ID that it requested, several checks compete for that ID, and the
+    /// result saved under it may belong to any of them.
     fn discard_ambiguous_reports(&mut self, plan: &Plan, defined_ids: &BTreeSet<CheckId>) {
         for (_, check) in plan.all_checks() {
             // This ID is set only if the check got a different one.
@@ -344,8 +349,9 @@ impl Core {
         }
     }
 
-    /// Adds a service and its checks. If the service exists and its definition is unchanged, only
-    /// missing or changed checks are added.
+    /// Adds a service and its checks. `is_unchanged` says whether the previous files had the same
+    /// definition and token. If so, an existing service is left alone, and only missing or changed
+    /// checks are added.
     fn put_service(
         &mut self,
         now: Instant,

@@ -7,8 +7,9 @@ use tokio::time::Instant;
 /// The minimum interval between the first runs of two checks.
 const FIRST_RUN_SPACING: Duration = Duration::from_millis(20);
 
-/// Lets new checks run immediately, so that new services are discoverable quickly. It allows at
-/// most 50 such runs per second, since there may be thousands of new checks at startup.
+/// Grants new checks an early run, ahead of their regular schedule, so that new services are
+/// discoverable quickly. It allows at most 50 early runs per second, since there may be thousands
+/// of new checks at startup.
 #[derive(Debug, Default)]
 pub(super) struct FirstRunLimiter {
     /// The earliest time for the next early run.

@@ -20,6 +20,7 @@ pub(super) fn service_registered(replaced: Option<&Service>, service: &Service) 
     if has_same_name || is_dns_label(name) {
         return;
     }
+    // DNS also finds the service if its underscores are written as hyphens.
     let dns_name = name.replace('_', "-");
     if is_dns_label(&dns_name) {
         tracing::warn!(

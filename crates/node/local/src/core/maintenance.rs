@@ -35,7 +35,8 @@ impl ServiceMaintenance {
         match self {
             Self::Manual => format!("{SERVICE_MAINTENANCE}{service}").parse(),
             Self::Drain => {
-                // The catalog has a drain under the other ID, which is the longer one.
+                // The catalog stores a drain under the ID of a manual maintenance. That ID is
+                // longer, so check that it is valid too.
                 Self::Manual.check_id(service)?;
                 format!("{SERVICE_DRAIN}{service}").parse()
             }
@@ -118,7 +119,8 @@ impl Core {
         let MaintenanceCheck { id, definition } = check;
         let is_enabled = self.state.check(&id).is_some();
         match definition {
-            // Enabling it again keeps the first reason.
+            // Enabling maintenance again keeps the first reason, and only restarts the hold time of
+            // a drain.
             Some(_) if is_enabled => self.restart_drain_hold(now, &id),
             Some(definition) => {
                 tracing::info!(check = %id, reason = %definition.notes, "maintenance enabled");
@@ -160,9 +162,9 @@ impl Core {
             return;
         }
         if self.expiring_drains.remove(id) {
-            // An expiring drain is one that ends with its hold time, because the service has
-            // registered again. This drain is no longer expiring, so its record in the journal on
-            // disk must be rewritten.
+            // The service had registered again, so the drain was going to end with its hold time. A
+            // renewed drain waits for another registration, so its record in the journal on disk
+            // must be rewritten.
             self.unsaved.mark_check(id);
         }
         self.timers.set(&Timer::DrainHold(id.clone()), now.checked_add(hold));

@@ -92,7 +92,7 @@ pub(super) struct Core {
     expiring_drains: BTreeSet<CheckId>,
     /// The tokens that services were registered with.
     service_tokens: BTreeMap<ServiceId, TokenSecret>,
-    /// The tokens of removed entries whose removal has yet to be synced.
+    /// The ACL tokens of removed services and checks. Each is retained until the removal is synced.
     removed_tokens: EntryTokens,
     /// The tokens of the callers whose changes have yet to be synced.
     authors: Authors,
@@ -127,6 +127,7 @@ impl Core {
         &self.state
     }
 
+    /// Returns the entries that have yet to be synced to the catalog.
     pub(super) fn pending(&mut self) -> &mut DirtyEntries {
         &mut self.pending
     }
@@ -200,6 +201,7 @@ impl Core {
         now: Instant,
         id: &ServiceId,
     ) -> Result<(), UnknownService> {
+        // The token is looked up through the service, so this must precede the removal.
         self.retire_service_token(id);
         let Some(service) = self.state.services.remove(id) else {
             return Err(UnknownService { id: id.to_string() });
@@ -207,8 +209,9 @@ impl Core {
 
         for check in self.state.checks_of(id) {
             self.remove_check(now, &check);
-            // The catalog removes the check together with its service. The check's own removal is
-            // sent after that, when the caller's token would be refused.
+            // Do not sync the check's removal with the caller's token. It is sent after the catalog
+            // has removed the service, and the check with it, and by then the servers would refuse
+            // that token.
             self.with_author(None, |core| core.mark_check_dirty(check));
         }
 
@@ -333,6 +336,7 @@ impl Core {
             self.record_result(now, id, report);
         }
 
+        // The check has been critical for longer than `deregister_critical_service_after`.
         if actions.reap
             && let Some(local) = self.state.check(id)
             && let Some(service) = local.check.service_id.clone()
@@ -453,6 +457,8 @@ impl Core {
             self.schedule(now, &id, &definition.kind);
         }
 
+        // The catalog stores the interval and timeout as passthrough fields, which it does not
+        // interpret.
         let passthrough = definition.kind.schedule().and_then(|schedule| {
             herald_api::wire::check_schedule(schedule.interval, schedule.timeout)
         });
@@ -492,7 +498,7 @@ impl Core {
     /// Stores a check result and publishes it locally. The first result and status changes are
     /// synced to the catalog immediately; a change of the output alone is deferred.
     fn record_result(&mut self, now: Instant, id: &CheckId, mut report: CheckResult) {
-        let is_first = match self.machines.get_mut(id) {
+        let is_first_result = match self.machines.get_mut(id) {
             Some(machine) => machine.mark_first_result(),
             None => false,
         };
@@ -503,7 +509,7 @@ impl Core {
         let status_differs = old_check.status != report.status;
         // Checks start out critical, so a first failure is not a status change but is still worth
         // logging.
-        if status_differs || (is_first && report.status == Status::Critical) {
+        if status_differs || (is_first_result && report.status == Status::Critical) {
             log::status_changed(id, &report);
         }
         if self.limits.discard_output {
@@ -518,7 +524,7 @@ impl Core {
         self.wake_aliases_of_check(now, id);
 
         let delay = self.limits.check_update_interval;
-        if status_differs || is_first || delay == Duration::ZERO {
+        if status_differs || is_first_result || delay == Duration::ZERO {
             self.mark_check_dirty(id.clone());
         } else if !self.is_output_deferred(id) {
             // Never reset a running timer, or an output that keeps changing would never be synced.
@@ -527,8 +533,8 @@ impl Core {
     }
 
     fn remove_check(&mut self, now: Instant, id: &CheckId) {
-        // `wake_aliases_of_check` looks up the check, so it must precede the removal. It only
-        // schedules the alias checks that watch this check, so they run after the removal.
+        // Wake the alias checks that watch this check. The call looks the check up, so it must
+        // precede the removal. The alias checks are only scheduled here, and run after the removal.
         self.wake_aliases_of_check(now, id);
         if let Some(local) = self.state.check(id) {
             self.aliases.remove(id, &local.definition.kind);

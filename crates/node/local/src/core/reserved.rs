@@ -1,4 +1,4 @@
-//! The check IDs that only maintenance mode and drains may use.
+//! The check IDs that registrations may not use: `serfHealth`, and those of maintenance and drains.
 
 use herald_types::{CheckId, NODE_MAINTENANCE, SERF_HEALTH, SERVICE_DRAIN, maintained_service};
 
@@ -6,6 +6,7 @@ use crate::definition::Checks;
 use crate::error::RegisterError;
 
 /// Returns whether the check `id` is removed when its service is registered again with `checks`.
+/// This is always true for a drain; the caller must test whether its hold time protects it.
 pub(super) fn is_removed_by_registration(
     id: &CheckId,
     checks: &Checks,

@@ -74,10 +74,11 @@ impl Core {
         }
     }
 
-    /// Schedules a check at a random offset within its interval. A critical check keeps its service
-    /// from being discovered, so it also runs as soon as `FirstRunLimiter` allows. An alias
-    /// check, which mirrors the health of another service or node, only reads state, so it starts
-    /// immediately.
+    /// Schedules a check at a random offset within its interval.
+    ///
+    /// A critical check keeps its service from being discovered, so it also gets an early run, as
+    /// soon as `FirstRunLimiter` allows. An alias check, which mirrors the health of another
+    /// service or node, starts immediately because it only reads state.
     pub(super) fn schedule(&mut self, now: Instant, id: &CheckId, kind: &CheckKind) {
         // A run in flight belongs to the previous definition.
         self.run_queue.cancel(id);

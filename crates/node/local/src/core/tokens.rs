@@ -1,11 +1,12 @@
 //! The ACL tokens with which services and checks are synced to the catalog.
 //!
-//! An entry is synced with the token that it was registered with. A check without one uses its
-//! service's. An entry that still has none uses the agent's token for configuration files if it
-//! comes from a file, and the default token otherwise.
+//! An entry (a service or a check) is synced with the token that it was registered with. A check
+//! without a token uses its service's token. If that leaves the entry without a token, it uses the
+//! agent's token for configuration files if it comes from a file, and the default token otherwise.
 //!
-//! A change that a caller makes to an existing entry is sent with that caller's token first. The
-//! entry's own may have expired, and the history should name who made the change.
+//! The caller who changes an existing entry is the author of that change. The change is sent with
+//! the author's token first: the entry's own token may have expired, and the history should name
+//! who made the change.
 
 use std::sync::Arc;
 
@@ -33,9 +34,9 @@ impl Core {
         author: Option<TokenSecret>,
         change: impl FnOnce(&mut Self) -> T,
     ) -> T {
-        let outer = std::mem::replace(&mut self.authors.current, author);
+        let previous_author = std::mem::replace(&mut self.authors.current, author);
         let result = change(self);
-        self.authors.current = outer;
+        self.authors.current = previous_author;
         result
     }
 
@@ -59,7 +60,8 @@ impl Core {
         }
     }
 
-    /// Returns the tokens for syncing `work`, which has all entries that were pending.
+    /// Returns the tokens for syncing `work`. This takes the tokens of all authors, so `work` must
+    /// hold all entries that were pending.
     pub(crate) fn take_sync_tokens(&mut self, work: &DirtyEntries) -> SyncTokens {
         SyncTokens {
             registered: self.tokens_of(work),
@@ -67,15 +69,16 @@ impl Core {
         }
     }
 
-    /// Puts back the authors of a round that has failed. Those of later changes take precedence.
+    /// Puts back the authors' tokens after a failed sync. If an entry has changed again in the
+    /// meantime, its newer author takes precedence.
     pub(crate) fn restore_authors(&mut self, mut authors: EntryTokens) {
         authors.services.append(&mut self.authors.tokens.services);
         authors.checks.append(&mut self.authors.tokens.checks);
         self.authors.tokens = authors;
     }
 
-    /// Returns the tokens of the entries in `work`. An entry that was removed before the agent
-    /// started has none.
+    /// Returns the tokens that the entries in `work` were registered with. No token is known for an
+    /// entry that was removed before the agent started.
     fn tokens_of(&self, work: &DirtyEntries) -> EntryTokens {
         let mut tokens = EntryTokens::default();
         for id in &work.services {
@@ -95,7 +98,8 @@ impl Core {
     pub(crate) fn forget_removed_tokens(&mut self, work: &DirtyEntries) {
         let removed = &mut self.removed_tokens;
         let pending = &self.pending;
-        // An entry that is pending again was removed once more in the meantime.
+        // Retain the token of an entry that is pending again: it may have been removed once more
+        // during the sync.
         removed
             .services
             .retain(|id, _| !work.services.contains(id) || pending.services.contains(id));
@@ -138,7 +142,8 @@ impl Core {
         self.state.services().filter_map(with_token).collect()
     }
 
-    /// Returns the token of the check that has this ID in the catalog.
+    /// Returns the token of the check that has this ID in the catalog. Returns `None` if the check
+    /// does not exist and no token was retained from its removal.
     pub(crate) fn check_token(&self, id: &CheckId) -> Option<EntryToken> {
         let Some(local) = self.state.check_for_catalog(id) else {
             return self.removed_tokens.checks.get(id).cloned();
@@ -150,6 +155,7 @@ impl Core {
         }
     }
 
+    /// Like [`Core::check_token`], for a service.
     fn service_token(&self, id: &ServiceId) -> Option<EntryToken> {
         if self.state.service(id).is_none() {
             return self.removed_tokens.services.get(id).cloned();

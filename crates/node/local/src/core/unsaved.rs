@@ -1,4 +1,5 @@
-//! The changes that the journal does not have yet.
+//! The changes that have yet to be written to the journal, the agent's on-disk record of its
+//! registrations and check results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::definition::CheckDefinition;
 /// startup.
 #[derive(Debug, Default)]
 pub(super) struct UnsavedChanges {
-    /// Whether there is a journal.
+    /// Whether changes are tracked: only with a journal, and only after its contents were restored.
     pub(super) enabled: bool,
     pub(super) services: BTreeSet<ServiceId>,
     pub(super) checks: BTreeSet<CheckId>,
@@ -32,7 +33,7 @@ pub(super) struct UnsavedChanges {
 #[derive(Clone, Debug)]
 pub(super) struct SavedReport {
     pub(super) report: CheckResult,
-    /// When the result expires, according to the current wall clock.
+    /// When the result of a TTL check expires. `None` if it has no expiry or has already expired.
     pub(super) until: Option<Instant>,
 }
 

@@ -1,8 +1,8 @@
 //! Gives each check a unique ID when several services request the same one.
 //!
 //! Over HTTP, the latest registration gets the ID, since its service sends TTL updates under that
-//! ID. The check that had the ID moves to `service:<service ID>:<n>`, and remembers the ID that it
-//! requested in `definition.id`.
+//! ID. The check that had the ID moves to the substitute ID `service:<service ID>:<n>`, and
+//! remembers the ID that it requested in `definition.id`.
 //!
 //! Among checks from configuration files, an existing check keeps the ID. If there is none, the ID
 //! goes to the check of the service whose ID sorts first. The other checks get
@@ -52,7 +52,7 @@ impl Core {
         let mut moves = Vec::new();
         let mut moves_back = Vec::new();
         // The IDs that the moves planned so far will take.
-        let mut reserved = BTreeSet::new();
+        let mut planned_ids = BTreeSet::new();
         for (id, check) in checks {
             let service = check.service_id.as_ref();
             let existing = self.state.check(id);
@@ -67,13 +67,14 @@ impl Core {
                 let to = first_free_id(owner, |candidate| {
                     self.state.check(candidate).is_some()
                         || checks.contains_key(candidate)
-                        || reserved.contains(candidate)
+                        || planned_ids.contains(candidate)
                 })?;
-                reserved.insert(to.clone());
+                planned_ids.insert(to.clone());
                 moves.push(CheckMove { from: id.clone(), to });
             }
 
-            // If the service lost this ID earlier, its check moves back.
+            // If the service lost this ID earlier, its check moves back, unless `checks` also
+            // defines a check under the substitute ID.
             if let Some(service) = service
                 && let Some(substitute_id) = substitute_ids.get(&(service, id))
                 && !checks.contains_key(substitute_id)
@@ -109,7 +110,8 @@ impl Core {
         moved
     }
 
-    /// Returns the current ID of the check of `service` that requested the given ID and was moved.
+    /// Returns the substitute ID of the check of `service` that requested the ID `requested`, or
+    /// `None` if no such check was moved.
     fn moved_check(&self, service: &ServiceId, requested: &CheckId) -> Option<CheckId> {
         self.state.checks_of(service).into_iter().find(|id| {
             let local = self.state.check(id);
@@ -127,7 +129,7 @@ impl Core {
             };
             if local.definition.id.as_ref() == Some(to) {
                 // A check that gets its requested ID back is written by the new registration, so
-                // only its temporary ID is removed here.
+                // only its substitute ID is removed here.
                 records.push(Record::RemoveCheck(from.clone()));
             } else if !self.files.defines_check(from) {
                 let definition = moved_definition(local, from, to);
@@ -146,6 +148,7 @@ impl Core {
         let machine = self.machines.remove(from);
         self.remove_check(now, from);
         self.mark_check_dirty(from.clone());
+        // A check that is still under the new ID is replaced.
         self.remove_check(now, to);
         self.files.move_check(from, to);
 
@@ -188,7 +191,8 @@ fn moved_definition(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDe
 pub(super) struct CheckIdAllocator {
     /// The assigned IDs and their services; `None` for node checks.
     assigned: BTreeMap<CheckId, Option<ServiceId>>,
-    /// For each pair of requested ID and service, the ID that the check got instead, if any.
+    /// All requests in the files, keyed by the requested ID and the check's service (`None` for a
+    /// node check). The value is the substitute ID, if the check got one.
     substitutes_by_request: BTreeMap<(CheckId, Option<ServiceId>), Option<CheckId>>,
 }
 
@@ -239,15 +243,17 @@ impl CheckIdAllocator {
         // If an earlier load gave the check a substitute ID, reuse that ID, so that a reload does
         // not rename the check again.
         if let Some(substitute) = core.moved_check(service, requested)
-            && !self.is_wanted(&substitute)
+            && !self.is_assigned_or_requested(&substitute)
         {
             return Ok(substitute);
         }
-        first_free_id(service, |id| self.is_wanted(id) || core.state.check(id).is_some())
+        first_free_id(service, |id| {
+            self.is_assigned_or_requested(id) || core.state.check(id).is_some()
+        })
     }
 
     /// Returns whether a check in the files has or requests `id`.
-    fn is_wanted(&self, id: &CheckId) -> bool {
+    fn is_assigned_or_requested(&self, id: &CheckId) -> bool {
         // `None` sorts first, so this finds a request for `id` from any owner, if there is one.
         let first_request = self.substitutes_by_request.range((id.clone(), None)..).next();
         self.assigned.contains_key(id)

@@ -115,7 +115,8 @@ fn latest_registration_gets_the_check_id_and_older_check_is_renamed() {
     let expected = ["api of b: critical", "service:a:1 of a: passing"];
     assert_eq!(owners(&fixture), expected);
 
-    // The older check receives no more updates, so it expires.
+    // The older check receives no more updates, so it expires after its TTL of 60 s. The report in
+    // between keeps the newer check passing.
     fixture.advance_secs(50);
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.advance_secs(11);

@@ -25,8 +25,10 @@ use super::{Core, ServiceMaintenance, is_removed_by_registration};
 
 /// The check name under which the journal stores an expiring drain. A drain is a temporary service
 /// maintenance. It becomes expiring if the service registers again within `drain_hold_time`, and
-/// then ends when that time is over. Earlier builds can read a check with a special name, whereas
-/// they could not read a new record type.
+/// then ends when that time is over.
+///
+/// The mark is a name rather than a new type of record, so that earlier builds can still read the
+/// journal.
 const EXPIRING_DRAIN: &str = "Expiring Service Drain";
 
 /// The check states that have changed since they were last taken for a write.
@@ -37,8 +39,10 @@ pub(crate) struct UnsavedStates {
 }
 
 impl Registrations {
-    /// Describes each service and check that the agent `node` would skip when it restores them.
+    /// Returns a message for each of these services and checks that the agent `node` would skip
+    /// when it restores them, with the reason.
     pub fn refusals(&self, limits: Limits, is_server: bool, node: NodeName) -> Vec<String> {
+        // The 0 seeds the schedule of check runs, which does not matter here.
         Core::new(limits, is_server, node, 0).rehearse_restore(clock::now(), self)
     }
 }
@@ -74,7 +78,7 @@ impl Core {
         self.unsaved.enabled = true;
     }
 
-    /// Restores `registrations`, and describes each that [`Core::restore`] skips.
+    /// Restores `registrations`, and returns a message for each one that [`Core::restore`] skips.
     pub(crate) fn rehearse_restore(
         &mut self,
         now: Instant,
@@ -84,8 +88,10 @@ impl Core {
         for record in registrations.records() {
             content.apply(record);
         }
+        // The wall-clock time only matters for saved results, and `content` has none.
         self.restore(now, Duration::ZERO, content);
 
+        // `restore` only logs what it skips, so repeat its validation to obtain the reasons.
         let mut refusals = Vec::new();
         for ServiceDefinition { service, .. } in &registrations.services {
             if let Err(reason) = self.admit_service(service) {
@@ -184,7 +190,8 @@ impl Core {
         !(unsaved.services.is_empty() && unsaved.checks.is_empty() && unsaved.states.is_empty())
     }
 
-    /// Takes the registrations that changed since the last call.
+    /// Returns the records of the services and checks that changed since the last call, including
+    /// removals.
     pub(crate) fn take_registrations(&mut self) -> Vec<Record> {
         let services = std::mem::take(&mut self.unsaved.services);
         let checks = std::mem::take(&mut self.unsaved.checks);
@@ -234,12 +241,14 @@ impl Core {
                 {
                     self.unsaved.checks.remove(id);
                 }
+                // Planned changes contain no check states.
                 Record::State(..) | Record::RemoveState(_) => {}
                 _ => self.mark_unsaved(std::slice::from_ref(record)),
             }
         }
     }
 
+    /// Returns the record that brings the journal up to date for this service.
     fn service_record(&self, id: &ServiceId) -> Record {
         match self.state.service(id) {
             Some(service) if !self.files.defines_service(id) => {
@@ -250,6 +259,7 @@ impl Core {
         }
     }
 
+    /// Returns the record that brings the journal up to date for this check.
     fn check_record(&self, id: &CheckId) -> Record {
         match self.state.check(id) {
             Some(_) if self.expiring_drains.contains(id) => self.expiring_record(id),
@@ -260,6 +270,7 @@ impl Core {
         }
     }
 
+    /// Returns the record that stores the drain `id` under the name [`EXPIRING_DRAIN`].
     fn expiring_record(&self, id: &CheckId) -> Record {
         let Some(local) = self.state.check(id) else {
             return Record::RemoveCheck(id.clone());

@@ -12,10 +12,17 @@ use herald_types::Status;
 
 use super::super::tests::{WALL, restarted};
 
-/// Returns the core of a client agent with an empty journal and a fixed random seed. `WALL` is the
-/// wall-clock time at the start of a test.
+/// Returns the core of a client agent that has not read its journal yet.
+fn unrestored_core(limits: Limits) -> Core {
+    let is_server = false;
+    let seed = 7;
+    Core::new(limits, is_server, "n1".parse().unwrap(), seed)
+}
+
+/// Returns the core of a client agent with an empty journal. `WALL` is the wall-clock time at the
+/// start of a test.
 fn core() -> Core {
-    let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
+    let mut core = unrestored_core(Limits::default());
     core.restore(clock::now(), WALL, JournalContent::default());
     core
 }
@@ -137,7 +144,7 @@ fn restored_check_keeps_status_until_first_run() {
     content.apply(Record::State(id("service:web"), SavedHealth { report, until: None }));
 
     let now = clock::now();
-    let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
+    let mut core = unrestored_core(Limits::default());
     core.restore(now, WALL, content);
     assert_eq!(last_result(&core), (Status::Passing, "open"));
 
@@ -223,11 +230,12 @@ fn planned_records_match_applied_state() {
     assert!(core.take_registrations().is_empty());
 
     let second = with_port(81, &[ttl("own", 30)]);
-    let plan = core.plan_register_service(&second, true).unwrap();
-    // The last argument, `replace_checks`, removes the check that the new definition omits.
+    let replace_checks = true;
+    let plan = core.plan_register_service(&second, replace_checks).unwrap();
+    // The check that the new definition omits is removed.
     assert!(plan.contains(&Record::RemoveCheck(id("service:web:1"))));
 
-    core.register_service(now, second, true).unwrap();
+    core.register_service(now, second, replace_checks).unwrap();
     core.reconcile_written(&plan);
     assert!(core.take_registrations().is_empty());
 
@@ -276,7 +284,7 @@ fn service_critical_for_too_long_is_removed_from_journal() {
 fn script_checks_are_not_restored_if_the_restart_disables_scripts() {
     let now = clock::now();
     let limits = Limits { enable_script_checks: true, ..Limits::default() };
-    let mut before = Core::new(limits, false, "n1".parse().unwrap(), 7);
+    let mut before = unrestored_core(limits);
     before.restore(now, WALL, JournalContent::default());
     let settings = herald_health::CheckSettings {
         args: vec!["true".into()],

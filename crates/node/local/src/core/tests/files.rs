@@ -15,7 +15,7 @@ fn located<T>(location: &str, definition: T) -> Located<T> {
 }
 
 /// Returns file definitions with one service for each (service ID, checks) pair. Each check is a
-/// TTL check, given as (check ID, TTL in seconds).
+/// TTL check, given as (check ID, TTL in seconds). An empty check ID selects the default ID.
 fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
     let services = list.iter().map(|(id, checks)| {
         let checks = checks.iter().map(|(id, seconds)| ttl(id, *seconds));
@@ -111,6 +111,7 @@ fn reload_adds_new_entries_removes_missing_ones_and_retains_the_rest() {
     assert_eq!(fixture.service_ids(), ["kept", "new", "w1"]);
     let checks = ["k passing fine", "k2 critical", "over-http critical"];
     assert_eq!(fixture.checks(), checks);
+    // Only what was added or removed is synced: first the services, then the checks.
     assert_eq!(fixture.take_dirty(), ["gone", "new", "g", "k2", "node"]);
 }
 
@@ -126,7 +127,8 @@ fn unchanged_definition_is_left_alone() {
     fixture.load(&definitions).unwrap();
     assert!(fixture.take_dirty().is_empty());
 
-    // The reload did not restart the check's TTL either.
+    // The reload did not restart the check's TTL either: 11 s have passed since the report, and the
+    // TTL is 10 s.
     fixture.advance_secs(5);
     assert_eq!(fixture.checks(), ["c critical TTL expired"]);
 }
@@ -258,6 +260,7 @@ fn either_script_setting_allows_scripts_from_files() {
 #[test]
 fn last_definition_with_duplicate_id_wins() {
     let mut fixture = Fixture::new();
+    // IDs compare case-insensitively, so `a` and `A` are the same service.
     let mut definitions = services(&[("a", &[("one", 10)]), ("A", &[("two", 10)])]);
     definitions.checks = vec![standalone("two", None), standalone("two", Some("a"))];
     fixture.load(&definitions).unwrap();

@@ -21,14 +21,16 @@ fn seconds(count: u64) -> Duration {
 pub(super) const WALL: Duration = Duration::from_secs(1_000_000);
 
 /// Returns the same agent after a restart. The wall clock reads [`WALL`] when the state is saved,
-/// and `wall` when it is restored.
+/// and `wall` when it is restored. The new agent has the default limits.
 pub(super) fn restarted(core: &Core, now: Instant, wall: Duration) -> Core {
     let mut content = JournalContent::default();
     let records = core.all_registrations().into_iter();
     for record in records.chain(core.all_states(now, WALL)) {
         content.apply(record);
     }
-    let mut new_core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 8);
+    let is_server = false;
+    let seed = 8;
+    let mut new_core = Core::new(Limits::default(), is_server, "n1".parse().unwrap(), seed);
     new_core.restore(now, wall, content);
     new_core
 }
@@ -45,7 +47,9 @@ impl Fixture {
     }
 
     fn with_limits(limits: Limits) -> Self {
-        Self { core: Core::new(limits, true, "n1".parse().unwrap(), 7), now: clock::now() }
+        let is_server = true;
+        let seed = 7;
+        Self { core: Core::new(limits, is_server, "n1".parse().unwrap(), seed), now: clock::now() }
     }
 
     /// Registers an instance of service `name` with the ID `w1`.
@@ -135,9 +139,11 @@ fn omitted_checks_are_removed_if_replace_checks_is_set() {
     agent.register("web", &[ttl("old", 10)]);
     agent.take_dirty();
 
-    agent.try_register("web", "w1", &[ttl("new", 10)], true).unwrap();
+    let replace_checks = true;
+    agent.try_register("web", "w1", &[ttl("new", 10)], replace_checks).unwrap();
 
     assert_eq!(agent.checks(), ["new critical"]);
+    // `old` is dirty because its removal must be synced.
     assert_eq!(agent.take_dirty(), ["w1", "new", "old"]);
 }
 
@@ -214,6 +220,7 @@ fn output_sync_is_deferred_but_status_sync_is_immediate() {
     agent.advance_secs(1);
     assert_eq!(agent.take_dirty(), ["a"]);
 
+    // A status change also carries the deferred output, and cancels its timer.
     agent.report("a", Status::Passing, "four").unwrap();
     agent.report("a", Status::Warning, "five").unwrap();
     assert_eq!(agent.take_dirty(), ["a"]);
@@ -292,6 +299,7 @@ fn drain_survives_reregistration_for_its_hold_time() {
             .set_service_maintenance(agent.now, &id, ServiceMaintenance::Drain, Some(""))
             .unwrap();
     };
+    // The drain is the only check in this test.
     let is_drained = |agent: &Fixture| agent.core.state().checks().count() == 1;
     agent.register("web", &[]);
 
@@ -314,9 +322,11 @@ fn drain_survives_reregistration_for_its_hold_time() {
     agent.advance_secs(300);
     assert!(is_drained(&agent));
 
+    // After the hold time, a registration ends the drain at once.
     agent.register("web", &[]);
     assert!(!is_drained(&agent));
 
+    // The drain and its hold survive a restart of the agent.
     drain(&mut agent);
     agent.restart();
     agent.register("web", &[]);
@@ -387,6 +397,7 @@ fn rejected_registration_changes_nothing() {
     assert_eq!(error.to_string(), r#"ServiceID "nope" does not exist"#);
 
     for (id, checks, expected) in [
+        // The limit is tested before the reserved ID.
         ("w1", vec![ttl("serfHealth", 1)], "this agent has 1 checks, which is the limit"),
         ("w1", vec![ttl("b", 1)], "this agent has 1 checks, which is the limit"),
         ("w2", vec![], "this agent has 1 services, which is the limit"),
@@ -420,6 +431,7 @@ fn removed_check_leaves_no_timer() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
     agent.report("a", Status::Passing, "one").unwrap();
+    // A change of the output alone starts a second timer, besides that of the TTL.
     agent.report("a", Status::Passing, "two").unwrap();
     agent.core.deregister_check(agent.now, &check("a")).unwrap();
 

@@ -105,6 +105,7 @@ fn check_registered_as_passing_waits_for_its_schedule() {
     passing.status = Some(Status::Passing);
     agent.register("web", &[passing]);
 
+    // A critical check would have had its early run by now.
     assert_eq!(agent.runs_in(1).len(), 0);
 }
 
@@ -302,6 +303,7 @@ fn alias_runs_immediately_and_on_every_change_of_its_target() {
     agent.report("up", Status::Passing, "").unwrap();
     assert_eq!(agent.finish_due_runs(), 1);
 
+    // A node check affects the health of every service, and thus of the alias's target.
     agent.core.set_node_maintenance(agent.now, Some(""));
     assert_eq!(agent.finish_due_runs(), 1);
     assert_eq!(agent.finish_due_runs(), 0);
@@ -341,6 +343,7 @@ fn critical_service_is_deregistered_exactly_on_time() {
     let StartedRun { id, number } = agent.take_runs().remove(0);
     agent.finish(&id, number, Status::Critical);
 
+    // The check has just failed for the first time. The service lasts for 89 s, but not for 90 s.
     for _ in 0..89 {
         agent.advance_secs(1);
         for StartedRun { id, number } in agent.take_runs() {
