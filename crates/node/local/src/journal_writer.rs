@@ -1,5 +1,6 @@
-//! Writes registrations to the journal and syncs the file before they are applied. Other changes,
-//! such as check results, take effect first and are written within a second (a deferred write).
+//! Writes the journal, the agent's on-disk record of its registrations and check results.
+//! Registrations are written and synced to disk before they are applied. Other changes, such as
+//! check results, take effect first and are written within a second (a deferred write).
 //!
 //! One task owns the files. Changes that queue up during a write are batched into the next write.
 //! Each change is first planned, that is, validated and turned into journal records, so that an
@@ -58,7 +59,7 @@ pub(super) struct QueuedChange {
 /// The planned changes of a batch. Both lists have one element for each change, in order.
 #[derive(Default)]
 struct BatchPlan {
-    /// The records of each change; empty if it is rejected.
+    /// The records of each change, which form one line of the journal; empty for a rejected change.
     lines: Vec<Vec<Record>>,
     /// Why each change is rejected, if it is.
     rejections: Vec<Option<Rejection>>,
@@ -116,7 +117,8 @@ impl JournalWriter {
 
     /// Runs until the agent stops, then flushes the deferred changes.
     async fn run(mut self, mut queue: mpsc::Receiver<QueuedChange>, stopping: CancellationToken) {
-        let mut write_at = None;
+        // When the next deferred write is due; `None` if none is scheduled.
+        let mut flush_at = None;
         loop {
             tokio::select! {
                 Some(first) = queue.recv() => {
@@ -133,16 +135,16 @@ impl JournalWriter {
                     let states_written = self.write_states().await;
                     self.record_outcome(states_written);
                     if self.failure_log.is_failing() {
-                        write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
+                        flush_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
                     }
                 }
                 // Some other change is unsaved: schedule a deferred write.
                 () = self.shared.journal_wake.notified() => {
-                    write_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
+                    flush_at.get_or_insert_with(|| clock::now() + FLUSH_DELAY);
                 }
-                () = super::sleep_until(write_at) => {
+                () = super::sleep_until(flush_at) => {
                     self.flush_deferred().await;
-                    write_at = self.failure_log.is_failing().then(|| clock::now() + FLUSH_DELAY);
+                    flush_at = self.failure_log.is_failing().then(|| clock::now() + FLUSH_DELAY);
                 }
                 () = stopping.cancelled() => break,
             }
@@ -162,7 +164,8 @@ impl JournalWriter {
                 (Some(rejection), _) => Err(ChangeError::Rejected(rejection)),
                 (None, Err(error)) => Err(ChangeError::Persist(error.clone())),
                 (None, Ok(())) => {
-                    // An earlier change of this batch may still cause a rejection here.
+                    // All changes were planned against the state before the batch, so an earlier
+                    // change of the batch may still cause this one to be rejected.
                     let apply = |core: &mut Core, now| {
                         core.with_author(queued.author, |core| queued.change.apply(core, now))
                     };

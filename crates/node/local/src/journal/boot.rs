@@ -17,13 +17,15 @@ pub fn boot_id() -> String {
 /// Returns the records that discard all results in `content`.
 pub(super) fn discard_results(content: &JournalContent) -> Vec<Record> {
     let mut records = Vec::new();
-    // A check from the configuration files starts with the status that its file gives it.
+    // A result without a definition in the journal belongs to a check from the configuration files.
+    // Remove the result, so that the check starts with the status that its file gives it.
     for id in content.states.keys() {
         if !content.checks.contains_key(id) {
             records.push(Record::RemoveState(id.clone()));
         }
     }
-    // The initial status of any other check is as outdated as its last result.
+    // A check that was registered over HTTP becomes critical. It must not fall back to its initial
+    // status, which also dates from before the reboot.
     for (id, check) in &content.checks {
         if check.kind == CheckKind::Maintenance {
             continue;

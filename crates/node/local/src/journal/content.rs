@@ -11,6 +11,7 @@ use crate::definition::CheckDefinition;
 /// The state that replaying the journals produces.
 #[derive(Debug, Default)]
 pub(crate) struct JournalContent {
+    /// Each service, with the ACL token that it was registered with.
     pub(crate) services: BTreeMap<ServiceId, (Arc<Service>, Option<TokenSecret>)>,
     pub(crate) checks: BTreeMap<CheckId, Arc<CheckDefinition>>,
     /// The last result of each check.

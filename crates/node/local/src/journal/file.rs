@@ -61,7 +61,8 @@ pub(super) struct Journal {
 struct Content {
     lines: Vec<Vec<Record>>,
     damaged: Vec<DamagedLine>,
-    /// Whether the last line is unterminated: its write was interrupted, and so never acknowledged.
+    /// Whether the file is empty or its last line is unterminated. The write of such a line was
+    /// interrupted, and so never acknowledged.
     torn: bool,
 }
 
@@ -103,8 +104,8 @@ impl Journal {
         let path = directory.join(kind.name);
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
-            // A missing file is treated as empty. `read` sets `torn` for an empty file, so the
-            // rewrite below creates the file.
+            // A missing file is treated as empty. An empty file counts as torn, so the rewrite
+            // below creates the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(FileError::new("read", &path, source).into()),
         };
@@ -211,7 +212,8 @@ impl Journal {
 /// Parses all lines.
 fn read(bytes: &[u8], kind: JournalKind) -> Result<Content, NewerVersion> {
     let mut lines = bytes.split(|byte| *byte == b'\n');
-    // The text after the last newline should be empty. An empty file counts as torn too.
+    // The text after the last newline should be empty. An empty file counts as torn too, because it
+    // lacks its header.
     let unterminated = lines.next_back().unwrap_or_default();
     let torn = !unterminated.is_empty() || bytes.is_empty();
     let mut content = Content { torn, ..Content::default() };
@@ -229,6 +231,7 @@ fn read(bytes: &[u8], kind: JournalKind) -> Result<Content, NewerVersion> {
         }
     }
 
+    // Line 1 is the header.
     for (number, line) in (2..).zip(lines) {
         match record::read(line) {
             Ok(records) => content.lines.push(records),
@@ -302,7 +305,8 @@ fn write_and_rename(temporary: &Path, path: &Path, text: &[u8]) -> io::Result<Re
     // Sync before the rename, or a crash could leave an empty file under the real name.
     file.sync_all()?;
 
-    // Open the directory first, so that only its sync can fail after the rename.
+    // Open the directory before the rename, so that syncing it is the only step that can fail once
+    // the file has been replaced.
     let directory = match path.parent() {
         Some(parent) => Some(File::open(parent)?),
         None => None,

@@ -26,8 +26,9 @@ impl ObjectWriter<'_> {
         out.push(b'}');
     }
 
-    /// Writes a member's key, and returns the buffer for its value.
+    /// Writes a member's key, which is not escaped, and returns the buffer for its value.
     pub(super) fn key(&mut self, key: &str) -> &mut Vec<u8> {
+        // Directly after the opening brace, this is the object's first member.
         let comma = if self.0.ends_with(b"{") { "" } else { "," };
         for text in [comma, "\"", key, "\":"] {
             self.0.extend_from_slice(text.as_bytes());
@@ -77,6 +78,7 @@ pub(super) fn read_service(fields: &mut Fields<'_>) -> Result<Service, Definitio
     let tagged: Vec<_> = fields.get_with("tagged_addresses", |field| field.deserialize());
     let tagged_addresses =
         tagged.into_iter().map(|(label, address, port)| (label, ServiceAddress { address, port }));
+    // "Name" is the field that holds the service's name.
     let mut service = validate_service(NodeService {
         weights: Some(Weights { passing, warning }),
         tagged_addresses: Some(Map(tagged_addresses.collect())),

@@ -2,11 +2,14 @@
 //!
 //! This module owns the directory `local` in the data directory. The file `registrations` holds
 //! what was registered over HTTP (services, checks and maintenance), and `checks` holds each
-//! check's last result. Both are journals of checksummed lines. A registration is synced to disk
-//! before it is acknowledged. A TTL report is written before it is acknowledged but not synced, so
-//! a machine crash can lose it. Results of check runs are written within a second. Definitions from
-//! configuration files are not persisted, only the results of their checks. The file `boot` names
-//! the boot of the machine that the results are from, and `lock` restricts the directory to one agent.
+//! check's state: its last result. Both are journals of checksummed lines. The file `boot`
+//! identifies the boot of the machine in which the results were saved, and `lock` restricts the
+//! directory to one agent.
+//!
+//! A registration is synced to disk before it is acknowledged. A TTL report is written before it is
+//! acknowledged but not synced, so a machine crash can lose it. Results of check runs are written
+//! within a second. Definitions from configuration files are not persisted, only the results of
+//! their checks.
 
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File, TryLockError};
@@ -48,7 +51,8 @@ pub(super) fn peek(data_dir: &Path) -> JournalContent {
 }
 
 /// The IDs that the journals may contain, used to skip removals of entries that were never written.
-/// An ID too many costs a needless record, whereas a missing one loses a removal.
+/// When in doubt, an ID must be included: a surplus ID only costs a needless record, whereas a
+/// missing ID loses a removal.
 #[derive(Debug, Default)]
 struct StoredIds {
     services: BTreeSet<ServiceId>,
@@ -116,17 +120,23 @@ impl JournalFiles {
         }
 
         let mut files = Self { registrations, checks, stored_ids, _lock: lock };
-        // A full disk must not keep the agent from starting. The next start discards the results
-        // again.
-        if let Err(error) = files.enter_boot(&directory.join("boot"), &mut content) {
+        // A full disk must not keep the agent from starting. After a failure, `boot` is still
+        // outdated, so the next start discards the results again.
+        if let Err(error) =
+            files.discard_results_after_reboot(&directory.join("boot"), &mut content)
+        {
             tracing::warn!("the results of checks will not survive the next restart: {error}");
         }
         Ok((files, content))
     }
 
-    /// Discards the results of checks if the machine has rebooted. The file at `path` holds the ID
-    /// of the boot that they are from, and is updated.
-    fn enter_boot(&mut self, path: &Path, content: &mut JournalContent) -> Result<(), FileError> {
+    /// Discards the results of checks if the machine has rebooted since they were saved. The file
+    /// at `path` holds the boot ID of the saved results, and is set to the current boot ID.
+    fn discard_results_after_reboot(
+        &mut self,
+        path: &Path,
+        content: &mut JournalContent,
+    ) -> Result<(), FileError> {
         let current = boot_id();
         if std::fs::read_to_string(path).is_ok_and(|saved| saved == current) {
             return Ok(());
@@ -180,7 +190,8 @@ impl JournalFiles {
         // Compact before appending: the snapshot does not contain the new registrations yet.
         if journal.needs_rewrite() {
             let records = snapshot();
-            // The snapshot may have entries whose deferred write is still to come.
+            // The snapshot may contain entries that were never appended, because their deferred
+            // write is still to come. Note their IDs, or their removal would be skipped.
             for record in &records {
                 stored_ids.apply(record);
             }
@@ -192,7 +203,8 @@ impl JournalFiles {
             }
         }
 
-        // A removal may also refer to an entry that an earlier record of this write adds.
+        // Skip the removals of entries that the journal does not contain. An entry that an earlier
+        // record of this same write adds counts as contained.
         let mut added_ids = StoredIds::default();
         for line in &mut lines {
             line.retain(|record| {
@@ -216,7 +228,7 @@ impl JournalFiles {
 }
 
 /// The opened journals and their contents, before the agent has started. The directory is locked
-/// against other agents.
+/// against other agents. Holds `None` without a data directory.
 #[derive(Debug)]
 pub struct Storage(pub(super) Option<(JournalFiles, JournalContent)>);
 
@@ -233,8 +245,9 @@ impl Storage {
         Ok(Self(Some(journal)))
     }
 
-    /// Gives each check without a saved result the one that it has in `entry`, the catalog's node of
-    /// this agent. A TTL check gets a full TTL from now.
+    /// Copies check results from `entry`, which is this agent's node in the catalog. A check that
+    /// has a saved result keeps that result. A TTL check whose result is copied gets a full TTL
+    /// from now.
     pub fn adopt_results(&mut self, entry: &NodeEntry) {
         let Some((_, content)) = &mut self.0 else {
             return;
@@ -243,7 +256,7 @@ impl Storage {
             let report = CheckResult { status: check.status, output: check.output.clone() };
             let health = SavedHealth {
                 report,
-                // The restore shortens this to one TTL from now.
+                // A time in the far future. The restore shortens it to one TTL from now.
                 until: Some(Duration::from_secs(u32::MAX.into())),
             };
             content.states.entry(check.id.clone()).or_insert(health);

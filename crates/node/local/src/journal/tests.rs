@@ -90,6 +90,7 @@ fn persisted_records_are_read_back() {
 
 #[test]
 fn truncated_last_line_is_dropped_and_appends_continue() {
+    // The number of bytes to cut off. Even the loss of the newline alone discards the line.
     for cut in [1, 2, 20] {
         let data_dir = with_three_services();
         data_dir.edit_registrations(|bytes| bytes.truncate(bytes.len() - cut));
@@ -112,7 +113,7 @@ fn damaged_line_is_quarantined_and_others_survive() {
     };
     data_dir.edit_registrations(|bytes| {
         let position = bytes.windows(8).position(|part| part == br#""id":"b""#);
-        // Flip a bit of the ID `b`.
+        // Flip a bit of the ID `b`, which follows the 6 bytes of `"id":"`.
         bytes[position.unwrap() + 6] ^= 1;
     });
     let damaged = line_of_b(&fs::read(data_dir.registrations()).unwrap());
@@ -134,6 +135,7 @@ fn damaged_header_loses_no_records() {
         assert_eq!(data_dir.services(), ["a", "b", "c"]);
     }
     let data_dir = with_three_services();
+    // An empty file has no header at all, but can still be opened.
     data_dir.edit_registrations(Vec::clear);
     assert!(data_dir.services().is_empty());
 }
@@ -186,6 +188,7 @@ fn compaction_keeps_files_small() {
 
     // Write about 8 MB in total. The file must stay below 2 MiB.
     for number in 0..2_000 {
+        // A compaction precedes the append, so its snapshot has the previous state.
         let all_records = || vec![state(number - 1)];
         files.append_states(vec![state(number)], all_records).unwrap();
     }
@@ -242,6 +245,7 @@ fn entry_that_only_a_rewrite_has_written_can_be_removed() {
     files.append_registrations(vec![vec![web("a")]], Vec::new).unwrap_err();
     let removal = vec![Record::RemoveService("b".parse().unwrap())];
 
+    // `b` was never appended. It only reaches the file through the snapshot of the rewrite.
     files.append_registrations(vec![removal], || vec![web("b"), web("c")]).unwrap();
 
     drop(files);
@@ -316,7 +320,8 @@ fn results_survive_a_restart_but_not_a_reboot() {
 
     fs::write(data_dir.0.join("local/boot"), "an earlier boot").unwrap();
 
+    // The check from the journal turns critical, and the one from a file loses its result.
     assert_eq!(statuses(), [Some(Status::Critical), None]);
-    // A restart in the new boot does not bring them back.
+    // A restart in the new boot does not bring the old results back.
     assert_eq!(statuses(), [Some(Status::Critical), None]);
 }

@@ -69,6 +69,7 @@ pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
         ObjectWriter::write(&mut text, |out| record.write(out));
         text.push(b',');
     }
+    // JSON allows no comma after the last record.
     text.pop_if(|last| *last == b',');
     text.push(b']');
 
@@ -86,12 +87,14 @@ pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
         return Err(LineError::Checksum);
     }
 
-    // The size is not limited, because this agent wrote the line and its checksum matches.
+    // The number of values is not limited, because this agent wrote the line and its checksum
+    // matches.
     let Value::List(items) = document::json::parse(text, usize::MAX)?.value else {
         return Err(LineError::Unknown);
     };
     let mut records = Vec::with_capacity(items.len());
     for item in items {
+        // A failed read has at least one problem; report the first.
         let decoded = document::read(item, Dialect::Journal, Record::read)
             .map_err(|mut problems| problems.remove(0))?;
         records.push(decoded.value.ok_or(LineError::Unknown)?);
@@ -126,6 +129,7 @@ impl Record {
         }
     }
 
+    /// Returns `None` for a record that is invalid or of an unknown type.
     fn read(fields: &mut Fields<'_>) -> Option<Self> {
         if let Some(mut field) = fields.take("service") {
             let (token, validated) = field.object(|fields| {

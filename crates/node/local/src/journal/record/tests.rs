@@ -84,16 +84,17 @@ fn settings() -> impl Strategy<Value = CheckSettings> {
 fn checks() -> impl Strategy<Value = CheckDefinition> {
     let numbers = (any::<[u32; 3]>(), any::<Option<u32>>(), any::<Option<u16>>());
     (settings(), ".{0,20}", numbers, any::<bool>()).prop_map(
-        |(settings, text, (counts, after, bytes), of_service)| CheckDefinition {
+        |(settings, text, (thresholds, reap_secs, max_bytes), of_service)| CheckDefinition {
             name: text.clone().into(),
             notes: text.into(),
             status: of_service.then_some(Status::Warning),
             service_id: of_service.then(|| "web-1".parse().unwrap()),
-            deregister_critical_service_after: after.map(|secs| Duration::from_secs(secs.into())),
-            success_before_passing: counts[0],
-            failures_before_warning: counts[1],
-            failures_before_critical: counts[2],
-            max_output_bytes: bytes.map(usize::from),
+            deregister_critical_service_after: reap_secs
+                .map(|secs| Duration::from_secs(secs.into())),
+            success_before_passing: thresholds[0],
+            failures_before_warning: thresholds[1],
+            failures_before_critical: thresholds[2],
+            max_output_bytes: max_bytes.map(usize::from),
             ..CheckDefinition::new(CheckKind::from_settings(settings).unwrap())
         },
     )
@@ -140,6 +141,7 @@ proptest! {
         let report = CheckResult { status: Status::Critical, output: output.into() };
         let until = until.map(|secs| Duration::from_secs(secs.into()));
         let records = [
+            // `until` doubles as the random choice of whether the service has a token.
             Record::Service(Arc::new(service), until.map(|_| "secret".into())),
             Record::Check(id.clone(), Arc::new(check)),
             Record::RemoveService("web-1".parse().unwrap()),
@@ -164,6 +166,7 @@ proptest! {
         let records = [Record::Check("c".parse().unwrap(), Arc::new(check))];
         let mut line = Vec::new();
         write(&records, &mut line);
+        // `read` takes the line without its newline.
         line.pop();
         let position = position.index(line.len());
         line[position] ^= 1_u8 << bit;
