@@ -71,25 +71,28 @@ pub(super) fn differences(
         }
     }
     for check in entry.checks().map(|stored| &stored.check) {
-        let is_foreign = check.is_serf_health() || is_catalog_maintenance(check);
-        if state.check_for_catalog(&check.id).is_none() && !is_foreign {
+        let is_managed_elsewhere = check.is_serf_health() || is_catalog_maintenance(check);
+        if state.check_for_catalog(&check.id).is_none() && !is_managed_elsewhere {
             differences.add_check(check.id.clone());
         }
     }
     differences
 }
 
-/// Removes from `work` the drains that would replace or end an operator's maintenance in the catalog,
-/// which has the same check ID.
+/// Protects a maintenance that an operator has put into the catalog. In the catalog, a drain has
+/// the same check ID as that maintenance, so syncing the drain would replace or end it. Such checks
+/// are removed from `work`.
 pub(super) fn preserve_catalog_maintenance(
     work: &mut DirtyEntries,
     state: &LocalState,
     entry: &NodeEntry,
 ) {
     work.checks.retain(|id| {
-        // The agent has this very ID for a manual maintenance, but not for a drain.
-        let is_local = state.check(id).is_some();
-        is_local || !entry.check(id).is_some_and(|stored| is_catalog_maintenance(&stored.check))
+        // A manual maintenance at this agent is always synced. It is stored under the catalog's ID,
+        // whereas a drain is stored under another ID.
+        let is_stored_under_this_id = state.check(id).is_some();
+        is_stored_under_this_id
+            || !entry.check(id).is_some_and(|stored| is_catalog_maintenance(&stored.check))
     });
 }
 
@@ -121,14 +124,16 @@ fn is_same_node(stored: &Node, local_entry: &Node, servers: Servers) -> bool {
     stored == local_entry
 }
 
-/// Returns whether the catalog's service matches the agent's. Passthrough fields, which herald
-/// stores without interpreting them, are ignored if only the catalog's service has any, unless
-/// they include named ports, which DNS serves.
+/// Returns whether the catalog's service matches the agent's.
+///
+/// Passthrough fields are those that herald stores without interpreting them. If only the catalog's
+/// service has any, they are ignored. Named ports among them still count as a difference, because
+/// DNS serves those.
 fn is_same_service(stored: &Service, local_entry: &Service, servers: Servers) -> bool {
-    let reduced;
+    let as_consul_stores_it;
     let local_entry = if servers == Servers::Consul {
-        reduced = without_dropped_fields(local_entry, stored);
-        &reduced
+        as_consul_stores_it = without_dropped_fields(local_entry, stored);
+        &as_consul_stores_it
     } else {
         local_entry
     };

@@ -82,6 +82,8 @@ impl DeferredEntries {
         if self.entries.node {
             count += 1;
         }
+        // `failure_log` calls its closure only on the first failure and on the recovery, so each
+        // event is returned once.
         let mut event = None;
         if count == 0 {
             self.failure_log.succeeded(|| event = Some(CapacityEvent::Recovered));

@@ -11,9 +11,9 @@
 //! With ACLs, each entry is sent with one of several tokens, which the module `tokens` lists.
 //!
 //! Failed rounds are retried with exponential backoff, and entries stay pending until the catalog
-//! has them. A failure and the recovery are each logged once. Entries that the catalog rejects
-//! because it has reached its size limit are retried separately, by the module `deferred`, and those
-//! that lack a permission by the module `refusals`.
+//! has them. A failure and the recovery are each logged once. Two kinds of rejected entries are
+//! retried separately: *deferred* entries, for which the catalog has no capacity (module
+//! `deferred`), and *refused* entries, for which the agent lacks a permission (module `refusals`).
 
 mod compare;
 mod deferred;
@@ -167,8 +167,9 @@ impl Syncer {
         deferred: &mut DeferredEntries,
         refusals: &mut RefusalRetry,
     ) -> Result<(), MethodError> {
-        // A registration with a higher number arrives during this round, and has its own sync ahead.
-        let round_start = self.shared.next_registration_number();
+        // A service registration with a higher number than this arrives during the round, and will
+        // be synced by a later round.
+        let number_at_start = self.shared.next_registration_number();
         let round = self.collect_work(is_full_sync).await?;
         let sent = self.send_entries(&round, deferred).await;
         let rejections = match sent {
@@ -187,10 +188,12 @@ impl Syncer {
         self.publish_refused(&round, rejections.refused_entries);
 
         self.shared.core().forget_removed_tokens(&round.work);
+        // The services that this round has sent no longer count as newly registered, unless they
+        // were registered again or rejected in the meantime.
         self.shared
             .new_registrations
             .lock()
-            .retain(|id, number| !round.work.services.contains(id) || *number > round_start);
+            .retain(|id, number| !round.work.services.contains(id) || *number > number_at_start);
         // Release the callers that wait for this generation (the sequence number of their change),
         // even if some entries were rejected.
         self.shared.synced.send_replace(round.generation);
@@ -230,7 +233,9 @@ impl Syncer {
     async fn collect_work(&self, is_full_sync: bool) -> Result<Round, MethodError> {
         let node = self.shared.node.load_full();
 
-        // Fetch before taking the pending entries, so that they are not lost if the read fails.
+        // Besides a full sync, a drain needs the catalog: it must not replace an operator's
+        // maintenance there. Fetch before taking the pending entries, so that they are not lost if
+        // the read fails.
         let needs_catalog = is_full_sync || self.shared.core().pending().has_service_maintenance();
         let stored = if needs_catalog {
             // A stale read spares the leader; an outdated response is corrected by a later sync.
@@ -240,7 +245,8 @@ impl Syncer {
             };
             match self.api.fetch_own_node(&context, &node.name).await {
                 Ok(state) => Some(state),
-                // An unusable agent token must not hold back the services that have their own.
+                // Treat the catalog as empty: an unusable agent token must not hold back the
+                // services that have their own tokens.
                 Err(error) if error.is_denied() => Some(Arc::default()),
                 Err(error) => return Err(error),
             }
@@ -305,7 +311,7 @@ impl Syncer {
         Ok(rejections)
     }
 
-    /// Groups consecutive operations that start with the same token, up to [`MAX_OPERATIONS`].
+    /// Groups consecutive operations whose first token is the same, up to [`MAX_OPERATIONS`] each.
     fn split_into_batches<'a>(
         &self,
         operations: &'a [Operation],
@@ -319,8 +325,8 @@ impl Syncer {
             .collect()
     }
 
-    /// Handles an operation that the catalog has rejected on its own. It is added to `deferred` if
-    /// the catalog is full, and to `rejections` if it lacks a permission.
+    /// Handles an operation that was sent alone and rejected. It is added to `deferred` if the
+    /// catalog is full, and to `rejections` if it lacks a permission.
     async fn handle_rejection(
         &self,
         round: &Round,
@@ -368,7 +374,8 @@ impl Syncer {
         Ok(())
     }
 
-    /// Renumbers a rejected service in `new_registrations`, so that it stays there after this round.
+    /// Lets a rejected service remain in `new_registrations`, by giving it a number that is too
+    /// high for the cleanup at the end of `sync_round`.
     fn keep_as_new(&self, operation: &Operation) {
         if let Operation::Register(registration) = operation
             && let Some(service) = &registration.service
@@ -413,7 +420,8 @@ impl Syncer {
             Err(error) = self.local.deregister_service(id) => {
                 tracing::warn!("cannot deregister service {id}: {error}");
             }
-            // Stop once the change is applied: the call would then wait for this task to sync it.
+            // Stop waiting once the service is removed locally. `deregister_service` would go on to
+            // wait for the catalog sync, which is this very task.
             _ = services.changed() => {}
         }
         Ok(())

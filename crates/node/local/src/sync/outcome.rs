@@ -7,11 +7,11 @@ use super::refusals::{RefusalReport, RefusedEntries};
 /// The entries that the catalog has rejected in one round.
 #[derive(Default)]
 pub(super) struct Rejections {
-    /// Whether it rejected an entry for a reason that a full sync might fix.
+    /// Whether an entry was rejected for a reason that a full sync might fix.
     pub(super) suggests_full_sync: bool,
     /// The entries that lack a permission.
     pub(super) refused_entries: RefusedEntries,
-    /// The details for logging and retrying those entries.
+    /// The details for logging and retrying the refused entries; `None` if there is nothing to log.
     pub(super) refusal_report: Option<RefusalReport>,
 }
 

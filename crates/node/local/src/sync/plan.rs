@@ -77,8 +77,9 @@ pub(super) fn split_checks(operation: &Operation) -> Vec<Operation> {
     }
 }
 
-/// Names the entry of a refused operation for the log. Outside a full sync, this omits the removal
-/// of a check, which has usually gone with its service.
+/// Describes a refused operation for the log, or returns `None` if it should not be logged. The
+/// removal of a check is only logged in a full sync, because otherwise the catalog has usually
+/// removed the check with its service already.
 pub(super) fn describe(operation: &Operation, is_full_sync: bool) -> Option<String> {
     match operation {
         Operation::Register(registration) => Some(describe_registration(registration)),

@@ -3,8 +3,9 @@
 //! Until a retry succeeds, the catalog is wrong, and callers and operators must be able to find
 //! that out.
 //!
-//! A refusal may end at any time, for example when a snapshot with the token is restored. So a full
-//! sync is repeated with exponential backoff, and at once when the servers report a change.
+//! A refusal may end at any time, for example when a snapshot that contains the token is restored.
+//! So a full sync is repeated with exponential backoff, and soon after the servers report a restore
+//! or a change of ACLs.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -18,8 +19,8 @@ use herald_types::{CheckId, ServiceId, TokenSecret};
 use super::schedule;
 use crate::pending::DirtyEntries;
 
-/// The delays between retries. Their maximum depends on the size of the cluster, so it is applied to
-/// each delay.
+/// The delays between retries. They are unbounded here because their maximum depends on the size of
+/// the cluster; [`RefusalRetry::record`] caps each delay.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::MAX);
 /// Maximum number of refused entries that one log line names.
 const MAX_LOGGED_ENTRIES: usize = 8;
@@ -32,8 +33,9 @@ pub(crate) struct RefusedEntries {
 }
 
 impl RefusedEntries {
-    /// Adds the entry of a refused operation. For the registration of a service, that is only the
-    /// service, because its checks are then sent on their own.
+    /// Adds the service or check that a refused operation concerns. A registration of a service
+    /// adds only the service, and one of several checks adds nothing: the caller resends those
+    /// checks one by one, and adds each that is refused.
     pub(crate) fn add(&mut self, operation: &Operation) {
         match operation {
             Operation::Register(registration) => {
@@ -162,6 +164,7 @@ mod tests {
         }
         let mut work = DirtyEntries::new(10);
         work.add_service("web".parse().unwrap());
+        // A check that happens to have the ID `db` must not clear the refusal of the service `db`.
         work.add_check("db".parse().unwrap());
 
         refused.forget(&work);

@@ -75,6 +75,7 @@ mod tests {
 
     #[test]
     fn sync_interval_scales_with_cluster_size() {
+        // The factor is 1 up to 128 nodes, and grows by one for each doubling beyond that.
         for (nodes, expected) in [
             (0, 1),
             (1, 1),

@@ -420,6 +420,7 @@ async fn full_catalog_is_logged_once_and_retried_with_backoff() {
         delays.push(retry_at - clock::now());
         assert_eq!(deferred.take().len(), 4);
     }
+    // Jitter may double a delay. Ten rounds are enough to reach the maximum.
     assert!(delays[0] <= config.min_backoff * 2 && delays[9] >= config.max_backoff);
     assert_eq!(deferred.finish_round(&config), Some(CapacityEvent::Recovered));
     assert_eq!((deferred.finish_round(&config), deferred.retry_at()), (None, None));
@@ -463,8 +464,9 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
         let state = local.state();
         state.check(&check).map(|local| local.check.status)
     };
-    // The TTL still expires on time. The agent's shared timer handles this; the check has no task
-    // of its own.
+    // The TTL of 10 s still expires on time. The agent's shared timer handles this; the check has
+    // no task of its own. `update_ttl` has already used up 250 ms waiting for the sync, so the two
+    // assertions come 50 ms before the expiry and 350 ms after it.
     tokio::time::sleep(Duration::from_millis(9_700)).await;
     assert_eq!(local_status(), Some(Status::Passing));
 
@@ -503,6 +505,7 @@ async fn client_agent_without_servers_keeps_its_services() {
     tokio::time::sleep(Duration::from_secs(120)).await;
     let before = failures();
     tokio::time::sleep(Duration::from_secs(600)).await;
+    // 600 s hold 20 delays of 30 s, or 40 delays of 15 s.
     assert!((20..=40).contains(&(failures() - before)), "{}", failures());
 }
 
@@ -520,6 +523,7 @@ async fn sync_is_retried_soon_after_a_server_joins() {
     };
     let local = local::start(config, api, &metrics, &tasks).unwrap();
 
+    // The first sync fails at once, and its backoff outlasts the test.
     let has_failed_twice =
         || metrics.to_openmetrics().contains("herald_local_sync_failures_total 2");
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -547,7 +551,7 @@ fn only_permanent_errors_count_as_rejections() {
 
 #[test]
 fn service_and_its_checks_form_one_registration() {
-    let mut core = crate::core::Core::new(Limits::default(), true, "n1".parse().unwrap(), 7);
+    let mut core = server_core();
     let definition = ServiceDefinition {
         service: service("web", "web"),
         checks: vec![ttl("", 10), ttl("", 10)],
@@ -566,7 +570,7 @@ fn service_and_its_checks_form_one_registration() {
 
 #[test]
 fn checks_are_removed_after_their_service_is_changed_or_removed() {
-    let mut core = crate::core::Core::new(Limits::default(), true, "n1".parse().unwrap(), 7);
+    let mut core = server_core();
     let definition =
         |id, checks| ServiceDefinition { service: service("web", id), checks, token: None };
     for id in ["changed", "gone"] {
@@ -574,8 +578,9 @@ fn checks_are_removed_after_their_service_is_changed_or_removed() {
     }
     core.pending().take();
 
-    // `true` replaces the checks, which removes the existing one.
-    core.register_service(clock::now(), definition("changed", Vec::new()), true).unwrap();
+    // Replacing the checks with none removes the existing one.
+    let replace_checks = true;
+    core.register_service(clock::now(), definition("changed", Vec::new()), replace_checks).unwrap();
     core.deregister_service(clock::now(), &"gone".parse().unwrap()).unwrap();
 
     let pending = core.pending().take();
@@ -586,7 +591,15 @@ fn checks_are_removed_after_their_service_is_changed_or_removed() {
     };
     let order: Vec<_> = operations.iter().map(removes_check).collect();
 
+    // The operations on the two services come before the removals of their checks.
     assert_eq!(order, [false, false, true, true]);
+}
+
+/// Returns the empty core of the server `n1`.
+fn server_core() -> crate::core::Core {
+    let is_server = true;
+    let seed = 7;
+    crate::core::Core::new(Limits::default(), is_server, "n1".parse().unwrap(), seed)
 }
 
 /// Returns the API of a client agent that knows no server.
@@ -621,7 +634,8 @@ async fn nothing_is_synced_until_the_files_are_loaded() {
     let storage = local::Storage::open(None).unwrap();
     let local = local::start_with_storage(storage, config, api, &metrics, &tasks).unwrap();
 
-    // The paused clock advances only once every task is idle. A full sync takes the dirty entries.
+    // Any sync would take the dirty node entry. The paused clock advances only once every task is
+    // idle, so an entry that is still dirty after the sleep shows that no sync has run.
     local.shared.core().mark_node_dirty();
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(local.shared.core().pending().node);

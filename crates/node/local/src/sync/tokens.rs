@@ -1,8 +1,8 @@
 //! Chooses the tokens with which an operation is sent.
 //!
-//! The token of the caller who made a change goes first. The agent's token is the fallback for checks
-//! and removals, so that a token which is deleted before its service leaves neither the service nor an
-//! outdated status behind.
+//! The token of the author, the caller who made the change, is tried first. For checks and
+//! removals, the agent's token is a fallback. Without it, deleting a service's token would leave
+//! the service, or an outdated status, in the catalog.
 
 use herald_api::TokenKind;
 use herald_store::catalog::{Deregistration, Operation};
