@@ -1,4 +1,5 @@
-//! Tracks which alias checks watch which local services, so that they see changes immediately.
+//! Tracks which alias checks watch which local services, so that the alias checks can run as soon
+//! as their target changes. An alias check mirrors the health of another service or node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,6 +102,7 @@ mod tests {
         // returned.
         assert_eq!(watching_ids(&aliases, Some("web")), "ab");
         assert_eq!(watching_ids(&aliases, Some("db")), "");
+        // `d` comes first because its target, the node, sorts before services.
         assert_eq!(watching_ids(&aliases, None), "dab");
 
         aliases.remove(&"a".parse().unwrap(), &alias("", "web"));

@@ -1,7 +1,7 @@
 //! The changes that are persisted to the journal on disk before they take effect.
 //!
-//! **Invariant**: [`Change::plan`] rejects every change that [`Change::apply`] would reject, so
-//! that the journal never holds a rejected change.
+//! **Invariant**: given the same state, [`Change::plan`] rejects every change that
+//! [`Change::apply`] would reject. An invalid change is therefore rejected before it is written.
 
 use std::convert::Infallible;
 

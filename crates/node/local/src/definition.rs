@@ -90,7 +90,8 @@ impl CheckDefinition {
         }
     }
 
-    /// Returns the parameters of the check's state machine, given the agent's output limit.
+    /// Returns the parameters of the check's state machine. `max_output_bytes` is the agent's
+    /// output limit, which the check may lower.
     pub(super) fn limits(&self, max_output_bytes: usize) -> CheckLimits {
         // A node check has no service to deregister.
         let reap_after =
@@ -216,6 +217,7 @@ pub(super) mod tests {
 
     #[test]
     fn default_check_ids_derive_from_the_service_id_and_are_numbered_if_there_are_several() {
+        // The TTLs only serve to tell the checks apart.
         assert_eq!(ids(&[ttl("", 1)]), [("service:w1".into(), 1)]);
         assert_eq!(
             ids(&[ttl("", 1), ttl("own", 2), ttl("", 3)]),

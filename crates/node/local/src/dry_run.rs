@@ -1,7 +1,8 @@
 //! Reports to the ACL dry run the permissions that this agent needs to register its entries again.
 //!
-//! The dry run records the permissions that calls lack. An agent that is in sync makes no calls, but
-//! after a restart or a restore it has to write everything that it holds.
+//! The dry run records the permissions that calls would lack without the default policy. It only
+//! sees calls, and an agent that is in sync makes none. After a restart or a restore, however, the
+//! agent has to write all its entries, so this module evaluates those permissions ahead of time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,17 +21,17 @@ pub(super) async fn run(shared: Arc<Shared>, api: Api) {
         tokio::time::sleep(DRY_RUN_REVIEW_INTERVAL).await;
 
         let services = shared.core().services_with_tokens();
-        let mut needed: HashMap<_, Vec<_>> = HashMap::new();
+        let mut needed_by_token: HashMap<_, Vec<_>> = HashMap::new();
         for (service, token) in &services {
             let permission = Resource::Service.write(service.name.as_str());
-            needed.entry(token.secret(&api)).or_default().push(permission);
+            needed_by_token.entry(token.secret(&api)).or_default().push(permission);
         }
-        // This also covers the checks of the node.
+        // Write permission for the node also covers the node's checks.
         let agent_token = api.access().tokens.get(TokenKind::Agent);
         let permission = Resource::Node.write(shared.node_name.as_str());
-        needed.entry(agent_token).or_default().push(permission);
+        needed_by_token.entry(agent_token).or_default().push(permission);
 
-        for (token, permissions) in needed {
+        for (token, permissions) in needed_by_token {
             // A token that is already rejected fails regardless of the default policy.
             let Ok(granted) = api.authorize(&RequestContext::own(token), &[]).await else {
                 continue;
@@ -42,7 +43,8 @@ pub(super) async fn run(shared: Arc<Shared>, api: Api) {
                     tokio::time::sleep(2 * DRY_RUN_REPORT_INTERVAL).await;
                 }
                 for &permission in batch {
-                    // This records a permission that only the default policy grants.
+                    // Only the side effect matters: `allows` records the permission if nothing but
+                    // the default policy grants it.
                     granted.allows(permission);
                 }
             }

@@ -77,7 +77,7 @@ pub enum RegisterError {
     /// The ID belongs to an entry that the servers manage.
     #[error("{what} {id:?} is managed by the servers and cannot be registered")]
     Reserved {
-        /// `service id` or `check id`.
+        /// `service id`, `service name` or `check id`.
         what: &'static str,
         /// The requested ID.
         id: String,

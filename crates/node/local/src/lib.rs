@@ -4,6 +4,10 @@
 //! publishes an immutable `LocalState` for readers. The catalog is changed only through
 //! `herald_api`.
 //!
+//! An entry is a service, a check, or the node itself. An entry is dirty while it has a change that
+//! has yet to be synced to the catalog. The journal is the agent's record, on disk, of its HTTP
+//! registrations and check results.
+//!
 //! # A registration
 //!
 //! 1. `RawService` or `RawCheck` parses and validates it into a definition.
@@ -118,8 +122,8 @@ pub struct Local {
 }
 
 impl Local {
-    /// Returns a handle whose changes to existing entries are synced with `token`, which the caller
-    /// has been authorized with.
+    /// Returns a handle that acts for a caller who has been authorized with `token`. Its changes to
+    /// existing entries are synced with that token.
     #[must_use]
     pub fn on_behalf_of(&self, token: Option<TokenSecret>) -> Self {
         Self { author: token, ..self.clone() }
@@ -162,13 +166,15 @@ impl Local {
         replace_checks: bool,
     ) -> Result<(), ChangeError<RegisterError>> {
         let id = definition.service.id.clone();
-        // Record the registration first, because the sync starts as soon as the change is applied.
+        // Mark the service as newly registered, so that it overrides an operator's removal from the
+        // catalog. This comes first, because the sync starts as soon as the change is applied.
         let number = self.shared.next_registration_number();
         let earlier_number = self.shared.new_registrations.lock().insert(id.clone(), number);
 
         let change = Change::RegisterService { definition: Box::new(definition), replace_checks };
         let result = self.commit(change).await;
-        // An earlier registration that still awaits its sync keeps the entry.
+        // Undo the mark after a failure, unless an earlier registration of the service still awaits
+        // its sync and needs it.
         if result.is_err() && earlier_number.is_none() {
             self.shared.new_registrations.lock().remove(&id);
         }
@@ -293,7 +299,8 @@ impl Local {
         self.change(|core, _| core.mark_node_dirty()).await;
     }
 
-    /// Checks that the servers have not refused the latest change of a service, such as its removal.
+    /// Checks that the servers have not refused the latest change of a service, such as its
+    /// removal, for lack of permission.
     ///
     /// # Errors
     /// [`SyncRefused`].
@@ -344,7 +351,8 @@ impl Local {
         result
     }
 
-    /// Persists and applies a change. `E` must be the error type of that kind of change.
+    /// Persists and applies a change. `E` must be the error type with which this variant of
+    /// `Change` is rejected; any other type causes a panic.
     async fn commit<E: TryFrom<Rejection>>(&self, change: Change) -> Result<(), ChangeError<E>> {
         let result = self.persist_and_apply(change).await;
         result.map_err(|error| match error {
@@ -356,6 +364,8 @@ impl Local {
         })
     }
 
+    /// Has the journal writer persist and apply a change, then waits for the catalog sync. Without
+    /// a journal, the change is applied directly.
     async fn persist_and_apply(&self, change: Change) -> Result<(), ChangeError<Rejection>> {
         let Some(queue) = &self.journal_queue else {
             let apply = |core: &mut Core, now| {

@@ -159,12 +159,12 @@ impl RawService {
 
 /// Validates names, weights and metadata by the agent's rules, which are stricter than the
 /// catalog's.
-pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, DefinitionError> {
-    if let Some(weights) = &row.weights {
+pub(super) fn validate_service(raw: NodeService<'_>) -> Result<Service, DefinitionError> {
+    if let Some(weights) = &raw.weights {
         Weights::validated(weights.passing, weights.warning)?;
     }
-    row.validate_ports()?;
-    let service = row.into_model()?;
+    raw.validate_ports()?;
+    let service = raw.into_model()?;
     service.meta.validate_for_service()?;
     Ok(service)
 }
@@ -187,7 +187,8 @@ pub(super) fn read_token(fields: &mut Fields<'_>) -> Option<TokenSecret> {
     None
 }
 
-/// Rejects any namespace or partition other than the default.
+/// Rejects any namespace or partition other than the default. The error is recorded in `field`; the
+/// result is always `None`.
 fn require_default(field: &mut Field<'_>) -> Option<()> {
     let name: String = field.non_empty()?.get()?;
     if name == "default" {
@@ -220,6 +221,7 @@ impl RawCheck {
             let raw = Self::read(fields, id_field);
             (service_id, raw)
         })?;
+        // `ServiceID` has no effect, but an object that contains it does not count as empty.
         if service_id.is_empty() && raw == Self::default() {
             return None;
         }
@@ -257,6 +259,7 @@ impl RawCheck {
             failures_before_critical: fields.get_with("FailuresBeforeCritical", threshold),
             max_output_bytes: fields
                 .get_with("OutputMaxSize", |field| field.integer(0..=i32::MAX.into())),
+            // A nested check has a token of its own only in a file.
             token: if is_file { read_token(fields) } else { None },
             ..Self::default()
         }
@@ -376,6 +379,7 @@ fn suggest_url(url: &str) -> String {
     let (authority, path) = without_scheme.split_at(path_start);
 
     // After a mistyped scheme, or with a slash in the password, the credentials look like a path.
+    // Fall back to a generic example, so that they are not logged.
     if path.contains('@') && !authority.contains('@') {
         return "http://host:8080/health".to_owned();
     }

@@ -57,12 +57,13 @@ impl DirtyEntries {
         self.max_len = max_len;
     }
 
-    /// Returns whether the maintenance or the drain of a service is among the checks.
+    /// Returns whether the maintenance or the drain of a service is among the checks. `checks`
+    /// holds the catalog's IDs, in which both have the same prefix.
     pub(super) fn has_service_maintenance(&self) -> bool {
         self.checks.iter().any(|id| id.as_str().starts_with(SERVICE_MAINTENANCE))
     }
 
-    /// Returns the number of IDs.
+    /// Returns the number of service and check IDs. The node is not counted.
     pub(super) fn len(&self) -> usize {
         self.services.len() + self.checks.len()
     }

@@ -1,5 +1,5 @@
-//! Looks up the targets of alias checks: this agent's own checks, or those of another node in the
-//! catalog.
+//! Looks up the targets of alias checks, which mirror the health of another service or node. The
+//! target's checks are read from this agent, or from the catalog if it is on another node.
 
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ impl AliasResolver for AliasProbe {
         if !node.is_empty() && !node.eq_ignore_ascii_case(local_node.as_str()) {
             return self.look_up_remote(node, service).await;
         }
-        // The status of a local check is available even if no server can resolve the token.
+        // If no server can resolve the token, go on without permissions. That hides the output of
+        // the local checks, but not their status.
         let permissions = self.api.authorize(&self.context(), &[]).await.ok();
         let state = self.shared.published.load();
         Ok(self.look_up_local(&state, service, permissions.as_deref()))
@@ -40,7 +41,8 @@ impl AliasProbe {
         RequestContext::own(token.and_then(|token| token.secret(&self.api)))
     }
 
-    /// Looks up local checks, and omits the output of those that `permissions` may not read.
+    /// Looks up the checks of a local service, or of this node if `service` is empty. Omits the
+    /// output of those that `permissions` may not read.
     fn look_up_local(
         &self,
         state: &LocalState,

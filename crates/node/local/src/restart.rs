@@ -1,6 +1,6 @@
-//! Planned restarts. The agent announces one to the servers before it stops, so that they do not take
-//! its silence for a failure. The next process ends that grace period, so that they notice a real
-//! failure as early as always.
+//! Planned restarts. Before it stops, the agent announces the restart to the servers. This begins a
+//! grace period, in which the servers do not take the agent's silence for a failure. The next
+//! process ends the grace period, so that the servers notice a real failure without extra delay.
 //!
 //! A file in the data directory passes the restart from one process to the next. If anything here
 //! fails, the leader ends the grace period by itself.
@@ -18,7 +18,7 @@ use herald_types::{NodeId, NodeName, Timestamp};
 
 use super::config::Config;
 
-/// Holds the end of the grace period, in milliseconds since 1970.
+/// The name of the file that holds the end of the grace period, in milliseconds since 1970.
 const FILE: &str = "restarting";
 /// How long an announcement may delay the stop.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,8 +44,9 @@ pub struct RestartReporter {
 }
 
 impl RestartReporter {
-    /// Ends the grace period that the previous process has begun, if any. Returns `None` without a
-    /// data directory, since a restart then loses the services anyway.
+    /// Creates the reporter, and ends the grace period that the previous process has begun, if any.
+    /// Returns `None` without a node ID or a data directory. Without a data directory, a restart
+    /// loses the services anyway.
     pub fn start(config: &Config, api: Api, tasks: &Tasks) -> Option<Self> {
         let reporter = Self {
             api,
@@ -69,6 +70,7 @@ impl RestartReporter {
                     tracing::warn!("cannot write {}: {error}", self.file.display());
                 }
             }
+            // The servers run Consul, which has no grace period.
             Ok(None) => {}
             Err(error) => tracing::warn!(
                 "cannot announce the restart, so the servers will take it for a failure: {error}"
@@ -76,7 +78,8 @@ impl RestartReporter {
         }
     }
 
-    /// Ends the grace period that would last `until` this time.
+    /// Ends the grace period early. `until` is its scheduled end, which identifies it to the
+    /// servers.
     async fn end(self, until: Timestamp) {
         let end = || self.api.end_restart(&self.node, self.id, until);
         match retry(RESTART_GRACE, end).await {

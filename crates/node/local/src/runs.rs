@@ -62,7 +62,8 @@ impl RunDispatcher {
         }
     }
 
-    /// Starts the runs of one class, with at most `max_runs` of them in flight.
+    /// Starts the runs of one class, with at most `max_runs` of them in flight. `all_permits`
+    /// limits the runs of both classes together.
     async fn dispatch(self, class: RunClass, max_runs: usize, all_permits: Arc<Semaphore>) {
         // Each class has its own semaphore, so that slow programs cannot hold up the light checks.
         let class_permits = Arc::new(Semaphore::new(max_runs));
@@ -71,8 +72,8 @@ impl RunDispatcher {
             // cancelled.
             let class_permit = acquire_permit(&class_permits).await;
             let job = self.next_due(class).await;
-            // Take the permit that both classes share only once there is a job, or an idle class
-            // would hold one.
+            // Wait for a job before taking a permit of the overall limit, or an idle class would
+            // hold such a permit.
             let permits = (class_permit, acquire_permit(&all_permits).await);
 
             // Create the guard before spawning, so that the run is recorded even if the task never
@@ -151,7 +152,9 @@ struct RunGuard {
     id: CheckId,
     /// The run's sequence number. It lets the core ignore the result of an outdated run.
     number: u64,
+    /// The check's type, as a metric label.
     kind: &'static str,
+    /// The run's result. A run that ends with `None` counts as abandoned.
     report: Option<CheckResult>,
 }
 

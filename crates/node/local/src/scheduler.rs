@@ -11,8 +11,9 @@ use herald_types::{CheckId, ServiceName};
 use super::Limits;
 use super::definition::CheckDefinition;
 
-/// One service may have a quarter of a class's runs in flight, so that its slow checks do not hold up
-/// those of the other services.
+/// One service may use a quarter of a run class's concurrency limit, so that its slow checks do not
+/// hold up the checks of other services. Each run within that share holds one of the service's
+/// slots.
 const SERVICE_SHARE_DIVISOR: usize = 4;
 
 /// Which concurrency limit a run counts against, in addition to the overall limit on concurrent
@@ -51,16 +52,19 @@ pub(super) struct RunJob {
 /// FIFO queues of runs that are waiting to start, and the runs in flight. Each check has at most
 /// one run.
 ///
-/// **Invariant**: a queue accepts no run while it is as long as the limit on checks. The run is then
-/// skipped until the check is next due.
+/// **Invariant**: a queue with `max_len` ready runs accepts no further run. The check is then
+/// skipped until it is next due.
 ///
 /// **Invariant**: the runs of one service take at most its share of a class's limit.
 #[derive(Debug)]
 pub(super) struct RunQueue {
     /// Indexed by `RunClass as usize`.
     queues: [ClassQueue; 2],
+    /// The current run of each check, whether it is waiting or in flight.
     runs: BTreeMap<CheckId, Run>,
+    /// The agent's maximum number of checks.
     max_len: usize,
+    /// The number of the latest run.
     last_number: u64,
 }
 
@@ -90,7 +94,7 @@ struct ClassQueue {
 struct Share {
     /// The number of runs that are ready or in flight. Each holds one of the service's slots.
     admitted: usize,
-    /// The runs that wait for one of those to end, by run number.
+    /// The runs that wait for a free slot, by run number, and thus oldest first.
     deferred: BTreeMap<u64, CheckId>,
 }
 
@@ -145,6 +149,7 @@ impl RunQueue {
     pub(super) fn new(limits: &Limits) -> Self {
         let max_programs = limits.max_programs.min(limits.max_runs);
         Self {
+            // In the order of `RunClass`: light, then heavy.
             queues: [limits.max_runs, max_programs].map(ClassQueue::new),
             runs: BTreeMap::new(),
             max_len: limits.max_checks,
@@ -194,6 +199,7 @@ impl RunQueue {
     pub(super) fn finish(&mut self, id: &CheckId, number: u64) -> bool {
         let is_current = self.runs.get(id).is_some_and(|run| run.number == number);
         if is_current {
+            // There is nothing left to stop; this forgets the run and frees its slot.
             self.cancel(id);
         }
         is_current
@@ -256,6 +262,7 @@ mod tests {
         queue.cancel(&id("w"));
         assert!(!queue.has_queued(RunClass::Light));
 
+        // `a` frees a slot, which goes to the oldest deferred run that is left.
         queue.cancel(&id("a"));
         assert_eq!(start_all(&mut queue), ["d"]);
 

@@ -51,15 +51,17 @@ pub(super) struct Shared {
     /// The generation up to which the catalog has been synced. The core increments its generation
     /// for each change that needs a sync.
     pub(super) synced: watch::Sender<u64>,
-    /// The entries that the servers have refused up to that generation.
+    /// The services and checks whose latest sync the servers have refused for lack of permission.
     pub(super) refused: Mutex<RefusedEntries>,
     /// The number of changes of a check's status or output that have been persisted.
     pub(super) persisted_states: watch::Sender<u64>,
     /// Counts changes of services.
     pub(super) services_changed: watch::Sender<u64>,
-    /// The services that have been registered since the catalog last accepted them. Unlike a mere
-    /// sync, such a registration overrides an operator's removal. Each has the number of its latest
-    /// registration.
+    /// The services whose latest registration the catalog has not accepted yet, each with the
+    /// number of that registration.
+    ///
+    /// If an operator removes an instance from the catalog, a routine sync does not bring it back.
+    /// A registration that is listed here does.
     pub(super) new_registrations: Mutex<BTreeMap<ServiceId, u64>>,
     /// Numbers the registrations of services.
     registration_count: AtomicU64,
@@ -103,7 +105,8 @@ impl Shared {
         }
     }
 
-    /// Returns a number above all those in `new_registrations`.
+    /// Returns the next number in the sequence of registrations. It is higher than all numbers in
+    /// `new_registrations`.
     pub(super) fn next_registration_number(&self) -> u64 {
         self.registration_count.fetch_add(1, Ordering::SeqCst)
     }

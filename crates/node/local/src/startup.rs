@@ -30,12 +30,14 @@ pub fn start(
 ) -> Result<Local, StartError> {
     let storage = Storage::open(config.data_dir.as_deref())?;
     let local = start_with_storage(storage, config, api, metrics, tasks)?;
+    // Let checks and syncs begin without waiting for `Local::load`.
     local.shared.is_loaded.send_replace(true);
     Ok(local)
 }
 
 /// Like [`start`], but with storage that is already open. No check runs and nothing is synced until
-/// the first [`Local::load`], since the services of the files would count as removed.
+/// the first [`Local::load`]. An earlier sync would remove the services of the configuration files
+/// from the catalog, since the agent does not know them yet.
 ///
 /// # Errors
 /// [`StartError::Zero`].
@@ -107,7 +109,8 @@ pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), Fi
     let node = config.node.name.clone();
     // The last argument seeds the schedule of check runs, which does not matter here.
     let mut core = Core::new(limits.clone(), config.server, node, 0);
-    // A check may belong to a service that was registered over HTTP.
+    // Restore the journal first, because a check in the files may belong to a service that was
+    // registered over HTTP.
     let content = config.data_dir.as_deref().map(journal::peek);
     let now = clock::now();
     core.restore(now, clock::since_epoch(), content.unwrap_or_default());

@@ -63,13 +63,15 @@ impl Health {
 
 /// Returns the ID under which the catalog has the local check `id`.
 ///
-/// Programs recognise maintenance by Consul's ID for it, so a drain gets that ID too. If an instance
-/// has both, the catalog has only the maintenance.
+/// A drain is a service maintenance that ends when the service registers again. The agent stores it
+/// as `_service_drain:<service ID>`. Other programs only recognize Consul's
+/// `_service_maintenance:<service ID>`, so the catalog has the drain under that ID. If an instance
+/// has both a drain and a manual maintenance, the catalog has only the maintenance.
 pub(super) fn catalog_id(id: &CheckId) -> CheckId {
     let Some(service) = id.as_str().strip_prefix(SERVICE_DRAIN) else {
         return id.clone();
     };
-    // A drain is refused if this ID would be too long.
+    // The ID is never too long, because `ServiceMaintenance::check_id` rejects such a drain.
     format!("{SERVICE_MAINTENANCE}{service}").parse().unwrap_or_else(|_| id.clone())
 }
 
@@ -142,7 +144,7 @@ impl LocalState {
         self.check(&drain_id)
     }
 
-    /// Returns the check that the catalog is to have under `id`.
+    /// Returns the check that the catalog should have under `id`, or `None` if it should have none.
     pub(super) fn catalog_check(&self, id: &CheckId) -> Option<Check> {
         let check = &self.check_for_catalog(id)?.check;
         Some(Check { id: catalog_id(&check.id), ..check.clone() })

@@ -116,8 +116,9 @@ impl Event {
     /// The pool rejected the event; nothing was sent.
     pub async fn fire(&self, pool: &Pool) -> Result<(), PoolError> {
         let name = format!("{EVENT_PREFIX}{}", self.name);
-        // The argument `false` tells receivers not to coalesce events of the same name.
-        pool.fire_event(&name, &self.encode(), false).await?;
+        // Receivers must not merge events of the same name.
+        let coalesce = false;
+        pool.fire_event(&name, &self.encode(), coalesce).await?;
         Ok(())
     }
 
@@ -225,10 +226,11 @@ mod tests {
 
     #[test]
     fn consul_event_round_trips_byte_for_byte() {
-        let event = Event::decode(7, &captured()).unwrap();
+        let lamport_time = 7;
+        let event = Event::decode(lamport_time, &captured()).unwrap();
         assert_eq!(event.id.to_string(), "e036def2-2710-317b-03ce-e525727c5be1");
         assert_eq!((event.name.as_str(), event.version), ("sec", 1));
-        assert_eq!((event.payload.as_slice(), event.time), (&b"top"[..], 7));
+        assert_eq!((event.payload.as_slice(), event.time), (&b"top"[..], lamport_time));
         assert_eq!(event.encode(), captured());
     }
 
@@ -282,10 +284,11 @@ mod tests {
 
     #[test]
     fn size_limit_is_exact() {
-        let written = Event::new("a", &[0; 256], "", "", "").unwrap().encode();
-        // The limit, minus the prefix, the 1-byte name, and the encoding's overhead besides the
-        // 256-byte payload.
-        let max_payload = MAX_EVENT_BYTES - EVENT_PREFIX.len() - 1 - written.len() + 256;
+        // From 256 bytes on, msgpack takes two bytes for the length, as for the largest payload.
+        let sample = [0_u8; 256];
+        let encoded = Event::new("a", &sample, "", "", "").unwrap().encode();
+        let overhead = encoded.len() - sample.len();
+        let max_payload = MAX_EVENT_BYTES - EVENT_PREFIX.len() - "a".len() - overhead;
         assert!(Event::new("a", &vec![0; max_payload], "", "", "").is_ok());
         let more = Event::new("a", &vec![0; max_payload + 1], "", "", "");
         assert_eq!(more, Err(EventError::Length));

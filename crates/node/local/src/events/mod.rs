@@ -124,7 +124,8 @@ fn decode(user_event: &UserEvent) -> Option<(Event, Filters)> {
             return None;
         }
     };
-    // A server authorizes the outer name, so the payload must not claim another.
+    // A server authorizes an event by the name of the serf event, so the name in the payload must
+    // be the same.
     if event.name != name {
         return None;
     }
