@@ -24,7 +24,7 @@ pub use worker::{Dependencies, start};
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct JobLocation {
-    /// The folder of all jobs.
+    /// The key prefix under which all jobs are stored, such as `_rexec`.
     pub prefix: String,
     /// The ID of the caller's session.
     pub session: String,

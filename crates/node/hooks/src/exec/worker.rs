@@ -87,7 +87,7 @@ enum LaunchError {
 pub struct Dependencies<'a> {
     /// A client of the agent's own HTTP API.
     pub client: &'a HttpClient,
-    /// Has the token for the requests of that client.
+    /// Provides the agent token, with which `client` sends its requests.
     pub access: &'a Arc<AccessControl>,
 }
 
@@ -228,7 +228,8 @@ impl Worker {
         let key = location.reply_key(self.node.as_str(), reply);
         // Writing with the session's lock fails once the caller's session is gone.
         let lock = Condition::Acquire(&location.session);
-        let is_stored = self.kv().put(&key, value, 0, lock).await?;
+        let flags = 0;
+        let is_stored = self.kv().put(&key, value, flags, lock).await?;
         if is_stored { Ok(()) } else { Err(JobError::CallerGone) }
     }
 }
@@ -240,8 +241,9 @@ struct Chunk {
     exit_code: Option<i32>,
 }
 
-/// Collects output until the chunk is full or due, or the program exits. `bytes_left` is how much
-/// more output the job may store, and is reduced by what is collected.
+/// Collects output until the chunk is full or due, or the program exits. A chunk is due
+/// `FLUSH_DELAY` after its first output, and at the latest after `heartbeat_interval`. `bytes_left`
+/// is how much more output the job may store, and is reduced by what is collected.
 async fn read_chunk(
     program: &mut Subprocess,
     heartbeat_interval: Duration,
@@ -285,13 +287,15 @@ fn launch(job: &Job) -> Result<(Subprocess, Option<ScriptFile>), LaunchError> {
         None => None,
     };
     let args = match (&script, &job.args) {
-        // Run the file through a shell, so that it also works without a `#!` line.
+        // Run the file through a shell, so that it also works without a `#!` line. The shell
+        // expands `$0` to the argument after the command, which is the file's path.
         (Some(file), _) => [shell_command("\"$0\""), vec![file.0.display().to_string()]].concat(),
         (None, Some(args)) if !args.is_empty() => args.clone(),
         (None, _) => shell_command(&job.command),
     };
     tracing::info!(?args, "starting remote command");
-    let program = Subprocess::spawn(&args, &[], None)?;
+    let restrictions = None;
+    let program = Subprocess::spawn(&args, &[], restrictions)?;
     Ok((program, script))
 }
 

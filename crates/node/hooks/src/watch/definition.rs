@@ -40,10 +40,14 @@ struct RawWatch {
 
 /// The unvalidated handler fields.
 struct RawHandler {
+    /// The key `handler_type`.
     kind: Option<String>,
     args: Vec<String>,
+    /// The key `handler`: a shell command.
     command: String,
+    /// The timeout of a script; zero if unset.
     timeout: Duration,
+    /// The key `http_handler_config`, in the form of an HTTP check, whose code sends the request.
     request: Option<CheckSettings>,
 }
 
@@ -67,7 +71,7 @@ enum InvalidHandler {
 }
 
 impl WatchDefinition {
-    /// Reads one definition or a list of them.
+    /// Reads one definition or a list of them. Errors are recorded in `field`.
     pub fn read_all(field: &mut Field<'_>) -> Option<Vec<Self>> {
         let definitions = field.one_or_many(Self::read)?;
         let count = definitions.len();

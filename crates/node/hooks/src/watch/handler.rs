@@ -84,7 +84,8 @@ async fn run_script(
     index: &str,
     input: &str,
 ) -> Result<String, ScriptError> {
-    let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, index)], None)?;
+    let restrictions = None;
+    let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, index)], restrictions)?;
     let exit = program.wait_with_output(input.as_bytes(), MAX_OUTPUT_BYTES);
     // On timeout the future is dropped, which kills the process group.
     let Ok(result) = tokio::time::timeout(limit, exit).await else {
@@ -104,6 +105,7 @@ mod tests {
     async fn secrets_among_the_arguments_are_masked() {
         let runner = CheckRunner::new(RunnerConfig::default());
         let change = WatchUpdate { index: 1, content: String::new() };
+        // The first program prints the secret. The second cannot start, and its error quotes it.
         for args in [&["echo", "--token", "first-value"][..], &["/missing --token first-value"]] {
             let args = args.iter().map(ToString::to_string).collect();
             let handler = Handler::Script(args, Duration::from_secs(60));

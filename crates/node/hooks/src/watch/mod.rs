@@ -65,7 +65,7 @@ struct Shared {
     metrics: WatchMetrics,
 }
 
-/// Starts a watch for each definition. They read through `client` until the tasks stop.
+/// Starts a watch for each definition. The watches read through `client` until the tasks stop.
 pub fn start(
     definitions: &[WatchDefinition],
     client: &HttpClient,
@@ -118,7 +118,7 @@ impl Watches {
 /// finish, because the handler itself may have triggered the reload.
 async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: CancellationToken) {
     let WatchDefinition { subject, handler, token } = definition;
-    let watch = subject.to_string();
+    let description = subject.to_string();
     let watch_metrics = &shared.metrics;
     let on_error = |error: &ReadError, delay: Duration| {
         // A stopping agent aborts the read; that is not a failure.
@@ -126,17 +126,17 @@ async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: Can
             return;
         }
         watch_metrics.read_failures.inc();
-        tracing::warn!(%watch, "watch read failed, retrying in {delay:?}: {error}");
+        tracing::warn!(watch = %description, "watch read failed, retrying in {delay:?}: {error}");
     };
     let mut watcher = Watcher::new(shared.client.with_token(token.as_deref()), subject);
     while let Some(change) = cancel.run_until_cancelled(watcher.next_change(on_error)).await {
         let outcome = match handler.run(&change, &shared.runner).await {
             Ok(output) => {
-                tracing::debug!(%watch, output, "watch handler succeeded");
+                tracing::debug!(watch = %description, output, "watch handler succeeded");
                 "success"
             }
             Err(reason) => {
-                tracing::error!(%watch, "watch handler failed: {reason}");
+                tracing::error!(watch = %description, "watch handler failed: {reason}");
                 "failure"
             }
         };

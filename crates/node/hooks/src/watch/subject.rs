@@ -49,6 +49,7 @@ pub struct WatchOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
     resource: Resource,
+    /// The query parameters, each as `name=value` in URL encoding.
     parameters: Vec<String>,
 }
 
@@ -71,7 +72,7 @@ impl Resource {
 /// The options of a watch are invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchOptionsError {
-    /// What the message puts before the name of each option.
+    /// What the message puts before the name of each option: `-` for flags, nothing for a file.
     dash: &'static str,
     problem: OptionsProblem,
 }
@@ -270,15 +271,15 @@ impl Subject {
         index: u64,
     ) -> Result<Indexed<String>, ReadError> {
         let blocking = (index > 0).then_some(BlockingQuery { index, wait: BLOCKING_WAIT });
-        let keys = || KvClient::new(client.clone(), self.parameters.clone());
+        let kv_client = || KvClient::new(client.clone(), self.parameters.clone());
         match &self.resource {
             Resource::Key(key) => {
-                let response = keys().get(key, blocking).await?;
+                let response = kv_client().get(key, blocking).await?;
                 let entry = response.content.map(HandlerKvEntry::from);
                 Ok(Indexed { index: response.index, content: to_pretty_json(&entry)? })
             }
             Resource::Prefix(prefix) => {
-                let response = keys().list(prefix, blocking).await?;
+                let response = kv_client().list(prefix, blocking).await?;
                 let entries: Vec<_> =
                     response.content.into_iter().map(HandlerKvEntry::from).collect();
                 // As in Consul, handlers receive `null` rather than `[]` for a prefix without keys.
@@ -302,7 +303,7 @@ impl Subject {
         let mut parameters = self.parameters.clone();
         if index > 0 {
             parameters.push(format!("index={index}&wait={}s", BLOCKING_WAIT.as_secs()));
-            // Agents wait up to a sixteenth longer than requested.
+            // Extend the timeout by the wait. Agents wait up to a sixteenth longer than requested.
             client.timeout += BLOCKING_WAIT + BLOCKING_WAIT / 16;
         }
         let path = with_query(path, &parameters);

@@ -25,7 +25,7 @@ pub struct Watcher {
     subject: Subject,
     /// Index of the last response. 0 before the first one, and after the index went backwards.
     index: u64,
-    /// The content of the last change, as compact JSON.
+    /// The whole response at the last change, as compact JSON; `None` before the first change.
     last: Option<String>,
 }
 
@@ -72,13 +72,13 @@ impl Watcher {
 
         let is_new_index = self.last.is_none() || index != self.index;
         // A new index does not imply new content, so compare that too.
-        let changed = is_new_index && self.last.as_ref() != Some(&content);
-        // If the index went backwards, the servers' state was replaced, so start over. This does
-        // not apply to events, whose indexes are not monotonic.
+        let has_changed = is_new_index && self.last.as_ref() != Some(&content);
+        // If the index went backwards, the servers' state was replaced, so start over with a read
+        // that does not block. This does not apply to events, whose indexes are not monotonic.
         let went_back = index < self.index && !self.subject.is_events();
         // Index 0 does not block, so use at least 1 to avoid a busy loop.
         self.index = if went_back { 0 } else { index.max(1) };
-        if !changed {
+        if !has_changed {
             return Ok(None);
         }
         // Event handlers receive only the new events; all others receive the whole state.
