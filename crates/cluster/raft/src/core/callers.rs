@@ -1,4 +1,7 @@
 //! The leader's count of the check-ins that its followers have missed (see `node::check_in`).
+//!
+//! A check-in is a request that shows the leader that a follower can call it. A follower that
+//! misses too many check-ins is *blocked*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +18,8 @@ const MAX_SILENT_INTERVALS: u32 = 5;
 pub(crate) struct Callers(Mutex<BTreeMap<ServerId, u32>>);
 
 impl Callers {
-    /// Records a check-in. Those of unexpected servers are ignored, so that the map stays bounded.
+    /// Records a check-in. Check-ins of servers that are not expected are ignored, so that the map
+    /// stays bounded.
     pub(crate) fn record(&self, id: ServerId) {
         if let Some(intervals) = self.0.lock().get_mut(&id) {
             *intervals = 0;
@@ -23,7 +27,7 @@ impl Callers {
     }
 
     /// Ends an interval in which the `expected` servers should have checked in, and forgets all
-    /// others. Returns the servers that cannot call this one.
+    /// other servers. Returns the blocked servers.
     pub(crate) fn count_interval(&self, expected: &BTreeSet<ServerId>) -> BTreeSet<ServerId> {
         let mut silent = self.0.lock();
         silent.retain(|id, _| expected.contains(id));
@@ -65,7 +69,7 @@ mod tests {
         assert!(callers.is_blocked(silent));
         assert!(!callers.is_blocked(calling));
 
-        // A server that was down starts over.
+        // A server that is not expected for one interval, as when it is down, starts again at 0.
         callers.count_interval(&[calling].into());
         assert_eq!(callers.count_interval(&both), BTreeSet::new());
     }

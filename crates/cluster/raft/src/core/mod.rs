@@ -35,7 +35,7 @@ use super::types::{LogId, Proposal, ServerId, Types};
 
 /// The minimum delay before a request that has found no leader is retried, in ms.
 const MIN_RETRY_DELAY_MS: u64 = 20;
-/// The range of the random time that is added to that delay, in ms.
+/// The upper bound of the random time that is added to `MIN_RETRY_DELAY_MS`, in ms.
 const RETRY_JITTER_MS: u64 = 80;
 
 /// openraft's node, with herald's state machine.
@@ -73,16 +73,19 @@ pub(super) struct Core {
     pub(super) timers: Timers,
     /// How long a request may wait for a leader.
     pub(super) hold_timeout: Duration,
+    /// How long to wait for the outcome of a command, unless its request has a deadline.
     pub(super) write_timeout: Duration,
     /// Whether this server is about to leave the cluster permanently.
     pub(super) leaving: Arc<AtomicBool>,
     pub(super) timestamp_rule: Arc<OnceLock<TimestampRule>>,
     pub(super) log_status: watch::Receiver<LogStatus>,
     pub(super) problems: Problems,
-    /// What the `Writer` is doing.
+    /// What the store's `Writer` is doing.
     pub(super) activity: Activity,
-    /// Since when the `Writer` or the Raft thread has made no progress, if that makes answers stale.
+    /// Since when the store's `Writer` or the Raft thread has made no progress. This is `None`
+    /// unless the stall has lasted long enough to make answers stale (see `node::monitor`).
     pub(super) stuck_since: watch::Sender<Option<Instant>>,
+    /// On the leader, tracks which followers are able to call it.
     pub(super) callers: Arc<callers::Callers>,
     pub(super) vote_guard: Arc<vote_guard::VoteGuard>,
     /// When this server last heard from a leader.
@@ -155,6 +158,7 @@ impl Core {
 
         let raft = self.openraft.clone();
         let mut write = Box::pin(async move {
+            // Move the reservation into this future, which may outlive the call (see below).
             let _reservation = reservation;
             let Ok(mut responses) = raft.client_write_many(proposals, WriteOption::default()).await
             else {
@@ -163,6 +167,7 @@ impl Core {
             let mut results = Vec::with_capacity(count);
             while let Some(result) = responses.next().await {
                 results.push(match result {
+                    // Only an entry that is not a command is applied without an outcome.
                     Ok(Ok(written)) => written.response.0.ok_or(SubmitError::Unknown),
                     Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(SubmitError::NotLeader),
                     Ok(Err(_)) | Err(_) => Err(SubmitError::Unknown),
@@ -172,8 +177,8 @@ impl Core {
         });
 
         // A leader that has lost its quorum, or whose disk stalls, keeps the appended commands in
-        // memory. So on a timeout `write` continues in the background, which keeps their memory
-        // reserved.
+        // memory. So after a timeout, `write` continues in the background and holds the reservation
+        // for that memory.
         let limit = self.write_timeout;
         let Ok(mut results) = timeout(limit, &mut write).await else {
             tracing::debug!("commands were not committed within {limit:?}");
@@ -214,7 +219,8 @@ impl Core {
         drop(self.openraft.shutdown().await);
     }
 
-    /// Awaits `work`, which needs the Raft thread. Returns `None` as soon as this server is stuck.
+    /// Awaits `work`, which needs the Raft thread. Returns `None` as soon as `stuck_since` shows
+    /// that this server is stuck.
     pub(super) async fn unless_stuck<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut stuck_since = self.stuck_since.subscribe();
         tokio::select! {
@@ -224,8 +230,9 @@ impl Core {
         }
     }
 
-    /// Waits until the status changes, or for a short random time, so that callers do not all retry
-    /// at once.
+    /// Pauses before the retry of a request that has found no leader. The pause ends when the
+    /// status changes, or after a short time, so there may still be no leader. That time is random,
+    /// so that callers do not all retry at once.
     pub(super) async fn wait_for_leader(&self) {
         let mut status = self.status.subscribe();
         let jitter_ms = rand::random::<u64>() % RETRY_JITTER_MS;

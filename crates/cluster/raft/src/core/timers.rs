@@ -18,8 +18,9 @@ const MIN_ELECTION_MS: u64 = 200;
 /// for election.
 const LEASE_MS: u64 = 400;
 /// For this long after a majority has acknowledged a heartbeat, the leader serves reads without
-/// contacting other servers. It is not scaled by `raft_multiplier`, because the others may have a
-/// lower one. The remaining 5 % allow for clocks that run at different rates.
+/// contacting other servers. It is not scaled by `raft_multiplier`, because the other servers may
+/// have a lower multiplier. It is 5 % shorter than `LEASE_MS`, to allow for clocks that run at
+/// different rates.
 pub(crate) const READ_LEASE: Duration = Duration::from_millis(LEASE_MS * 95 / 100);
 /// The minimum number of entries purged from the log at a time.
 const PURGE_BATCH_ENTRIES: u64 = 1_024;
@@ -34,7 +35,8 @@ pub(crate) struct Timers {
     pub(crate) heartbeat: Duration,
     /// How long the leader keeps its role without a response from a majority.
     pub(crate) lease: Duration,
-    /// The longest that a follower waits for the next heartbeat.
+    /// The longest that a follower waits for the next heartbeat before it starts an election: the
+    /// lease plus the maximum election timeout.
     pub(crate) max_silence: Duration,
 }
 
@@ -65,11 +67,13 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         enable_pre_vote: Some(true),
         // Elections are enabled once the log is known to be complete.
         enable_elect: false,
-        // A leader that hears from no majority for this long pauses its heartbeats for equally
-        // long. Otherwise a leader that can send but not receive would prevent an election.
+        // A leader that hears from no majority for this interval pauses its heartbeats for the same
+        // interval. Otherwise a leader that can send but not receive would prevent an election.
         quorum_loss_probe_interval: Some(2 * scaled(LEASE_MS, multiplier)),
         install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT_MS,
+        // The maximum entries in one request to a follower.
         max_payload_entries: 1_024,
+        // The maximum entries that openraft merges into one write to the local log.
         max_append_entries: Some(4_096),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.snapshot_threshold),
         max_in_snapshot_log_to_keep: compaction.trailing_logs,
@@ -79,7 +83,7 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         // sent, so in its old term it would reuse indexes that followers have already filled.
         enable_leader_restore: Some(false),
         // A server whose log was removed starts again from an empty log. That is safe because
-        // `VoteGuard` keeps such a server out of every majority until it may count.
+        // `VoteGuard` keeps such a server out of every majority until the leader has admitted it.
         allow_log_reversion: Some(true),
         ..Config::default()
     }
@@ -94,6 +98,7 @@ mod tests {
         for multiplier in 1..=10 {
             let config = config(multiplier, CompactionConfig::default()).validate().unwrap();
             let timers = Timers::new(multiplier);
+            // Times are scaled by `factor / 5`.
             let factor = u32::from(multiplier.max(5));
             assert_eq!(timers.heartbeat * 5, Duration::from_millis(100) * factor);
             let election_timeouts = [config.election_timeout_min, config.election_timeout_max];

@@ -1,18 +1,21 @@
-//! Keeps a server that may have forgotten its promises out of every majority.
+//! Keeps a server that may have forgotten its votes and acknowledgements out of every majority.
 //!
-//! A server that starts without a log is either new, or has lost its log. In the second case it has
-//! forgotten both its term and the entries that it acknowledged. Its acknowledgement could keep a
-//! deposed leader in office, and its vote could elect a leader that lacks committed entries. So it
-//! takes part again in two steps:
+//! A server that starts without a log is either new, or has lost its log. A server that has lost
+//! its log has forgotten both its term and the entries that it acknowledged. Its acknowledgement
+//! could keep a deposed leader in office, and its vote could elect a leader that lacks committed
+//! entries. So it takes part again in two steps:
 //!
-//! 1. It acknowledges nothing until the leader has admitted it. To do so, the leader commits an
-//!    entry without this server, and after this server's start (`node::admission`).
-//! 2. It neither votes nor stands for election until it has that entry. The log then records that it
-//!    is complete. After an earlier restart or a change of leader, it must be admitted again.
+//! 1. It acknowledges nothing until the leader has admitted it. Before the leader admits it, the
+//!    leader commits an entry. That entry is written after this server's start, and is committed by
+//!    a majority without this server (`node::admission`).
+//! 2. It neither votes nor stands for election until it has that entry. The log then records that
+//!    it is complete. If the server restarts or the leader changes before then, the server must be
+//!    admitted again.
 //!
 //! There is one exception, which bootstrap needs: until this server has heard of a committed entry,
-//! it may vote for the server that wrote the bootstrap entry, if that one's log has no other entry.
-//! Such a candidate has never led (see `node::storage`), so no other server has any entry to lose.
+//! it may vote for the server that wrote the bootstrap entry, if that candidate's log has no other
+//! entry. Such a candidate has never led (see `node::storage`), so no other server has any entry to
+//! lose.
 
 use parking_lot::Mutex;
 
@@ -23,6 +26,7 @@ use crate::types::{Admission, Incarnation, Vote, VoteRequest};
 /// Tracks whether this server may have forgotten anything.
 #[derive(Debug)]
 pub(crate) struct VoteGuard {
+    /// Identifies this run of the server. An admission is valid for one run only.
     incarnation: Incarnation,
     state: Mutex<State>,
 }
@@ -31,9 +35,11 @@ pub(crate) struct VoteGuard {
 enum State {
     /// The log may be incomplete, and no leader has reported a committed entry.
     New,
-    /// The requests of a leader have been refused, and no leader has admitted this server.
+    /// This server has refused a leader that knows of a committed entry, and no leader has admitted
+    /// this server yet.
     Refusing,
-    /// This leader's requests are accepted. The log is complete once it reaches `entry`.
+    /// `leader` has admitted this server, so its requests are accepted. The log is complete once it
+    /// reaches `entry`.
     Admitted { leader: Vote, entry: Index },
     /// Nothing is missing.
     Complete,
@@ -69,7 +75,8 @@ impl VoteGuard {
     /// `has_committed` says whether that leader knows of a committed entry.
     ///
     /// # Errors
-    /// The leader must admit this incarnation first.
+    /// The leader must admit this server first. The error is the incarnation that the admission
+    /// must name.
     pub(crate) fn check_leader(
         &self,
         leader: &Vote,
@@ -80,7 +87,8 @@ impl VoteGuard {
             State::Complete => return Ok(()),
             State::Admitted { leader: admitted_by, .. } if admitted_by == leader => return Ok(()),
             State::New if has_committed => *state = State::Refusing,
-            // A deposed leader must not undo the admission by the current one.
+            // These states stay as they are. In particular, a request from a deposed leader must
+            // not undo the current leader's admission.
             State::New | State::Refusing | State::Admitted { .. } => {}
         }
         Err(self.incarnation)
@@ -97,8 +105,8 @@ impl VoteGuard {
         true
     }
 
-    /// Returns whether the log has become complete, now that it is durable, committed and equal to
-    /// the log of `leader` up to `index`.
+    /// Returns whether the log has become complete. The caller has verified that, up to `index`,
+    /// the log is durable, committed and equal to the log of `leader`.
     pub(crate) fn has_caught_up(&self, leader: &Vote, index: Index) -> bool {
         match &*self.state.lock() {
             State::Admitted { leader: admitted_by, entry } => {
@@ -114,7 +122,8 @@ impl VoteGuard {
     }
 }
 
-/// Returns whether the candidate's log has only the bootstrap entry, and the candidate wrote it.
+/// Returns whether the candidate's log has only the bootstrap entry, and the candidate wrote that
+/// entry. The bootstrap entry has index 0.
 fn is_bootstrap_candidate(request: &VoteRequest) -> bool {
     let candidate = request.vote.leader_id.node_id;
     request.last_log_id.is_some_and(|last| last.index == 0 && last.leader_id.node_id == candidate)
@@ -127,11 +136,18 @@ mod tests {
     use super::*;
     use crate::types::{ServerId, Types};
 
+    /// Returns the guard of a server that has started without a log.
+    fn incomplete_guard() -> VoteGuard {
+        let is_complete = false;
+        VoteGuard::new(is_complete)
+    }
+
     fn leader_of(term: u64) -> Vote {
         Vote::new_committed(term, ServerId(1))
     }
 
-    /// Returns whether the guard allows a vote for a candidate whose log ends at `index`.
+    /// Returns whether the guard allows a vote for a candidate whose log ends at `index`, with an
+    /// entry that the candidate wrote.
     fn votes_for(guard: &VoteGuard, index: u64) -> bool {
         let last = log_id::<Types>(0, ServerId(1), index);
         guard.may_vote(&VoteRequest::new(Vote::new(3, ServerId(1)), Some(last)))
@@ -144,32 +160,36 @@ mod tests {
 
     #[test]
     fn new_server_votes_only_in_a_bootstrap_election() {
-        let guard = VoteGuard::new(false);
+        let guard = incomplete_guard();
         assert!(votes_for(&guard, 0));
         assert!(!votes_for(&guard, 5));
+        // Server 1 is the candidate, but server 2 wrote the bootstrap entry.
         let copied_entry = Some(log_id::<Types>(0, ServerId(2), 0));
         assert!(!guard.may_vote(&VoteRequest::new(Vote::new(3, ServerId(1)), copied_entry)));
 
-        guard.check_leader(&leader_of(1), false).unwrap_err();
+        let has_committed = false;
+        guard.check_leader(&leader_of(1), has_committed).unwrap_err();
         assert!(votes_for(&guard, 0), "the first leader may have failed");
 
-        guard.check_leader(&leader_of(2), true).unwrap_err();
+        let has_committed = true;
+        guard.check_leader(&leader_of(2), has_committed).unwrap_err();
         assert!(!votes_for(&guard, 0), "there is a cluster");
     }
 
     #[test]
     fn only_the_admitting_leader_is_accepted_until_the_log_is_complete() {
-        let guard = VoteGuard::new(false);
+        let guard = incomplete_guard();
         let incarnation = guard.check_leader(&leader_of(2), true).unwrap_err();
         assert!(guard.admit(&admission(incarnation)));
 
-        for other in [1, 3] {
-            assert_eq!(guard.check_leader(&leader_of(other), true), Err(incarnation));
-            assert!(!guard.has_caught_up(&leader_of(other), Index(9)));
+        for other_term in [1, 3] {
+            assert_eq!(guard.check_leader(&leader_of(other_term), true), Err(incarnation));
+            assert!(!guard.has_caught_up(&leader_of(other_term), Index(9)));
         }
         assert_eq!(guard.check_leader(&leader_of(2), true), Ok(()));
         assert!(!guard.has_caught_up(&leader_of(2), Index(6)));
         assert!(guard.has_caught_up(&leader_of(2), Index(7)));
+        // Catching up is not enough for a vote: the log must also be marked as complete.
         assert!(!votes_for(&guard, 9));
 
         guard.mark_complete();
@@ -180,8 +200,8 @@ mod tests {
 
     #[test]
     fn admission_of_an_earlier_run_is_ignored() {
-        let earlier = VoteGuard::new(false).check_leader(&leader_of(2), true);
-        let guard = VoteGuard::new(false);
+        let earlier = incomplete_guard().check_leader(&leader_of(2), true);
+        let guard = incomplete_guard();
         assert!(!guard.admit(&admission(earlier.unwrap_err())));
         guard.check_leader(&leader_of(2), true).unwrap_err();
     }

@@ -1,10 +1,16 @@
 //! On the leader, admits the servers that have started without a complete log (see
 //! `core::vote_guard`).
 //!
-//! The leader first commits a blank entry. The applicants acknowledge nothing yet, so that takes a
-//! majority without them, which shows that they had not helped to elect a later leader. Heartbeats
-//! would show that too. But an entry also defeats a candidate that still counts on a vote which an
-//! applicant has forgotten, because that candidate lacks the entry.
+//! Such a server is an *applicant*: it applies by responding to the leader's requests with
+//! `AppendResponse::NotAdmitted`.
+//!
+//! The leader first commits a blank entry. The applicants acknowledge nothing yet, so the commit
+//! needs a majority without them. That majority shows that the applicants have not helped to elect
+//! a later leader.
+//!
+//! A round of heartbeats would show that too, but the entry prevents one more failure. An applicant
+//! may have granted its vote to a candidate, and then forgotten the vote. That candidate lacks the
+//! blank entry, so it can no longer win.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,9 +30,10 @@ use crate::types::{Admission, Incarnation, ServerId, Vote};
 /// Timeout for committing the blank entry, and for sending an admission.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The servers that wait for admission, each with the run in which it has applied.
 type Applicants = BTreeMap<ServerId, Incarnation>;
 
-/// Evidence that this server is the leader, which does not rely on the applicants.
+/// Evidence, obtained without the applicants, that this server is the leader.
 #[derive(Clone, Copy)]
 struct Confirmation {
     leader: Vote,
@@ -45,8 +52,9 @@ async fn run(core: Core, log: LogStore, waiting: watch::Sender<Applicants>) {
     loop {
         // The wait cannot fail, because this task owns a sender.
         drop(changes.wait_for(|applicants| !applicants.is_empty()).await);
-        // A confirmation counts only for those who applied before it began. After any failure, they
-        // apply again with their response to the next heartbeat.
+        // Take the applicants first, because a confirmation counts only for servers that applied
+        // before it began. After any failure, those servers apply again with their response to the
+        // next heartbeat.
         let applicants = waiting.send_replace(Applicants::new());
         let Some(confirmation) = confirm(&core, &applicants).await else {
             continue;
@@ -63,7 +71,8 @@ async fn run(core: Core, log: LogStore, waiting: watch::Sender<Applicants>) {
         });
         join_all(admissions).await;
 
-        // Drop the applications that were still in flight, so that they do not cost another entry.
+        // The same servers may have applied again during the admission. Drop those applications, so
+        // that they do not cost another blank entry.
         waiting.send_modify(|late_applicants| {
             late_applicants.retain(|id, incarnation| applicants.get(id) != Some(incarnation));
         });
@@ -85,9 +94,11 @@ async fn confirm(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
     })
 }
 
-/// Handles a cluster of two voters, of which the other one is an applicant. Nothing can be committed
-/// without that voter, but nothing needs to be: every majority includes the leader, so the leader
-/// knows of every election and has every committed entry.
+/// Confirms the leadership without a new entry, if the cluster has two voters and the other voter
+/// is an applicant. Returns `None` in any other case.
+///
+/// Nothing can be committed without that voter, but nothing needs to be: every majority includes
+/// the leader, so the leader knows of every election and has every committed entry.
 fn confirm_alone(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
     let metrics_watch = core.openraft.metrics();
     let metrics = metrics_watch.borrow_watched();
@@ -97,8 +108,10 @@ fn confirm_alone(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
         return None;
     };
 
+    // A single set of voters, so the cluster is not in joint consensus.
     let pair = [BTreeSet::from([core.id, other])];
-    // Until a change is committed, the voters of the previous membership could elect a leader.
+    // Check the committed membership too: until a change is committed, the voters of the previous
+    // membership could elect a leader.
     let is_pair = *membership.get_joint_config() == pair
         && *metrics.committed_membership_config.get_joint_config() == pair;
     let is_confirmed = metrics.state.is_leader() && is_pair && applicants.contains_key(&other);

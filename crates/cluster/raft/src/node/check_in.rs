@@ -2,8 +2,9 @@
 //!
 //! Heartbeats use connections that the leader has opened, so they succeed even if a firewall drops
 //! everything that is sent to its port. The followers could then forward no write, and would never
-//! start an election. So each follower checks in with the leader once a second, and a leader that a
-//! majority cannot call hands over.
+//! start an election. So each follower checks in with the leader once a second, with a request on a
+//! connection that the follower has opened. If a majority cannot call the leader, the leader hands
+//! over its leadership.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -44,7 +45,8 @@ async fn run(core: Core) {
     }
 }
 
-/// Returns the servers that respond to this server as their leader, and know its address.
+/// Returns the servers that should check in: those that respond to this server as their leader, and
+/// know its address. A server knows that address once it has the latest membership entry.
 fn expected_callers(core: &Core) -> BTreeSet<ServerId> {
     let membership_id = *core.openraft.metrics().borrow_watched().membership_config.log_id();
     let membership_index = membership_id.map(|id| Index(id.index));
@@ -65,7 +67,8 @@ async fn handle_blocked(core: &Core, blocked: &BTreeSet<ServerId>) {
 
     let voters = servers.iter().filter(|server| server.voter).count();
     let blocked_voters = blocked_servers.iter().filter(|server| server.voter).count();
-    // A minority could not elect a successor, since its vote requests do not arrive here either.
+    // The blocked servers cannot get this server's vote, since their vote requests do not arrive
+    // here either. So they can elect a successor only if they are a majority by themselves.
     if blocked_voters > voters / 2 {
         tracing::warn!(
             "a majority of the servers cannot call this one: handing over the leadership"
@@ -79,7 +82,7 @@ async fn check_in(core: &Core) {
     let Some((leader, address)) = remote_leader(core) else {
         return;
     };
-    // It is the leader that notices a failure, and reports it.
+    // Ignore a failure: the leader notices the missing check-ins, and reports them.
     drop(timeout(INTERVAL, core.peer_client.check_in(leader, address)).await);
 }
 

@@ -46,11 +46,12 @@ impl PeerService for Node {
         let result = self.core.openraft.append_entries(request).await.map_err(node_failure)?;
         let response = AppendResponse::from(result);
 
-        // A heartbeat succeeds even while entries or snapshots fail, so it resolves nothing.
+        // A heartbeat succeeds even while entries or snapshots fail, so only accepted entries
+        // resolve the problem.
         if has_entries && response == AppendResponse::Success {
             self.core.problems.resolve(ProblemKind::CannotFollow);
         }
-        // A sender with an older vote is not the leader.
+        // `HigherVote` means that the sender's vote is outdated, so the sender is not the leader.
         if !matches!(response, AppendResponse::HigherVote(_)) {
             *self.core.last_heard.lock() = Some(clock::now());
         }
@@ -94,7 +95,7 @@ impl PeerService for Node {
         if !self.core.vote_guard.admit(&admission) {
             return Ok(());
         }
-        // Every server that joins a recovered cluster passes through here.
+        // Store the proofs here, because every server that joins a recovered cluster is admitted.
         self.log.set_recovery_proofs(admission.recovery_proofs).await.map_err(node_failure)
     }
 
@@ -126,7 +127,8 @@ impl PeerService for Node {
         SnapshotStore::discard(&image);
 
         let installed = result.map_err(node_failure)?;
-        // A sender with an older vote is not the leader.
+        // The response holds this server's vote. If that differs from the sender's, the sender's
+        // vote is outdated, so the sender is not the leader.
         if installed.vote == vote {
             self.core.problems.resolve(ProblemKind::CannotFollow);
             *self.core.last_heard.lock() = Some(clock::now());
@@ -168,13 +170,15 @@ impl PeerService for Node {
         }
 
         let results = self.inbox.submit(commands).await;
-        // The follower responds to its callers only once it has applied their commands.
+        // Have the commit index sent without delay, because the follower responds to its callers
+        // only once it has applied their commands.
         self.core.lease.await_commit(*self.core.applied.borrow());
         results.into_iter().map(|result| result.map_err(to_propose_error)).collect()
     }
 
     async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError> {
         let index = self.core.read_index(consistency).await?;
+        // Have the commit index sent without delay, because the follower's read waits for it.
         self.core.lease.await_commit(index);
         Ok(index)
     }
@@ -242,8 +246,8 @@ impl Node {
     }
 
     /// Rejects requests while the disk is full. Otherwise openraft would buffer every message, even
-    /// a heartbeat, until earlier entries are durable. It could also apply entries that are not on
-    /// the local disk.
+    /// a heartbeat, until earlier entries are durable. openraft could also apply entries that are
+    /// not on the local disk.
     fn ensure_disk_space(&self) -> Result<(), NodeFailure> {
         if self.core.is_disk_full() {
             return Err(NodeFailure::DiskFull);
@@ -273,16 +277,19 @@ impl Node {
         Err(NodeFailure::ConflictingEntries)
     }
 
-    /// Rejects a snapshot that no leader could have, or that cannot be read, since either would
-    /// stop openraft permanently.
+    /// Rejects a snapshot that no correct leader could send, or that cannot be read, since either
+    /// would stop openraft permanently. Also rejects any snapshot until the leader has admitted
+    /// this server.
     async fn validate_snapshot(
         &self,
         vote: &Vote,
         meta: &SnapshotMeta,
         image: &SnapshotImage,
     ) -> Result<(), NodeFailure> {
-        // The response would count as an acknowledgement. The leader learns from the responses to
-        // its heartbeats that it must admit this server.
+        // A server that is not admitted must refuse the snapshot, because accepting it would count
+        // as an acknowledgement. The leader learns from the responses to its heartbeats that it
+        // must admit this server. A snapshot covers only committed entries, so its sender knows of
+        // one.
         let has_committed = true;
         if self.core.vote_guard.check_leader(vote, has_committed).is_err() {
             return Err(NodeFailure::NotAdmitted);
@@ -306,7 +313,8 @@ impl Node {
     }
 }
 
-/// Returns whether both ids can be in the same log. Leader ids never decrease along a log.
+/// Returns whether both ids can be in the same log. Leader ids (term and server) never decrease
+/// along a log.
 fn is_consistent(id: &LogId, committed: &LogId) -> bool {
     match id.index.cmp(&committed.index) {
         Ordering::Less => id.leader_id <= committed.leader_id,

@@ -24,7 +24,9 @@ pub(super) struct LossDetector {
     had_leader: bool,
     /// The applied index at the previous update.
     applied: Index,
+    /// How long this server has been without a leader, after it has had one.
     leaderless: ConditionTimer,
+    /// How long this follower has applied nothing, although committed entries are waiting.
     stalled: ConditionTimer,
 }
 
@@ -144,6 +146,8 @@ mod tests {
             (11_100, true, 2, 9),
             (11_200, true, 3, 9),
         ];
+        // Entry 2 is applied, and from 6,100 ms nothing more is. The leader is lost `STALL_TIMEOUT`
+        // later, until entry 3 is applied.
         assert_eq!(verdicts(steps), [false, false, false, true, false]);
     }
 }

@@ -26,11 +26,13 @@ impl Node {
     /// See [`Raft::step_down`](crate::Raft::step_down). Must run on openraft's thread.
     pub(crate) async fn step_down(&self) -> bool {
         let core = &self.core;
-        // Ask openraft, because the published status shows a follower whenever the lease has lapsed,
-        // for example after a slow sync, although the others go on sending their writes here.
+        // Ask openraft for the role instead of reading the published status. That status shows a
+        // follower whenever the lease has lapsed, for example after a slow sync. The other servers
+        // still send their writes here in that case.
         if !core.openraft.metrics().borrow_watched().state.is_leader() {
             return true;
         }
+        // Without another voter, there is no server to hand over to.
         let is_other_voter = |server: &Server| server.voter && server.id != core.id;
         if !core.status.borrow().servers.iter().any(is_other_voter) {
             return false;
@@ -41,10 +43,12 @@ impl Node {
             return false;
         }
 
-        // A follower that has not heard of the successor yet retries its writes here, until it gives
-        // up on its silent leader. If the connection closed under one, its outcome would be unknown.
+        // Keep running until no follower sends writes here. A follower that has not heard of the
+        // successor yet retries its writes here, until it has had no heartbeat for `max_silence`.
+        // If the connection closed during such a write, the outcome of the write would be unknown.
         sleep(core.timers.max_silence + core.timers.heartbeat).await;
-        // The successor commits what was in flight, and only then can this server respond.
+        // Wait for the responses to the forwarded writes that were in flight. This server can
+        // respond only after the successor has committed those writes.
         drop(timeout(STEP_DOWN_TIMEOUT, self.inbox.wait_until_idle()).await);
         true
     }
@@ -124,8 +128,9 @@ impl Node {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> impl Future<Output = Option<T>> {
-        // Tasks must not accumulate on a stuck thread. Spawning before the first poll keeps `work`,
-        // which can be large, out of the caller's future.
+        // Spawn nothing on a stuck thread, where tasks would accumulate. Otherwise spawn here,
+        // outside the returned future, so that `work`, which can be large, does not become part of
+        // the caller's future.
         let is_stuck = self.core.stuck_since.borrow().is_some();
         let task = if is_stuck { None } else { Some(self.runtime.spawn(work)) };
         async {
@@ -170,11 +175,13 @@ impl Core {
         servers.get_node(&id).is_some() || servers.nodes().count() < MAX_SERVERS
     }
 
-    /// Waits until the learners have acknowledged entries. An admission needs a majority without the
-    /// new servers, and there may be none once they are voters.
+    /// Waits until each learner in `ids` has acknowledged entries, which shows that it has been
+    /// admitted (see `core::vote_guard`). This must precede the promotion: an admission needs a
+    /// majority without the new servers, and once they are voters, there may be no such majority.
     async fn wait_until_admitted(&self, ids: &BTreeSet<ServerId>) -> Result<(), ChangeError> {
         let are_admitted = |metrics: &RaftMetrics<Types>| {
-            // openraft rejects the change if this is not the leader, or a learner is unknown.
+            // Only a leader has replication metrics. Do not wait if this server is not the leader,
+            // or for an unknown learner: openraft rejects the change in both cases.
             let Some(replication) = &metrics.replication else {
                 return true;
             };
@@ -212,8 +219,11 @@ impl Core {
         Ok(())
     }
 
-    /// Turns voters into learners, and gives those that respond a moment to learn of it. A server
-    /// never receives the entry that removes it, and one that is leaving waits to lose its vote.
+    /// Turns the voters in `ids` into learners, and waits briefly until the responsive ones have
+    /// the entry that demotes them.
+    ///
+    /// A server that is leaving waits until it sees that it has lost its vote. It can see that only
+    /// from this entry, because a server never receives the entry that removes it.
     async fn demote(&self, ids: &BTreeSet<ServerId>) -> Result<(), ChangeError> {
         let entry = self.commit_change(ChangeMembers::RemoveVoters(ids.clone())).await?;
 
@@ -228,7 +238,7 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the last entry of the change, once that is committed.
+    /// Makes the change and waits until it is committed. Returns the id of the change's last entry.
     async fn commit_change(
         &self,
         members: ChangeMembers<ServerId, Peer>,
@@ -249,7 +259,8 @@ impl Core {
         self.transfer_leadership(None).await
     }
 
-    /// Hands over until another server is the leader, however long that takes.
+    /// Retries the transfer of leadership until another server is the leader, however long that
+    /// takes.
     async fn retry_handover(&self) {
         let mut status = self.status.subscribe();
         loop {
@@ -259,10 +270,12 @@ impl Core {
             if leader.is_some_and(|leader| leader != self.id) {
                 return;
             }
-            // The request can be lost, and this server can win the election that follows.
+            // A transfer can fail: its request can be lost, or this server can win the election
+            // that follows.
             match timeout(self.timers.max_silence, self.hand_over(None)).await {
                 Ok(true) => return,
                 Ok(false) => sleep(self.timers.heartbeat).await,
+                // The timeout has already served as the pause before the next attempt.
                 Err(_) => {}
             }
         }
@@ -276,7 +289,8 @@ impl Core {
         self.hand_over(target).await
     }
 
-    /// Like [`Core::transfer_leadership`], whatever the published status says.
+    /// Like [`Core::transfer_leadership`], but also acts if the published status does not show this
+    /// server as the leader, as when its lease has lapsed or it is stuck.
     pub(super) async fn hand_over(&self, target: Option<ServerId>) -> bool {
         let Some(successor) = self.choose_successor(target) else {
             return false;
@@ -312,6 +326,7 @@ impl Core {
                 candidates.push((matched, server.id));
             }
         }
+        // Tuples compare by their first field, so this picks the highest replicated index.
         let (_, successor) = candidates.into_iter().max()?;
         Some(successor)
     }

@@ -3,12 +3,13 @@
 //! This module starts and stops all of them. The submodule `observe` publishes the status, using
 //! `loss` to detect a lost leader. `handlers` serves other servers, `reads` finds the Raft index up
 //! to which the log must be applied before a read, and `membership` changes the set of servers.
-//! `admission` lets servers without a log take part, `check_in` notices a leader that takes no
-//! calls, `repair` replaces a damaged snapshot, and `monitor` looks for problems that last.
+//! `admission` lets servers without a log take part, `check_in` notices a leader that its followers
+//! cannot connect to, `repair` replaces a damaged snapshot, and `monitor` looks for problems that
+//! last.
 //!
-//! **Invariant**: openraft runs on its own thread. A runtime that is busy with HTTP would send
-//! heartbeats late, which would cause elections. The OS scheduler gives a separate thread its share
-//! of the CPU, however many other threads are busy.
+//! **Invariant**: openraft runs on its own thread, the *Raft thread*. A runtime that is busy with
+//! HTTP would send heartbeats late, which would cause elections. The OS scheduler gives a separate
+//! thread its share of the CPU, however many other threads are busy.
 
 mod admission;
 mod check_in;
@@ -57,13 +58,14 @@ pub(super) struct Node {
     pub(super) runtime: tokio::runtime::Handle,
     /// Held during a membership change.
     membership_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Stops the thread when dropped.
+    /// Stops openraft and its thread when dropped.
     shutdown_guard: DropGuard,
 }
 
 impl Node {
-    /// The fast path for default reads on the leader. It uses the lease or joins one round, without
-    /// spawning a task or starting a timer. Returns `None` if the read must wait or retry.
+    /// The fast path for default reads on the leader. It spawns no task and starts no timer. It
+    /// uses the lease, or else joins one round: a request for a read index that concurrent reads
+    /// share (see `reads`). Returns `None` if the read must wait or retry.
     pub(crate) async fn try_lease_read(&self, consistency: Consistency) -> Option<Index> {
         if consistency != Consistency::Default || !self.core.status.borrow().is_leader() {
             return None;
@@ -108,12 +110,14 @@ impl Node {
             };
             let result = tokio::select! {
                 biased;
-                // Waiting until `deadline` is meant for elections. If this server is partitioned,
-                // the other servers keep writing. The caller must find that out in time to query
-                // another server or to give up a lock that it holds.
+                // Fail at once if the leader is lost; the wait until `deadline` is only meant to
+                // outlast an election. If this server is partitioned, the other servers keep
+                // writing. The caller must find that out in time to query another server or to give
+                // up a lock that it holds.
                 () = self.core.leader_lost() => return Err(FreshnessError::NoLeader),
                 result = tokio::time::timeout_at(deadline, round) => result,
             };
+            // The outer `Err` is the timeout at `deadline`; the inner one is the round's error.
             let error = match result {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(error)) => error,

@@ -1,11 +1,11 @@
 //! Looks for the problems that show only over time, on a thread of its own.
 //!
-//! It counts its own checks instead of measuring time, so that a pause of the whole process is not
-//! reported as a problem.
+//! The monitor counts its own checks instead of measuring time, so that a pause of the whole
+//! process is not reported as a problem.
 //!
-//! The most serious problem is a `Writer` or a Raft thread that is stuck, since the server would go
-//! on answering from a state that no longer changes. The monitor then marks the status as stale, and
-//! makes a leader hand over.
+//! The most serious problem is that the store's `Writer` or the Raft thread is stuck, since the
+//! server would go on answering from a state that no longer changes. The monitor then marks the
+//! status as stale, and makes this server hand over the leadership, if it is the leader.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,9 +28,9 @@ use crate::status::Role;
 
 /// The number of consecutive checks after which a condition counts as lasting.
 const LASTING_CHECKS: u32 = 10;
-/// The number of consecutive checks without a pulse from the Raft thread after which answers are
-/// stale. Marking them so is harmless and ends with the stall, so this limit is lower than
-/// `LASTING_CHECKS`, which leads to a restart of the process.
+/// Answers count as stale after this many consecutive checks without a [`pulse`] from the Raft
+/// thread. Marking answers as stale is harmless, and ends with the stall. So this limit is lower
+/// than `LASTING_CHECKS`, after which a stall leads to a restart of the process.
 const STALE_CHECKS: u32 = 5;
 
 /// Stops the thread when dropped.
@@ -50,6 +50,7 @@ pub(super) fn start(
 ) -> io::Result<MonitorGuard> {
     let runtime = Handle::current();
     let has_pulsed = Arc::<AtomicBool>::default();
+    // Pulse twice per check, so that a healthy thread has pulsed between any two checks.
     let pulsing = pulse(core.clone(), Arc::clone(&has_pulsed), interval / 2);
     drop(runtime.spawn(named("raft-pulse", pulsing)));
 
@@ -69,6 +70,7 @@ pub(super) fn start(
         not_admitted: Streak::default(),
     };
 
+    // Nothing is ever sent. Dropping `stop` disconnects the channel, which ends the loop.
     let (stop, stopped) = mpsc::sync_channel(0);
     tasks.spawn_thread("herald-monitor", move || {
         while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
@@ -78,10 +80,12 @@ pub(super) fn start(
     Ok(MonitorGuard { _stop: stop })
 }
 
-/// Sets `has_pulsed` whenever openraft has answered a request.
+/// Shows the monitor that the Raft thread makes progress: sends openraft a request once per
+/// `interval`, and sets `has_pulsed` after each response.
 async fn pulse(core: Core, has_pulsed: Arc<AtomicBool>, interval: Duration) {
     loop {
-        // After a stop, only the thread itself is watched.
+        // Only the arrival of the response matters, not its value. Once openraft has stopped, the
+        // pulse shows only that the thread still runs.
         if core.status.borrow().role != Role::Stopped {
             drop(core.openraft.is_initialized().await);
         }
@@ -96,7 +100,7 @@ struct Monitor {
     interval: Duration,
     /// The runtime of the Raft thread.
     runtime: Handle,
-    /// The directory of the Raft thread in `/proc`.
+    /// The directory of the Raft thread in `/proc`; `None` if it cannot be found.
     raft_thread: Option<PathBuf>,
     /// Set by [`pulse`] on the Raft thread, and cleared by each check.
     has_pulsed: Arc<AtomicBool>,
@@ -104,7 +108,7 @@ struct Monitor {
     last_work: Work,
     /// The latest attempt to give up the leadership.
     handover: Option<JoinHandle<bool>>,
-    /// The Raft thread does not run, perhaps because it is blocked on a disk.
+    /// The Raft thread does not run: it is either blocked on a disk or stalled.
     raft_silent: Streak,
     /// The Raft thread does not run, although it waits for neither the disk nor a restore.
     raft_stalled: Streak,
@@ -123,7 +127,8 @@ impl Monitor {
         self.restoring.record(work == Work::Restoring);
         self.not_admitted.record(self.core.vote_guard.awaits_admission());
 
-        // This comes before anything is logged, since writing the log may be what is stuck.
+        // Act before reporting any problem. A report writes a log message, and the output of log
+        // messages may be what is stuck.
         let is_silent = self.raft_silent.checks >= STALE_CHECKS;
         self.set_stale(is_silent || stuck.is_some());
         if stuck.is_some() {
@@ -138,7 +143,7 @@ impl Monitor {
             None => problems.resolve(kind),
         };
         update(ProblemKind::Stuck, stuck.map(Problem::Stuck));
-        // If the thread is silent but not about to count as stuck, it is blocked on the disk.
+        // A silent Raft thread that is not stalled is blocked on the disk (see `find_stuck`).
         let is_blocked = is_silent && self.raft_stalled.checks == 0;
         let blocked_for = is_blocked.then(|| self.interval * self.raft_silent.checks);
         let slow_write = self.log.slow_write().max(blocked_for);
@@ -147,19 +152,22 @@ impl Monitor {
         update(ProblemKind::NotAdmitted, awaits_admission.then_some(Problem::NotAdmitted));
     }
 
-    /// Records one check of the Raft thread and the `Writer`. Returns which is stuck, if either is.
+    /// Records one check of the Raft thread and the `Writer`. Returns the description of the one
+    /// that is stuck, or `None` if neither is.
     fn find_stuck(&mut self, work: Work) -> Option<&'static str> {
         let has_pulsed = self.has_pulsed.swap(false, Ordering::Relaxed);
         let is_same_batch = matches!(work, Work::Applying(_)) && work == self.last_work;
         self.last_work = work;
 
-        // The Raft thread hands each batch to the `Writer`, so both wait when it does.
+        // The Raft thread hands each batch to the `Writer`. So while the Raft thread is blocked on
+        // the disk, neither of the two counts as stalled.
         let is_blocked_on_disk =
             !has_pulsed && self.raft_thread.as_deref().is_some_and(is_in_disk_wait);
         // openraft waits for the log when it stores a vote, and when either of its queues is full.
         let is_openraft_waiting = work == Work::Restoring || self.log.is_waiting_for_disk();
         let is_stalled = !has_pulsed && !is_blocked_on_disk && !is_openraft_waiting;
-        // While only openraft waits, the thread still publishes how old the last contact is.
+        // The thread does not count as silent while only openraft waits, because the thread then
+        // still publishes a status with the age of the last contact.
         self.raft_silent.record(is_blocked_on_disk || is_stalled);
         self.raft_stalled.record(is_stalled);
         self.writer_stalled.record(is_same_batch && !is_blocked_on_disk);
@@ -182,10 +190,12 @@ impl Monitor {
         }
 
         let now = clock::now();
+        // Date the stall back to its first check.
         let checks = self.raft_silent.checks.max(self.writer_stalled.checks);
         let since = now.checked_sub(self.interval * checks).unwrap_or(now);
         core.stuck_since.send_replace(is_stale.then_some(since));
-        // A stuck Raft thread publishes no status. It does again as soon as it recovers.
+        // Mark the status here, because a stuck Raft thread publishes none. The mark need not be
+        // removed here: the thread publishes a new status as soon as it recovers.
         if is_stale {
             core.status.send_modify(|status| Arc::make_mut(status).mark_stuck(since));
         }
@@ -207,6 +217,7 @@ impl Monitor {
 /// creates a file or writes the commit index.
 fn is_in_disk_wait(thread: &Path) -> bool {
     let status = std::fs::read_to_string(thread.join("status")).unwrap_or_default();
+    // State D is uninterruptible sleep, which Linux calls "disk sleep".
     status.lines().any(|line| line.starts_with("State:\tD"))
 }
 

@@ -1,4 +1,5 @@
-//! Watches openraft, and publishes the status and the metrics.
+//! Watches openraft, and publishes the status and the metrics. Also compacts the log by size, and
+//! hands over the leadership while the disk is full.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -66,6 +67,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
         quorum_contact: metrics.register(
             "raft_quorum_contact_seconds",
             "Time since a majority last responded to this server, sampled while it is the leader",
+            // From 12.5 ms to 1.6 s.
             Histogram::new(exponential_buckets(0.012_5, 2.0, 8)),
         ),
     };
@@ -93,11 +95,14 @@ async fn step_down_while_disk_full(core: Core) {
 
 /// Triggers snapshots and log purges based on the number of bytes applied. openraft itself triggers
 /// them only based on the number of entries. Also empties a large log once it is idle.
+///
+/// `end_segment` makes the log write later entries to a new segment file.
 async fn compact_by_size(core: Core, progress: ApplyProgress, end_segment: impl Fn()) {
     let raft = &core.openraft;
     loop {
         if let Some(index) = wait_for_check_or_idle_log(&progress).await {
-            // Otherwise one small write after the snapshot would keep the whole last segment.
+            // Start a new segment. Otherwise a single small write after the snapshot would keep the
+            // whole last segment from being deleted.
             end_segment();
             purge_all(&core, index).await;
         }
@@ -108,7 +113,8 @@ async fn compact_by_size(core: Core, progress: ApplyProgress, end_segment: impl 
             return;
         }
 
-        // openraft does not purge entries that no snapshot covers, even if asked to.
+        // This need not wait for the snapshot: openraft never purges entries that no snapshot
+        // covers, even if asked to.
         let purge_to = progress.applied_bytes().purge_index();
         if let Some(index) = purge_to
             && raft.trigger().purge_log(index.0).await.is_err()
@@ -118,8 +124,10 @@ async fn compact_by_size(core: Core, progress: ApplyProgress, end_segment: impl 
     }
 }
 
-/// Waits for the next compaction check. If the log is large, waits for at most `IDLE_TIME`, and
-/// returns the last applied index if hardly anything was applied in that time.
+/// Waits for the next compaction check. If the log is large, waits for at most `IDLE_TIME`.
+///
+/// Returns the last applied index if the log is large and hardly anything was applied in that time,
+/// so that the log should be emptied. Otherwise returns `None`.
 async fn wait_for_check_or_idle_log(progress: &ApplyProgress) -> Option<Index> {
     let next_check = progress.compaction_check.notified();
     let total_if_large = progress.applied_bytes().total_if_large();
@@ -133,8 +141,9 @@ async fn wait_for_check_or_idle_log(progress: &ApplyProgress) -> Option<Index> {
     progress.applied_bytes().take_idle_index(total_bytes)
 }
 
-/// Takes a snapshot, and then purges the log up to it, which is at least up to `index`. Otherwise the
-/// entries that the log retains would occupy the disk for as long as the cluster is quiet.
+/// Takes a snapshot that covers at least `index`, and then purges all entries that the snapshot
+/// covers. The usual compaction retains some of those entries, and they would occupy the disk for
+/// as long as the cluster is quiet.
 async fn purge_all(core: &Core, index: Index) {
     let raft = &core.openraft;
     // After any failure, the usual compaction purges these entries later.
@@ -193,20 +202,20 @@ impl Observer {
         let mut state_changes = self.core.openraft.server_metrics();
         let mut applied = self.core.applied.subscribe();
         loop {
-            // Log indexes and contact times are polled once per heartbeat interval, but three
-            // things are published immediately: a new leader, the confirmation of this server's
-            // leadership by a quorum, and the first applied entry, which reads wait for. To see the
-            // confirmation, an unconfirmed leader refreshes at every change of the metrics.
+            // Log indexes and contact times are polled once per heartbeat interval. Three events
+            // are published immediately: a new leader (`state_changes`), the confirmation of this
+            // server's leadership by a quorum (`all_metrics`), and the first applied entry
+            // (`applied`), which reads wait for.
             let is_unconfirmed = self.refresh();
             let nothing_applied = self.core.status.borrow().applied == Index::ZERO;
             let tick = tokio::time::sleep(self.core.timers.heartbeat);
-            let ended = tokio::select! {
+            let has_openraft_ended = tokio::select! {
                 changed = state_changes.changed() => changed.is_err(),
                 changed = all_metrics.changed(), if is_unconfirmed => changed.is_err(),
                 _ = applied.changed(), if nothing_applied => false,
                 () = tick => false,
             };
-            if ended || self.core.status.borrow().role == Role::Stopped {
+            if has_openraft_ended || self.core.status.borrow().role == Role::Stopped {
                 break;
             }
         }
@@ -264,7 +273,8 @@ impl Observer {
         }
     }
 
-    /// Returns the value for [`Status::last_heard`].
+    /// Returns the value for [`Status::last_heard`]: when this server last heard from the leader
+    /// or, if it is the leader, from a majority.
     fn last_heard(&self, metrics: &RaftMetrics<Types>, now: Instant) -> Option<Instant> {
         if metrics.state != ServerState::Leader {
             return *self.core.last_heard.lock();
@@ -286,14 +296,17 @@ impl Observer {
 
         let role = match metrics.state {
             _ if metrics.running_state.is_err() => Role::Stopped,
-            // Once the lease has expired, another leader may have been elected.
+            // A leader whose lease has expired counts as a follower, because another leader may
+            // have been elected.
             ServerState::Leader if heard_within(self.core.timers.lease) => Role::Leader,
-            // Before bootstrap, openraft calls every server a learner.
+            // Before bootstrap, when there are no servers, openraft calls every server a learner.
+            // Such a server counts as a follower.
             ServerState::Learner if !servers.is_empty() => Role::Learner,
             _ => Role::Follower,
         };
 
-        // openraft remembers a leader until the next term, however long it has been silent.
+        // Name another server as the leader only if it was heard recently. openraft remembers a
+        // leader until the next term, however long that leader has been silent.
         let is_following = role != Role::Stopped
             && metrics.state != ServerState::Leader
             && heard_within(self.core.timers.max_silence);
@@ -363,8 +376,8 @@ impl Observer {
     fn log_leader(&self, status: &Status) {
         let term = status.term;
         let Some(leader) = status.leader else {
-            // Do not warn if Raft has stopped, which `report_stop_reason` logs. Do not warn either if
-            // this server is leaving the cluster, because it is then expected to hear from no
+            // Do not warn if Raft has stopped, which `report_stop_reason` logs. Do not warn either
+            // if this server is leaving the cluster, because it is then expected to hear from no
             // leader.
             if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
                 tracing::warn!("no leader in term {term}: writes fail, DNS is still served");

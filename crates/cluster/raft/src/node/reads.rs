@@ -28,6 +28,7 @@ const MAX_PENDING_READS: usize = 8_192;
 /// error arrives first.
 const REMOTE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
+/// A read that waits for a round. The round sends it the read index.
 type PendingRead = oneshot::Sender<Result<Index, FreshnessError>>;
 
 /// The queues of reads waiting for a round, by consistency mode.
@@ -89,16 +90,19 @@ impl Core {
     /// See [`Raft::leased_read_index`](crate::Raft::leased_read_index).
     pub(crate) fn leased_read_index(&self) -> Option<Index> {
         let needed = self.lease.read_index(clock::since_boot())?;
-        // The lease may outlast Raft itself, but a blocking query that ends for that reason must fail.
+        // The lease may still be valid after Raft has stopped. A blocking query ends when the
+        // leader is lost, and must then fail instead of being served under that lease.
         if self.status.borrow().leader_lost {
             return None;
         }
-        // The applied index also covers the writes that no follower has been told about yet.
+        // Return the applied index rather than `needed`. `needed` covers the commits that were
+        // announced to followers; the applied index also covers the later ones.
         let applied = *self.applied.borrow();
         (applied >= needed).then_some(applied)
     }
 
-    /// Returns when the last request that a majority has acknowledged was sent.
+    /// Returns the time at which this server sent the latest request that a majority has
+    /// acknowledged, or `None` if there is no such request.
     fn quorum_acked_at(&self, now: Instant) -> Option<Instant> {
         let metrics_watch = self.openraft.metrics();
         let metrics = metrics_watch.borrow_watched();
@@ -106,7 +110,8 @@ impl Core {
         if metrics.membership_config.voter_ids().eq([self.id]) {
             return Some(now);
         }
-        // `now` was read before this, so the result errs on the early side.
+        // openraft has its own instant type, so convert through the elapsed time. `now` was read
+        // before `elapsed`, so the result is slightly too early, which only shortens the lease.
         now.checked_sub(metrics.last_quorum_acked?.elapsed())
     }
 
@@ -127,7 +132,8 @@ impl Core {
 
         let now = Clocks::now();
         let renewal = self.lease.begin_renewal(now, self.quorum_acked_at(now.monotonic));
-        // openraft's own lease can last too long, so it is only asked within ours.
+        // openraft's own lease can last too long (see `Lease`), so rely on it only while this
+        // server's `Lease` holds too. With `ReadIndex`, a majority confirms the leadership.
         let policy = if consistency == Consistency::Consistent || !renewal.is_within_lease() {
             ReadPolicy::ReadIndex
         } else {

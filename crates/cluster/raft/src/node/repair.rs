@@ -1,7 +1,7 @@
 //! Replaces the latest snapshot if it has been damaged on the disk.
 //!
 //! A running server reads its snapshot only to send it to another server, so that is when damage
-//! shows. openraft would send the same file again and again.
+//! shows. Without a replacement, openraft would send the damaged file again and again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +33,9 @@ async fn run(core: Core, snapshots: SnapshotStore, transfer_failed: Arc<Notify>)
         let mut stored = snapshots.subscribe();
         if let Some(damage) = find_damage(&snapshots).await {
             core.problems.report(Problem::DamagedSnapshot(damage));
-            // The state in memory is intact. openraft ignores this trigger while it is taking a
-            // snapshot already, which serves just as well.
+            // The state in memory is intact, so a new snapshot repairs the damage. openraft ignores
+            // this trigger while it is already taking a snapshot, but that snapshot replaces the
+            // damaged one too. The trigger fails only once openraft has stopped.
             if core.openraft.trigger().snapshot().await.is_err() {
                 return;
             }
@@ -46,7 +47,8 @@ async fn run(core: Core, snapshots: SnapshotStore, transfer_failed: Arc<Notify>)
     }
 }
 
-/// Returns why the latest snapshot cannot be read, if it cannot.
+/// Returns why the latest snapshot cannot be read. Returns `None` if it is intact, if there is no
+/// snapshot, or if the check did not finish.
 async fn find_damage(snapshots: &SnapshotStore) -> Option<String> {
     let (_, image) = snapshots.latest()?;
     let verified = spawn_blocking(move || image.verify()).await.ok()?;

@@ -31,7 +31,7 @@ use crate::{Raft, StartError, network};
 /// Maximum wait for openraft to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum wait for openraft to report the log that it has read.
+/// Maximum wait, at the start, until openraft's metrics show the stored log.
 const STARTUP_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum threads for the blocking work of Raft's runtime.
@@ -43,7 +43,7 @@ pub(crate) struct NetworkParts<N> {
     pub(crate) network: N,
     /// The client for other requests.
     pub(crate) peer_client: Arc<dyn PeerClient>,
-    /// Tells both which cluster id to send in handshakes.
+    /// Tells `network` and `peer_client` which cluster id to send in handshakes.
     pub(crate) cluster: watch::Sender<Option<u128>>,
 }
 
@@ -103,8 +103,8 @@ pub(crate) async fn start(
     started.await.map_err(|_| StartError::ShuttingDown)?
 }
 
-/// Reports the result of the start, then shuts openraft down once the agent stops or the node is
-/// dropped.
+/// Sends the result of the start to `ready`, then shuts openraft down once the agent stops or the
+/// node is dropped.
 async fn run(
     server: Result<RunningServer, StartError>,
     ready: oneshot::Sender<Result<Raft, StartError>>,
@@ -151,8 +151,8 @@ async fn open(
 ) -> Result<Raft, StartError> {
     let Storage { config, mut log, snapshots, loaded } = storage;
     let NetworkParts { network, peer_client, cluster } = network_parts;
-    // Publish the stored cluster id before openraft dials any server, or its handshakes would be
-    // rejected.
+    // Publish the stored cluster id before openraft dials any server, or that server would reject
+    // the handshake.
     cluster.send_replace(log.cluster_id());
 
     let (writer, position) = recover(writer, loaded, &mut log).await.map_err(log_error)?;

@@ -32,7 +32,8 @@ impl Storage {
     /// the whole log. The log's thread ends with `tasks`.
     ///
     /// # Errors
-    /// [`StartError`]: the directory is locked by another process, belongs to another server, or is corrupt.
+    /// [`StartError`]: the directory is locked by another process, belongs to another server, or is
+    /// corrupt.
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
         let Opened { mut log, snapshots, loaded } = open_log_and_snapshots(&config, tasks).await?;
         claim_ownership(&log, &config).await?;
@@ -41,7 +42,8 @@ impl Storage {
         let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
         let state = log.get_log_state().await.map_err(log_error)?;
         // If the log starts after the snapshot ends, the entries in between would be missing from
-        // the state.
+        // the state. `None` compares as lowest, so this also rejects a purged log without a
+        // snapshot.
         if state.last_purged_log_id > snapshot_end {
             return Err(StartError::Gap { directory: directory(&config).to_owned() });
         }
@@ -92,17 +94,22 @@ async fn claim_ownership(log: &LogStore, config: &Config) -> Result<(), StartErr
     }
 }
 
-/// Writes the first leader's blank entry again, if a crash has lost it. The followers may have it,
-/// and may have gone on. Without it, this server would look as if it were still bootstrapping, and
-/// would get the vote of a server that has lost its log (`core::vote_guard`).
+/// Rewrites the blank entry at index 1, if this server was the cluster's first leader and lost that
+/// entry in a crash.
+///
+/// A leader appends a blank entry when it is elected. The followers may have stored that entry, and
+/// may have committed later ones. With only the bootstrap entry, this server would look as if it
+/// were still bootstrapping, and would get the vote of a server that has lost its log
+/// (`core::vote_guard`).
 async fn restore_first_entry(log: &mut LogStore, id: ServerId) -> io::Result<()> {
     let Some(vote) = log.read_vote().await? else {
         return Ok(());
     };
     let leader = vote.leader_id;
+    // A vote is `committed` once a majority has granted it. Term 0 precedes the first election.
     let has_led = vote.committed && leader.node_id == id && leader.term > 0;
-    let has_one_entry = log.last_log_id().is_some_and(|last| last.index == 0);
-    if !(has_led && has_one_entry) {
+    let has_only_bootstrap_entry = log.last_log_id().is_some_and(|last| last.index == 0);
+    if !(has_led && has_only_bootstrap_entry) {
         return Ok(());
     }
 
@@ -124,7 +131,8 @@ mod tests {
     use super::*;
     use crate::types::Vote;
 
-    /// Returns the last index after a restart with only the bootstrap entry and this vote.
+    /// Restarts server 1 with only the bootstrap entry and `vote`. Returns its last index, which is
+    /// 1 if the blank entry was restored, and 0 if not.
     async fn last_index_after_restart(vote: Vote) -> u64 {
         let mut log = LogStore::open(None, &Tasks::new()).unwrap();
         let bootstrap = Entry {
