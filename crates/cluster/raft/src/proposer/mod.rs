@@ -2,8 +2,9 @@
 //! is appended to the local log. A follower forwards it to the leader.
 //!
 //! **Invariant**: a command is retried only if it cannot have been committed.
-//! **Invariant**: callers cannot use up the capacity for this server's own commands, such as the leader's
-//! changes of node health and its expiries of sessions.
+//! **Invariant**: some capacity is reserved for this server's own commands, and API callers cannot
+//! use it up. With such commands the leader changes a node's health or expires a session, for
+//! example.
 
 mod queue;
 mod sender;
@@ -54,8 +55,11 @@ pub(super) const BACKLOG_FULL: ProposeError =
 /// Queues commands.
 pub(super) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
+    /// The configured limit, without `RESERVED_QUEUE_LENGTH`.
     max_queue_length: usize,
+    /// The bytes of pending commands. The [`ForwardInbox`] shares this quota.
     backlog: Quota,
+    /// Further bytes that only this server's own commands may use, once `backlog` is full.
     reserved_backlog: Quota,
     core: Core,
     metrics: ProposerMetrics,
@@ -102,7 +106,8 @@ impl ForwardInbox {
 
     /// Waits until all submitted commands have their outcomes.
     pub(super) async fn wait_until_idle(&self) {
-        // Closing only lets the wait end. Later commands are still accepted.
+        // A `TaskTracker` must be closed before its `wait` can end. Closing it does not reject
+        // later commands.
         self.in_flight.close();
         self.in_flight.wait().await;
     }
@@ -146,8 +151,8 @@ fn register_queue_gauge(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) 
 }
 
 impl Proposer {
-    /// Queues `command` and waits for its outcome. If there is no leader, waits for one for up to
-    /// `hold_timeout` (the setting `performance.rpc_hold_timeout`).
+    /// Queues `command` and waits for its outcome. While there is no leader, retries for at most
+    /// `Core::hold_timeout` (the setting `performance.rpc_hold_timeout`).
     ///
     /// # Errors
     /// [`ProposeError`]. After `ProposeError::Deadline`, the command may have been applied. After
@@ -157,26 +162,30 @@ impl Proposer {
         context: &RequestContext,
         command: Command,
     ) -> Result<Outcome, ProposeError> {
-        let limit = context.deadline.unwrap_or(self.core.write_timeout);
+        // Despite its name, `context.deadline` is a duration.
+        let timeout = context.deadline.unwrap_or(self.core.write_timeout);
         let start = clock::now();
-        let deadline = start + limit;
-        let hold_until = start + limit.min(self.core.hold_timeout);
+        let deadline = start + timeout;
+        // Until this time, the command is retried if there is no leader to take it.
+        let hold_until = start + timeout.min(self.core.hold_timeout);
 
         let encoded = stored::encode(&command);
         // Only the encoded form counts towards the backlog, so free the original before waiting.
         drop(command);
         validate_size(&encoded)?;
-        let Some(reservation) = self.reserve(context, encoded.len()).map(Arc::new) else {
+        let Some(reservation) = self.reserve_backlog(context, encoded.len()).map(Arc::new) else {
             return Err(self.backlog_full());
         };
 
         loop {
             let attempt =
                 self.try_once(context, encoded.clone(), Arc::clone(&reservation), deadline);
-            match attempt.await? {
+            // A command that cannot be queued fails at once.
+            let submitted = attempt.await?;
+            match submitted {
                 Ok(outcome) => return Ok(outcome),
                 // The command may be in the log, so a retry could apply it twice.
-                Err(SubmitError::Unknown) => return Err(self.timed_out(limit)),
+                Err(SubmitError::Unknown) => return Err(self.timed_out(timeout)),
                 Err(SubmitError::Stopped) => return Err(ProposeError::NoLeader),
                 // Sending the command again would only add to the load.
                 Err(SubmitError::Backlog) => return Err(self.backlog_full()),
@@ -204,8 +213,8 @@ impl Proposer {
         }
     }
 
-    /// Reserves capacity for a command in the backlog.
-    fn reserve(&self, context: &RequestContext, bytes: usize) -> Option<Reservation> {
+    /// Reserves `bytes` for a command in the backlog. Returns `None` if the backlog is full.
+    fn reserve_backlog(&self, context: &RequestContext, bytes: usize) -> Option<Reservation> {
         let reservation = self.backlog.try_reserve(bytes);
         if reservation.is_none() && context.is_own {
             return self.reserved_backlog.try_reserve(bytes);
@@ -214,7 +223,7 @@ impl Proposer {
     }
 
     /// Queues the command once and waits for the result. The outer error means that the command
-    /// could not be queued.
+    /// could not be queued. The inner error says why a queued command has no outcome.
     async fn try_once(
         &self,
         context: &RequestContext,
@@ -222,8 +231,9 @@ impl Proposer {
         reservation: Arc<Reservation>,
         deadline: Instant,
     ) -> Result<Result<Outcome, SubmitError>, ProposeError> {
-        let is_only_reserve_left = self.queue.capacity() <= RESERVED_QUEUE_LENGTH;
-        if is_only_reserve_left && !context.is_own {
+        // The last free slots of the queue are for this server's own commands.
+        let has_only_reserved_slots = self.queue.capacity() <= RESERVED_QUEUE_LENGTH;
+        if has_only_reserved_slots && !context.is_own {
             return Err(self.queue_full());
         }
 
@@ -239,7 +249,8 @@ impl Proposer {
 
         match timeout_at(deadline, outcome).await {
             Ok(Ok(result)) => Ok(result),
-            // After a timeout the command may already be on its way to the log.
+            // The responder was dropped, or the deadline has passed. In both cases the command may
+            // already be on its way to the log.
             Ok(Err(_)) | Err(_) => Ok(Err(SubmitError::Unknown)),
         }
     }

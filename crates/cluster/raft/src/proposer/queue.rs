@@ -14,8 +14,8 @@ use crate::core::SubmitError;
 #[derive(Debug)]
 pub(super) struct QueuedCommand {
     pub(super) command: Bytes,
-    /// The command's share of the backlog quota. The caller also holds it, so that it lasts across
-    /// retries.
+    /// The command's share of the backlog quota. `Proposer::propose` also holds the reservation, so
+    /// that it lasts across retries.
     pub(super) reservation: Arc<Reservation>,
     pub(super) caller: Caller,
 }
@@ -24,6 +24,7 @@ pub(super) struct QueuedCommand {
 /// an error.
 #[derive(Debug)]
 pub(super) struct Caller {
+    /// `None` once the response has been sent.
     pub(super) responder: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
     /// Whether the command was passed to a leader, and so may have been applied.
     pub(super) sent: bool,

@@ -20,7 +20,8 @@ async fn start_raft(tasks: &Tasks) -> (Raft, Reader) {
     (raft, reader)
 }
 
-/// Returns a proposer whose queue is never drained.
+/// Returns a proposer whose queue is never drained, and the receiver of that queue. Keep the
+/// receiver, or the queue closes.
 fn stalled_proposer(
     raft: &Raft,
     max_queue_length: usize,
@@ -62,6 +63,7 @@ async fn concurrent_commands_are_all_applied() {
     let outcomes = futures_util::future::join_all(proposed).await;
 
     assert!(outcomes.iter().all(Result::is_ok));
+    // The commands have the indexes 2 to 1,001.
     assert_eq!(reader.applied(), Index(1_001));
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
@@ -87,6 +89,7 @@ async fn threads_exit_when_the_last_handle_is_dropped() {
 
     let ended = async { while status.changed().await.is_ok() {} };
     assert!(timeout(Duration::from_secs(10), ended).await.is_ok());
+    // The reader is still usable. No command was applied.
     assert_eq!(reader.applied(), Index(0));
 }
 
@@ -94,7 +97,8 @@ async fn threads_exit_when_the_last_handle_is_dropped() {
 async fn full_queue_rejects_and_slow_queue_times_out() {
     let tasks = Tasks::new();
     let (raft, _reader) = start_raft(&tasks).await;
-    let (proposer, _queued) = stalled_proposer(&raft, 1);
+    let max_queue_length = 1;
+    let (proposer, _queued) = stalled_proposer(&raft, max_queue_length);
     let limit = Duration::from_secs(3);
     let context = RequestContext { deadline: Some(limit), ..RequestContext::default() };
 
@@ -102,7 +106,7 @@ async fn full_queue_rejects_and_slow_queue_times_out() {
         tokio::join!(proposer.propose(&context, command()), proposer.propose(&context, command()));
 
     assert_eq!(waiting, Err(ProposeError::Deadline { limit }));
-    assert_eq!(rejected, Err(ProposeError::Busy { limit: 1 }));
+    assert_eq!(rejected, Err(ProposeError::Busy { limit: max_queue_length }));
     assert_eq!(proposer.metrics.rejected.get(), 1);
     assert_eq!(proposer.metrics.timeouts.get(), 1);
 }
@@ -133,6 +137,7 @@ async fn backlog_counts_bytes_even_after_callers_time_out() {
 async fn own_command_is_queued_while_callers_fill_the_queue_and_the_backlog() {
     let tasks = Tasks::new();
     let (raft, _reader) = start_raft(&tasks).await;
+    // One command fills both the queue and the backlog.
     let (mut proposer, queued) = stalled_proposer(&raft, 1);
     proposer.backlog = Quota::new(stored::encode(&command()).len());
     let caller = RequestContext::default();
@@ -145,6 +150,7 @@ async fn own_command_is_queued_while_callers_fill_the_queue_and_the_backlog() {
 
     // Nothing drains the queue, so a command that gets into it times out.
     assert!(matches!(own, Err(ProposeError::Deadline { .. })), "{own:?}");
+    // The queue holds `first` and `own`.
     assert_eq!(queued.len(), 2);
 }
 
@@ -195,6 +201,7 @@ async fn command_waits_for_a_leader_up_to_the_hold_timeout() {
     let (outcome, bootstrapped) =
         tokio::join!(raft.propose(&context, command()), raft.bootstrap(servers));
     assert_eq!(bootstrapped, Ok(()));
+    // Indexes 0 and 1 are the bootstrap entry and the leader's blank entry.
     assert_eq!(outcome, Ok(Outcome::applied(Index(2))));
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
@@ -205,6 +212,7 @@ async fn oversized_command_is_rejected_without_effect() {
     let (raft, reader) = start_raft(&tasks).await;
     let mut large = command();
     let operation = large.operations[0].clone();
+    // Each operation takes more bytes than its node name, so this many exceed the limit.
     large.operations = vec![operation; MAX_COMMAND_BYTES / "gone".len()];
     let bytes = stored::encode(&large).len();
     let before = reader.applied();

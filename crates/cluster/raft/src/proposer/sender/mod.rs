@@ -27,7 +27,8 @@ use crate::types::ServerId;
 
 /// Maximum batches in flight, to all current and former leaders together.
 const MAX_BATCHES: usize = 64;
-/// Maximum unapplied batches in the log while this server is the leader.
+/// Maximum batches in flight while this server is the leader. Such a batch is in flight from its
+/// append to the log until it is applied.
 const MAX_LOCAL_BATCHES: usize = 1;
 /// Maximum batches in flight to a remote leader. It is more than one, so that the next batch has
 /// already arrived when the leader is ready for it.
@@ -43,7 +44,8 @@ pub(super) struct Batcher {
     max_batch_length: usize,
     /// The leader when the last batch was sent.
     leader: Option<ServerId>,
-    /// Incremented at each change of leader.
+    /// Incremented at each change of leader. A batch from an earlier epoch does not count towards
+    /// `in_flight`.
     epoch: u64,
     /// The number of batches in flight to `leader`.
     in_flight: usize,
@@ -52,13 +54,13 @@ pub(super) struct Batcher {
 /// Commands that are sent to the leader together.
 #[derive(Default)]
 struct Batch {
-    /// Commands from this server's own callers.
+    /// Commands that were proposed on this server.
     local: Vec<QueuedCommand>,
     /// Commands that followers have forwarded to this server.
     forwarded: Vec<ForwardedBatch>,
 }
 
-/// The outcomes for this server's own callers.
+/// The outcomes of the commands in a batch that were proposed on this server.
 struct LocalOutcomes {
     /// The value of `Batcher::epoch` when the batch was sent.
     epoch: u64,
@@ -118,12 +120,13 @@ impl Batcher {
     ) {
         let core = self.core.clone();
         let mut batches = FuturesUnordered::new();
+        // Finished batches whose callers get their outcomes once the writes are applied locally.
         let mut responding = FuturesUnordered::new();
         let mut status = core.status.subscribe();
         let mut batch = Batch::default();
         loop {
-            let limit = self.track_leader();
-            let can_send = self.in_flight < limit && batches.len() < MAX_BATCHES;
+            let max_in_flight = self.track_leader();
+            let can_send = self.in_flight < max_in_flight && batches.len() < MAX_BATCHES;
             tokio::select! {
                 Some(finished) = batches.next() => {
                     let finished: LocalOutcomes = finished;
@@ -138,6 +141,7 @@ impl Batcher {
                 // leader do not block batches for the new one.
                 _ = status.changed() => continue,
                 count = queued.recv_many(&mut batch.local, self.max_batch_length), if can_send => {
+                    // The queue is closed, because the last proposer has been dropped.
                     if count == 0 {
                         break;
                     }
@@ -166,6 +170,7 @@ impl Batcher {
         let (leader, limit) = match self.core.destination() {
             Destination::Local => (Some(self.core.id), MAX_LOCAL_BATCHES),
             Destination::Remote(leader, _) => (Some(leader), MAX_REMOTE_BATCHES),
+            // Without a leader, a batch is rejected at once, so it needs no lower limit.
             Destination::NoLeader => (None, MAX_BATCHES),
         };
         if leader != self.leader {
@@ -214,7 +219,7 @@ async fn respond_after_apply(core: &Core, finished: Vec<FinishedCommand>) {
 }
 
 /// Sends a batch to the leader. Responds to the followers that forwarded commands, and returns the
-/// outcomes for this server's own callers.
+/// outcomes of the commands that were proposed on this server.
 async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> LocalOutcomes {
     let destination = core.destination();
     if !matches!(destination, Destination::Local) {
@@ -282,11 +287,13 @@ async fn submit_to(
         Destination::NoLeader if core.status.borrow().role == Role::Stopped => {
             vec![Err(SubmitError::Stopped); count]
         }
+        // `Remote` gets here only if `reject_unforwardable` has left no command to send.
         Destination::Remote(..) | Destination::NoLeader => vec![Err(SubmitError::NotLeader); count],
     }
 }
 
-/// Converts a remote leader's result. `NotLeader` makes the proposer retry.
+/// Converts a remote leader's result. Errors after which the command should be retried become
+/// `NotLeader`, since the proposer retries on that error.
 fn from_remote_result(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
     result.map_err(|error| match error {
         ProposeError::NoLeader | ProposeError::DiskFull => SubmitError::NotLeader,

@@ -18,7 +18,10 @@ use crate::proposer::ForwardInbox;
 use crate::status::Status;
 use crate::{self as raft, FreshnessError, Identity, Raft};
 
-/// Records the target and size of each batch, and never responds.
+/// More than any of these tests sends at once.
+const MAX_BATCH_LENGTH: usize = 512;
+
+/// Records the leader and the number of commands of each batch, and never responds.
 struct SilentClient(mpsc::Sender<(ServerId, usize)>);
 
 #[async_trait]
@@ -125,17 +128,20 @@ async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
         for _ in 0..3 {
             outcomes.push(enqueue(&queue).await);
         }
+        // Let the batcher run, so that it would send them if it could.
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
         assert!(batches.try_recv().is_err());
 
-        // A new leader gets the waiting commands, although the old leader has not responded.
+        // A new leader, server 3, gets the three waiting commands in one batch, although the old
+        // leader has not responded.
         status.send_replace(follower_status(3));
         assert_eq!(batches.recv().await, Some((ServerId(3), 3)));
     };
+    let run_batcher = Batcher::new(core, MAX_BATCH_LENGTH).run(waiting, forwarded);
     tokio::select! {
-        () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("the batcher exited"),
+        () = run_batcher => panic!("the batcher exited"),
         () = scenario => {}
     }
     assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -153,8 +159,9 @@ async fn forwarded_commands_are_not_forwarded_again() {
     let (inbox_queue, forwarded) = mpsc::channel(1);
     let inbox = forward_inbox(inbox_queue);
 
+    let run_batcher = Batcher::new(core, MAX_BATCH_LENGTH).run(waiting, forwarded);
     let results = tokio::select! {
-        () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("the batcher exited"),
+        () = run_batcher => panic!("the batcher exited"),
         results = inbox.submit(vec![command(); 2]) => results,
     };
 
@@ -174,7 +181,7 @@ async fn each_caller_gets_its_own_outcomes() {
     let first = enqueue(&queue).await;
     let second = enqueue(&queue).await;
 
-    let mut batcher = std::pin::pin!(Batcher::new(core, 512).run(waiting, forwarded));
+    let mut batcher = std::pin::pin!(Batcher::new(core, MAX_BATCH_LENGTH).run(waiting, forwarded));
     let scenario = async { tokio::join!(inbox.submit(vec![command(); 3]), first, second) };
     let (forwarded_outcomes, first_outcome, second_outcome) = tokio::select! {
         () = &mut batcher => panic!("the batcher exited"),
