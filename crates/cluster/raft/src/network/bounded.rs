@@ -70,8 +70,10 @@ enum WirePayload {
 
 #[derive(Deserialize)]
 struct WireMembership {
+    /// The sets of voters: one, or two in joint consensus.
     sets: BoundedVec<BoundedVec<ServerId, MAX_SERVERS>, MAX_VOTER_SETS>,
-    /// On the wire, a map is a sequence of pairs.
+    /// All servers, including learners. openraft has a map here, which on the wire is a sequence of
+    /// pairs.
     peers: BoundedVec<(ServerId, Peer), MAX_SERVERS>,
 }
 

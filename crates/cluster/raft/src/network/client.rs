@@ -39,12 +39,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The error message when `RESPONSE_TIMEOUT` expires.
 const RESPONSE_TIMED_OUT: &str = "the server is connected, but did not respond in time";
 
-/// How long a commit index waits for entries to be sent with, unless a follower needs it. The timer
-/// rounds this up to between 1 and 2 ms.
+/// How long a new commit index is held back, so that it can be sent with the next entries. It is
+/// sent at once if a follower is waiting for it. The timer rounds this up to between 1 and 2 ms.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
-/// The delays between attempts to reach a server. They are short, so that a returning server is
-/// contacted soon.
+/// The delays between attempts to reach a server. They grow from 50 to 300 ms. They are short, so
+/// that a returning server is contacted soon.
 const BACKOFF: retry::Backoff =
     retry::Backoff::new(Duration::from_millis(50), Duration::from_millis(300));
 
@@ -100,6 +100,7 @@ impl RaftNetworkV2<Types> for Client {
     type SnapshotData = SnapshotImage;
 
     async fn append_entries(&mut self, request: AppendRequest, _: RPCOption) -> AppendOutcome {
+        // Reads under the lease must cover this commit index before any follower learns of it.
         self.signals.lease.announce(request.leader_commit);
         let link = self.append.link().await.map_err(unreachable_error)?;
 
@@ -173,6 +174,7 @@ impl RaftNetworkV2<Types> for Client {
             let link = self.snapshot.link().await.map_err(unreachable_error)?;
             let sent = send::send_snapshot(&link, vote, snapshot).await;
             if sent.is_err() {
+                // The snapshot file may be damaged, so have `node::repair` check it.
                 self.signals.snapshot_failed.notify_one();
             }
             sent
@@ -194,6 +196,7 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferRequest,
         option: RPCOption,
     ) -> Result<TransferResponse, RpcFailure> {
+        // The transfer lets another server be elected at once, so the lease must end first.
         self.signals.lease.revoke();
         let request = Request::Transfer(request);
         match self.call_with_timeout(RPCTypes::TransferLeader, request, &option).await? {
@@ -226,6 +229,7 @@ struct AppendPipeline<S> {
     in_flight: VecDeque<SentAppend>,
     /// The total size of the requests in `in_flight`.
     in_flight_bytes: usize,
+    /// Whether a failure or a rejection has ended the stream.
     finished: bool,
 }
 
@@ -236,8 +240,8 @@ struct SentPosition {
     committed: Index,
 }
 
-/// A delayed request that carries only a new commit index. The next entries carry that index too,
-/// which saves a message and its response if they come in time.
+/// A delayed request that carries only a new commit index. If new entries come before `due_at`,
+/// their request carries that index too, which saves a message and its response.
 struct HeldRequest {
     request: AppendRequest,
     /// When to send the request at the latest.
@@ -251,6 +255,7 @@ struct SentAppend {
 }
 
 impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
+    /// Returns the next outcome together with the pipeline, as `stream::unfold` requires.
     async fn next(mut self) -> Option<(AppendOutcome, Self)> {
         if self.finished {
             return None;
@@ -259,7 +264,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         Some((outcome, self))
     }
 
-    /// Sends requests while there is capacity, until the oldest one gets its response.
+    /// Sends requests while there is capacity, until the oldest one gets its response. Returns
+    /// `None` once the input has ended and no request is held or in flight.
     async fn advance(&mut self) -> Option<AppendOutcome> {
         loop {
             while self.has_capacity()
@@ -298,11 +304,14 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
 
     /// Queues a request from openraft, or holds it back if it has nothing new but the commit index.
     fn accept(&mut self, request: AppendRequest) {
-        // A held request is superseded. openraft matches responses by log ID, so it needs none.
+        // The new request replaces a held one. The held request needs no response, because openraft
+        // matches responses to requests by log ID.
         let superseded = self.held.take();
         let has_only_commit_index = request.entries.is_empty()
             && self.sent.is_some_and(|sent| sent.last_entry == request.prev_log_id);
         if has_only_commit_index {
+            // Keep the earlier deadline, so that new commit indexes cannot postpone the send
+            // forever.
             let due_at = match superseded {
                 Some(held) => held.due_at,
                 None => clock::now() + COMMIT_DELAY,
@@ -327,6 +336,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         };
 
         let range = AppendRange::of(&request);
+        // Reads under the lease must cover this commit index before any follower learns of it.
         self.signals.lease.announce(request.leader_commit);
         let committed = Index(request.leader_commit.map_or(0, |id| id.index));
         self.sent = Some(SentPosition { last_entry: range.last, committed });
@@ -352,7 +362,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
 }
 
 /// Waits until a follower needs a later commit index than `sent_commit`, but no longer than until
-/// `due_at`.
+/// `due_at`. `sent_commit` is `None` before the first request. `due_at` is `None` if no request is
+/// held, and the caller then does not poll this future.
 async fn wait_until_commit_is_due(
     lease: &Lease,
     sent_commit: Option<Index>,

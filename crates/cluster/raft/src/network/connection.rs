@@ -34,12 +34,13 @@ use crate::types::{AppendResponse, ServerId};
 const MAX_IN_FLIGHT: usize = 512;
 /// Maximum bytes of requests in flight, unless a single one is larger.
 const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
-/// Capacity of the snapshot queues: a sender's chunks in flight, plus its begin and end messages.
+/// Capacity of the snapshot queues: a sender's chunks in flight, plus its begin and end messages,
+/// and two spare slots.
 const SNAPSHOT_QUEUE_CAPACITY: usize = MAX_CHUNKS_IN_FLIGHT + 4;
 /// Timeout for writing responses.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for the first request. A server connects only when it has one to send.
+/// Timeout for the first request. A server connects only when it has a request to send.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout for peers outside the cluster. The connections of cluster members stay open,
 /// because closing one just as the member sends a forwarded command could lose that command.
@@ -62,12 +63,13 @@ pub(super) struct Connection {
     peer: InboundPeer,
     in_flight: FuturesUnordered<InFlightRequest>,
     in_flight_bytes: usize,
-    /// The number of unanswered snapshot messages.
-    pending_chunks: usize,
+    /// The number of messages that the [`SnapshotReceiver`] has not answered yet.
+    snapshot_in_flight: usize,
     /// Whether any request other than a ping has arrived.
     has_requested: bool,
     /// When the connection counts as idle.
     idle_deadline: Instant,
+    /// The queues to and from the [`SnapshotReceiver`]. Only a snapshot connection has a receiver.
     snapshot_requests: mpsc::Sender<Envelope<Request>>,
     snapshot_responses: mpsc::Receiver<Envelope<Response>>,
     /// Encoded responses waiting to be written.
@@ -97,7 +99,7 @@ impl Connection {
             peer,
             in_flight: FuturesUnordered::new(),
             in_flight_bytes: 0,
-            pending_chunks: 0,
+            snapshot_in_flight: 0,
             has_requested: false,
             idle_deadline: clock::now() + FIRST_REQUEST_TIMEOUT,
             snapshot_requests,
@@ -138,7 +140,7 @@ impl Connection {
                 }
                 received = self.snapshot_responses.recv(), if carries_snapshots => {
                     let received = received.ok_or(io::ErrorKind::BrokenPipe)?;
-                    self.pending_chunks = self.pending_chunks.saturating_sub(1);
+                    self.snapshot_in_flight = self.snapshot_in_flight.saturating_sub(1);
                     message::encode_into(&mut self.out, &received)?;
                 }
                 () = sleep_until(self.idle_deadline), if is_idle => self.on_idle()?,
@@ -162,13 +164,15 @@ impl Connection {
 
     /// Returns whether every request so far has its response.
     fn has_answered_all(&self) -> bool {
-        self.in_flight.is_empty() && self.pending_chunks == 0
+        self.in_flight.is_empty() && self.snapshot_in_flight == 0
     }
 
     /// Answers a ping, or validates any other request and starts it. `bytes` is its encoded size.
     fn start_request(&mut self, number: u64, request: Request, bytes: usize) -> io::Result<()> {
         if let Request::Ping = request {
-            // Pings do not count as activity, so a peer that only pings is still idle.
+            // Pings do not count as activity, so a peer that only pings is still idle. Check the
+            // deadline here too, because `serve` skips its check while a message is partly
+            // received.
             if clock::now() >= self.idle_deadline && self.has_answered_all() {
                 self.on_idle()?;
             }
@@ -186,7 +190,7 @@ impl Connection {
         }
 
         if purpose == Purpose::Snapshot {
-            self.pending_chunks += 1;
+            self.snapshot_in_flight += 1;
             // A correct sender waits for acknowledgements, so a full queue is a protocol violation.
             let queued = self.snapshot_requests.try_send(Envelope { number, body: request });
             return queued.map_err(|_| invalid_data("too many snapshot chunks in flight"));
@@ -199,7 +203,8 @@ impl Connection {
                 .await
                 .unwrap_or_else(|failure| Response::Failed(failure.to_string()));
             // A server without a cluster joins the sender's cluster only once it has accepted the
-            // sender's entries, and before it acknowledges them.
+            // sender's entries, and before it acknowledges them. A heartbeat succeeds too, so
+            // `is_initialized` checks that the log has entries.
             if let Some(cluster) = joining
                 && body == Response::Append(AppendResponse::Success)
                 && service.is_initialized()
@@ -222,7 +227,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Checks whether a valid request may be executed.
+    /// Checks whether a valid request may be executed. For a vote request to a server without a
+    /// cluster, this also binds the server to the candidate's cluster.
     ///
     /// # Errors
     /// `InvalidData`: the sender is now in a different cluster, or sent an undecodable command.
@@ -256,7 +262,8 @@ impl Connection {
         Ok(Verdict::Execute)
     }
 
-    /// Handles the idle deadline: extends it for a cluster member, and fails for any other peer.
+    /// Handles the idle deadline. Extends it for a cluster member that has sent a request, and
+    /// fails for any other peer.
     fn on_idle(&mut self) -> io::Result<()> {
         if self.has_requested && self.service.is_member(self.peer.address) {
             self.idle_deadline = clock::now() + IDLE_TIMEOUT;
@@ -320,6 +327,7 @@ async fn dispatch(
             service.check_in(from);
             Response::Done
         }
+        // `Connection::start_request` handles pings and snapshot messages before they get here.
         Request::Ping => Response::Pong,
         Request::SnapshotBegin | Request::SnapshotChunk(_) | Request::SnapshotEnd { .. } => {
             Response::Failed("snapshots require a separate connection".to_owned())

@@ -25,6 +25,7 @@ pub(super) async fn await_response(
     }
 }
 
+/// Returns an error after which openraft backs off before it retries.
 pub(super) fn unreachable_error(error: impl std::fmt::Display) -> RpcFailure {
     RPCError::Unreachable(Unreachable::from_string(error.to_string()))
 }

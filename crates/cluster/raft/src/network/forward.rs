@@ -1,5 +1,6 @@
 //! Sends the requests that do not come from openraft: writes and reads that a follower forwards to
-//! the leader, admissions, check-ins, and queries for another server's identity or cluster membership.
+//! the leader, admissions, check-ins, and queries for another server's identity or cluster
+//! membership.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -27,17 +28,19 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     dialler: Arc<Dialler>,
-    leader: Arc<Mutex<HashMap<Purpose, Arc<Target>>>>,
+    /// The connection to the leader for each purpose: forwarded requests, and check-ins.
+    leader_targets: Arc<Mutex<HashMap<Purpose, Arc<Target>>>>,
 }
 
 impl Forwarder {
     pub(super) fn new(dialler: &Arc<Dialler>) -> Self {
-        Self { dialler: Arc::clone(dialler), leader: Arc::default() }
+        Self { dialler: Arc::clone(dialler), leader_targets: Arc::default() }
     }
 
-    /// Returns the connection to the leader for this purpose, replacing it if the leader has changed.
+    /// Returns the connection to the leader for this purpose, replacing it if the leader has
+    /// changed.
     fn leader_target(&self, id: ServerId, address: SocketAddr, purpose: Purpose) -> Arc<Target> {
-        let mut cached = self.leader.lock();
+        let mut cached = self.leader_targets.lock();
         if let Some(target) = cached.get(&purpose)
             && target.id == id
         {
@@ -58,7 +61,9 @@ impl Forwarder {
         let target = self.leader_target(leader, address, Purpose::Forwarding);
         let link = target.link().await;
         if link.is_err() {
-            // A firewall may block only new connections. Check-ins on an old one would hide that.
+            // Close the connection for check-ins too. A firewall may block only new connections.
+            // Check-ins on an old connection would then hide from the leader that this server
+            // cannot forward.
             self.leader_target(leader, address, Purpose::Heartbeats).disconnect();
         }
         link
@@ -131,7 +136,8 @@ impl PeerClient for Forwarder {
     }
 
     async fn check_in(&self, leader: ServerId, address: SocketAddr) -> Result<(), PeerError> {
-        // Behind forwarded writes, a check-in would wait for the leader's disk.
+        // Use a separate connection. On the forwarding connection, a check-in could queue behind
+        // writes, and so wait for the leader's disk.
         let target = self.leader_target(leader, address, Purpose::Heartbeats);
         call_without_result(&target, &Request::CheckIn).await
     }

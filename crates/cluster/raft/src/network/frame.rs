@@ -13,7 +13,8 @@ use tokio::time::{Instant, timeout_at};
 use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
 
-/// Maximum size of a message: the largest command plus its envelope.
+/// Maximum size of a message on any connection. It must exceed the largest command
+/// (`MAX_COMMAND_BYTES`) plus its envelope.
 pub(super) const MAX_FRAME_BYTES: usize = (8 << 20) + (64 << 10);
 /// Maximum size of a handshake message.
 pub(super) const MAX_HELLO_BYTES: usize = 1 << 10;
@@ -54,6 +55,7 @@ pub(super) struct FrameReader<R> {
     started: Option<Instant>,
     /// The memory quota for partly received messages; `None` for members of the cluster.
     pub(super) quota: Option<Quota>,
+    /// The units of `quota` that the current message holds.
     reservation: Option<Reservation>,
 }
 
@@ -177,10 +179,12 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Appends a frame to `out`, with the payload that `write` appends.
+/// Appends a frame to `out`. `write` is given the buffer, appends the payload, and returns the
+/// buffer.
 ///
 /// # Errors
-/// `write` failed, or the message is too large. In the latter case `out` is unchanged.
+/// `write` failed, or the message is too large. If `write` failed, `out` is left empty. If the
+/// message is too large, `out` is unchanged.
 pub(super) fn append_frame(
     out: &mut Vec<u8>,
     write: impl FnOnce(Vec<u8>) -> io::Result<Vec<u8>>,
@@ -249,6 +253,7 @@ mod tests {
         let error = huge.next_frame().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
 
+        // The largest valid length is accepted, but the buffer stays small while no body arrives.
         let announced = u32::try_from(MAX_FRAME_BYTES).unwrap().to_be_bytes();
         let mut at_limit = FrameReader::new(&announced[..], MAX_FRAME_BYTES);
         let error = at_limit.next_frame().await.unwrap_err();
@@ -277,11 +282,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn trickling_message_times_out() {
+        // A small message gets only `MESSAGE_TIMEOUT`, which is 10 s.
         let (elapsed, error) = read_trickled(1_000, 1).await;
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!(elapsed < Duration::from_secs(12), "{elapsed:?}");
 
-        // A large message gets more time.
+        // A large message gets more time: 8 MiB take another 64 s at `MIN_BYTES_PER_SECOND`.
         let (elapsed, error) = read_trickled(8 << 20, 1_000).await;
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!((60..80).contains(&elapsed.as_secs()), "{elapsed:?}");
@@ -303,6 +309,7 @@ mod tests {
         theirs.write_all(&(1_u32 << 20).to_be_bytes()).await.unwrap();
         theirs.write_all(&vec![0; units * QUOTA_UNIT]).await.unwrap();
 
+        // The message is incomplete, so the read ends only if the reader rejects it.
         let pause = tokio::time::sleep(Duration::from_millis(1));
         let rejection = tokio::select! {
             biased;
@@ -320,6 +327,7 @@ mod tests {
 
         let first = begin_message(quota_of(1), 2).await;
         assert_eq!(first.rejection, None);
+        // Host 1 has used up its two units, but host 2 still has its own.
         let exceeded = Some(io::ErrorKind::QuotaExceeded);
         assert_eq!(begin_message(quota_of(1), 1).await.rejection, exceeded);
         assert_eq!(begin_message(quota_of(2), 2).await.rejection, None);

@@ -33,6 +33,7 @@ impl Challenge {
         Self(rand::rng().random())
     }
 
+    /// Returns the bytes that a proof signs.
     fn message(self, id: ServerId, info: &ServerInfo) -> io::Result<Vec<u8>> {
         postcard::to_stdvec(&(CONTEXT, self, id, info)).map_err(io::Error::other)
     }

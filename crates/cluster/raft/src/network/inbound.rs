@@ -16,9 +16,10 @@ use crate::types::ServerId;
 /// How long a vote binds a server without a cluster to the candidate's cluster.
 const VOTE_BINDING_TIME: Duration = Duration::from_secs(30);
 
-/// The peer of an admitted connection.
+/// The peer of an accepted connection.
 pub(super) struct InboundPeer {
     pub(super) purpose: Purpose,
+    /// The server id that the peer has claimed in the handshake.
     pub(super) from: ServerId,
     pub(super) address: IpAddr,
     /// The peer's cluster id, if this server was in no cluster at the handshake. This server joins
@@ -27,6 +28,7 @@ pub(super) struct InboundPeer {
     pub(super) voted_cluster: Arc<VotedCluster>,
     /// Whether a member of this cluster, other than this server, has the peer's IP address.
     pub(super) is_member: bool,
+    /// Counts this connection against the connection limits until it is dropped.
     pub(super) _permit: ConnectionPermit,
 }
 
@@ -47,7 +49,8 @@ struct Binding {
 }
 
 impl VotedCluster {
-    /// Binds this server to `cluster`, unless it is bound to another. Returns whether it may vote.
+    /// Binds this server to `cluster`, unless it is bound to another. Returns whether this server
+    /// may vote for a candidate of `cluster`.
     pub(super) fn try_bind(&self, cluster: u128) -> bool {
         let mut current = self.0.lock();
         let now = clock::now();

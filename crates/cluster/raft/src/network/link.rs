@@ -40,8 +40,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a server may be silent while a response is pending, before it is disconnected.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Like `SILENCE_TIMEOUT`, but on the connection for heartbeats. They must resume quickly after a
-/// partition heals, so they do not wait for TCP to retransmit.
+/// Like `SILENCE_TIMEOUT`, but on the connection for heartbeats. Heartbeats must resume quickly
+/// after a partition heals, so this connection is replaced early instead of waiting for TCP to
+/// retransmit.
 const HEARTBEAT_SILENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The request number of pings, whose responses nobody awaits.
 const PING_NUMBER: u64 = 0;
@@ -65,6 +66,7 @@ struct Shared {
     /// The calls that await a response, by request number. `None` once the connection has closed.
     pending: Mutex<Option<HashMap<u64, PendingCall>>>,
     next_number: AtomicU64,
+    /// One permit for each request that may be in flight. See `MAX_IN_FLIGHT`.
     permits: Arc<Semaphore>,
     closed: CancellationToken,
 }
@@ -238,6 +240,7 @@ impl Shared {
                 }
                 _ = tick.tick() => {
                     let now = clock::now();
+                    // Silence counts only while a response is pending.
                     if !self.has_pending() {
                         last_heard = now;
                     }
@@ -246,6 +249,7 @@ impl Shared {
                         let text = format!("no response for {silence:?}");
                         return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                     }
+                    // Start to ping early, so that a live server has time to answer.
                     if silence >= max_silence / 3 {
                         ping(pings);
                     }
@@ -264,7 +268,7 @@ impl Shared {
         let Some(calls) = pending.as_mut() else {
             return Ok(());
         };
-        // Nothing is pending for a pong, whose arrival has already shown that the server is alive.
+        // A pong has no pending call. Its arrival has already shown that the server is alive.
         let Some(call) = calls.remove(&message.number) else {
             return Ok(());
         };
@@ -290,8 +294,8 @@ impl Shared {
     }
 }
 
-/// Sends a ping, unless the queue is full. In that case the response to a queued request shows just
-/// as well that the server is alive.
+/// Sends a ping, unless the queue is full. With a full queue, the response to a queued request
+/// shows just as well that the server is alive.
 fn ping(outgoing: &mpsc::WeakSender<Vec<u8>>) {
     if let Some(queue) = outgoing.upgrade()
         && let Ok(frame) = encode(PING_NUMBER, &Request::Ping)

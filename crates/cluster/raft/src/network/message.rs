@@ -1,7 +1,7 @@
 //! The messages between servers, and their postcard encoding.
 //!
-//! The first message in each direction starts with the protocol version, so that servers of any
-//! version can read that much.
+//! The first message in each direction starts with the protocol version, so that a server of any
+//! version can tell which version its peer uses.
 
 use std::io;
 
@@ -91,7 +91,7 @@ pub(super) enum Welcome {
         id: ServerId,
         /// The server's cluster id, if the caller sent its own.
         cluster: Option<u128>,
-        /// Whether the server has a log.
+        /// Whether the server has a log, or has just voted in a bootstrap election.
         initialized: bool,
     },
     /// The connection is rejected, for this reason.
@@ -100,7 +100,7 @@ pub(super) enum Welcome {
     Identity {
         /// The server's description of itself.
         info: ServerInfo,
-        /// Whether the server has a log.
+        /// Whether the server has a log, or has just voted in a bootstrap election.
         initialized: bool,
         /// Proof that the server knows its cluster id; `None` before it has one.
         proof: Option<Proof>,
@@ -129,7 +129,8 @@ pub(super) enum Request {
     SnapshotBegin,
     /// The next chunk of the snapshot.
     SnapshotChunk(ByteString),
-    /// Completes the snapshot transfer.
+    /// Completes the snapshot transfer. `bytes` and `checksum` are the size and the CRC-32C of the
+    /// whole snapshot.
     SnapshotEnd { vote: Vote, meta: SnapshotMeta, bytes: u64, checksum: u32 },
     /// Commands forwarded by a follower.
     Propose(#[serde(deserialize_with = "bounded::commands")] Vec<Proposal>),
@@ -214,9 +215,11 @@ pub(super) enum Response {
     /// The snapshot's bytes so far have been stored.
     SnapshotAck,
     SnapshotEnd(SnapshotResponse),
+    /// One result for each forwarded command, in order.
     Propose(Vec<Result<Outcome, ProposeError>>),
     ReadIndex(Result<u64, FreshnessError>),
-    /// The server cannot execute the request: it has stopped, or its storage failed.
+    /// The server has not executed the request, for this reason. For example, it has stopped, its
+    /// storage has failed, or it refuses the request.
     Failed(String),
     /// The request has been executed, and has no other result.
     Done,

@@ -6,8 +6,9 @@
 //!
 //! Four kinds of traffic use separate connections, so that none blocks another: log entries;
 //! heartbeats and votes; snapshots; and the requests that followers forward to the leader. Each
-//! connection starts with a handshake, which identifies both servers and their cluster. A `Target`
-//! is one such connection to one server, and is dialled on demand.
+//! connection starts with a handshake, which identifies both servers and their cluster. A `Link` is
+//! one established outbound connection. A `Target` stands for one kind of traffic to one server,
+//! and dials a `Link` on demand.
 //!
 //! **Invariant**: network input never causes a panic, an allocation for a length that a peer has
 //! only announced, or a wait without a deadline.
@@ -116,7 +117,8 @@ impl Network {
     /// Returns the connection for heartbeats and votes to server `id`. It is cached, so that it
     /// stays open across elections.
     fn heartbeat_target(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
-        // Drop only the connections that no `Client` holds, such as those to removed servers.
+        // Drop only the connections that no `Client` holds, such as those to removed servers. The
+        // cache's own reference is then the only one.
         if self.heartbeat_targets.len() >= MAX_CACHED_TARGETS {
             self.heartbeat_targets.retain(|_, target| Arc::strong_count(target) > 1);
         }
@@ -153,7 +155,8 @@ impl RaftNetworkFactory<Types> for Network {
 
     async fn new_heartbeat_client(&mut self, target: ServerId, node: &Peer) -> Client {
         let heartbeats = self.heartbeat_target(target, node);
-        // Heartbeats are empty appends, and must not queue behind entries.
+        // openraft sends heartbeats as appends without entries. They must not queue behind entries,
+        // so this client sends its appends on the heartbeat connection.
         Client {
             append: Arc::clone(&heartbeats),
             heartbeats,

@@ -38,10 +38,12 @@ impl AppendRange {
             },
             AppendResponse::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
             AppendResponse::NotAdmitted(incarnation) => {
+                // Ask `node::admission` to admit the server.
                 signals.applicants.send_modify(|applicants| {
                     applicants.insert(from, incarnation);
                 });
-                // Even a conflict would count as contact with the server, and renew the lease.
+                // Report the server as unreachable. openraft would count any response, even a
+                // conflict, as contact with the server, and that would renew the leader's lease.
                 Err(unreachable_error("the server has not been admitted yet"))
             }
         }

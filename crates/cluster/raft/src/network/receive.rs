@@ -66,7 +66,7 @@ impl SnapshotReceiver {
             self.next_request(&mut requests, &mut partial).await
         {
             // After a failure, the chunks that are still in flight fail too. Only the first failure
-            // is reported.
+            // is reported: the later chunks find no transfer in progress.
             let is_in_transfer = partial.is_some() || matches!(body, Request::SnapshotBegin);
             let result = match body {
                 Request::SnapshotBegin => self.begin(&mut partial),
@@ -94,8 +94,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Returns the next message. If the wait times out, discards the partly received snapshot and
-    /// keeps waiting.
+    /// Returns the next message, or `None` once the connection has closed. If a transfer is in
+    /// progress and no message arrives in time, discards that transfer and keeps waiting.
     async fn next_request(
         &self,
         requests: &mut mpsc::Receiver<Envelope<Request>>,
@@ -135,7 +135,8 @@ impl SnapshotReceiver {
 
         let image: SnapshotImage = spawn_blocking(move || partial.incoming.finish()).await??;
         let installed = self.service.install_snapshot(vote, meta, image).await?;
-        // Join the sender's cluster only if this server has accepted the sender as its leader.
+        // Join the sender's cluster only if this server has accepted the sender as its leader, in
+        // which case this server's vote in the response equals the sender's.
         if let Some(cluster) = self.joining
             && installed.vote == vote
         {

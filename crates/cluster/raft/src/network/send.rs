@@ -53,7 +53,8 @@ pub(super) async fn send_snapshot(
 
         let sent = link.send(&Request::SnapshotChunk(ByteString(read.chunk))).await;
         in_flight.push_back(sent.map_err(network_error)?);
-        // The receiver's queue is bounded, and it closes a connection that overruns it.
+        // The receiver's queue is bounded, and the receiver closes the connection if that queue
+        // overflows.
         if in_flight.len() >= MAX_CHUNKS_IN_FLIGHT
             && let Some(oldest) = in_flight.pop_front()
         {

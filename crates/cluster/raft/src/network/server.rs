@@ -4,7 +4,7 @@
 //! closed and counted. Until the handshake is complete, at most one short message is buffered for
 //! it.
 //! **Invariant**: connection limits are per address. The addresses of cluster members have separate
-//! limits, which a peer cannot use by claiming a member's id.
+//! limits. A peer at another address cannot use those limits by claiming a member's id.
 //! **Invariant**: this server's cluster id is sent only to callers that already know it.
 
 use std::collections::HashSet;
@@ -45,8 +45,8 @@ const MAX_NON_MEMBER_CONNS: usize = 128;
 const MAX_NON_MEMBER_CONNS_PER_ADDRESS: usize = 32;
 /// Maximum connections from the addresses of cluster members.
 const MAX_MEMBER_CONNS: usize = 512;
-/// Like `MAX_MEMBER_CONNS`, but per address. Each server at an address needs up to five connections, and
-/// may have abandoned others that are not closed yet.
+/// Like `MAX_MEMBER_CONNS`, but per address. Each server at an address needs up to five
+/// connections, and may have abandoned others that are not closed yet.
 const MAX_MEMBER_CONNS_PER_ADDRESS: usize = 128;
 /// Maximum message size on connections that carry no large messages.
 const MAX_SHORT_MESSAGE_BYTES: usize = 1 << 20;
@@ -56,7 +56,8 @@ const MAX_FORWARDED_MESSAGE_BYTES: usize = MAX_COMMAND_BYTES + (64 << 10);
 /// is full, it is cleared.
 const MAX_LOGGED_ADDRESSES: usize = 1_024;
 
-/// The end of the message that rejects a caller without a cluster id.
+/// The end of the message that rejects a caller without a cluster id. `Server::log_rejection`
+/// recognizes that rejection by this text.
 const NO_CLUSTER_YET: &str = "is in no cluster yet";
 
 /// Serves other servers' connections.
@@ -115,8 +116,8 @@ impl Server {
         let (reader, mut writer) = tokio::io::split(connection);
         let mut reader = FrameReader::new(reader, MAX_HELLO_BYTES);
         let hello = read_hello(&mut reader).await?;
-        let admitted = match hello {
-            Handshake::Supported(hello) => self.admit(&hello, peer.ip()),
+        let accepted = match hello {
+            Handshake::Supported(hello) => self.accept_caller(&hello, peer.ip()),
             Handshake::OtherVersion(version) => {
                 let text = format!(
                     "unsupported Raft protocol version {version}; this server supports {VERSION}"
@@ -125,10 +126,10 @@ impl Server {
             }
         };
         // Send the reason, so that the caller can log why it was rejected.
-        if let Err(Rejection(_, text)) = &admitted {
+        if let Err(Rejection(_, text)) = &accepted {
             send_welcome(&mut writer, &Welcome::Rejected(text.clone())).await?;
         }
-        let inbound = admitted?;
+        let inbound = accepted?;
 
         let welcome = self.build_welcome(inbound.purpose).map_err(disconnected)?;
         send_welcome(&mut writer, &welcome).await?;
@@ -138,7 +139,7 @@ impl Server {
             return Ok(());
         }
 
-        // Only an admitted peer may send large messages.
+        // Only an accepted peer may send large messages.
         reader.max_bytes = max_message_bytes(inbound.purpose);
         if !inbound.is_member {
             reader.quota = Some(self.non_member_memory.for_address(inbound.address));
@@ -147,7 +148,7 @@ impl Server {
         Ok(())
     }
 
-    /// Builds the handshake response for an admitted caller.
+    /// Builds the handshake response for an accepted caller.
     fn build_welcome(&self, purpose: Purpose) -> std::io::Result<Welcome> {
         let cluster = self.service.cluster_id();
         // A server that has just voted in a bootstrap election has no log yet. It still reports
@@ -192,7 +193,7 @@ impl Server {
     }
 
     /// Validates the caller's handshake message and acquires a connection permit for the caller.
-    fn admit(&self, hello: &Hello, address: IpAddr) -> Result<InboundPeer, Rejection> {
+    fn accept_caller(&self, hello: &Hello, address: IpAddr) -> Result<InboundPeer, Rejection> {
         let Hello { from, purpose, .. } = *hello;
         // An address may have been reused by another server since the caller learned it.
         if let Some(to) = hello.to
@@ -226,7 +227,9 @@ impl Server {
         })
     }
 
-    /// Returns the caller's cluster id if this server has not joined a cluster yet.
+    /// Checks the caller's cluster id. Returns that id if this server has not joined a cluster yet,
+    /// and so may join the caller's. Returns `None` if both are in the same cluster, or if the
+    /// connection ends with the handshake.
     ///
     /// A caller without a cluster id may only make an inquiry or an identity request, which end
     /// with the handshake. This does not hinder bootstrap, since a bootstrapping server creates its
@@ -257,7 +260,8 @@ impl Server {
             logged.clear();
         }
         // During bootstrap, a server can connect before it has the cluster id. It retries by
-        // itself, so that is not worth a warning.
+        // itself, so that rejection is not worth a warning. `insert` returns whether the address is
+        // new.
         if !text.ends_with(NO_CLUSTER_YET) && logged.insert(peer.ip()) {
             tracing::warn!("rejected a Raft connection from {peer}: {text}");
         } else {
@@ -276,7 +280,8 @@ impl ConnectionHandler for Server {
         })
     }
 
-    /// Messages reach openraft without a hand-off between threads, and never queue behind HTTP.
+    /// Serves the connections on openraft's runtime, so that messages reach openraft without a
+    /// hand-off between threads, and never queue behind HTTP.
     fn runtime(&self) -> Option<Handle> {
         Some(self.runtime.clone())
     }

@@ -51,7 +51,8 @@ pub(super) struct Dialler {
 pub(super) struct AcceptedConnection {
     reader: LinkReader,
     writer: LinkWriter,
-    /// Whether the server has a Raft log, and so belongs to a cluster.
+    /// Whether the server belongs to a cluster: it has a Raft log, or has just voted in a bootstrap
+    /// election.
     pub(super) initialized: bool,
 }
 
@@ -64,7 +65,8 @@ struct HandshakenConnection {
 }
 
 impl Dialler {
-    /// Connects and performs the handshake.
+    /// Connects and performs the handshake. `to` is the server that is expected at `address`;
+    /// `None` accepts any server.
     ///
     /// # Errors
     /// [`PeerError::NotSent`].
@@ -102,7 +104,7 @@ impl Dialler {
         let handshaken = self.handshake(address, Some(id), purpose).await?;
         let HandshakenConnection { hello, welcome, .. } = handshaken;
         let Handshake::Supported(Welcome::Identity { info, initialized, proof }) = welcome else {
-            // Report the more specific error, if there is one.
+            // If the server has rejected the request or uses another version, report that instead.
             check_welcome(address, &hello, &welcome)?;
             return Err(dial_error(address, "the response has no identity"));
         };
@@ -156,7 +158,8 @@ impl Dialler {
     }
 }
 
-/// Checks how the server at `address` has responded to `hello`. Returns whether it has a log.
+/// Checks how the server at `address` has responded to `hello`. Fails unless the expected server
+/// has accepted the connection. Returns [`AcceptedConnection::initialized`].
 fn check_welcome(
     address: SocketAddr,
     hello: &Hello,
@@ -192,8 +195,11 @@ type DialOutcome = Result<Arc<Link>, PeerError>;
 
 #[derive(Debug)]
 enum LinkState {
+    /// There is no connection, and no dial in progress.
     Idle,
+    /// The channel holds `None` until the dial has finished.
     Dialling(watch::Receiver<Option<DialOutcome>>),
+    /// The last dial has succeeded. The connection may have closed since then.
     Open(Arc<Link>),
 }
 
@@ -252,6 +258,7 @@ impl Target {
             }
         };
 
+        // The dial task ends without an outcome only if it is cancelled at shutdown.
         let stopped = || PeerError::NotSent("this server is shutting down".to_owned());
         let outcome = dialling.wait_for(Option::is_some).await.map_err(|_| stopped())?.clone();
         outcome.ok_or_else(stopped)?
@@ -304,7 +311,9 @@ impl Target {
             is_proven.then_some(hinted)
         };
         // Try both addresses at once, so that a server that has moved is found without waiting for
-        // a dial timeout.
+        // a dial timeout. `Left` means that the dial to the address in the log has finished first,
+        // `Right` that the check of the address from gossip has. Each comes with the other,
+        // unfinished future.
         match select(pin!(connect_to(address_in_log)), pin!(proven_address)).await {
             Either::Left((Ok(connection), _)) => Ok(connection),
             Either::Left((Err(error), proven_address)) => match proven_address.await {

@@ -1,6 +1,6 @@
 //! Validates a request before the local Raft node acts on it. The request must match the purpose of
-//! its connection, and contain nothing that would break the log or openraft. Its `Vote`, which
-//! names a term and the candidate or leader of that term, must name the sender.
+//! its connection, and contain nothing that would break the log or openraft. A request's `Vote`
+//! consists of a term and the candidate or leader of that term. That server must be the sender.
 //!
 //! openraft trusts the servers of its cluster. Given a message that no correct server could send,
 //! it panics or persists the damage, so such messages are stopped here.
@@ -28,9 +28,9 @@ use crate::types::{
 /// reaches this.
 pub(super) const MAX_TERMS_AHEAD: u64 = 1 << 32;
 /// How many terms a candidate may be ahead. A voter adopts the candidate's term, so each request
-/// can raise the cluster's term by this much. The limit is far lower than `MAX_TERMS_AHEAD`, so
-/// that it takes many such jumps before a server that was offline would reject the cluster's term
-/// on its return.
+/// can raise the cluster's term by this much. A server that was offline would reject the cluster's
+/// term on its return, if that term had risen by more than `MAX_TERMS_AHEAD`. This limit is far
+/// lower, so that such a rise takes many requests.
 const MAX_CANDIDATE_TERMS_AHEAD: u64 = 1 << 16;
 /// How many log entries another server may be ahead. A new server is behind by the whole log, but
 /// no log will grow this long in centuries.
@@ -127,9 +127,9 @@ impl Validator {
         for entry in &request.entries {
             match &entry.payload {
                 EntryPayload::Blank => {}
-                // Accept a command that only a newer release understands. When the command is due
-                // to be applied, Raft stops on this server with a clear error, and applies it after
-                // the upgrade.
+                // `verify` accepts a command that only a newer release understands. When such a
+                // command is due to be applied, Raft stops on this server with a clear error, and
+                // applies the command after the upgrade.
                 EntryPayload::Normal(command) => stored::verify(&command.0).map_err(invalid)?,
                 EntryPayload::Membership(servers) => validate_membership(servers)?,
             }
@@ -138,7 +138,8 @@ impl Validator {
     }
 
     /// Checks that the leader ids (term and server) in `ids` never decrease, and that none is
-    /// greater than the sender's. The same goes for `commit`, at its place in the log.
+    /// greater than the sender's. `commit`, the id of a committed entry, may lie before or after
+    /// the last of `ids`. Its leader id must fit that position.
     fn check_log_ids<'a>(
         &self,
         vote: &Vote,
@@ -194,6 +195,7 @@ impl Validator {
 
     fn check_snapshot(&self, vote: &Vote, meta: &SnapshotMeta) -> io::Result<()> {
         self.check_is_leader(vote)?;
+        // The membership entry of a snapshot is committed, so it is checked like a commit index.
         let membership_id = meta.last_membership.log_id().as_ref();
         self.check_log_ids(vote, meta.last_log_id.iter(), membership_id)?;
         validate_membership(meta.last_membership.membership())

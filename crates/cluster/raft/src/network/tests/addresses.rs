@@ -31,9 +31,9 @@ async fn unused_address() -> SocketAddr {
 }
 
 /// Returns whether a vote request to the follower succeeds when the Raft log lists the follower at
-/// address `logged`.
-async fn gets_vote(network: &mut Network, logged: SocketAddr) -> bool {
-    let mut client = network.new_client(FOLLOWER, &follower(logged)).await;
+/// `address_in_log`.
+async fn gets_vote(network: &mut Network, address_in_log: SocketAddr) -> bool {
+    let mut client = network.new_client(FOLLOWER, &follower(address_in_log)).await;
     let request = VoteRequest::new(candidate(1), None);
     client.vote(request, option()).await.is_ok()
 }
@@ -47,6 +47,7 @@ async fn gossip_address_is_used_after_proof_of_identity() {
     // relaying the real server's proof of identity, so the address is not trusted.
     assert!(!gets_vote(&mut network, unused_address().await).await);
 
+    // Now the follower reports the address that gossip has.
     *fixture.node.peer.lock() = follower(fixture.address);
     assert!(gets_vote(&mut network, unused_address().await).await);
 }
@@ -99,8 +100,10 @@ async fn identity_reports_the_cluster_relation() {
 #[tokio::test]
 async fn check_in_fails_once_a_new_connection_for_forwarding_is_refused() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    // The mock node plays the leader here, although its id is `FOLLOWER`.
     let forwarder = fixture.network.peer_client();
-    // Like a firewall that keeps established connections, this relays one and refuses all others.
+    // Like a firewall that keeps established connections, this relay forwards the first connection
+    // and refuses all later ones.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let leader_address = fixture.address;
@@ -110,9 +113,11 @@ async fn check_in_fails_once_a_new_connection_for_forwarding_is_refused() {
         let mut outgoing = TcpStream::connect(leader_address).await.unwrap();
         drop(tokio::io::copy_bidirectional(&mut incoming, &mut outgoing).await);
     });
+    // The second check-in reuses the connection of the first.
     forwarder.check_in(FOLLOWER, address).await.unwrap();
     forwarder.check_in(FOLLOWER, address).await.unwrap();
 
+    // A read needs a new connection. That fails, which closes the connection for check-ins too.
     let read = forwarder.read_index(FOLLOWER, address, Consistency::Default);
     read.await.unwrap_err();
 
@@ -124,6 +129,7 @@ async fn connection_comes_from_the_source_address_if_that_has_the_peers_family()
     let fixture = Fixture::new(Some(SECRET), Some(SECRET)).await;
     let own = IpAddr::from([127, 0, 0, 77]);
     let ipv6: IpAddr = "fd00::1".parse().unwrap();
+    // The peer has an IPv4 address, so an IPv6 source is ignored and the OS chooses.
     for (source, expected) in [(own, own), (ipv6, IpAddr::from([127, 0, 0, 1]))] {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();

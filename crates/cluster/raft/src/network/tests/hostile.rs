@@ -84,6 +84,7 @@ async fn other_version_is_rejected_with_a_reason() {
         panic!("the connection was accepted");
     };
 
+    // The message names the caller's version, `VERSION + 1`.
     assert!(text.contains("version 3"), "{text}");
     wait_for_close(&mut connection).await;
     fixture.wait_for_rejection(RejectReason::Version).await;
@@ -94,6 +95,7 @@ async fn huge_length_is_rejected_immediately() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
 
+    // A length prefix that announces 4 GiB.
     connection.write_all(&[0xff; 4]).await.unwrap();
 
     wait_for_close(&mut connection).await;
@@ -156,8 +158,8 @@ async fn disconnect_during_a_snapshot_leaves_nothing_behind() {
     // The next snapshot arrives intact.
     let mut client = fixture.client().await;
     let snapshot = snapshot_of("whole");
-    let never = std::future::pending();
-    client.full_snapshot(vote(1), snapshot, never, option()).await.unwrap();
+    let never_cancel = std::future::pending();
+    client.full_snapshot(vote(1), snapshot, never_cancel, option()).await.unwrap();
     assert_eq!(fixture.node.installed.lock().take().unwrap(), b"whole");
 }
 
@@ -215,6 +217,7 @@ async fn handshake_alone_does_not_make_a_server_join_a_cluster() {
     encode_request(&mut bytes, 1, Request::Append(entries(2..=2, 1)));
     connection.write_all(&bytes).await.unwrap();
     wait_for_close(&mut connection).await;
+    // Entry 1 came from the leader. Entry 2 did not reach the node.
     assert_eq!(*fixture.node.appended.lock(), [1]);
 }
 
@@ -224,8 +227,8 @@ async fn server_joins_the_cluster_by_installing_a_snapshot() {
     let mut client = fixture.client().await;
     let snapshot = snapshot_of("whole");
 
-    let never = std::future::pending();
-    let sent = client.full_snapshot(vote(1), snapshot, never, option()).await;
+    let never_cancel = std::future::pending();
+    let sent = client.full_snapshot(vote(1), snapshot, never_cancel, option()).await;
 
     assert_eq!(sent.unwrap().vote, vote(1));
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
@@ -324,9 +327,9 @@ async fn silence_after_the_handshake_times_out() {
 
             let mut rest = Vec::new();
             connection.read_to_end(&mut rest).await.unwrap();
-            let took = start.elapsed().as_secs();
+            let elapsed_secs = start.elapsed().as_secs();
             // The first request must arrive within 10 s, and pings do not count.
-            assert!((9..=11).contains(&took), "{purpose:?}: {took} s");
+            assert!((9..=11).contains(&elapsed_secs), "{purpose:?}: {elapsed_secs} s");
         }
     }
 }
@@ -375,6 +378,7 @@ proptest! {
             }
             bytes.extend(rest);
 
+            // These fail if the server has already closed the connection.
             drop(connection.write_all(&bytes).await);
             drop(connection.shutdown().await);
             wait_for_close(&mut connection).await;

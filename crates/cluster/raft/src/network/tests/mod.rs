@@ -54,13 +54,15 @@ const CLUSTER: u128 = 77;
 const CONFLICT_INDEX: u64 = 666;
 /// `MockNode` responds with a higher vote to entries that follow this index.
 const HIGHER_VOTE_INDEX: u64 = 777;
+/// The term of that higher vote, unless a test changes it.
+const HIGHER_TERM: u64 = 9;
 
 /// Returns a peer named "follower" at `address`.
 fn follower(address: SocketAddr) -> Peer {
     Peer { name: "follower".to_owned(), address }
 }
 
-/// Returns the rejection of a request whose previous entry has this index.
+/// Returns the conflict error for a request whose previous entry has this index.
 fn conflict_at(index: u64) -> AppendError<Types> {
     AppendError::Conflict { log_id: log_id::<Types>(1, LEADER, index), hint: None }
 }
@@ -72,7 +74,9 @@ struct MockNode {
     appended: Mutex<Vec<u64>>,
     /// Requests with entries are answered only while this is `true`.
     unblocked: watch::Sender<bool>,
+    /// The number of requests with entries that have arrived, answered or not.
     appends_started: watch::Sender<usize>,
+    /// The content of the last snapshot that was installed.
     installed: Mutex<Option<Vec<u8>>>,
     /// Why snapshots were not accepted.
     rejections: Mutex<Vec<String>>,
@@ -96,7 +100,7 @@ impl MockNode {
             installed: Mutex::default(),
             rejections: Mutex::default(),
             position: Mutex::default(),
-            higher_term: Mutex::new(9),
+            higher_term: Mutex::new(HIGHER_TERM),
             is_member: Mutex::default(),
             peer: Mutex::new(follower(([127, 0, 0, 1], 1).into())),
         })
@@ -340,8 +344,8 @@ fn deregister_command(node: &str, times: usize) -> Bytes {
 
 /// Returns a command from a newer release, with a body of the given size.
 fn newer_release_command(bytes: usize) -> Bytes {
-    // The stored form of a command: a header with an unknown kind (0xffff), the body's length, the
-    // body, and a checksum.
+    // The stored form of a command: the format (1) and an unknown kind (0xffff), two bytes each,
+    // then the body's length, a body of arbitrary bytes, and a checksum.
     let mut out = vec![1, 0, 0xff, 0xff];
     out.extend(u32::try_from(bytes).unwrap().to_le_bytes());
     out.resize(out.len() + bytes, 7);
@@ -355,8 +359,8 @@ fn option() -> RPCOption {
     RPCOption::new(Duration::from_secs(20))
 }
 
-/// Returns an append request for these indexes, each with a command of about the given size. With a
-/// size of 0, the entries are blank.
+/// Returns an append request of term 1 for these indexes, each with a command of about `bytes`
+/// bytes. With a size of 0, the entries are blank.
 fn entries(indexes: std::ops::RangeInclusive<u64>, bytes: usize) -> AppendEntriesRequest<Types> {
     let previous = indexes.start().checked_sub(1);
     let command = newer_release_command(bytes);
@@ -414,7 +418,7 @@ async fn every_request_gets_its_response() {
     let conflict = client.append_entries(entry_after(CONFLICT_INDEX), option()).await;
     assert_eq!(conflict.unwrap(), Err(conflict_at(CONFLICT_INDEX)));
     let higher = client.append_entries(entry_after(HIGHER_VOTE_INDEX), option()).await;
-    assert_eq!(higher.unwrap(), Err(AppendError::HigherVote(vote(9))));
+    assert_eq!(higher.unwrap(), Err(AppendError::HigherVote(vote(HIGHER_TERM))));
 }
 
 #[tokio::test]
@@ -429,6 +433,7 @@ async fn followers_forward_writes_and_reads() {
     assert!(length > 800_000, "{length}");
     let commands = vec![command(1), busy_command(), large.clone(), large];
     let outcomes = forwarder.propose(FOLLOWER, fixture.address, commands).await.unwrap();
+    // `MockNode` reports each command's length as its index.
     let applied = |index| Ok(Outcome::applied(Index(index)));
     let busy = Err(ProposeError::Busy { limit: 3 });
     assert_eq!(
@@ -458,7 +463,8 @@ async fn appends_are_pipelined_in_order() {
     let mut appended = client.stream_append(input, option()).await.unwrap();
     let mut started = fixture.node.appends_started.subscribe();
     let unblock = async {
-        // Wait until the maximum number of requests is in flight, then let the node answer them.
+        // Wait until the maximum number of requests (64) is in flight, then let the node answer
+        // them.
         drop(started.wait_for(|count| *count == 64).await);
         fixture.node.unblocked.send_replace(true);
         std::future::pending::<()>().await;
@@ -483,6 +489,7 @@ async fn appends_are_pipelined_in_order() {
 async fn a_conflict_ends_the_stream() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
+    // The second request gets a conflict, so the stream yields nothing for the third.
     let requests = [entries(665..=665, 0), entry_after(CONFLICT_INDEX), entries(668..=668, 0)];
 
     let input = futures_util::stream::iter(requests);
@@ -536,11 +543,12 @@ async fn blocked_appends_do_not_block_heartbeats() {
 async fn snapshot_arrives_intact() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
+    // The content varies, so that the comparison detects shifted bytes.
     let bytes: Vec<u8> = (0..50_000_000_u32).map(|offset| offset.to_le_bytes()[1]).collect();
     let snapshot = snapshot_of(bytes.clone());
 
-    let never = std::future::pending();
-    let sent = client.full_snapshot(vote(1), snapshot, never, option()).await;
+    let never_cancel = std::future::pending();
+    let sent = client.full_snapshot(vote(1), snapshot, never_cancel, option()).await;
 
     assert_eq!(sent.unwrap().vote, vote(1));
     assert!(fixture.node.installed.lock().take() == Some(bytes));
@@ -553,14 +561,14 @@ async fn snapshot_transfer_can_be_cancelled() {
     let snapshot = || snapshot_of(vec![1_u8; 5_000_000]);
 
     let closed = openraft::errors::ReplicationClosed::new("enough");
-    let now = std::future::ready(closed);
-    let cancelled = client.full_snapshot(vote(1), snapshot(), now, option()).await;
+    let cancel_now = std::future::ready(closed);
+    let cancelled = client.full_snapshot(vote(1), snapshot(), cancel_now, option()).await;
     assert!(cancelled.unwrap_err().to_string().contains("enough"));
     assert!(fixture.node.installed.lock().is_none());
 
     // The next transfer starts from the beginning.
-    let never = std::future::pending();
-    client.full_snapshot(vote(1), snapshot(), never, option()).await.unwrap();
+    let never_cancel = std::future::pending();
+    client.full_snapshot(vote(1), snapshot(), never_cancel, option()).await.unwrap();
     assert!(fixture.node.installed.lock().is_some());
 }
 
@@ -584,6 +592,7 @@ async fn bootstrap_vote_reserves_the_server_without_joining_the_cluster() {
     client.vote(request, option()).await.unwrap();
     assert_eq!(fixture.node.cluster_id(), None);
 
+    // A candidate of another cluster, without address hints, TLS or a source address.
     let other_network = Network::new(
         LEADER,
         watch::channel(Some(CLUSTER + 1)).1,
@@ -638,6 +647,7 @@ async fn server_is_reached_at_its_new_address() {
 
     let mut client = fixture.client().await;
     client.vote(request(), option()).await.unwrap();
+    // The cached target was given the new address; no second one was created.
     assert_eq!(fixture.network.heartbeat_targets.len(), 1);
 }
 
@@ -655,11 +665,13 @@ async fn rejected_snapshot_is_reported_once() {
             last_membership: openraft::StoredMembership::new(None, membership.unwrap()),
         },
         bytes: 2,
+        // This is not the checksum of the chunk.
         checksum: 0,
     };
 
     link.call(&Request::SnapshotBegin).await.unwrap();
     link.call(&chunk).await.unwrap();
+    // `end` fails on its checksum. The chunk then fails too, but that is not reported.
     for request in [end, chunk] {
         let response = link.call(&request).await.unwrap();
         assert!(matches!(response, Response::Failed(_)), "{response:?}");
@@ -687,6 +699,7 @@ fn outcomes_keep_their_wire_format() {
     ] {
         let read = |bytes| postcard::from_bytes::<Outcome>(bytes);
         assert_eq!(read(bytes).unwrap(), outcome);
+        // No truncated encoding is valid.
         assert!((0..bytes.len()).all(|end| read(&bytes[..end]).is_err()));
         assert_eq!(postcard::to_stdvec(&outcome).unwrap(), bytes);
     }
@@ -699,7 +712,8 @@ fn errors_and_consistency_modes_keep_their_wire_format() {
     }
 
     let limit = Duration::from_secs(5);
-    // In postcard, the variant's index comes first, then its fields. Integers are varints.
+    // In postcard, the variant's index comes first, then its fields. Integers are varints: 300 is
+    // `0xac, 2`. A duration is its seconds and its nanoseconds.
     assert_eq!(encoded(&ProposeError::Busy { limit: 300 }), [0, 0xac, 2]);
     assert_eq!(encoded(&ProposeError::Deadline { limit }), [1, 5, 0]);
     assert_eq!(encoded(&ProposeError::NoLeader), [2]);

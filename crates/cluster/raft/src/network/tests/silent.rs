@@ -46,7 +46,7 @@ async fn stalled_snapshot_is_discarded_and_the_next_is_accepted() {
         assert!(matches!(ack, Response::SnapshotAck), "{ack:?}");
     }
 
-    // Pings from the sender do not extend the timeout.
+    // Pings from the sender do not extend the timeout. These ten span the whole timeout.
     for number in 5..15 {
         tokio::time::sleep(CHUNK_TIMEOUT / 10).await;
         let pong = call(&mut connection, number, Request::Ping).await;
@@ -117,17 +117,18 @@ async fn pings_alone_do_not_keep_a_connection_open() {
 
     let start = clock::now();
     // Always send the start of the next ping too, so that the server always holds a partial
-    // message. It must close the connection anyway.
-    let mut rest = ping(1);
+    // message. The server must close the connection anyway.
+    let mut unsent = ping(1);
     for number in 2_u64.. {
         let next = ping(number);
+        // Three bytes are less than the length prefix.
         let (begin, end) = next.split_at(3);
-        rest.extend_from_slice(begin);
-        let sent = connection.write_all(&rest).await;
+        unsent.extend_from_slice(begin);
+        let sent = connection.write_all(&unsent).await;
         if sent.is_err() || start.elapsed() > 100 * SECOND {
             break;
         }
-        rest = end.to_vec();
+        unsent = end.to_vec();
         tokio::time::sleep(SECOND).await;
     }
 

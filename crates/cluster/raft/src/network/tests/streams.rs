@@ -54,5 +54,6 @@ async fn request_with_only_a_commit_index_gets_its_own_response() {
     let results = client.stream_append(requests, option()).await.unwrap();
 
     let acked = results.map(|result| result.unwrap().unwrap().unwrap().index);
+    // Both responses confirm entry 1, since the second request adds no entry.
     assert_eq!(acked.collect::<Vec<_>>().await, [1, 1]);
 }

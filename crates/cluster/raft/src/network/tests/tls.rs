@@ -11,7 +11,7 @@ use herald_tls::{Tls, TlsConfig};
 use super::*;
 
 /// The name in a server's certificate.
-const SERVERS: &str = "server.dc1.consul";
+const SERVER_NAME: &str = "server.dc1.consul";
 
 /// A service that rejects every call.
 struct NullService;
@@ -85,7 +85,7 @@ impl Authority {
             verify_server_hostname: true,
             ..TlsConfig::default()
         };
-        Tls::load(&config, SERVERS).unwrap()
+        Tls::load(&config, SERVER_NAME).unwrap()
     }
 }
 
@@ -99,8 +99,8 @@ impl Drop for Authority {
 async fn servers_communicate_over_tls() {
     let authority = Authority::new("servers");
     let tls = TlsSettings {
-        leader: Some(authority.tls(SERVERS)),
-        follower: Some(authority.tls(SERVERS)),
+        leader: Some(authority.tls(SERVER_NAME)),
+        follower: Some(authority.tls(SERVER_NAME)),
     };
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
@@ -115,7 +115,7 @@ async fn client_certificate_cannot_use_raft() {
     let authority = Authority::new("client");
     let tls = TlsSettings {
         leader: Some(authority.tls("client.dc1.consul")),
-        follower: Some(authority.tls(SERVERS)),
+        follower: Some(authority.tls(SERVER_NAME)),
     };
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
@@ -130,7 +130,7 @@ async fn client_certificate_cannot_use_raft() {
 #[tokio::test]
 async fn plaintext_cannot_use_raft_when_tls_is_required() {
     let authority = Authority::new("plain");
-    let tls = TlsSettings { leader: None, follower: Some(authority.tls(SERVERS)) };
+    let tls = TlsSettings { leader: None, follower: Some(authority.tls(SERVER_NAME)) };
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
 

@@ -58,13 +58,15 @@ fn append_with(change: impl FnOnce(&mut Entries)) -> Request {
 /// Returns a command with one bit flipped, so that its checksum is wrong.
 fn corrupt_command() -> Bytes {
     let mut bytes = command(1).to_vec();
+    // Any byte of the body, which follows the 8 bytes of the header, would do.
     bytes[20] ^= 1;
     bytes.into()
 }
 
 /// Returns a command of a known kind with an invalid body.
 fn undecodable_command() -> Bytes {
-    // The stored form of a command: the header, a body length of 1, the body (9), then a checksum.
+    // The stored form of a command: the format (1) and the kind (0), two bytes each, a body length
+    // of 1 in four bytes, the body (9), then a checksum.
     let mut out = vec![1, 0, 0, 0, 1, 0, 0, 0, 9];
     let checksum = crc32c::crc32c(&out);
     out.extend(checksum.to_le_bytes());
@@ -79,6 +81,7 @@ async fn invalid_commands_are_not_proposed() {
         corrupt_command(),
         undecodable_command(),
     ];
+    // Each request has a valid command first, so every command must be checked.
     let proposals =
         garbage.map(|last| Request::Propose(vec![Proposal(command(1)), Proposal(last)]));
     assert_rejected(Purpose::Forwarding, proposals.into()).await;
@@ -156,7 +159,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
 async fn server_with_a_log_rejects_a_leader_that_is_too_many_terms_ahead() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     *fixture.node.position.lock() = LogPosition { term: 1, index: 1 };
-    // A leader may be at most 2^32 terms ahead. This term exceeds that limit by one.
+    // A leader may be at most 2^32 terms ahead of the local term, 1. This term is one more.
     let term = 2 + (1 << 32);
     let request = append_with(|request| request.vote = vote(term));
 
@@ -169,7 +172,8 @@ async fn response_with_an_implausible_term_is_rejected() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
 
-    // The request has term 1, so this is the highest plausible term.
+    // A response may be at most 2^32 terms ahead of the request, which has term 1. So this is the
+    // highest plausible term.
     *fixture.node.higher_term.lock() = (1 << 32) + 1;
     let higher = entry_after(HIGHER_VOTE_INDEX);
     let response = client.append_entries(higher.clone(), option()).await;
@@ -267,11 +271,12 @@ async fn impossible_logs_are_rejected() {
         })
     };
     let logs = vec![
-        // Log IDs with a higher term than the sender's.
+        // Log IDs with term 2, which is higher than the sender's term, 1.
         append_with(|request| request.entries[2] = blank(2, 7)),
         append_with(|request| request.prev_log_id = at(2, 4)),
         append_with(|request| request.leader_commit = at(2, 4)),
-        // Terms that decrease as the index increases.
+        // Terms that decrease as the index increases. The entries 5 to 7 have term 1, unless a case
+        // changes it.
         append_in_term_3(|request| request.entries[0] = blank_ent::<Types>(2, LEADER, 5)),
         append_in_term_3(|request| request.leader_commit = Some(log_id::<Types>(2, LEADER, 6))),
         append_in_term_3(|request| {
@@ -280,7 +285,7 @@ async fn impossible_logs_are_rejected() {
             }
             request.leader_commit = Some(log_id::<Types>(1, LEADER, 900));
         }),
-        // Indexes that are not contiguous.
+        // Indexes that are not contiguous: entry 6 is missing, or entry 5 does not follow entry 4.
         append_with(|request| drop(request.entries.remove(1))),
         append_with(|request| request.prev_log_id = None),
         append_with(|request| request.prev_log_id = at(1, 5)),
