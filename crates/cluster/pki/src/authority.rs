@@ -27,8 +27,9 @@ const P256_PRIVATE_KEY_BYTES: usize = 32;
 /// The bytes in one line of PEM, which has 64 characters of base64.
 const PEM_LINE_BYTES: usize = 48;
 
-/// For each type of key, a signature scheme and rcgen's name for it. rcgen lacks P-521, but the name
-/// in a certificate stands only for the hash function, so such a key signs as one of P-384 does.
+/// For each type of key, a signature scheme and rcgen's name for it. rcgen has no name for P-521.
+/// But in a certificate, the name of an ECDSA algorithm identifies only the hash function, not the
+/// curve. So a P-521 key signs with the entry for P-384.
 static SCHEMES: [(SignatureScheme, &SignatureAlgorithm); 4] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
     (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
@@ -55,8 +56,8 @@ impl Authority {
     /// Reads the first certificate of one PEM file, and its key from another.
     ///
     /// # Errors
-    /// A file cannot be read, the key belongs to another certificate, or the certificate has expired
-    /// or is not that of a CA.
+    /// A file cannot be read, the key belongs to another certificate, or the certificate has
+    /// expired or is not that of a CA.
     pub fn read(certificate_file: &Path, key_file: &Path) -> Result<Self, PkiError> {
         let invalid = |reason| PkiError::content(certificate_file, reason);
         let der: CertificateDer<'_> = read_pem("certificate", certificate_file)?;
@@ -81,7 +82,8 @@ impl Authority {
         Self::new(&der, &*key)
     }
 
-    /// Signs as the holder of the certificate `der`, which need not be that of a CA.
+    /// Creates an authority from the certificate `der` and its key. Unlike [`Authority::read`],
+    /// this does not require the certificate of a CA.
     pub(crate) fn new(der: &CertificateDer<'_>, key: &dyn SigningKey) -> Result<Self, PkiError> {
         let (_, certificate) = x509_parser::parse_x509_certificate(der)
             .map_err(|_| rcgen::Error::CouldNotParseCertificate)?;
@@ -113,7 +115,8 @@ impl Authority {
 }
 
 impl CaKey {
-    /// Signs with the first of [`SCHEMES`] that `key` supports. Returns `None` if there is none.
+    /// Creates a key that signs with the first of [`SCHEMES`] that `key` supports. Returns `None`
+    /// if it supports none.
     fn new(key: &dyn SigningKey, public_key: &[u8]) -> Option<Self> {
         for &(scheme, algorithm) in &SCHEMES {
             if let Some(signer) = key.choose_scheme(&[scheme]) {
@@ -140,8 +143,8 @@ impl rcgen::SigningKey for CaKey {
     }
 }
 
-/// Returns the content that all certificates share. Without a `lifetime`, the certificate is valid
-/// from 1975 to 4096, so that no clock can invalidate it.
+/// Returns the content that all certificates share. Without a `lifetime`, the certificate has
+/// rcgen's default validity, from 1975 to 4096, so that no clock can invalidate it.
 pub fn common_params(common_name: &str, lifetime: Option<Duration>) -> CertificateParams {
     let mut params = CertificateParams::default();
     if let Some(lifetime) = lifetime {
@@ -156,9 +159,11 @@ pub fn common_params(common_name: &str, lifetime: Option<Duration>) -> Certifica
     params
 }
 
-/// Returns the content of a CA's certificate. The default name has a random number.
+/// Returns the content of a CA's certificate. Without a `common_name`, the CA gets a name with a
+/// random number.
 pub fn ca_params(common_name: Option<String>, lifetime: Option<Duration>) -> CertificateParams {
-    // Clients find a CA by its name, so two CAs that are trusted during a rotation must differ.
+    // Clients find a CA by its name, so two CAs that are both trusted during a rotation need
+    // different names.
     let name = common_name.unwrap_or_else(|| format!("herald agent CA {}", rand::random::<u64>()));
     let mut params = common_params(&name, lifetime);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -173,8 +178,8 @@ pub(crate) fn agent_params(
     role_name: &str,
     lifetime: Option<Duration>,
 ) -> Result<CertificateParams, PkiError> {
-    // The prefix keeps a node name from passing as a host name with peers that still read those
-    // from the common name.
+    // The prefix keeps a node name from passing as a host name with peers that still read host
+    // names from the common name.
     let mut params = common_params(&format!("node {node}"), lifetime);
     let name = role_name.trim_end_matches('.').try_into()?;
     params.subject_alt_names = vec![SanType::DnsName(name)];
@@ -189,14 +194,17 @@ pub(crate) fn agent_params(
 /// # Errors
 /// The key is of another type.
 pub fn key_pem(key: &KeyPair) -> Result<String, PkiError> {
-    // The fixed parts of the structure, in DER.
+    // The fixed parts of the structure, in DER. First, a sequence of 119 bytes.
     const SEQUENCE_HEADER: &[u8] = b"\x30\x77";
+    // The integer 1, then the header of a string of 32 bytes.
     const VERSION_AND_PRIVATE_KEY_HEADER: &[u8] = b"\x02\x01\x01\x04\x20";
+    // Field 0: the object identifier of P-256, 1.2.840.10045.3.1.7.
     const CURVE: &[u8] = b"\xa0\x0a\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
+    // Field 1: the header of a bit string of 65 bytes, with no unused bits.
     const PUBLIC_KEY_HEADER: &[u8] = b"\xa1\x44\x03\x42\x00";
 
     // PKCS #8 wraps the same structure, but leaves out the curve. So the version and the private
-    // key can be copied from there.
+    // key can be copied from rcgen's PKCS #8 encoding.
     let version_and_private_key = key
         .serialized_der()
         .windows(VERSION_AND_PRIVATE_KEY_HEADER.len() + P256_PRIVATE_KEY_BYTES)
@@ -335,6 +343,7 @@ mod tests {
 
     #[test]
     fn pem_has_lines_of_64_characters() {
+        // One byte more than fits in a line. That byte takes four characters of base64.
         let der = CertificateDer::from(vec![7; 49]);
         let text = certificate_pem(&der);
 

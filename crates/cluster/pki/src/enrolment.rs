@@ -33,8 +33,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: u64 = 4_096;
 /// Maximum size of a response, in bytes. It may hold the server's certificate chain.
 const MAX_RESPONSE_BYTES: u64 = 65_536;
-/// Lifetime of a certificate from `auto_encrypt`. It exceeds the 14 days before expiry at which the
-/// alert rules warn.
+/// Lifetime of a certificate from `auto_encrypt`. It is 30 days. The alert rules warn 14 days
+/// before a certificate expires, so a new certificate must last longer than that.
 pub const AUTO_ENCRYPT_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
 /// The credential with which an agent requests a certificate.
@@ -49,7 +49,8 @@ pub enum Credential {
 #[derive(Serialize, Deserialize)]
 struct Request {
     node: String,
-    /// The agent's public key, as a base64 `SubjectPublicKeyInfo`. A server has no use for it.
+    /// The agent's public key, as a base64 `SubjectPublicKeyInfo`. It is ignored if the agent
+    /// enrols as a server, since a server signs its own certificate.
     public_key: String,
     credential: Credential,
 }
@@ -58,7 +59,8 @@ struct Request {
 enum Response {
     /// A client agent's certificate chain, in PEM.
     Certificate(String),
-    /// For a server: the CA's key in PEM, and the generation of join secrets.
+    /// For an agent that enrols as a server: the CA's key in PEM, and the oldest generation of join
+    /// secrets that the new server may accept.
     Authority { key: String, generation: u32 },
     /// The join secret is not valid, and never will be.
     Refused(String),
@@ -83,8 +85,8 @@ pub enum EnrolError {
     Files(#[from] PkiError),
 }
 
-/// Asks the server at `address`, which `tls` verifies, for credentials and saves them in `store`. A
-/// client agent gets its certificate. A server gets the CA's key, for
+/// Enrols the agent `node` with the server at `address`, and saves the result in `store`. `tls`
+/// verifies that server. A client agent gets its certificate. A server gets the CA's key, for
 /// [`Store::issue_own_certificate`].
 ///
 /// # Errors
@@ -125,7 +127,8 @@ pub type Refusal = Box<dyn std::error::Error + Send + Sync>;
 
 /// Decides whether the holder of an ACL token may have a certificate.
 pub trait Permit: Send + Sync + 'static {
-    /// Returns why `token` may not act as `node`, if it may not.
+    /// Checks that `token` may act as `node`. `None` is an anonymous request. The error says why
+    /// the token may not.
     fn check<'a>(
         &'a self,
         token: Option<&'a str>,
@@ -135,8 +138,8 @@ pub trait Permit: Send + Sync + 'static {
 
 /// The signing identity and the authorization that a server needs for `auto_encrypt`.
 pub struct Delegation {
-    /// The server's own TLS. It signs with the certificate in use, because peers may not accept the
-    /// one that is in the files.
+    /// The server's own TLS. The server signs with the certificate that this has in use. The files
+    /// may hold another certificate, which peers may not accept.
     pub tls: Tls,
     /// Authorizes each request.
     pub permit: Box<dyn Permit>,
@@ -171,7 +174,8 @@ impl Issuer {
         })
     }
 
-    /// Answers a request whose token, if it has one, is authorized. Does blocking I/O.
+    /// Answers a request. If the request has a token, the caller has already authorized it. Does
+    /// blocking I/O.
     fn issue(&self, request: &Request) -> Result<Response, PkiError> {
         match &request.credential {
             Credential::Proof(proof) => self.issue_for_proof(request, proof),
@@ -198,19 +202,20 @@ impl Issuer {
         match proof.role {
             Role::Server => {
                 let key = read_text(&store.ca_key_file())?;
-                // The proof's generation is the newer one if this server has not learned of a
-                // rotation yet.
+                // Send the proof's generation rather than `current_generation`. The proof's is
+                // newer if this server has not learned of a rotation yet.
                 Ok(Response::Authority { key, generation: proof.generation })
             }
             Role::Client => {
-                let certificate = self.sign(request, &store.authority()?, None)?;
+                let unlimited_lifetime = None;
+                let certificate = self.sign(request, &store.authority()?, unlimited_lifetime)?;
                 Ok(Response::Certificate(certificate))
             }
         }
     }
 
-    /// Answers an agent that uses `auto_encrypt`. The server signs with its own certificate, which
-    /// therefore follows in the chain.
+    /// Answers an agent that uses `auto_encrypt`. The server signs with its own certificate, so the
+    /// response has the server's chain after the new certificate.
     fn issue_for_token(&self, request: &Request) -> Result<Response, PkiError> {
         let Some(delegation) = &self.delegation else {
             return Ok(failed("the server does not set auto_encrypt.allow_tls"));
@@ -219,6 +224,7 @@ impl Issuer {
             return Ok(failed("the server has no certificate yet"));
         };
 
+        // The first certificate of a chain is the server's own.
         let authority = Authority::new(&identity.cert[0], &*identity.key)?;
         let mut chain = self.sign(request, &authority, Some(AUTO_ENCRYPT_LIFETIME))?;
         chain.extend(identity.cert.iter().map(certificate_pem));
@@ -273,7 +279,8 @@ impl Handler {
 
         let response = self.respond(request).await;
         match &response {
-            // Every agent with `auto_encrypt` comes back regularly, which would flood the log.
+            // Every agent with `auto_encrypt` renews its certificate regularly, so a higher level
+            // would flood the log.
             Response::Certificate(_) if !has_secret => {
                 tracing::debug!("signed for {node:?} at {ip}");
             }
@@ -337,7 +344,7 @@ mod tests {
 
     const SERVER_NAME: &str = "server.dc1.consul";
 
-    /// Lets a token act as the node whose name it is.
+    /// Lets a token act as a node if the token equals the node's name.
     struct OwnName;
 
     impl Permit for OwnName {
@@ -388,11 +395,13 @@ mod tests {
             let address = listener.local_addr()?;
             let serve = async {
                 let (mut plain, peer) = listener.accept().await.unwrap();
+                // The protocol byte is sent twice: before the TLS handshake, and again inside TLS.
                 assert_eq!(plain.read_u8().await.unwrap(), protocol::ENROLMENT);
                 let mut secure = self.tls.for_enrolment().accept(plain).await.unwrap();
                 assert_eq!(secure.read_u8().await.unwrap(), protocol::ENROLMENT);
                 let handler = self.issuer().into_handler();
                 handler.serve(Box::new(secure), peer).await;
+                // Never finish, so that the `select!` below waits for `enrol`.
                 std::future::pending::<()>().await;
             };
 
@@ -442,6 +451,7 @@ mod tests {
     #[tokio::test]
     async fn server_secret_gets_the_ca_key_and_may_be_ahead_of_the_server() {
         let server = Server::create();
+        // The proof has generation 3, while the server is still at generation 0.
         let joined = server.admit("s2", server.proof(Role::Server, 3)).await.unwrap();
         assert_eq!(joined.read("ca-key.pem"), server.agent.read("ca-key.pem"));
         assert_eq!(joined.store.generation().unwrap(), 3);
@@ -451,6 +461,7 @@ mod tests {
     async fn rotated_or_foreign_secret_is_refused_for_good() {
         let server = Server::create();
         server.agent.store.advance_to(1).unwrap();
+        // Generation 0 is now too old. The second proof is current, but is of another cluster.
         for (credential, expected) in [
             (server.proof(Role::Server, 0), "the join secret has been rotated"),
             (Server::create().proof(Role::Server, 1), "the join secret is not valid"),

@@ -27,7 +27,7 @@ pub enum PkiError {
     Content {
         /// The file.
         path: PathBuf,
-        /// What is wrong, as a predicate.
+        /// What is wrong. It follows the path in the message, as in "ca.pem has expired".
         reason: String,
     },
     /// A key or certificate cannot be created.

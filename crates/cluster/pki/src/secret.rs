@@ -1,8 +1,8 @@
 //! Join secrets, and everything that is derived from the key of a closed cluster's CA.
 //!
-//! A join secret is one line of six fields, separated by dots: `herald1`, the role, the generation,
-//! and then in URL-safe base64 an HMAC of role and generation, the gossip key and the CA's
-//! certificate.
+//! A join secret is one line: `herald1.ROLE.GENERATION.MAC.GOSSIP_KEY.CA_CERTIFICATE`. The
+//! generation is the number of rotations before the secret was made. `MAC` is an HMAC of the role
+//! and the generation. The last three fields are in URL-safe base64.
 
 use std::str::FromStr;
 
@@ -16,7 +16,8 @@ use herald_runtime::keyring::Key;
 
 /// The first field, which names the format.
 const PREFIX: &str = "herald1";
-/// Takes the place of the role in the HMAC of an announcement.
+/// The purpose that is signed in the announcement of a rotation ([`RootKey::announce`]). A proof
+/// signs its role instead, so neither can pass for the other.
 const ANNOUNCEMENT: &str = "rotation";
 /// The size of each derived key, in bytes.
 const DERIVED_KEY_BYTES: usize = 32;
@@ -40,6 +41,7 @@ pub struct Proof {
     pub role: Role,
     /// The number of rotations before the secret was made.
     pub generation: u32,
+    /// The HMAC of the role and the generation, in URL-safe base64.
     #[debug(skip)]
     mac: String,
 }
@@ -82,7 +84,8 @@ impl FromStr for JoinSecret {
         };
 
         let authority = CertificateDer::from(decode(authority).ok_or(SecretError)?);
-        // The certificate comes last, so this also detects a secret that was cut short.
+        // Adding the certificate to an empty store checks that it can be parsed. The certificate is
+        // the last field, so this also detects a secret that was cut short.
         RootCertStore::empty().add(authority.clone()).map_err(|_| SecretError)?;
 
         let proof = Proof {
@@ -99,6 +102,7 @@ impl FromStr for JoinSecret {
 /// The keys that every server derives from the CA's private key, with HKDF (RFC 5869).
 #[derive(Debug)]
 pub struct RootKey {
+    /// Signs proofs and announcements.
     mac_key: hmac::Key,
     gossip_key: Key,
 }
@@ -112,7 +116,8 @@ impl RootKey {
         }
     }
 
-    /// Returns the cluster's first gossip key.
+    /// Returns the gossip key with which the cluster was created. `herald keyring` may have
+    /// replaced it since.
     pub fn gossip_key(&self) -> Key {
         self.gossip_key.clone()
     }

@@ -4,6 +4,8 @@
 //! |---|---|---|
 //! | `ca.pem` | all agents of a closed cluster | the CA's certificate |
 //! | `agent.pem` | all agents that have joined | the agent's certificate chain and key |
+//! | `https.pem` | agents with `auto_encrypt` | the certificate chain and key for HTTPS |
+//! | `https-ca.pem` | agents with `auto_encrypt` | the roots that HTTPS clients need |
 //! | `ca-key.pem` | servers | the CA's key |
 //! | `generation` | servers | the number of rotations |
 //! | `client.secret`, `server.secret` | servers | the join secrets, for operators to copy; never read |
@@ -26,6 +28,8 @@ use crate::secret::{JoinSecret, Role, RootKey};
 
 /// The user ID of root.
 const ROOT_UID: u32 = 0;
+/// The generation of a new cluster's join secrets, before any rotation.
+const FIRST_GENERATION: u32 = 0;
 
 /// A directory of issued files. It is created when the first file is written.
 #[derive(Clone, Debug)]
@@ -35,7 +39,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Refers to `directory`. `keyring_file` is where the LAN pool saves its gossip keys, if it does.
+    /// Creates a store for `directory`, without touching the disk. `keyring_file` is where the LAN
+    /// gossip pool saves its keys; that file need not exist.
     pub fn new(directory: PathBuf, keyring_file: PathBuf) -> Self {
         Self { directory, keyring_file }
     }
@@ -55,12 +60,14 @@ impl Store {
         self.directory.join("agent.pem")
     }
 
-    /// Returns the path of the certificate for HTTPS that `auto_encrypt` gets, with its key.
+    /// Returns the path of the HTTPS certificate and its key. The agent gets that certificate
+    /// through `auto_encrypt`.
     pub fn https_file(&self) -> PathBuf {
         self.directory.join("https.pem")
     }
 
-    /// Saves the certificate for HTTPS, and in `https-ca.pem` the roots that its clients need.
+    /// Saves the certificate for HTTPS, and saves the roots that HTTPS clients need to verify it in
+    /// `https-ca.pem`.
     ///
     /// # Errors
     /// [`PkiError`].
@@ -93,12 +100,12 @@ impl Store {
     pub fn create_authority(&self) -> Result<(), PkiError> {
         let key = crate::generate_key()?;
         let certificate = ca_params(None, None).self_signed(&key)?;
-        self.save_authority(&key_pem(&key)?, 0)?;
+        self.save_authority(&key_pem(&key)?, FIRST_GENERATION)?;
         // This file marks the cluster as created, so it comes last.
         self.write(&self.ca_file(), &certificate.pem())
     }
 
-    /// Makes the CA in two PEM files that of a new cluster.
+    /// Creates a new cluster with an existing CA, whose certificate and key are in two PEM files.
     ///
     /// # Errors
     /// [`PkiError`]. If the files are not a CA with its key, nothing is written.
@@ -110,18 +117,19 @@ impl Store {
         // Validate both files before anything is written.
         Authority::read(certificate_file, key_file)?;
 
-        self.save_authority(&read_text(key_file)?, 0)?;
+        self.save_authority(&read_text(key_file)?, FIRST_GENERATION)?;
         let certificate: CertificateDer<'_> = read_pem("certificate", certificate_file)?;
         self.write(&self.ca_file(), &certificate_pem(&certificate))
     }
 
-    /// Saves the CA's key, and the generation without which the key would admit old secrets.
+    /// Saves the CA's key and the generation of join secrets. The key alone is not enough to check
+    /// a secret: only the generation shows that a secret has been rotated.
     pub(crate) fn save_authority(&self, key: &str, generation: u32) -> Result<(), PkiError> {
         self.write(&self.generation_file(), &format!("{generation}\n"))?;
         self.write(&self.ca_key_file(), key)
     }
 
-    /// Saves the CA in `secret` as that of the agent's cluster.
+    /// Saves the CA's certificate from `secret`, so that the agent trusts that cluster.
     ///
     /// # Errors
     /// [`PkiError::Content`] if the agent already belongs to another cluster.
@@ -188,7 +196,8 @@ impl Store {
         text.trim().parse().map_err(|_| PkiError::content(&path, "does not contain a number"))
     }
 
-    /// Invalidates the join secrets before `generation`, and writes the current ones.
+    /// Invalidates the join secrets that are older than `generation`, and writes the current ones.
+    /// The saved generation never decreases.
     ///
     /// # Errors
     /// [`PkiError`].
@@ -236,7 +245,8 @@ impl Store {
         let mut file =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary)?;
 
-        // If root runs the command, the agent's user must still be able to read the file.
+        // Give the file to the owner of the directory, so that the agent's user can still read it
+        // after root has run `herald join-secret`.
         let owner = self.directory.metadata()?.uid();
         if file.metadata()?.uid() == ROOT_UID && owner != ROOT_UID {
             fchown(&file, Some(owner), None)?;
@@ -285,6 +295,7 @@ mod tests {
     fn failed_write_leaves_no_temporary_file() {
         let agent = Agent::empty();
         let store = &agent.store;
+        // A directory at the file's path makes the rename fail. It must remain the only entry.
         fs::create_dir_all(store.ca_file()).unwrap();
         assert_error(store.write(&store.ca_file(), "text"), "cannot write");
         assert_eq!(store.directory.read_dir().unwrap().count(), 1);
@@ -377,6 +388,7 @@ mod tests {
         let derived = server.store.root_key().unwrap().gossip_key();
         assert_eq!(secret(&server, Role::Client).gossip_key, derived);
 
+        // The first key of a keyring is the primary one.
         let keys: [[u8; 32]; 2] = rand::random();
         let encoded = keys.map(|key| data_encoding::BASE64.encode(&key));
         server.write("keyring", &serde_json::to_string(&encoded).unwrap());

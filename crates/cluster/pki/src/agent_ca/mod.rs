@@ -1,7 +1,8 @@
-//! The certificates of the CA that signs for Consul's `auto_encrypt` protocol. The servers keep this
-//! CA in the replicated state, so everything here takes and returns PEM.
+//! The certificates of the CA that signs for Consul's `auto_encrypt` protocol. The servers keep
+//! this CA in the replicated state, so everything here takes and returns PEM.
 //!
-//! **Invariant**: a certificate has an agent's SPIFFE ID, is no CA, and has no name of a server.
+//! **Invariant**: an issued certificate has an agent's SPIFFE ID (a `spiffe://` URI that names the
+//! agent), is not that of a CA, and has no server's name.
 //!
 //! Source: certificates and calls of Consul 1.8.7.
 
@@ -30,7 +31,7 @@ use crate::error::PkiError;
 
 /// Lifetime of a new root: ten years, as in Consul.
 const ROOT_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
-/// A `Timestamp` counts milliseconds, and a certificate seconds.
+/// A `Timestamp` counts milliseconds, whereas the times in a certificate count seconds.
 const MILLIS_PER_SECOND: u64 = 1_000;
 
 /// The details of a certificate that Consul's agents receive. Binary values are written as
@@ -60,7 +61,7 @@ pub struct NewRoot {
 /// The domains and the datacenter to which an agent belongs.
 #[derive(Clone, Copy, Debug)]
 pub struct Realm<'a> {
-    /// The host in SPIFFE IDs.
+    /// The host part of the cluster's SPIFFE IDs.
     pub trust_domain: &'a str,
     /// The datacenter.
     pub datacenter: &'a str,
@@ -123,9 +124,11 @@ impl NewRoot {
 }
 
 impl Signer {
-    /// Finds the certificate of `key` among `intermediates` and `root`. Returns `None` if there is
-    /// none that can sign, or if it would expire before a certificate that it signs now. Other
-    /// intermediates that would do so are left out of the chains.
+    /// Creates a signer from `key` and its certificate, which is `root` or one of `intermediates`.
+    ///
+    /// That certificate must be able to sign, and must not expire before a certificate that is
+    /// issued now. Returns `None` if there is no such certificate. Intermediates that expire that
+    /// early are also left out of the issued chains.
     pub fn load(root: &str, intermediates: &[String], key: &str) -> Option<Self> {
         let key_der = PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?;
         let signing_key = load_key(&key_der)?;
@@ -139,13 +142,14 @@ impl Signer {
             let Some(Summary { key_id, .. }) = Summary::of(candidate) else {
                 continue;
             };
-            // Without a key identifier, agents would take each certificate to be outdated.
+            // Without a key identifier, Consul's agents would take each issued certificate to be
+            // outdated (see `Signer::key_id`).
             if key_id.is_empty() || authority.expiry() < needed_until_secs.cast_signed() {
                 continue;
             }
 
-            // After a rotation, Consul keeps a cross-signed certificate that is valid for a few
-            // days.
+            // Leave out intermediates that expire too early. After a rotation of its CA, Consul
+            // keeps a cross-signed certificate that is valid for only a few days.
             let lasting = intermediate_pems.filter(|pem| is_valid_until(pem, needed_until_secs));
             return Some(Self { authority, key_id, intermediates: join_pem(lasting) });
         }
@@ -153,12 +157,13 @@ impl Signer {
     }
 
     /// Returns the authority key identifier of the certificates that this signs. Consul's agents
-    /// renew a certificate that has another one.
+    /// renew a certificate that has a different identifier.
     pub fn key_id(&self) -> &str {
         &self.key_id
     }
 
-    /// Issues a certificate for RPC as a client, and for HTTPS. The caller has authorized the node.
+    /// Issues a certificate with which an agent makes RPC calls and serves HTTPS. The caller must
+    /// have authorized `request.node`.
     ///
     /// # Errors
     /// [`PkiError::Create`].
@@ -216,6 +221,7 @@ fn colon_hex(bytes: &[u8]) -> String {
     pairs.join(":")
 }
 
+/// Converts a time in a certificate. A time before the Unix epoch becomes the epoch.
 fn timestamp(time: ASN1Time) -> Timestamp {
     let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
     Timestamp(seconds.saturating_mul(MILLIS_PER_SECOND))

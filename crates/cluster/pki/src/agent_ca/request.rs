@@ -35,7 +35,7 @@ pub enum RequestError {
     /// It cannot be parsed.
     #[error("the CSR is not a certificate request in PEM format")]
     Malformed,
-    /// Its key is not supported, or has not signed it.
+    /// The request's key is not supported, or the request is not signed by that key.
     #[error("the CSR must be signed by its own key: RSA, Ed25519, or ECDSA on P-256 or P-384")]
     Key,
     /// It does not name exactly one agent.
@@ -85,16 +85,18 @@ impl SigningRequest {
         Ok(Self { node, key, dns_names, addresses })
     }
 
-    /// Removes the DNS names that could pass as a server's, and returns them. Consul's agents accept
-    /// a server whose certificate is from this CA, so only its name keeps a client from posing as
-    /// one. `domain` is the cluster's DNS domain, such as `consul.`.
+    /// Removes the DNS names that could pass as a server's, and returns them. `domain` is the
+    /// cluster's DNS domain, such as `consul.`.
+    ///
+    /// Consul's agents accept a server whose certificate is from this CA. So only the names in a
+    /// client agent's certificate keep that agent from posing as a server.
     pub(super) fn remove_reserved_names(&mut self, domain: &str) -> Vec<String> {
         self.dns_names.extract_if(.., |name| is_reserved(name, domain)).collect()
     }
 }
 
-/// Creates the request of the agent `node`, in PEM. The server fills in the trust domain and the
-/// datacenter.
+/// Creates the request of the agent `node`, in PEM. The request's SPIFFE ID has placeholders for
+/// the trust domain and the datacenter, which the server fills in when it signs.
 ///
 /// # Errors
 /// [`PkiError::Create`], if a DNS name is not ASCII.
@@ -137,8 +139,9 @@ fn parse_address(bytes: &[u8]) -> Result<IpAddr, RequestError> {
     Ok(v6.into())
 }
 
-/// Returns whether `name` is a wildcard, is no host name, or has the label `server` within `domain`.
-/// The latter covers `server.DATACENTER.DOMAIN` for all datacenters, and the names below those.
+/// Returns whether `name` is a wildcard, is not a valid host name, or ends with `domain` and has
+/// the label `server`. The last case covers `server.DATACENTER.DOMAIN` for all datacenters, and the
+/// names below those.
 fn is_reserved(name: &str, domain: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let name = name.trim_end_matches('.').to_ascii_lowercase();
@@ -149,7 +152,8 @@ fn is_reserved(name: &str, domain: &str) -> bool {
     name.ends_with(&domain) && name.split('.').any(|label| label == "server")
 }
 
-/// The characters of a node name that are escaped in a SPIFFE ID.
+/// The characters of a node name that are escaped in a SPIFFE ID: all but letters, digits, `-`, `.`
+/// and `_`.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 pub(super) fn spiffe_id(trust_domain: &str, datacenter: &str, node: &NodeName) -> String {
@@ -201,6 +205,7 @@ mod tests {
     fn address_is_of_ipv4_or_ipv6() {
         let addresses = ["10.0.0.1", "2001:db8::1"].map(|text| text.parse::<IpAddr>().unwrap());
         assert_eq!(SigningRequest::parse(&request_for(&addresses)).unwrap().addresses, addresses);
+        // An address has 4 or 16 bytes.
         assert_eq!(parse_address(&[0; 8]), Err(RequestError::Malformed));
     }
 

@@ -11,6 +11,9 @@ use crate::fixtures::{Agent, assert_signed_by, certificates};
 
 const REALM: Realm<'static> =
     Realm { trust_domain: "trust.consul", datacenter: "dc1", dns_domain: "consul." };
+/// A CA with this lifetime expires before the certificates that it would sign.
+const ONE_DAY: Duration = Duration::from_secs(86_400);
+const MILLIS_PER_DAY: u64 = 86_400_000;
 
 /// Returns the authority key identifier of `certificate`, written as `0a:1b:…`.
 fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<String> {
@@ -33,6 +36,7 @@ fn certificate_has_the_requested_names_but_none_of_a_server() {
         "*.dc1.consul",
         "server.dc1.consul\0.example",
     ];
+    // This name is allowed, because it is outside the cluster's domain.
     let mut names = vec!["server.example".to_owned()];
     names.extend(reserved.map(String::from));
     let node: NodeName = "my node".parse().unwrap();
@@ -91,7 +95,7 @@ fn signer_needs_a_lasting_certificate_for_its_key() {
     assert_eq!(signer.key_id(), expected);
 
     let key = generate_key().unwrap();
-    let params = ca_params(None, Some(Duration::from_secs(86_400)));
+    let params = ca_params(None, Some(ONE_DAY));
     let expiring = params.self_signed(&key).unwrap().pem();
     assert!(Signer::load(&expiring, &[], &key_pem(&key).unwrap()).is_none());
 }
@@ -100,7 +104,7 @@ fn signer_needs_a_lasting_certificate_for_its_key() {
 fn chain_has_no_intermediate_that_expires_before_the_certificate() {
     let root = NewRoot::create().unwrap();
     let key = generate_key().unwrap();
-    let params = ca_params(None, Some(Duration::from_secs(86_400)));
+    let params = ca_params(None, Some(ONE_DAY));
     let expiring = params.self_signed(&key).unwrap().pem();
     let lasting = NewRoot::create().unwrap().certificate;
     let intermediates = [expiring, lasting];
@@ -127,8 +131,9 @@ fn summary_has_the_identifiers_and_the_validity() {
         fingerprint: colon_hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, certificate.der()).as_ref()),
         serial_number: "0a:1b".to_owned(),
         key_id: "01:ff".to_owned(),
+        // A time before 1970 becomes 0.
         not_before: Timestamp(0),
-        not_after: Timestamp(86_400_000),
+        not_after: Timestamp(MILLIS_PER_DAY),
     };
     assert_eq!(Summary::of(&certificate.pem()), Some(expected));
     assert_eq!(Summary::of("text"), None);
@@ -138,7 +143,7 @@ fn summary_has_the_identifiers_and_the_validity() {
 fn root_lasts_ten_years_and_what_it_signs_30_days() {
     let days = |pem: &str| {
         let summary = Summary::of(pem).unwrap();
-        (summary.not_after.0 - summary.not_before.0) / 86_400_000
+        (summary.not_after.0 - summary.not_before.0) / MILLIS_PER_DAY
     };
     let root = NewRoot::create().unwrap();
     let signer = Signer::load(&root.certificate, &[], &root.key).unwrap();
