@@ -1,4 +1,4 @@
-//! The scratch space of a worker thread. It is reused for every query, so that none allocates.
+//! The scratch space of a worker thread. It is reused for every query, so that no query allocates.
 
 use std::net::IpAddr;
 
@@ -23,12 +23,12 @@ pub(crate) struct Buffers {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Glue {
     pub(crate) target: NameSpan,
-    /// The target's addresses, IPv4 first. Both are `None` if the target is a host name that must
-    /// still be resolved.
+    /// The target's addresses. If it has two, IPv4 is first. Both are `None` if the target is a
+    /// host name that must still be resolved.
     pub(crate) addresses: [Option<IpAddr>; 2],
     /// The instance's position among the service's eligible instances.
     pub(crate) position: usize,
-    /// The memory address of its node's view, which serves as the node's identity.
+    /// The memory address of the view of the instance's node, which serves as the node's identity.
     pub(crate) node: usize,
     /// Whether the target is the name of that node.
     pub(crate) is_node: bool,

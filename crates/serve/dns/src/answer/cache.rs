@@ -23,7 +23,8 @@ const MAX_SLOTS: usize = 65_536;
 /// Factor by which the table grows when a set is full.
 const GROWTH_FACTOR: usize = 4;
 
-/// A view that does not change while it is held.
+/// A view that does not change while it is held. The `Option` is `None` if the slot was empty,
+/// which is never so for a view that the cache returns.
 pub(crate) type View<V> = Guard<Option<Arc<V>>>;
 
 /// A cached slot with the key and TTL of its name.
@@ -46,8 +47,8 @@ pub(crate) struct Found<'a, V> {
 /// How much of one view the DNS token may read. The cache is cleared when that token changes.
 #[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct Decision<V> {
-    /// The view that was evaluated. A weak reference keeps its address unique without keeping its
-    /// records in memory.
+    /// The view that was evaluated. `apply` recognizes it by its address. The weak reference keeps
+    /// another view from getting that address, without keeping the records in memory.
     #[default(Weak::new())]
     source: Weak<V>,
     #[default(Visible::Nothing)]
@@ -67,7 +68,7 @@ pub(crate) enum Visible<V> {
 pub(crate) struct SlotCache<V> {
     entries: Vec<Option<Entry<V>>>,
     seed: u64,
-    /// The position within a set that was evicted last.
+    /// The way (the position within a set) whose entry was evicted last.
     victim: usize,
 }
 
@@ -177,8 +178,9 @@ impl<V> SlotCache<V> {
 }
 
 impl<V> Decision<V> {
-    /// Returns the visible part of `view`, and sets `is_filtered` if that is only a part. Calls
-    /// `evaluate` if the view has changed since the last call.
+    /// Returns the visible part of `view`, or `None` if all of it is hidden. Sets `is_filtered` if
+    /// some of it is visible and some hidden. Calls `evaluate` if the view has changed since the
+    /// last call.
     #[inline]
     pub(crate) fn apply(
         &mut self,

@@ -3,11 +3,11 @@
 use herald_store::Reader;
 use herald_store::partial::{AbsentNames, CatalogKey, Presence};
 
-/// How complete the in-memory catalog is, and what a worker needs if it is not.
+/// How complete the in-memory catalog is, and what a worker needs to answer from an incomplete one.
 #[derive(Debug)]
 pub(crate) struct Completeness {
     pub(crate) mode: CatalogMode,
-    /// The names that servers have resolved for this query.
+    /// The names that servers have looked up for this query, each with whether it exists.
     pub(super) resolved_names: Vec<(CatalogKey, Presence)>,
     /// A copy of the query, in case it is needed after the answer has overwritten it.
     pub(crate) saved_query: Vec<u8>,

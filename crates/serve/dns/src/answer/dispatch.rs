@@ -27,9 +27,9 @@ pub(super) fn deny_recursion(buffer: &mut [u8], action: Action) {
 
 impl Exchange<'_> {
     /// Returns whether the query is for the apex of the zone in the `domain` setting, and this
-    /// server can transfer that zone to secondaries. Until the Raft leader has published a first
-    /// version of the zone, this returns false for SOA queries, which are then answered as on any
-    /// other agent.
+    /// agent is a server that can transfer that zone to secondaries. If so, the query goes to the
+    /// `Primary`. Until the Raft leader has published a first version of the zone, this returns
+    /// false for SOA queries, which are then answered as on any other agent.
     #[cold]
     pub(super) fn is_for_primary(&self, state: &WorkerState, zone_match: ZoneMatch<'_>) -> bool {
         let is_published = || state.catalog.peek(|replicated| replicated.zone.version().is_some());
@@ -66,16 +66,16 @@ impl Exchange<'_> {
         let Action::Send(length) = action else {
             return action;
         };
-        let [_, _, flags, code, ..] = buffer else {
+        let [_, _, third_byte, fourth_byte, ..] = buffer else {
             return action;
         };
 
         // An external target needs the recursors, which the client must both request (RD) and be
         // allowed to use.
         let is_resolvable = target == PendingAlias::Internal
-            || (flags & RECURSION_DESIRED != 0 && self.may_recurse());
+            || (third_byte & RECURSION_DESIRED != 0 && self.may_recurse());
         // SERVFAIL may have replaced the answer since the alias was written.
-        let is_noerror = code & RCODE_MASK == Rcode::NoError as u8;
+        let is_noerror = fourth_byte & RCODE_MASK == Rcode::NoError as u8;
 
         if is_resolvable
             && is_noerror

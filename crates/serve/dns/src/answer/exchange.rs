@@ -108,7 +108,8 @@ impl Exchange<'_> {
     }
 }
 
-/// Returns the extended errors of an answer: one if it is stale, and at most one about its content.
+/// Returns the extended errors of an answer. The first is set if the answer is stale, and the
+/// second if there is something to report about its content.
 #[inline]
 fn error_codes(query: &QueryState, outcome: Outcome) -> [Option<EdeCode>; 2] {
     let staleness = match outcome.rcode {

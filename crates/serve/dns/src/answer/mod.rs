@@ -64,7 +64,9 @@ use crate::wire::question::{CLASS_ANY, CLASS_IN, HEADER_BYTES, Packet, QuestionB
 /// scratch space.
 #[derive(Debug)]
 pub struct Responder {
+    /// Yields the agent's current settings. A reload shows as a difference from `settings`.
     latest_settings: arc_swap::Cache<Arc<ArcSwap<Settings>>, Arc<Settings>>,
+    /// The settings that the caches in `state` and `remotes` were built with.
     settings: Arc<Settings>,
     freshness: Arc<Freshness>,
     tap: Tap,
@@ -170,7 +172,7 @@ fn summarize(qtype: u16, query: &QueryState, action: Action) -> QuerySummary {
     QuerySummary {
         qtype: Some(qtype),
         stale: query.stale,
-        // The slow path builds a new answer, and counts that one.
+        // If the query goes to the slow path, this answer is discarded and must not be counted.
         partial: query.is_partial && action != Action::SlowPath,
         failed_over: query.failed_over.is_some(),
         guarded: query.guard.is_some(),
@@ -256,7 +258,8 @@ impl Exchange<'_> {
         }
 
         // Fetching again cannot help if there is no upstream (no server to ask), or if a server
-        // already confirmed the name and the name was then evicted from this agent's cache.
+        // already confirmed the name and the name was then evicted from this agent's cache. The
+        // second case is the only way to get here without `is_name_missing`.
         let is_fetch_futile =
             self.results.is_some_and(|results| results.no_upstream) || !is_name_missing;
         if !is_fetch_futile {
@@ -315,7 +318,7 @@ impl Exchange<'_> {
     ) -> Action {
         let zone_start = self.name.label_count() - zone.label_count;
         let staleness = match query_name {
-            // An `addr` name contains its own answer, so it is never stale.
+            // An `addr` name encodes the address that it resolves to, so it is never stale.
             QueryName::Address(_) => Staleness::Usable(Duration::ZERO),
             _ => self.staleness(state),
         };
@@ -329,7 +332,8 @@ impl Exchange<'_> {
             Staleness::Unusable(code) => return self.fail(state, buffer, zone, code),
         };
 
-        // The reply overwrites the query, which `withhold_denial` may have to restore.
+        // In a new cluster, `withhold_denial` takes back an NXDOMAIN for a service that may not be
+        // registered yet. It needs a copy of the query, which the reply overwrites.
         let saved_query =
             self.may_be_unregistered(query_name).then(|| buffer[..self.received.length].to_vec());
         let mut message = self.message(buffer, zone);
@@ -379,6 +383,7 @@ impl Exchange<'_> {
                     name: self.name,
                     labels,
                     client: subnet.unwrap_or(self.received.source.ip()),
+                    // A worker has no results, so it leaves the query to the slow path.
                     results: self.results?,
                 };
                 return prepared::answer(&context, state, message, &question);

@@ -45,8 +45,8 @@ pub(crate) fn report(
 ) {
     state.query.is_partial = true;
 
-    // If the answer will have the TC (truncated) flag, the client knows that it is incomplete and
-    // can retry over TCP.
+    // An answer with the TC (truncated) flag needs no log line: the client knows that the answer is
+    // incomplete, and can retry over TCP.
     let signals_truncation = context.settings.enable_truncate
         && omission.limit != AnswerLimit::Addresses
         && context.client != ClientKind::Tcp;
@@ -76,7 +76,7 @@ fn log_partial_answer(
     coverage: Coverage,
     limit: AnswerLimit,
 ) {
-    // The line ends with the setting to change or, over TCP, with the reason why none helps.
+    // The line ends with the setting to change or, over TCP, with the reason why no setting helps.
     let setting = match (limit, client) {
         (AnswerLimit::Addresses, _) => "dns_config.a_record_limit",
         (AnswerLimit::Answers, _) => "dns_config.udp_answer_limit",

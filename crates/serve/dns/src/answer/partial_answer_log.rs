@@ -25,8 +25,7 @@ const WAYS: usize = 4;
 /// A worker checks whether a log line is due only once per this many partial answers.
 const CHECK_EVERY: u32 = 64;
 
-/// Each of a worker's first partial answers, up to this number, is checked regardless of
-/// `CHECK_EVERY`.
+/// A worker checks this many partial answers one by one, before `CHECK_EVERY` starts to apply.
 const INITIAL_CHECKS: u32 = 1024;
 
 /// Mask of the lower 32 bits of a hash or a table entry.
@@ -73,6 +72,8 @@ impl PartialAnswerLog {
                 return false;
             }
         }
+        // If other services fill the group, this service is not logged. That bounds the number of
+        // lines.
         let Some((slot, stored)) = free_slot else {
             return false;
         };

@@ -18,12 +18,12 @@ const TRUNCATED: u8 = 0x02;
 
 impl Responder {
     /// Overwrites the query in `buffer[..length]` with the answer for a client on a private
-    /// network. Returns the answer's length and dependencies if it stays valid for `lifetime`,
-    /// provided that neither those names nor the settings change.
+    /// network. If the answer can be reused for `lifetime`, returns its length and the names that
+    /// it depends on. It is valid only as long as neither those names nor the settings change.
     ///
-    /// That is true of a complete answer about an existing service or node of this datacenter,
-    /// which has no alias and no extended error, and is the same for every client. No answer
-    /// qualifies while the tap is active, because the tap must see each answer.
+    /// An answer can be reused if it is about an existing service or node of this datacenter, is
+    /// complete, has no unresolved alias and no extended error, and is the same for every client.
+    /// No answer qualifies while the tap is active, because the tap must see each answer.
     pub fn precompute(
         &mut self,
         buffer: &mut [u8],
@@ -45,7 +45,8 @@ impl Responder {
         let has_question = self.summary.qtype.is_some();
         let all_names_exist = !lookups.has_missed && !lookups.names.is_empty();
         let is_reusable = has_question
-            // Without compression, owner names copy the question, in the client's spelling.
+            // Without compression, each owner name is a copy of the question in one client's letter
+            // case, which would be wrong for another client.
             && self.settings.compress
             && self.is_local_service_or_node()
             && self.stays_fresh(lifetime)
@@ -72,6 +73,7 @@ impl Responder {
     /// contact with the leader.
     fn stays_fresh(&self, lifetime: Duration) -> bool {
         let max_age = self.settings.max_stale.min(STALE_AFTER);
+        // The age may jump to `RECENT` without invalidating any answer, so assume at least that.
         self.settings.allow_stale
             && self.freshness.age().max(Freshness::RECENT) + lifetime <= max_age
     }

@@ -54,7 +54,8 @@ pub(crate) fn answer(
         return None;
     }
 
-    // `Near` may sort the result by the client's address.
+    // `Near` may sort the result by the client's address, so resolvers may cache the answer only
+    // for the client's subnet.
     state.query.is_scoped = true;
     let Some(selected) = &results.query else {
         return Some(write_missing(message, name, labels));
@@ -120,7 +121,8 @@ pub(crate) fn ttl(settings: &Settings, catalog: &Reader, selected: &QueryInstanc
         return 0;
     };
 
-    // The result lacks the unhealthy instances, whose hints count too. So prefer the catalog.
+    // Instances may state a TTL in the meta key `dns-ttl`, and unhealthy instances count too. The
+    // query's result lacks those, so prefer the TTL that is stated in the catalog.
     let folded = service.folded();
     let is_local = selected.datacenter.as_ref() == Some(&settings.datacenter);
     let slot = if is_local { catalog.dns().service(&folded) } else { None };

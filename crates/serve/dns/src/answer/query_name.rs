@@ -41,7 +41,7 @@ pub(crate) enum QueryName {
     },
 }
 
-/// The parts of a service's name.
+/// Where the parts of a service query name are among its labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServiceQuery {
     /// Number of labels before the keyword.
@@ -97,6 +97,7 @@ impl QueryName {
         zone_start: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
+        // The index of the keyword's label is also the number of labels before it.
         let (datacenter_start, query_name) = match last_keyword(name, zone_start) {
             None => return without_keyword(name, zone_start, settings),
             Some((label @ 1.., Keyword::Address)) => {
@@ -107,6 +108,7 @@ impl QueryName {
                 return (Self::Missing, DatacenterMatch::Unspecified);
             }
             Some((label, Keyword::Implied)) => {
+                // The label with `_` is not a real keyword, so it belongs to the service's labels.
                 let query = ServiceQuery { labels: label + 1, implied: true, port: None };
                 (label + 1, Self::Service(query))
             }
@@ -141,8 +143,8 @@ impl QueryName {
     }
 
     /// Parses the labels in `suffix` as `<port>.port` and an optional datacenter, or as
-    /// `<datacenter>.dc.<port>.port`. Returns `None` for anything else, and unless this is a
-    /// service or the parent of one.
+    /// `<datacenter>.dc.<port>.port`. Returns `None` if they have another form, or if `self` is
+    /// neither a service name nor the parent of one.
     #[cold]
     #[inline(never)]
     fn with_port(
@@ -156,12 +158,13 @@ impl QueryName {
             start + offset < end && name.label(start + offset) == label
         };
         let count = end - start;
-        // A suffix that starts the name may lack its first label: it is a parent of longer ones.
+        // If no label precedes the suffix, the suffix may lack its own first label. The name is
+        // then the parent of names with the complete suffix.
         let is_whole_name = start == 0;
 
         let (port_index, datacenter_labels) = if has_label(1, PORT_LABEL) {
-            // `<port>.port[.<datacenter>[.dc]]`. But in `<port>.port.dc`, `port.dc` would also be
-            // the datacenter `port`.
+            // `<port>.port[.<datacenter>[.dc]]`. But `<port>.port.dc` is rejected as ambiguous:
+            // `port.dc` could also mean the datacenter `port`.
             if count == 3 && has_label(2, DATACENTER_LABEL) {
                 return None;
             }
@@ -251,10 +254,12 @@ impl QueryNameError {
 /// Returns the datacenter label of a name that is [`DatacenterMatch::Remote`].
 pub(crate) fn datacenter_label(name: &Name, zone_start: usize) -> &[u8] {
     let last = name.label(zone_start.saturating_sub(1));
+    // `before` is the label that precedes `last`.
     match zone_start.checked_sub(2).map(|label| name.label(label)) {
-        // Directly after a keyword, `dc` is the name of a datacenter.
+        // `<datacenter>.dc`. But directly after a keyword, `dc` is itself the name of a datacenter.
         Some(before) if last == DATACENTER_LABEL && keyword(before).is_none() => before,
-        // `<datacenter>.dc.<port>.port`. Directly after a keyword, `port` is a datacenter too.
+        // `<datacenter>.dc.<port>.port`. Likewise, directly after a keyword, `port` is the name of
+        // a datacenter.
         Some(before) if last == PORT_LABEL && keyword(before).is_none() => {
             match zone_start.checked_sub(4) {
                 Some(first) if name.label(first + 1) == DATACENTER_LABEL => name.label(first),
@@ -265,7 +270,8 @@ pub(crate) fn datacenter_label(name: &Name, zone_start: usize) -> &[u8] {
     }
 }
 
-/// Parses `labels` as nothing, `<datacenter>` or `<datacenter>.dc`.
+/// Parses `labels` as nothing, `<datacenter>` or `<datacenter>.dc`. Returns `None` for any other
+/// form.
 #[inline]
 fn match_datacenter(
     name: &Name,
@@ -322,7 +328,8 @@ fn without_keyword(
     (query_name, DatacenterMatch::Unspecified)
 }
 
-/// Parses `<hex>.addr.<anything>`, ignoring what follows `addr`.
+/// Parses `<hex>.addr.<anything>`, ignoring what follows `addr`. `labels` is the number of labels
+/// before `addr`.
 fn parse_address_name(
     name: &Name,
     labels: usize,
@@ -358,7 +365,7 @@ pub(crate) fn parse_hex_address(label: &[u8]) -> Option<IpAddr> {
 mod tests {
     use super::*;
     use crate::config::options::Options;
-    use crate::wire::name::wire_from_text;
+    use crate::wire::name::{MAX_NAME_BYTES, wire_from_text};
 
     /// Parses `text` as if no other datacenter were known.
     fn parse_local(text: &str) -> QueryName {
@@ -370,6 +377,7 @@ mod tests {
 
     fn parse_name(text: &str) -> (QueryName, DatacenterMatch) {
         let name = name(text);
+        // The zone, `consul`, is the last label.
         QueryName::parse(&name, name.label_count() - 1, &settings())
     }
 
@@ -381,7 +389,7 @@ mod tests {
 
     fn name(text: &str) -> Name {
         let mut name = Name::default();
-        name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+        name.parse(&wire_from_text(text, MAX_NAME_BYTES).unwrap()).unwrap();
         name
     }
 
@@ -469,8 +477,10 @@ mod tests {
             }
         }
 
+        // Without a port's name before it, `port` is the name of a datacenter.
         let in_datacenter_port = (service(1), DatacenterMatch::Remote);
         assert_eq!(parse_name("api.service.port.consul"), in_datacenter_port);
+        // A node has no ports, and a name selects at most one.
         for text in ["n1.node.grpc.port.consul", "api.service.a.port.b.port.consul"] {
             assert_eq!(parse_name(text).0, QueryName::Missing, "{text}");
         }

@@ -1,10 +1,11 @@
 //! Answers from a remote datacenter: names that carry its label, and local names that fail over to
 //! it.
 //!
-//! The code for local names does the work, using that datacenter's settings and its views: the
-//! local copies of those of its services and nodes that have been queried. A worker thread cannot
-//! wait, so it leaves anything that must be fetched to the slow path, which runs on tokio.
-//! `Exchange::results` holds what the slow path has fetched, and is `None` on a worker.
+//! The code for local names does the work, using that datacenter's settings and views. Its views
+//! are this agent's copies of the services and nodes that have been queried there. A datacenter is
+//! *watched* while this agent keeps such copies up to date. A worker thread cannot wait, so it
+//! leaves anything that must be fetched to the slow path, which runs on tokio. `Exchange::results`
+//! holds what the slow path has fetched, and is `None` on a worker.
 
 use herald_types::{Datacenter, Failover};
 
@@ -57,7 +58,8 @@ impl Exchange<'_> {
             RemoteLookup::Unwatched => None,
             // A name like `web.consul` most likely comes from a resolver's search list. SERVFAIL
             // would end the search, and a timeout would delay it. So while no server responds, rely
-            // on the last known list of datacenters.
+            // on the last known list of datacenters. (Such a name parses as the bare label of a
+            // datacenter `web`, which is an empty non-terminal.)
             RemoteLookup::Unknown | RemoteLookup::ListPending
                 if query_name == QueryName::EmptyNonTerminal
                     && state.datacenters.listing_failed() =>
@@ -77,6 +79,8 @@ impl Exchange<'_> {
             // A name that needs no catalog data, such as `service.dc2.consul`, has the same answer
             // in every datacenter.
             _ if !needs_views => self.answer_local(state, buffer, zone, query_name),
+            // The datacenter is not watched. A worker leaves that to the slow path; on the slow
+            // path it means that watching could not be started.
             (_, None) if self.results.is_none() => Action::SlowPath,
             (_, None) => self.fail(state, buffer, zone, EdeCode::NoReachableAuthority),
             (_, Some(remote)) => {
@@ -111,6 +115,8 @@ impl Exchange<'_> {
             return self.answer_local(state, buffer, zone, QueryName::Missing);
         }
 
+        // The slow path of a client agent fetches the list. That of a server has already waited for
+        // the state to load, so it gives up.
         if state.datacenters.is_partial() {
             state.query.miss = Some(LookupMiss::Datacenters);
         } else if self.results.is_some() {
@@ -134,7 +140,7 @@ impl Exchange<'_> {
         let Some(results) = self.results else {
             return Action::SlowPath;
         };
-        // A query that failed over has its instances in another datacenter than the named one.
+        // If the prepared query failed over, its instances are not in the named datacenter.
         let answering_datacenter =
             results.query.as_ref().and_then(|selected| selected.datacenter.as_ref());
         let datacenter = match answering_datacenter.or(named_datacenter) {
@@ -161,6 +167,7 @@ impl Exchange<'_> {
         query_name: QueryName,
         failover: &Failover,
     ) -> Action {
+        // Only the slow path may start watching a datacenter.
         let may_start = self.results.is_some();
         let mut has_unreachable = false;
         let mut has_stale = false;
@@ -214,8 +221,8 @@ impl Exchange<'_> {
         self.answer_local(state, buffer, zone, query_name)
     }
 
-    /// Answers from the views of `remote`. Copies to `state` what must still be fetched, and the
-    /// flags for metrics.
+    /// Answers from the views of `remote`. `state` is that of the local datacenter. It receives the
+    /// name that must still be fetched, or else the flags of the answer.
     #[inline]
     fn try_datacenter(
         &self,
@@ -257,6 +264,7 @@ impl Exchange<'_> {
             }
         }
 
+        // The remote views could not answer. Pass the missing name, if any, on to the slow path.
         let has_failed = results.is_some_and(UpstreamResults::is_unreachable);
         match remote_state.query.miss.take() {
             // Do not wait for a datacenter that is known to be down.

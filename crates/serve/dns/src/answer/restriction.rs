@@ -1,10 +1,11 @@
 //! Hides the services and nodes that the agent's DNS token may not read.
 //!
 //! A hidden name is answered like a missing one, plus the extended error Prohibited (RFC 8914
-//! §4.19). A name that is not readable gets that error whether or not it exists.
+//! §4.19). A name that the token may not read gets that error whether or not it exists.
 //!
-//! None of this runs if the token may read everything. Otherwise, a worker evaluates the rules once
-//! for each view, and keeps the decision in its cache of slots.
+//! None of this runs if the token may read everything. Otherwise, a worker evaluates the token's
+//! rules once for each view (a snapshot of one service or node), and keeps the decision in its
+//! `SlotCache`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ pub enum Access {
 #[derive(Debug, Default)]
 pub struct Restriction {
     pub(crate) visibility: Visibility,
-    /// Whether any instance can be hidden by its node.
+    /// Whether the token may not read every node. The instances on a hidden node are hidden too.
     hides_nodes: bool,
     /// Whether the warning about filtered answers has been logged.
     has_logged: AtomicBool,
@@ -57,6 +58,7 @@ impl Access {
         match self {
             Self::All => None,
             Self::Only(restriction) => Some(Arc::clone(restriction)),
+            // The default restriction hides everything.
             Self::Unavailable => Some(Arc::default()),
         }
     }
@@ -102,8 +104,9 @@ impl Access {
 }
 
 impl Restriction {
-    /// Returns the visible part of the service that a query names as `folded`, with its TTL. Sets
-    /// `is_filtered` if anything may be hidden.
+    /// Returns the visible part of the service that a query names as `folded` (in lower case), with
+    /// its TTL. `found` is the unrestricted result of the lookup. Sets `is_filtered` if anything
+    /// may be hidden.
     #[inline]
     pub(crate) fn service(
         &self,
@@ -117,7 +120,8 @@ impl Restriction {
         {
             return Some((visible, ttl));
         }
-        // Only the rules decide, so that a hidden service gets the same answer as a missing one.
+        // The service is missing or completely hidden. Set the flag from the token's rules alone,
+        // so that the answer does not reveal which is the case.
         if self.hides_queried_service(folded) || self.hides_nodes {
             self.warn_once();
             *is_filtered = true;
@@ -146,8 +150,9 @@ impl Restriction {
         None
     }
 
-    /// Returns the visible owner of `ip`, given its `first` owner. A client agent knows no other
-    /// owners, but its servers have already chosen among the visible ones.
+    /// Returns a visible owner of `ip`. `first` is the owner that an unrestricted lookup has found.
+    /// If it is hidden, a server looks for another node or service with that address. A client
+    /// agent knows no other owners, but its servers have already chosen among the visible ones.
     pub(crate) fn owner_of(
         &self,
         ip: IpAddr,
@@ -158,7 +163,8 @@ impl Restriction {
         let is_service_visible = |name: &ServiceName| !self.hides_service(name.as_str());
         let is_visible = match &first {
             AddressOwner::Node(name) => is_node_visible(name),
-            // The instance with this address may be on a hidden node.
+            // The instance with this address may be on a hidden node, so let the search below
+            // decide.
             AddressOwner::Service(_) if self.hides_nodes && catalog.is_complete() => false,
             AddressOwner::Service(name) => is_service_visible(name),
         };
@@ -233,7 +239,8 @@ impl Restriction {
     }
 }
 
-/// Returns a name from a query as text. One that is not UTF-8 matches only the empty prefix.
+/// Returns a name from a query as text. A name that is not UTF-8 becomes the empty string, which
+/// only a rule for the empty prefix matches.
 fn as_text(folded: &[u8]) -> &str {
     str::from_utf8(folded).unwrap_or_default()
 }

@@ -25,14 +25,16 @@ pub(super) enum Staleness {
 }
 
 impl Exchange<'_> {
-    /// Returns whether a name that the catalog lacks may be that of a service whose agent has not
-    /// reached this new cluster yet.
+    /// Returns whether `name` is a service name, and the cluster is so new that some agents may not
+    /// have registered their services yet. The service may then exist although the catalog lacks
+    /// it.
     pub(super) fn may_be_unregistered(&self, name: QueryName) -> bool {
         matches!(name, QueryName::Service { .. }) && self.freshness.is_incomplete()
     }
 
-    /// Replaces the NXDOMAIN in `buffer` by `query`, for a service that may not be registered yet.
-    /// The slow path waits briefly for the agents to register, and then answers SERVFAIL.
+    /// Withholds the NXDOMAIN for a service that may not be registered yet, by restoring `query` in
+    /// `buffer`. A worker passes the query to the slow path, which waits briefly for the agents to
+    /// register. If the service is still missing then, the answer is SERVFAIL.
     #[cold]
     pub(super) fn withhold_denial(
         &self,
@@ -49,7 +51,7 @@ impl Exchange<'_> {
     }
 
     /// Answers a name in a catalog zone while the DNS token is not resolved. At startup the query
-    /// waits for that, as it does for the catalog.
+    /// waits on the slow path until the token is resolved, as it waits for the catalog.
     #[cold]
     pub(super) fn answer_without_token(
         &self,
@@ -59,8 +61,8 @@ impl Exchange<'_> {
     ) -> Action {
         let zone_start = self.name.label_count() - zone.label_count;
         let (query_name, datacenter) = QueryName::parse(self.name, zone_start, self.settings);
-        // An `addr` name reveals nothing. Nor do its parents, which a resolver may query first
-        // (RFC 9156).
+        // An `addr` name needs no token, because it reveals nothing from the catalog. Nor do its
+        // parents, which a resolver may query first (RFC 9156).
         let is_parent =
             query_name == QueryName::EmptyNonTerminal && datacenter != DatacenterMatch::Remote;
         if is_parent || matches!(query_name, QueryName::Address(_)) {
@@ -101,7 +103,9 @@ impl Exchange<'_> {
                 state.query.miss = Some(LookupMiss::Freshness);
                 Staleness::NeedsLeader
             }
-            // A client agent refreshes only the names that this query looks up.
+            // A client agent refreshes only the names that this query looks up. In the mode
+            // `Outdated` each lookup misses until a server has confirmed the name, so the answer is
+            // fresh.
             Some(LeaderSync::NotAttempted) => {
                 state.completeness.mode = CatalogMode::Outdated;
                 Staleness::Usable(Duration::ZERO)

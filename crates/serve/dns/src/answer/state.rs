@@ -48,9 +48,10 @@ pub(crate) struct WorkerState {
     pub(crate) omissions: Omissions,
     /// The remote datacenters, and each service's list of datacenters to fail over to.
     pub(crate) datacenters: Datacenters,
-    /// Hides what the DNS token may not read. The servers of a remote datacenter do that themselves.
+    /// Hides what the DNS token may not read. It is `None` if the token may read everything, and
+    /// for a remote datacenter, whose servers do the hiding.
     pub(crate) restriction: Option<Arc<Restriction>>,
-    /// Set while an answer is precomputed.
+    /// Collects the names that are looked up. It is set only while an answer is being precomputed.
     pub(crate) lookups: Option<Box<Lookups>>,
 }
 
@@ -87,8 +88,8 @@ pub(crate) struct QueryState {
     pub(crate) is_partial: bool,
     /// Whether something was hidden because of the DNS token.
     pub(crate) is_filtered: bool,
-    /// How many instances an answer that omits some contains, if that can be reported to the
-    /// client.
+    /// How many of the instances a partial answer contains. It is set only if the client can be
+    /// told in an extended error.
     pub(crate) coverage: Option<Coverage>,
     /// The first thing that must be fetched from the servers before the query can be answered.
     pub(crate) miss: Option<LookupMiss>,
@@ -102,7 +103,8 @@ pub(crate) struct QueryState {
     pub(crate) step: Option<LocalityStep>,
     /// Whether the answer depends on the client subnet.
     pub(crate) is_scoped: bool,
-    /// Set if the guard has added critical instances.
+    /// Set if the guard (`dns-min-healthy`) has added critical instances, because too few are
+    /// healthy.
     pub(crate) guard: Option<GuardReason>,
 }
 
@@ -227,8 +229,9 @@ impl WorkerState {
         self.restriction = settings.access.restriction();
     }
 
-    /// Looks up a service and its TTL by lowercased name. A label that contains a dot (`a\.b`)
-    /// never matches, because dots separate tags.
+    /// Looks up a service and its TTL in seconds by lowercased name. Returns `None` if the service
+    /// is not in memory or is hidden. A label that contains a dot (`a\.b`) never matches, because
+    /// dots separate tags.
     pub(crate) fn service(
         &mut self,
         folded: &[u8],
@@ -301,7 +304,7 @@ impl WorkerState {
         let folded = self.buffers.dotted.join(wire).ok_or(Rcode::NxDomain)?;
         let is_usable = self.completeness.mode != CatalogMode::Outdated
             || was_resolved(&self.completeness.resolved_names, |key| is_node(key, folded));
-        // An outdated view must not be served, so treat it as a miss.
+        // An outdated view must not be served, so treat it as a miss. The 0 is an unused TTL.
         let find = || Some((dns.node(folded)?, 0));
         let found = if is_usable { self.caches.nodes.view(folded, find) } else { None };
         let exists = found.is_some();
@@ -367,7 +370,8 @@ impl WorkerState {
             return;
         }
 
-        // A name that a server has already resolved for this query is never fetched again.
+        // A name that a server has already resolved for this query is never fetched again. If the
+        // server found it, the name has been evicted from memory since.
         match self.completeness.resolved_names.iter().find(|(name, _)| *name == key) {
             Some((_, Presence::Missing)) => {}
             Some((_, Presence::Present)) => self.query.lost_confirmed_name = true,
@@ -393,6 +397,7 @@ impl WorkerState {
             // The service may still have instances in this datacenter that have yet to be fetched.
             _ if self.query.miss.is_some() => return false,
             WhenEmpty::Deny | WhenEmpty::Deferred(_) => return false,
+            // This is a failover datacenter, and the caller already has the failover list.
             WhenEmpty::Defer => None,
             WhenEmpty::FailOver => match self.datacenters.failover(service) {
                 None => return false,
@@ -410,6 +415,7 @@ impl WorkerState {
         // With an incomplete catalog, a miss may be detected after the answer has overwritten the
         // query, so the query is saved. Servers have the complete catalog and skip the copy.
         if self.completeness.mode != CatalogMode::Complete {
+            // The previous query may have left the mode at `Outdated`.
             self.completeness.mode = CatalogMode::Partial;
             self.completeness.saved_query.clear();
             self.completeness.saved_query.extend_from_slice(query);

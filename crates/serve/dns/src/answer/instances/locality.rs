@@ -49,7 +49,8 @@ impl LocalityCache {
     }
 }
 
-/// Hashes an address to one byte. The last byte is not enough, because it is 0 in a client subnet.
+/// Hashes an address to one byte. The last byte is not enough, because it is 0 in an EDNS client
+/// subnet. So the last byte of a /24 or /56 prefix is mixed in.
 fn cache_position(client: IpAddr) -> usize {
     let byte = match client {
         IpAddr::V4(ip) => ip.octets()[3] ^ ip.octets()[2],
@@ -70,6 +71,8 @@ fn find(client: IpAddr, options: &RoutingOptions, catalog: &Reader) -> Option<Ar
     if let Some((_, locality)) = most_specific {
         return Some(Arc::clone(locality));
     }
+    // Instances on any node may have registered a localhost address, so the catalog cannot locate
+    // such a client.
     if !is_localhost(client)
         && let Some(locality) = catalog.dns().locality_of(client)
     {

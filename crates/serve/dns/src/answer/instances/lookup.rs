@@ -4,6 +4,10 @@
 //! forms that client libraries derive from a service name, such as `_mongodb._tcp.<service>`, and
 //! the spelling with `_` in place of `-`.
 //!
+//! An instance is *eligible* if it may appear in answers. The `resolve` functions pass a match to a
+//! closure, `on_match`, because the match borrows from a snapshot that they hold. Those that return
+//! `Err((NoMatch, F))` hand the unused closure back for the next fallback.
+//!
 //! This file is long because the fallbacks are only correct in this order.
 
 use std::net::IpAddr;
@@ -20,8 +24,8 @@ use crate::answer::query_name;
 use crate::answer::state::{Context, WorkerState};
 use crate::wire::name::{self, Name};
 
-/// The cost per instance of building a service's routes or the view of one of its ports, as a
-/// multiple of the cost of scanning that instance.
+/// How many times more it costs to build a service's routes, or the view of one of its ports, than
+/// to scan the service's instances.
 pub(super) const BUILD_COST: usize = 8;
 
 /// The labels of a service query name, split into service and tags.
@@ -90,7 +94,10 @@ pub(crate) enum NoMatch {
 #[derive(Clone, Copy)]
 pub(crate) struct Candidates<'v> {
     subset: &'v Subset,
+    /// The eligible members of `subset`: those on reachable nodes, or else those on unreachable
+    /// nodes.
     eligible: &'v Eligible,
+    /// Set only if the name has several tags, so that the members must be filtered.
     tags: Option<Tags<'v>>,
     /// Positions in the order chosen by a prepared query, or `None` to shuffle.
     order: Option<&'v [usize]>,
@@ -158,7 +165,7 @@ impl<'v> Candidates<'v> {
         self.eligible.instances().get(position).map(|view| &**view)
     }
 
-    /// Returns the subset, unless only some of its members are candidates.
+    /// Returns the subset, or `None` if its members are filtered by several tags.
     pub(crate) fn whole_subset(&self) -> Option<&'v Subset> {
         self.tags.is_none().then_some(self.subset)
     }
@@ -244,12 +251,13 @@ impl<'v> ServiceMatch<'v> {
             candidates: Candidates { order: Some(order), ..all },
             ttl,
             target_parent: None,
+            // The name of a prepared query has no labels for a service or tags.
             form: ServiceLabels { service: b"", tags: TagLabels::One(b"") },
         }
     }
 
-    /// Keeps only the instances that have `port`, if the name has one. They then borrow from
-    /// `port_view`.
+    /// Keeps only the instances that have the port named `port`. Does nothing if that is `None`.
+    /// The view of those instances is stored in `port_view`, from which `self` then borrows.
     ///
     /// # Errors
     /// The reason why none of the matched instances is left.
@@ -319,7 +327,7 @@ impl<'v> ServiceMatch<'v> {
 }
 
 /// Looks up the service named by the first `labels` labels of `name`, and passes it to `on_match`.
-/// `has_port` says that later labels select a port, which is left to `on_match`.
+/// `has_port` says that later labels name a port. Selecting that port is left to `on_match`.
 pub(crate) fn resolve<R>(
     context: &Context<'_>,
     state: &mut WorkerState,
@@ -378,7 +386,8 @@ fn resolve_with_underscores<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> 
     let exact = state.service(name.label(last), context.settings);
     let has_exact_match = exact.is_some_and(|(view, _)| view.is_some());
 
-    // The service and the tags may each be registered with either spelling.
+    // The service and the tags may each be registered with either spelling. Each variable is named
+    // for the labels in which `-` is replaced by `_`.
     let in_service = if has_exact_match { None } else { name.with_underscores(service_labels) };
     let in_both = in_service.as_ref().and_then(|name| name.with_underscores(tag_labels.clone()));
     let in_tags = name.with_underscores(tag_labels);
@@ -414,7 +423,8 @@ fn resolve_prefixed<R>(
 
     let outcome = resolve_any_spelling(context, state, name, &(2..labels), |state, unprefixed| {
         let mut found = ServiceMatch { target_parent: Some(name.suffix(2)), ..unprefixed };
-        // `_udp` acts as a filter only if the service has instances tagged `udp`.
+        // `_udp` acts as a filter only if the name has no tags (its three labels are the prefix and
+        // the service), and the service has instances tagged `udp`.
         if labels == 3
             && second == b"_udp"
             && let Some(subset) = found.view.tagged(b"udp")
@@ -422,13 +432,14 @@ fn resolve_prefixed<R>(
             found.candidates = Candidates::new(context, subset, None);
             found.form.tags = TagLabels::One(b"udp");
         }
-        // A name selects at most one port. Otherwise the view of each port could cache a view of
-        // every other port.
+        // If later labels name a port, the first label selects none. With two ports in one name,
+        // the view of each port could cache a view of every other port.
         if has_port {
             return Ok(on_match(state, found));
         }
 
-        // The first label selects a port only if the service has one of that name.
+        // The first label, without its `_`, selects a port only if the service has a port of that
+        // name.
         let port_view = view_of_port(context, found.view, &first[1..])?;
         let selected = match &port_view {
             Some(view) => found.within(context, state, view)?,
@@ -463,7 +474,8 @@ fn classify_prefixed(
             // RFC 8020: the parent of existing names exists.
             return NoMatch::EmptyNonTerminal;
         };
-        // An instance that the guard may add is not eligible, but can be an SRV target too.
+        // The guard (`dns-min-healthy`) may add a critical instance to answers. Such an instance is
+        // not eligible, but can be an SRV target too.
         if found.view.all.excluded() <= context.max_scan && found.view.routing.may_guard(ip) {
             return NoMatch::Address(ip);
         }
@@ -494,8 +506,8 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     let rfc2782 = ServiceLabels::rfc2782(name, labels);
     if let Some(form) = rfc2782
         && let TagLabels::One(tag) = form.tags
-        && let Some((guard, ttl)) = state.service(form.service, context.settings)
-        && let Some(view) = guard.as_deref()
+        && let Some((held_view, ttl)) = state.service(form.service, context.settings)
+        && let Some(view) = held_view.as_deref()
         && let Some(subset) = subset_for_tag(view, tag)
     {
         let service_match = ServiceMatch {
@@ -511,8 +523,10 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     let form = ServiceLabels::plain(name, labels);
     let cached_service = state.service(form.service, context.settings);
     let Some((view, ttl)) =
-        cached_service.as_ref().and_then(|(guard, ttl)| Some((guard.as_deref()?, *ttl)))
+        cached_service.as_ref().and_then(|(held_view, ttl)| Some((held_view.as_deref()?, *ttl)))
     else {
+        // There is no such service. But `_tag.service` exists as the parent of
+        // `_<service>._tag.service`.
         let is_tag = labels.len() == 1 && is_tag_label(state, form.service);
         let no_match = if is_tag { NoMatch::EmptyNonTerminal } else { NoMatch::Missing };
         return Err((no_match, on_match));
@@ -539,27 +553,27 @@ fn subset_for_tag<'v>(view: &'v ServiceView, tag: &[u8]) -> Option<&'v Subset> {
     if tag.is_empty() { Some(&view.all) } else { view.tagged(tag) }
 }
 
-/// Returns the view of those instances of `service` that have the port `lowercase`, or `None` if
-/// there are none.
+/// Returns the view of those instances of `service` that have the port named `port` (in lower
+/// case), or `None` if there are none.
 ///
 /// # Errors
 /// [`NoMatch::TooExpensive`] if the view must first be built on the slow path.
 fn view_of_port(
     context: &Context<'_>,
     service: &ServiceView,
-    lowercase: &[u8],
+    port: &[u8],
 ) -> Result<Option<Arc<ServiceView>>, NoMatch> {
-    if !service.has_port(lowercase) {
+    if !service.has_port(port) {
         return Ok(None);
     }
-    let view = match service.port_view(lowercase) {
+    let view = match service.port_view(port) {
         Some(saved) => saved,
         None if service.all.registered() > context.max_scan / BUILD_COST => {
             return Err(NoMatch::TooExpensive);
         }
-        None => service.build_port_view(lowercase),
+        None => service.build_port_view(port),
     };
-    // It is empty if the DNS token may read none of the instances with that port.
+    // The view is empty if the DNS token may read none of the instances with that port.
     Ok((view.all.registered() > 0).then_some(view))
 }
 
@@ -608,8 +622,8 @@ pub(crate) struct NameMeaning {
     pub(crate) ttl: u32,
 }
 
-/// Returns the service and tags that an answer for `name` is selected from. `port` is the label
-/// before `port`, if the name has one.
+/// Returns the service and tags that an answer for `name` is selected from. `port` is the name of
+/// the port, if `name` contains `<port>.port`.
 ///
 /// # Errors
 /// The reason why the name matches no instances.

@@ -1,6 +1,6 @@
-//! Applies two routing rules to the instances that a name matches. The guard adds critical
-//! instances if too few are healthy, and a zone-aware answer keeps only the instances near the
-//! client. The store's `Routes` has the details.
+//! Applies two routing rules to the instances that a name matches. The guard (`dns-min-healthy`)
+//! adds critical instances if too few are healthy, and a zone-aware answer keeps only the instances
+//! near the client. The store's `Routes` has the details.
 //!
 //! **Invariant**: locality never empties an answer.
 
@@ -28,7 +28,8 @@ fn mode(context: &Context<'_>, found: &ServiceMatch<'_>) -> LocalityMode {
     found.view.routing.hints.locality.unwrap_or(context.settings.routing.mode)
 }
 
-/// Narrows or widens the candidates of `found`. They may then borrow from `held_routes`.
+/// Narrows or widens the candidates of `found`. The service's routes (its instances, grouped for
+/// the two rules) are stored in `held_routes`, from which the candidates may then borrow.
 ///
 /// # Errors
 /// [`NoMatch::TooExpensive`] if the routes must first be built on the slow path.
@@ -42,6 +43,7 @@ pub(crate) fn apply<'v>(
     let view = found.view;
     let required_mode =
         if context.qtype == rtype::SRV { LocalityMode::ZoneAndSrv } else { LocalityMode::Zone };
+    // The modes are ordered `Off < Zone < ZoneAndSrv`, and each includes the one before it.
     let is_zone_aware = mode(context, found) >= required_mode && !settings.is_remote;
     let may_add_critical = view.all.critical > 0 && view.routing.hints.has_guard();
     if !is_zone_aware && !may_add_critical {
@@ -73,7 +75,8 @@ pub(crate) fn apply<'v>(
     Ok(())
 }
 
-/// Returns the instances of the client's zone or region, if either can answer the query alone.
+/// Returns the instances of the client's zone or else of its region, if they can answer the query
+/// alone. Otherwise returns `None`, and the answer uses `all`.
 fn nearest<'v>(
     context: &Context<'_>,
     state: &mut WorkerState,
@@ -92,7 +95,8 @@ fn nearest<'v>(
         rtype::AAAA => RecordKind::V6,
         _ => RecordKind::Target,
     };
-    // Instances with host names answer only if none has an address.
+    // If no instance has an IP address, the answer is a CNAME to a host name, which any near
+    // instance can provide.
     let has_only_hosts = || !all.has(context, RecordKind::V4) && !all.has(context, RecordKind::V6);
     let if_sufficient = |subset: &'v Subset| {
         let near = Candidates::new(context, subset, None);
@@ -110,6 +114,7 @@ fn nearest<'v>(
 }
 
 /// Returns the client subnet if a trusted resolver has sent one, and otherwise the source address.
+/// Records in `state` whether the answer depends on the subnet.
 fn client_address(context: &Context<'_>, state: &mut WorkerState) -> IpAddr {
     let source = context.source.ip();
     let trusted = &context.settings.routing.trusted_resolvers;

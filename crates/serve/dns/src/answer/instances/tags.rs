@@ -91,8 +91,9 @@ fn rarest_subset<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
     rarest
 }
 
-/// Returns how many instances must be examined to match several tags. If `rarest` has ineligible
-/// instances, the catalog state must be scanned, and that is not indexed by tag.
+/// Returns how many instances must be examined to match several tags. `rarest` lists only its
+/// eligible instances. If it has others, all instances of the service may have to be scanned in the
+/// catalog's state, which is not indexed by tag.
 fn scan_cost(view: &ServiceView, rarest: &Subset) -> usize {
     if rarest.excluded() > 0 { view.all.registered() } else { rarest.registered() }
 }
@@ -128,8 +129,8 @@ impl Exclusions {
         }
     }
 
-    /// Counts the exclusions among the visible instances that have all `tags`. Scans the whole
-    /// service.
+    /// Counts the visible instances that have all `tags`, and why each is excluded, assuming that
+    /// none of them is eligible. Scans the whole service.
     pub(crate) fn from_tags(
         state: &Catalog,
         service: &ServiceName,

@@ -13,7 +13,8 @@ use crate::wire::compress::{NameParts, NameSpan};
 use crate::wire::encode::rtype;
 use crate::wire::message::{Message, Section, WriteError};
 
-/// Minimum size of an address record with a compressed owner name.
+/// Minimum size of an address record: 2 bytes for a compressed owner name, 10 for the fixed fields,
+/// and 4 for an IPv4 address.
 const MIN_ADDRESS_RECORD_BYTES: usize = 16;
 
 /// The section, owner name and TTL of the records to write.
@@ -67,7 +68,8 @@ pub(crate) fn write_service_addresses(
         }
 
         // `capacity` is an upper bound on the number of records that fit. The selection chooses its
-        // algorithm by it.
+        // algorithm by that number. One instance beyond `max_answers` is drawn, which shows that
+        // the answer omits some.
         let capacity = (message.remaining() / MIN_ADDRESS_RECORD_BYTES)
             .min(context.max_answers.saturating_add(1));
         let selection = candidates.select(context, state, kind, capacity);
@@ -87,7 +89,8 @@ pub(crate) fn write_service_addresses(
         }
     }
 
-    // The name has records of another type, which rules out a CNAME.
+    // No instance has an address of the queried type. But if one has any other IP address, the name
+    // has records, which rules out a CNAME.
     if candidates.count(context, state, RecordKind::Any) > 0 {
         return AddressOutcome::Done { truncated: false };
     }

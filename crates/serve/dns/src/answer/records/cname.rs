@@ -64,7 +64,8 @@ pub(crate) fn follow(
     state.buffers.alias_name = name;
 
     match destination.section {
-        // RFC 1034 §4.3.2: the CNAME itself answers ANY.
+        // Leave an unfinished chain to the slow path, unless the query is for ANY, which the CNAME
+        // itself answers (RFC 1034 §4.3.2).
         Section::Answer if context.qtype != rtype::ANY => state.query.pending_alias = end.pending,
         // Drop an unresolved chain from the additional section. The client will query the target
         // itself.
@@ -91,7 +92,8 @@ fn write_chain(
             .iter()
             .flatten()
             .any(|earlier| message.name_bytes(*earlier).eq_ignore_ascii_case(host));
-        // The slow path could not complete a loop or an invalid name either.
+        // A loop or an invalid name counts as finished, because the slow path could not get any
+        // further either.
         if is_loop || message.is_question(host) || name.parse(host).is_none() {
             return ChainEnd::FINISHED;
         }
@@ -116,6 +118,7 @@ fn write_chain(
 
         match resolved.outcome {
             AddressOutcome::Alias(next) => span = next,
+            // Records were written, so the chain ends here.
             AddressOutcome::Done { truncated } if message.offset > start_offset => {
                 return ChainEnd { truncated, pending: None };
             }
@@ -128,6 +131,7 @@ fn write_chain(
                 zone::write_negative(message, Rcode::NoError, NameParts::Existing(owner));
                 return ChainEnd::FINISHED;
             }
+            // Nothing was written, for lack of space or because of the query type.
             AddressOutcome::Done { truncated } => {
                 return ChainEnd { truncated, pending: Some(PendingAlias::Internal) };
             }
@@ -172,12 +176,12 @@ fn resolve(
             Some(Resolved { outcome, soa_label: zone_start })
         }
         QueryName::Node { labels } => {
-            let guard = state.node_by_labels(name.wire(0, labels)).ok()?;
+            let view = state.node_by_labels(name.wire(0, labels)).ok()?;
             let outcome =
-                write_node_address(context, state, message, destination, guard.as_deref()?);
+                write_node_address(context, state, message, destination, view.as_deref()?);
             Some(Resolved { outcome, soa_label: labels })
         }
-        // The slow path resolves a name with a port.
+        // A name with a port, or without the label `service`, is left to the slow path.
         QueryName::Service(query) if !query.implied && !query.has_port() => {
             let outcome = resolve_service(context, state, message, destination, name, query)?;
             Some(Resolved { outcome, soa_label: query.labels })

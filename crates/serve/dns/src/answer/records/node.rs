@@ -22,11 +22,11 @@ pub(crate) fn answer(
     let negative = |message: &mut Message<'_>, rcode| {
         zone::write_negative(message, rcode, NameParts::question_suffix(name, labels))
     };
-    let guard = match state.node_by_labels(name.wire(0, labels)) {
-        Ok(guard) => guard,
+    let view = match state.node_by_labels(name.wire(0, labels)) {
+        Ok(view) => view,
         Err(rcode) => return negative(message, rcode),
     };
-    let Some(node) = guard.as_deref() else {
+    let Some(node) = view.as_deref() else {
         return negative(message, Rcode::NxDomain);
     };
 

@@ -31,14 +31,14 @@ pub(crate) enum ReverseName {
     Other,
 }
 
-/// Returns whether `name` goes to the recursors, if there are any, regardless of what the catalog
-/// holds.
+/// Returns whether `name` goes to the recursors (if there are any) without a lookup in the catalog.
 ///
-/// The catalog has only complete addresses. A validating resolver also needs the SOA, NS, DS and
-/// DNSKEY records of the zones above an address, or it rejects every signed PTR record.
+/// That is the case for most names that are not complete addresses, because the catalog has only
+/// complete ones. A validating resolver also needs the SOA, NS, DS and DNSKEY records of the zones
+/// above an address, or it rejects every signed PTR record.
 pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
-    // The label count is enough here: `answer` parses the address, and forwards what it does not
-    // find.
+    // A name with as many labels as a complete address is looked up in the catalog first. It need
+    // not be parsed here: `answer` does that, and forwards what it does not find.
     let is_v4 = || zone.wire.ends_with(b"\x07in-addr\x04arpa\0");
     if name.label_count() == V6_LABELS || (name.label_count() == V4_LABELS && is_v4()) {
         return false;
@@ -47,7 +47,8 @@ pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
     // In a zone that is listed in the setting `dns_config.reverse_zones`, the names above the
     // catalog's addresses must exist. A recursor would answer NXDOMAIN for such names in private
     // ranges (RFC 6303).
-    let is_local_parent = zone.label_count > APEX_LABELS && parse(name) == ReverseName::Prefix;
+    let is_listed_zone = zone.label_count > APEX_LABELS;
+    let is_local_parent = is_listed_zone && parse(name) == ReverseName::Prefix;
     // DS and DNSKEY records can only come from the recursors.
     !is_local_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)
 }
@@ -114,7 +115,8 @@ fn write_ptr(
     message.write_name_record(Section::Answer, NameParts::Question, rtype::PTR, ttl, target)
 }
 
-/// Encodes the labels of a dotted name into `wire`, without the root.
+/// Encodes the labels of a dotted name into `wire`, without the root. Returns `None` if a label is
+/// empty or too long, or if the name does not fit.
 fn encode_labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
     let mut offset = 0;
     for label in text.split('.') {
@@ -185,7 +187,7 @@ mod tests {
 
     fn reverse(text: &str) -> ReverseName {
         let mut name = Name::default();
-        name.parse(&wire_from_text(text, 255).unwrap()).unwrap();
+        name.parse(&wire_from_text(text, MAX_NAME_BYTES).unwrap()).unwrap();
         parse(&name)
     }
 

@@ -22,7 +22,7 @@ enum Written {
     NoInstance,
 }
 
-/// Answers a query for the service `name`, which has the parts `query`.
+/// Answers a query for the service name `name`. `query` is the result of parsing that name.
 ///
 /// Returns `None`, having written nothing, if the lookup is too expensive for this thread or
 /// another datacenter should answer.
@@ -69,8 +69,8 @@ pub(crate) fn answer(
     })
 }
 
-/// Like [`write_if_eligible`], for a named port, or a service with the guard or with zone-aware
-/// answers.
+/// Like [`write_if_eligible`], but first selects the instances that have the named `port`, and
+/// applies the rules of the module `routing`: the guard and zone-aware answers.
 #[cold]
 #[inline(never)]
 fn write_routed(
@@ -81,6 +81,8 @@ fn write_routed(
     is_srv_only: bool,
     port: Option<&[u8]>,
 ) -> Result<Written, NoMatch> {
+    // `found` will borrow from `port_view` and `routes`, so it must be a copy with a shorter
+    // lifetime.
     let mut port_view = None;
     let mut routes = None;
     let mut found = *found;

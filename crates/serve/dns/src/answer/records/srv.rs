@@ -21,8 +21,8 @@ use crate::wire::message::{Message, Section, WriteError};
 /// A practical lower bound on the size of an SRV record.
 const MIN_SRV_RECORD_BYTES: usize = 36;
 
-/// Writes SRV records and their additional records. Returns whether an SRV record was omitted for
-/// lack of space.
+/// Writes SRV records and their additional records. Returns whether an SRV record was omitted, for
+/// lack of space or because of the limit on answer records.
 ///
 /// When space runs out, metadata is dropped first, then addresses, then SRV records. A client can
 /// query a missing address, but not an instance that it has never heard of.
@@ -75,8 +75,11 @@ fn write_srv_records(
     };
     // A single instance needs no shuffling.
     let truncated = if let Some(instance) = candidates.single(context, RecordKind::Target) {
-        writer.write_instance(0, instance).is_break()
+        let position = 0;
+        writer.write_instance(position, instance).is_break()
     } else {
+        // The selection chooses its algorithm by the number of draws to expect. One instance beyond
+        // `max_answers` is drawn, which shows that the answer omits some.
         let capacity = (writer.message.remaining() / MIN_SRV_RECORD_BYTES)
             .min(context.max_answers.saturating_add(1));
         let mut selection = candidates.select(context, state, RecordKind::Target, capacity);
@@ -157,7 +160,7 @@ impl SrvWriter<'_, '_> {
 struct SrvTarget<'v> {
     /// `None` if the node's name cannot be encoded.
     name: Option<UncompressedName<'v>>,
-    /// The target's addresses, IPv4 first.
+    /// The target's addresses. If it has two, IPv4 is first.
     addresses: [Option<IpAddr>; 2],
 }
 
@@ -201,7 +204,7 @@ fn target_below<'v>(parent: &'v [u8], instance: &InstanceView) -> Option<SrvTarg
     Some(SrvTarget { name: Some(UncompressedName::Below(ip, parent)), addresses: [Some(ip), None] })
 }
 
-/// Writes the addresses of all targets.
+/// Writes the glue: the addresses of all targets, in the additional section.
 ///
 /// Each SRV record gets its own address record, even if several share a target, because HAProxy
 /// assigns each address to the next SRV record that has none. If a target has both an IPv4 and an
@@ -210,9 +213,9 @@ fn target_below<'v>(parent: &'v [u8], instance: &InstanceView) -> Option<SrvTarg
 fn write_glue(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(), WriteError> {
     let mut has_both = false;
     for entry in glue {
-        let [v4, v6] = entry.addresses;
-        has_both |= v4.is_some() && v6.is_some();
-        if let Some(ip) = v4.or(v6) {
+        let [first, second] = entry.addresses;
+        has_both |= first.is_some() && second.is_some();
+        if let Some(ip) = first.or(second) {
             let owner = NameParts::Existing(entry.target);
             message.write_address(Section::Additional, owner, ttl, ip)?;
         }

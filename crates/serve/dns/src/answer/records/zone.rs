@@ -25,7 +25,7 @@ const MAX_NAME_SERVERS: usize = 3;
 const MAX_WIRE_LABEL_BYTES: usize = 1 + MAX_LABEL_BYTES;
 
 /// Writes a NODATA or NXDOMAIN answer. The authority section gets an SOA (RFC 2308 §2.1, §2.2),
-/// which sets how long resolvers cache it (§5).
+/// which sets how long resolvers cache the answer (§5).
 ///
 /// `owner` is the owner name of the SOA record. It should be the most specific name that a resolver
 /// may have configured as a forward zone, such as `service.<zone>`. BIND turns NODATA into SERVFAIL
@@ -35,7 +35,8 @@ pub(crate) fn write_negative(
     rcode: Rcode,
     owner: NameParts<'_>,
 ) -> Outcome {
-    // This fails only if a very long zone name does not fit in a very small answer.
+    // The error is ignored. It occurs only if a very long zone name does not fit in a very small
+    // answer.
     let _ = message.write_soa(Section::Authority, owner, serial());
     Outcome { rcode, truncated: false, error: None }
 }
@@ -156,6 +157,7 @@ fn pick_servers(
 
     let only_passing = context.settings.only_passing;
     let eligible = view.all.eligible(only_passing);
+    // Every instance has a record of the kind `Target`, so this draws from all that are eligible.
     let selection = Selection::new(
         eligible,
         RecordKind::Target,
@@ -216,7 +218,9 @@ pub(crate) fn answer_address(
     let ttl = context.settings.node_ttl;
     if !matches_qtype(context.qtype, ip) {
         // Any labels may follow `addr`, but the owner name of an SOA record must exist. So use the
-        // apex if those labels are not the zone or `<datacenter>.<zone>`.
+        // apex if those labels are not the zone or `<datacenter>.<zone>`. Otherwise use the parent
+        // of the name. The parent also exists if the name is an SRV target of the form
+        // `<hex>.<service>`, which has no `addr`.
         let zone = message.zone;
         // In `<hex>.addr.<rest>`, `suffix(2)` is `<rest>`.
         let has_zone_suffix = [&*zone.wire, &*zone.name_suffix].contains(&name.suffix(2));

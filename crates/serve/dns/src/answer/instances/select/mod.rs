@@ -2,11 +2,12 @@
 //! answers. The selection is a uniform shuffle, drawn lazily without replacement, so that its cost
 //! depends on the size of the answer and not on the size of the service.
 //!
-//! Duplicate records are drawn only once: drawing an instance removes all that would produce the
-//! same record. The instances are sorted, so those are adjacent, and are removed as one interval.
+//! Duplicate records are drawn only once: drawing an instance removes all instances that would
+//! produce the same record. The instances are sorted, so these duplicates are adjacent. They form a
+//! *run*, which is removed as one interval.
 //!
-//! A position is an instance's place among all eligible instances. An index is its place among
-//! those that the selection draws from.
+//! A position is an instance's place among all eligible instances. An index is its place among the
+//! instances that one selection draws from.
 //!
 //! This file is long because the ways of drawing share one scratch space.
 
@@ -229,13 +230,15 @@ pub(crate) struct Selection<'v, 't> {
     method: DrawMethod,
     /// The number of indexes to draw from.
     total: usize,
-    /// How many of them remain.
+    /// The number of indexes that are not drawn yet or, for [`DrawMethod::Runs`], the number of
+    /// runs.
     remaining: usize,
 }
 
 impl<'v, 't> Selection<'v, 't> {
-    /// Starts a selection from `spans`, or from the positions listed in `scratch`.
-    /// The caller is expected to take at most `capacity` records.
+    /// Starts a selection from `spans`, or from the positions listed in `scratch`. `capacity` is
+    /// the number of records that the caller expects to take at most. It only affects the choice of
+    /// algorithm.
     pub(crate) fn new(
         eligible: &'v Eligible,
         kind: RecordKind,
@@ -293,6 +296,7 @@ impl<'v, 't> Selection<'v, 't> {
         };
         scratch.listed = positions.iter().copied().filter(produces_record).collect();
         scratch.seen_many.clear();
+        // With a capacity of 0, `new` chooses `DrawMethod::Few`, and so prepares no shuffle.
         Self {
             method: DrawMethod::InOrder,
             ..Self::new(eligible, kind, Spans::default(), DrawFrom::List, 0, scratch, random)
@@ -344,6 +348,7 @@ impl<'v, 't> Selection<'v, 't> {
         }
     }
 
+    /// Draws an index by [`DrawMethod::Few`], and removes its whole run.
     fn draw_few(&mut self) -> Option<usize> {
         let mut index = self.random.below(self.remaining);
         let mut intervals_below = 0;
@@ -366,11 +371,14 @@ impl<'v, 't> Selection<'v, 't> {
         Some(index)
     }
 
+    /// Draws an index by [`DrawMethod::Many`].
     fn draw_many(&mut self) -> usize {
         let moved = &mut self.scratch.moved;
         let first = self.total - self.remaining;
         let chosen = first + self.random.below(self.remaining);
-        // This is the swap of a Fisher-Yates shuffle; an index without an entry still holds itself.
+        // Swap the values at `first` and `chosen`, as a Fisher-Yates shuffle does, and return the
+        // one that was at `chosen`. `moved` stands for the array: where it has no entry, the value
+        // equals the index.
         let current = moved.remove(&first).unwrap_or(first);
         self.remaining -= 1;
         if chosen == first {
@@ -404,8 +412,10 @@ impl<'v, 't> Selection<'v, 't> {
     /// Returns the range around `index` whose instances produce the same record.
     fn run(&self, index: usize) -> Option<Range<usize>> {
         self.instance(index)?;
-        let before = self.count_equal_neighbours(index, index, |step| index - step);
-        let after = self.count_equal_neighbours(index, self.total - index - 1, |step| index + step);
+        let preceding = index;
+        let following = self.total - index - 1;
+        let before = self.count_equal_neighbours(index, preceding, |step| index - step);
+        let after = self.count_equal_neighbours(index, following, |step| index + step);
         Some(index - before..index + after + 1)
     }
 
@@ -433,6 +443,7 @@ impl<'v, 't> Selection<'v, 't> {
             step *= 2;
         }
 
+        // The neighbour at distance `low` is in the run, and the one at `high` is not.
         let mut high = step.min(limit + 1);
         while low + 1 < high {
             let middle = low.midpoint(high);
@@ -445,8 +456,9 @@ impl<'v, 't> Selection<'v, 't> {
         low
     }
 
-    /// Returns whether the record of `instance` has not been drawn yet. Duplicates need not be
-    /// adjacent, since one may be passing and the other warning.
+    /// Returns whether the record of `instance` has not been drawn yet, and remembers it as drawn.
+    /// Removing runs is not enough: two duplicates are in different runs if one is passing and the
+    /// other warning.
     fn is_new(&mut self, instance: &InstanceView) -> bool {
         let Some(key) = key(self.kind, instance) else {
             return true;
@@ -503,6 +515,7 @@ fn key(kind: RecordKind, instance: &InstanceView) -> Option<Key> {
         RecordKind::V4 => instance.v4.map(|ip| Key::Address(ip.into())),
         RecordKind::V6 => instance.v6.map(|ip| Key::Address(ip.into())),
         RecordKind::Any => instance.any().map(Key::Address),
+        // A CNAME has no port.
         RecordKind::Host => instance.host().map(|host| Key::HashedName(hash(HOST_NAMES, host), 0)),
         RecordKind::Target => Some(match &instance.target {
             Target::V4(ip) => Key::Endpoint((*ip).into(), instance.port),

@@ -97,6 +97,7 @@ fn shared_address_comes_first_more_often() {
     let shared_address = IpAddr::from([10, 1, 0, 1]);
 
     with_eligible(&fixture, |eligible| {
+        // The capacities select `DrawMethod::Few` and `DrawMethod::Runs`.
         for capacity in [3, 4000] {
             let mut count = 0;
             for _ in 0..400 {
@@ -115,6 +116,7 @@ fn each_instance_is_first_about_equally_often() {
     let mut random = Random::from_seed(6);
     let fixture = service(0..40);
     with_eligible(&fixture, |eligible| {
+        // The capacities select `DrawMethod::Few` and `DrawMethod::Listed`.
         for capacity in [3, 40] {
             let mut counts = HashMap::<IpAddr, usize>::new();
             for _ in 0..8000 {
@@ -138,16 +140,18 @@ fn filtered_selection_draws_only_matching_instances() {
         let count = scratch.list(eligible, &spans, |view| view.v4.unwrap().octets()[3] < 10);
         assert_eq!(count, 10);
 
+        let capacity = 3;
         let selection = Selection::new(
             eligible,
             RecordKind::Target,
             spans,
             DrawFrom::List,
-            3,
+            capacity,
             &mut scratch,
             &mut random,
         );
         let drawn: BTreeSet<usize> = selection.map(|(position, _)| position).collect();
+        // Instances are sorted by address, so the matching ones have the first ten positions.
         assert_eq!(drawn, (0..10).collect());
     });
 }
