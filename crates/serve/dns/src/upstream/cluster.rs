@@ -56,7 +56,8 @@ pub trait NameCache: Any + Debug + Send + Sync {
     /// Finds out whether a name exists. If it does, it is in the catalog when this returns.
     fn fetch(&self, key: CatalogKey, mode: FetchMode) -> UpstreamFuture<'_, Presence>;
 
-    /// Returns the number of cached entries, including the service `consul`, which is always cached.
+    /// Returns the number of cached entries, including the service `consul`, which is always
+    /// cached.
     fn count(&self) -> usize;
 
     /// Returns the names that were fetched with [`FetchMode::Watched`] and do not exist.
@@ -93,7 +94,8 @@ pub enum FetchMode {
     Cached,
     /// The result must reflect the leader's state at the time of the call.
     Fresh,
-    /// A cached result is enough, and the name is watched even while it does not exist.
+    /// A cached result is enough. The cache keeps the result up to date even if the name does not
+    /// exist.
     Watched,
 }
 

@@ -1,4 +1,5 @@
-//! Tracks how far this server's memory may lag behind the cluster.
+//! Tracks how far this agent's memory may lag behind the cluster. The *age* is the time since the
+//! last contact with a leader.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,10 +27,11 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Freshness {
     /// Set once the initial state is in memory.
     loaded: SetOnce<()>,
-    /// What is still missing for that: [`STATE`], and with ACLs also [`ACCESS`].
+    /// The bits of what must still arrive before `loaded` is set: [`STATE`], and with ACLs also
+    /// [`ACCESS`].
     #[default(AtomicU8::new(STATE))]
     missing: AtomicU8,
-    /// Whether services may exist that are not registered yet.
+    /// Whether agents may still have to register their services, as in a new cluster.
     is_incomplete: AtomicBool,
     /// Milliseconds from `start` to the last contact with a leader, or [`LEADING`].
     #[default(AtomicI64::new(LEADING))]
@@ -42,13 +44,14 @@ pub struct Freshness {
 }
 
 impl Freshness {
-    /// The maximum value for the age (the time since the last contact with a leader). It is used
-    /// for a server that has not heard from any leader since it started. It is below the default of
-    /// the setting `max_stale`, the age above which queries wait for a leader. So by default such a
-    /// server answers without waiting.
+    /// The age of a server that has not heard from any leader since it started, and the highest age
+    /// that can be set. Queries wait for a leader above the age in the setting `max_stale`. The
+    /// default of that setting is higher than this value, so by default such a server answers
+    /// without waiting.
     pub const MAX_AGE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-    /// The age can rise to this at any time, even if it has just been lower.
+    /// A jump of the age up to this value does not invalidate the copies of answers. Code that
+    /// makes such copies must therefore assume at least this age.
     pub(crate) const RECENT: Duration = Duration::from_millis(500);
 
     /// Creates a tracker with no state loaded. The server counts as the leader until notified
@@ -87,7 +90,8 @@ impl Freshness {
         }
     }
 
-    /// Makes queries also wait for [`Freshness::set_access_known`]. Call this before anything else.
+    /// Makes queries also wait for [`Freshness::set_access_known`]. Call this before any other
+    /// method, because it has no effect once the state is loaded.
     pub fn require_access(&self) {
         self.missing.fetch_or(ACCESS, Ordering::AcqRel);
     }
@@ -128,7 +132,8 @@ impl Freshness {
         let then = self.now().saturating_sub(millis(ago.min(Self::MAX_AGE)));
         let store = || self.last_contact.store(then, Ordering::Relaxed);
         match self.copies.get() {
-            // Copies stay valid only while the age grows no faster than time passes.
+            // Copies stay valid only while the age grows no faster than time passes. Here the age
+            // jumps, so remove all copies (`None`) before the new time is stored.
             Some(copies) if ago > self.age().max(Self::RECENT) => {
                 copies.invalidate(None, Box::new(store));
             }

@@ -1,6 +1,7 @@
-//! Fetches what a DNS query needs and this agent's memory lacks. The source of that data is called
-//! the upstream: the leader for a server, and the servers for a client agent. Fetching happens on
-//! the slow path, the pool of tasks for the queries that a worker thread cannot answer at once.
+//! Fetches the data that a DNS query needs, if this agent does not have it in memory. The source of
+//! that data is called the upstream: the leader for a server, and the servers for a client agent.
+//! Fetching happens on the slow path, the pool of tasks for the queries that a worker thread cannot
+//! answer at once.
 //!
 //! A server asks the leader whether its own memory is up to date. A client agent also fetches names
 //! from the servers, because its memory holds only the names that have been queried before. Both
@@ -55,9 +56,11 @@ pub enum Upstream {
     /// There is no upstream, so answers come from memory only.
     #[default]
     Absent,
-    /// The leader, once this server has joined the cluster.
+    /// A server's upstream: the leader. The `OnceLock` is empty until this server has joined the
+    /// cluster.
     Leader(Arc<OnceLock<Arc<dyn Cluster>>>, PreparedQueryLimiter),
-    /// The servers, and the client agent's cache of the queried names.
+    /// A client agent's upstream: its cache of the queried names, and the servers that fill the
+    /// cache.
     Servers(Arc<dyn NameCache>, Arc<dyn Cluster>, PreparedQueryLimiter),
 }
 
@@ -137,12 +140,14 @@ impl PreparedQueryCall {
     }
 }
 
-/// The results fetched from the upstream for one query.
+/// The results fetched from the upstream for one query. The outer value is for the local
+/// datacenter, and `remote` nests one more value for each remote datacenter.
 #[derive(Clone, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent result")]
 pub struct UpstreamResults {
     /// The names that servers have looked up, each with whether it exists.
     pub(super) names: Vec<(CatalogKey, Presence)>,
+    /// Whether this datacenter's leader was asked for current data, and responded.
     pub(super) leader: LeaderSync,
     /// Whether there is no upstream to fetch names from.
     pub(super) no_upstream: bool,
@@ -152,9 +157,10 @@ pub struct UpstreamResults {
     pub(super) query: Option<QueryInstances>,
     /// Whether the list of datacenters has been refreshed from the servers for this query.
     pub(super) has_datacenters: bool,
-    /// The results from remote datacenters.
+    /// The results from remote datacenters. Only the outer value has any.
     remote: Vec<(Datacenter, Self)>,
-    /// Whether the remote datacenter that these results belong to failed to respond.
+    /// Whether the remote datacenter that these results belong to failed to respond. It is never
+    /// set in the outer value.
     is_unreachable: bool,
 }
 
@@ -170,7 +176,8 @@ pub(super) enum LeaderSync {
 }
 
 impl UpstreamResults {
-    /// Returns the empty results of an agent that has no upstream.
+    /// Returns the results of an agent that has no upstream. Every fetch is marked as done or
+    /// failed, so that the answering code asks for none.
     pub(super) fn without_upstream() -> Self {
         Self {
             leader: LeaderSync::Unreachable,
@@ -181,7 +188,8 @@ impl UpstreamResults {
         }
     }
 
-    /// Returns the results from a remote datacenter.
+    /// Returns the results from a remote datacenter, which are empty if nothing was fetched from
+    /// it.
     pub(super) fn for_datacenter(&self, datacenter: &Datacenter) -> &Self {
         static NONE: LazyLock<UpstreamResults> = LazyLock::new(UpstreamResults::default);
         match self.remote.iter().find(|(name, _)| name == datacenter) {
@@ -209,11 +217,12 @@ impl UpstreamResults {
             if is_failover { deadline.min(clock::now() + FAILOVER_TIMEOUT) } else { deadline };
 
         let fetch = |key| datacenters.fetch_name(&datacenter, key, fresh, deadline);
-        // If this name is missing, the next name to try is its spelling with `_` in place of `-`.
-        // Prefetch that spelling, which saves a second round trip.
+        // If this name is missing, the lookup next tries its spelling with `_` in place of `-` (see
+        // `with_underscores`). Prefetch that spelling, which saves a second round trip.
         let other_spelling = if fresh { None } else { with_underscores(&key) };
         let prefetch = OptionFuture::from(other_spelling.map(fetch));
-        // The prefetch runs only as long as the main lookup, and never decides the result.
+        // The prefetch runs only as long as the main lookup, and never decides the result: once it
+        // has finished, its branch stays pending forever.
         let presence = tokio::select! {
             biased;
             presence = fetch(key.clone()) => presence,
@@ -246,6 +255,9 @@ impl UpstreamResults {
 impl Upstream {
     /// Calls `attempt` until it produces an answer, fetching whatever it reports as missing. Gives
     /// up at `deadline`, or [`WAN_EXTRA_TIME`] later if remote datacenters may be involved.
+    ///
+    /// `attempt` returns `Err` to have something fetched, and `Ok(None)` if the query has failed
+    /// and no fetch would help.
     pub(super) async fn resolve<T>(
         &self,
         datacenters: &Datacenters,
@@ -271,8 +283,9 @@ impl Upstream {
                         } else {
                             ResolveError::Timeout(EdeCode::NotReady)
                         };
-                        // Try once more with the last known list. That is enough to answer a name
-                        // like `web.consul`, which most likely comes from a resolver's search list.
+                        // `datacenters` has now recorded the failure, so another attempt may settle
+                        // for the last known list. It does so for a name like `web.consul`, which
+                        // most likely comes from a resolver's search list and names no datacenter.
                         return answer_or(attempt(&results), error);
                     }
                     results.has_datacenters = true;
@@ -284,9 +297,9 @@ impl Upstream {
                     self.fetch_prepared(&call, &mut results, wan_deadline).await?;
                 }
                 Err(LookupMiss::Name { key, fresh }) => {
-                    // Later queries for the name are answered from memory, without the slow path.
-                    // They need to know which datacenters the service fails over to, so load the
-                    // table of failover lists now too.
+                    // `with_failovers` runs the fetch, and then waits for the failover lists to
+                    // load. Later queries for the name need those lists, and cannot wait for them,
+                    // because they are answered without the slow path.
                     let fetch = self.fetch_name(datacenters, key.clone(), fresh, deadline);
                     match datacenters.with_failovers(fetch, deadline).await {
                         Ok(presence) => results.names.push((key, presence)),
@@ -297,7 +310,8 @@ impl Upstream {
                             results.names.clear();
                         }
                         // The spelling with `_` in place of `-` may be in memory, in which case no
-                        // server is needed.
+                        // server is needed. Treat the name as missing, so that a last attempt tries
+                        // that spelling.
                         Err(error) if with_underscores(&key).is_some() => {
                             results.names.push((key, Presence::Missing));
                             return answer_or(attempt(&results), error);
@@ -392,6 +406,8 @@ impl Upstream {
         let Self::Servers(cache, ..) = self else {
             return Err(ResolveError::Failed(EdeCode::NoReachableAuthority));
         };
+        // `read` contacts no other datacenter. It only needs the failover lists, which
+        // `datacenters` holds, to decide how `cache` fetches the name.
         match timeout_at(deadline, datacenters.read(&**cache, key, fresh)).await {
             Ok(Ok(presence)) => Ok(presence),
             Ok(Err(error)) => Err(match error {
@@ -417,8 +433,9 @@ fn answer_or<T>(
     }
 }
 
-/// Returns the service name with each `-` replaced by `_`, which is tried if the original is
-/// missing.
+/// Returns the service name with each `-` replaced by `_`, or `None` if `key` is not a service name
+/// with a `-`. The lookup tries this spelling if the original is missing, because some clients
+/// reject names with `_`, and query such services with `-` instead.
 fn with_underscores(key: &CatalogKey) -> Option<CatalogKey> {
     match key {
         CatalogKey::Service(name) if name.as_str().contains('-') => {

@@ -21,11 +21,11 @@ use crate::wire::name::MAX_LABEL_BYTES;
 
 /// Maximum number of watched datacenters.
 const MAX_WATCHED: usize = 64;
-/// Maximum number of queries waiting for remote datacenters, so that local names still get a permit
-/// for the slow path (the pool of tasks for queries that must wait).
+/// Maximum number of queries waiting for all remote datacenters together, so that local names still
+/// get a permit for the slow path (the pool of tasks for queries that must wait).
 const MAX_WAITING: usize = 384;
-/// Minimum time between two fetches of the list of datacenters when a query suggests that a client
-/// agent's list is outdated.
+/// A client agent fetches the list of datacenters again if a query suggests that the list is
+/// outdated, but not within this time of the previous fetch.
 pub(crate) const LIST_TTL: Duration = Duration::from_secs(1);
 
 /// The remote datacenters. Clones share their state. By default there are none.
@@ -39,7 +39,8 @@ pub(super) struct Shared {
     /// Held while a new list is built.
     update_lock: Mutex<()>,
     pub(super) backend: OnceLock<Backend>,
-    /// When a client agent last fetched the list from its servers. Held during the fetch.
+    /// When a client agent last fetched the list from its servers. The lock is held during the
+    /// fetch.
     listed_at: tokio::sync::Mutex<Option<Instant>>,
     /// Whether the last fetch of the list failed.
     listing_failed: AtomicBool,
@@ -53,7 +54,8 @@ pub(super) struct Shared {
 /// The known datacenters, each with its cache if it is watched.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DatacenterList {
-    /// `None` until a client agent has fetched the list from its servers.
+    /// The map is `None` until a client agent has fetched the list from its servers. A value is
+    /// `None` while that datacenter is not watched.
     pub(super) known: Option<BTreeMap<Datacenter, Option<Arc<WatchedDatacenter>>>>,
 }
 
@@ -113,8 +115,8 @@ impl Datacenters {
         failovers.get(str::from_utf8(underscored).ok()?)
     }
 
-    /// Awaits a client agent's `read` of a local name. On success it also waits, until `deadline`
-    /// at most, for the table of all services' failover lists to load.
+    /// Awaits `read`, with which a client agent fetches a local name. On success, also waits until
+    /// the failover lists of all services have loaded, but not beyond `deadline`.
     pub(crate) async fn with_failovers<T, E>(
         &self,
         read: impl Future<Output = Result<T, E>>,
@@ -123,19 +125,20 @@ impl Datacenters {
         let result = read.await?;
         if let Some(backend) = self.0.backend.get() {
             drop(timeout_at(deadline, backend.cluster.load_failovers()).await);
+            // The newly cached service may have a failover list, and so need prefetching.
             self.0.wake.notify_one();
         }
         Ok(result)
     }
 
     /// Makes a client agent fetch the list of datacenters from its servers, unless it did so within
-    /// `age`. Returns whether the list is current.
-    pub async fn refresh(&self, age: Duration, deadline: Instant) -> bool {
+    /// `max_age`. Returns whether the list is current.
+    pub async fn refresh(&self, max_age: Duration, deadline: Instant) -> bool {
         let fetch_if_due = async {
             let cluster = &self.0.backend.get()?.cluster;
             // The lock is held during the fetch, so that concurrent callers share one request.
             let mut listed_at = self.0.listed_at.lock().await;
-            if listed_at.is_none_or(|time| time + age <= clock::now()) {
+            if listed_at.is_none_or(|time| time + max_age <= clock::now()) {
                 let datacenters = cluster.list_datacenters().await.ok()?;
                 self.set(datacenters);
                 *listed_at = Some(clock::now());
@@ -178,8 +181,8 @@ impl Datacenters {
             self.refresh(LIST_TTL, deadline).await;
         }
 
-        // A fresh read also fails if only the leader is missing, so it does not prove that the
-        // datacenter is down.
+        // A timeout or a failed call marks the datacenter as unreachable. A fresh read is exempt,
+        // because it also fails if the datacenter is up but has no leader.
         let has_failed = matches!(
             response,
             Err(_) | Ok(Err(UpstreamError::NoPathToDatacenter | UpstreamError::CallFailed))
@@ -190,8 +193,9 @@ impl Datacenters {
         response.ok()?.ok()
     }
 
-    /// Looks up a name in `cache`. With `fresh`, the result reflects the leader's state. A service
-    /// with a failover list is watched even while it is not registered.
+    /// Looks up a name in `cache`. With `fresh`, the result reflects the leader's state. For a
+    /// service with a failover list, the cache keeps the result up to date even while the service
+    /// is not registered.
     pub(in crate::upstream) async fn read(
         &self,
         cache: &dyn NameCache,
@@ -208,8 +212,9 @@ impl Datacenters {
         cache.fetch(key, mode).await
     }
 
-    /// Returns the cache of a datacenter, so that the API can serve a cached read from it. Starts the
-    /// cache if necessary. Returns `None` if the datacenter is unknown, or if too many are watched.
+    /// Returns the cache of a datacenter, so that the API can serve a cached read from it. Starts
+    /// the cache if necessary. Returns `None` if the datacenter is unknown, or if too many are
+    /// watched.
     pub async fn cache(&self, datacenter: &Datacenter) -> Option<Arc<dyn NameCache>> {
         if self.is_partial() && !self.contains(datacenter.as_str().as_bytes()) {
             self.refresh(LIST_TTL, clock::now() + LIST_TTL).await;
@@ -219,7 +224,8 @@ impl Datacenters {
         Some(Arc::clone(&watched.cache))
     }
 
-    /// Returns a known datacenter, and starts its cache if necessary. Must not be called on a
+    /// Returns a known datacenter, and starts its cache if necessary. Returns `None` if the
+    /// datacenter is unknown or has no route, or if too many are watched. Must not be called on a
     /// DNS worker thread.
     pub(super) fn watch(&self, datacenter: &Datacenter) -> Option<Arc<WatchedDatacenter>> {
         let backend = self.0.backend.get()?;

@@ -1,7 +1,7 @@
-//! The task that prefetches names for failovers, and stops watching unused datacenters. An entry is a
-//! local copy of one remote service or node that is kept up to date, and a datacenter is *watched*
-//! while this agent keeps a cache of it. A service's *failover list* names the datacenters that DNS
-//! tries while the service has no usable local instance.
+//! The task that prefetches names for failovers, and stops watching unused datacenters. An entry is
+//! a local copy of one remote service or node that is kept up to date, and a datacenter is
+//! *watched* while this agent keeps a cache of it. A service's *failover list* names the
+//! datacenters that DNS tries while the service has no usable local instance.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,6 +48,7 @@ pub(super) async fn run(datacenters: Datacenters) {
             // `consul` service is always cached.
             is_used || datacenters.listing_failed() || backend.catalog.catalog().service_count() > 1
         } else {
+            // A server has work whenever it knows a remote datacenter.
             list.known.as_ref().is_some_and(|known| !known.is_empty())
         };
         if !has_work {
@@ -120,8 +121,8 @@ fn services_to_prefetch(
             continue;
         }
 
-        // A DNS client may spell `_` as `-`. That spelling is prefetched too, because a service
-        // that is registered under it would take precedence.
+        // A DNS client may spell `_` as `-`. The lookup tries the spelling with `-` first, because
+        // a service that is registered under it takes precedence. So prefetch that spelling too.
         let spellings = [name.replace('_', "-"), name].into_iter().dedup();
         let services: Vec<ServiceName> =
             spellings.filter_map(|spelling| spelling.parse().ok()).collect();

@@ -12,7 +12,7 @@ use super::watched::WatchedDatacenter;
 use crate::answer::state::WorkerState;
 use crate::config::settings::Settings;
 
-/// A worker's cached state for each watched datacenter for which it has answered a query.
+/// A worker's state for the watched datacenters. Each is added on the worker's first query for it.
 #[derive(Debug)]
 pub(crate) struct RemoteStates {
     pub(crate) datacenters: Datacenters,
@@ -97,6 +97,7 @@ impl RemoteStates {
                 return RemoteLookup::ListPending;
             }
             None => return RemoteLookup::Unknown,
+            // The datacenter is known, but not watched yet.
             Some((datacenter, None)) if may_start => self.datacenters.watch(datacenter),
             Some((_, watched)) => watched.clone(),
         };
@@ -107,6 +108,7 @@ impl RemoteStates {
             return RemoteLookup::Unwatched;
         };
 
+        // With `None`, partial answers from a remote datacenter are not logged.
         let mut state = WorkerState::new(watched.catalog.clone(), self.unencodable.clone(), None);
         // With the negative cache, the worker can answer for names that are known to be missing,
         // without another remote lookup.

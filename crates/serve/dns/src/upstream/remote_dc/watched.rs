@@ -42,6 +42,8 @@ pub(crate) struct WatchedDatacenter {
     pub(super) permits: Semaphore,
     /// Whether a read has failed since a server of this datacenter last responded.
     pub(super) is_unreachable: Arc<AtomicBool>,
+    /// When the cache was started, or a name was last requested from it. Answers from memory do not
+    /// count.
     pub(super) last_used: ArcSwapOption<Instant>,
     tasks: Tasks,
 }
