@@ -57,7 +57,8 @@ pub(super) fn for_each<E: From<SyntaxError>>(
     mut visit: impl FnMut(&Entry<'_>) -> Result<(), E>,
 ) -> Result<(), LineError<E>> {
     let mut entry = Entry::default();
-    // The line of the open parenthesis, if any. The entry continues until it is closed.
+    // The line of the open parenthesis, if any. The entry continues until that parenthesis is
+    // closed.
     let mut open_paren_line = None;
 
     for (bytes, line) in file.split(|byte| *byte == b'\n').zip(1..) {
@@ -100,7 +101,8 @@ fn decode_line(bytes: &[u8], line: usize) -> Result<&str, SyntaxError> {
     str::from_utf8(bytes).map_err(|_| SyntaxError::NotUtf8)
 }
 
-/// Takes a word or a parenthesis from the front of `rest`. A comment ends the line.
+/// Takes a word or a parenthesis from the front of `rest`. Returns `None` at the end of the line or
+/// at a comment.
 fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, SyntaxError> {
     let text = rest.trim_start();
     let ends_word = |next: char| next.is_whitespace() || matches!(next, ';' | '(' | ')');

@@ -160,6 +160,7 @@ impl StaticZones {
     /// Looks up `question` in the longest zone that contains its name.
     pub(super) fn lookup(&self, question: &Query) -> Option<Message> {
         let name = &question.name;
+        // Try each suffix of the name as an origin, the longest first.
         let depths = (0..=name.iter().count()).rev();
         let mut zones = depths.filter_map(|depth| self.zones.get(&name.trim_to(depth)));
         let longest = zones.next()?;

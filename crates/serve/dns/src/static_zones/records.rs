@@ -19,6 +19,9 @@ use hickory_server::zone_handler::{AxfrPolicy, ZoneType};
 use super::entries::{self, Entry, LineError, SyntaxError};
 use super::zone::Zone;
 
+/// The serial that hickory stores with each set of records. Only the records are read back.
+const UNUSED_SERIAL: u32 = 0;
+
 /// Why a file is not a valid zone.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ZoneFileError {
@@ -108,7 +111,7 @@ pub(super) fn parse_zone(apex: &Name, file: &[u8]) -> Result<Zone, ZoneFileError
         previous: None,
     };
     entries::for_each(file, |entry| {
-        // hickory has panicked on bad input before.
+        // hickory has panicked on bad input before, so turn a panic into an error of this entry.
         catch_unwind(AssertUnwindSafe(|| builder.add_entry(entry)))
             .unwrap_or(Err(EntryError::ParserPanicked))
     })
@@ -228,7 +231,7 @@ impl ZoneBuilder<'_> {
 
         // The only remaining reason for hickory to reject a record is that a name with a CNAME may
         // have no other records (RFC 1034 §3.6.2).
-        if !self.zone.upsert_mut(record, 0) {
+        if !self.zone.upsert_mut(record, UNUSED_SERIAL) {
             return Err(EntryError::CnameConflict { name: name.to_string() });
         }
         Ok(())
@@ -320,7 +323,8 @@ fn hickory_line(record_type: RecordType, fields: &[&str], origin: &Name) -> Stri
     line
 }
 
-/// Returns whether the data of a type consists only of names and numbers.
+/// Returns whether the data of a type consists only of names and numbers, so that an `@` in it
+/// cannot be text.
 fn has_names(record_type: RecordType) -> bool {
     use RecordType::{CNAME, MX, NS, PTR, SOA, SRV};
     matches!(record_type, CNAME | MX | NS | PTR | SOA | SRV)

@@ -44,6 +44,7 @@ fn error_has_path_line_and_reason() {
     std::fs::create_dir(&directory).unwrap();
     let path = directory.join("example.zone");
 
+    // An error on one line, and an error of the whole file.
     let errors = [&format!("{HEAD}a IN WHAT 1\n"), "a 60 A 192.0.2.1\n"].map(|text| {
         std::fs::write(&path, text).unwrap();
         StaticZones::load(&directory).unwrap_err().to_string()
@@ -138,6 +139,7 @@ fn incomplete_or_surplus_data_is_rejected_not_ignored() {
         ("a MX ( 10 mail\nb A 192.0.2.1 )", 4, "\"b\" is one field"),
         ("a TXT one\\;two", 4, "needs quotes"),
         ("a TXT \"\\065\"", 4, "\\DDD"),
+        // A string in a TXT record has at most 255 bytes.
         (&format!("a TXT {}", "x".repeat(256)), 4, "255"),
     ]);
 }

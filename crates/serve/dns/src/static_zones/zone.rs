@@ -66,6 +66,7 @@ impl Zone {
 
     /// Looks up a name at or below the apex. The result has the RCODE, AA and the three sections.
     pub(super) fn lookup(&self, name: &Name, query_type: RecordType) -> Message {
+        // The ID 0 is a placeholder, since the query is not known here.
         let mut response = Message::response(0, OpCode::Query);
         response.metadata.authoritative = true;
         match self.find(name, query_type) {
@@ -106,15 +107,19 @@ impl Zone {
         self.nodes.get(name).map_or(&[], Vec::as_slice)
     }
 
+    /// Finds the records for `name`, taking wildcards and zone cuts into account. A zone cut is a
+    /// name below the apex whose NS records delegate it to other servers.
     fn find(&self, name: &Name, query_type: RecordType) -> Match<'_> {
         let labels = name.iter().count();
         // Walk down from the apex, so that the highest zone cut wins. The apex itself is skipped,
         // because its NS records are not a delegation.
         for depth in self.apex.iter().count() + 1..=labels {
-            let ancestor = name.trim_to(depth);
-            let Some(node) = self.nodes.get(&ancestor) else {
-                // RFC 4592 §3.3.1: only the wildcard of the closest existing ancestor counts.
-                let wildcard = self.nodes.get(&ancestor.into_wildcard());
+            let suffix = name.trim_to(depth);
+            let Some(node) = self.nodes.get(&suffix) else {
+                // RFC 4592 §3.3.1: only the wildcard below the closest existing ancestor counts.
+                // That ancestor is the parent of `suffix`, and `into_wildcard` replaces the first
+                // label of `suffix` by `*`.
+                let wildcard = self.nodes.get(&suffix.into_wildcard());
                 return wildcard.map_or(Match::Missing, |node| Match::Node(node));
             };
             // RFC 4035 §3.1.4.1: the DS records of a zone cut belong to the parent.

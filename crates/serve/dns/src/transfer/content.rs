@@ -1,9 +1,9 @@
 //! Lists the records of a transfer: the whole zone, or its difference from an earlier serial.
 //!
 //! Records are built from the catalog on demand. Only a [`Summary`] is retained between transfers.
-//! It is needed because several services can target the same `<hex>.addr` name (an IP address in
-//! hexadecimal) in their SRV records. Such a name is removed from the zone together with the last
-//! SRV record that targets it.
+//! The summary counts the services whose SRV records target each `<hex>.addr` name (an IP address
+//! in hexadecimal). Several services can target the same name, and it is removed from the zone only
+//! with the last of them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter::once;
@@ -52,7 +52,8 @@ struct ServiceSummary {
     omitted: usize,
 }
 
-/// How many of the changed services target one address.
+/// How many of the changed services target one address: `before` at the earlier serial, and `now`
+/// at the current one.
 #[derive(Debug, Default)]
 struct References {
     before: usize,
@@ -132,7 +133,8 @@ impl Content<'_> {
         }
 
         for (ip, references) in by_address {
-            // An unchanged service that targets the address keeps it in the zone.
+            // The summary counts all services. If its count is higher, an unchanged service targets
+            // the address too, so the address was in the zone and stays there.
             let has_other_user =
                 summary.targets.get(&ip).is_some_and(|total| *total > references.now);
             if has_other_user {

@@ -89,8 +89,10 @@ impl Published {
         Some(Self { serial: version.serial, origin })
     }
 
-    /// Returns whether the zone was published with the permissions `access`. It may instead date
-    /// from before ACLs were enabled, or from before the DNS token was changed or deleted.
+    /// Returns whether the zone may be served under `access`, the current permissions of the DNS
+    /// token. Unless the token may read everything, the zone must have been published with the same
+    /// permissions. A zone may instead date from before ACLs were enabled, or from before the DNS
+    /// token was changed or deleted.
     fn respects(&self, access: &Access) -> bool {
         match access {
             Access::All => true,
@@ -129,10 +131,11 @@ impl Primary {
         received: &ReceivedQuery,
         settings: Arc<Settings>,
     ) -> mpsc::Receiver<Vec<u8>> {
-        // The small channel applies backpressure, so a slow secondary never causes the zone to be
-        // buffered.
+        // The small channel applies backpressure, so a slow secondary never causes the whole zone
+        // to be buffered.
         let (sender, messages) = mpsc::channel(2);
         let Ok(request) = Message::from_vec(query) else {
+            // The ID is in the first two bytes.
             let id = query.first_chunk().copied().map_or(0, u16::from_be_bytes);
             let error = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
             if let Ok(message) = error.to_vec() {
@@ -261,6 +264,7 @@ impl Primary {
             && let Some(difference) = content.difference(from, &summary)
         {
             self.count("incremental");
+            // The old SOA precedes the removed records, and the new SOA the added ones.
             let removed = soa(from).chain(difference.removed);
             Box::new(removed.chain(soa(serial)).chain(difference.added))
         } else {

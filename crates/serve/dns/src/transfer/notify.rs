@@ -55,7 +55,7 @@ impl Primary {
                 // are no secondaries, because `loops` would finish immediately and end the task.
                 tokio::select! {
                     _ = loops, if !settings.transfer.notify.is_empty() => return,
-                    open = reloaded.changed() => if open.is_err() { return },
+                    changed = reloaded.changed() => if changed.is_err() { return },
                 }
             }
         });
@@ -97,8 +97,8 @@ impl Primary {
                 MAX_NOTIFY_INTERVAL
             };
 
-            // Changes during the delay still wake the watcher, and are coalesced into the next
-            // NOTIFY.
+            // Keep the configured minimum time between two NOTIFY messages. Changes during this
+            // delay still wake the watcher, and are coalesced into the next NOTIFY.
             sleep_until(sent_at + settings.transfer.notify_interval).await;
             // Wait for a change, but notify again after the timeout even without one.
             let deadline = sent_at + max_wait;
@@ -110,10 +110,11 @@ impl Primary {
 /// Picks the source address among `local`, the addresses on which this server answers DNS, since a
 /// secondary accepts a NOTIFY only from a primary's address.
 fn source_address(local: &[IpAddr], to: SocketAddr) -> IpAddr {
+    // A loopback address can reach only a loopback secondary.
     let reaches =
         |ip: &&IpAddr| ip.is_ipv4() == to.is_ipv4() && (to.ip().is_loopback() || !ip.is_loopback());
     // Prefer an address of the same kind: loopback for a loopback secondary, and routable
-    // otherwise.
+    // otherwise. (`false`, for the same kind, is the minimum.)
     let best =
         local.iter().filter(reaches).min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback());
     match (best, to) {

@@ -57,7 +57,7 @@ struct Data {
 
 /// The names of a service, or of one of its tags.
 struct ServiceNames {
-    /// The names that have address and SRV records.
+    /// The names that have address and SRV records, with and without the datacenter label.
     plain: [String; 2],
     /// The RFC 2782 names, which have only SRV records.
     srv_only: Vec<String>,
@@ -90,6 +90,7 @@ impl Origin {
     }
 
     pub(super) fn soa(&self, serial: Serial) -> Record {
+        // `ns.<zone>` and `hostmaster.<zone>` in wire format, where a label begins with its length.
         let names = [b"\x02ns", &*self.zone, b"\x0ahostmaster", &*self.zone].concat();
         let timers = self.settings.timers();
         let rdata = [&names[..], &serial.0.to_be_bytes()[..], timers.as_flattened()].concat();
@@ -124,6 +125,7 @@ impl Origin {
     }
 
     /// Builds the records of all names of a service: untagged, by tag, and in RFC 2782 form.
+    /// `stated_ttl` is the TTL that the instances state in the meta key `dns-ttl`, if any.
     pub(super) fn service(
         &self,
         name: &ServiceName,
@@ -183,7 +185,8 @@ impl Origin {
             // Database drivers prepend their own labels to the name, such as `_mongodb._tcp`.
             srv_only.push(format!("*._tcp.{plain}"));
         }
-        // `_tcp` stands for all instances, whether or not one has that tag.
+        // `_<service>._tcp` stands for all instances, so the tag `tcp` gets no RFC 2782 name of its
+        // own. Nor does a tag with a dot, which does not fit in one label.
         if tag.is_none_or(|tag| tag != "tcp" && !tag.contains('.')) {
             let short = format!("_{service}._{}", tag.unwrap_or("tcp"));
             srv_only.extend([format!("{short}.service"), short]);
@@ -265,6 +268,8 @@ impl Origin {
 
     /// Selects a group's A and AAAA records, or its CNAME if it has only host names.
     fn addresses(&self, group: &[&Endpoint<'_>]) -> Vec<Data> {
+        // The closure never returns `None`, so unreachable instances count only if there is no
+        // reachable one.
         let has_ip = reachable_first(group, |endpoint| Some(endpoint.ips != [None, None]));
         if !has_ip.contains(&true) {
             // The hosts are sorted, so every server picks the same one.
@@ -272,7 +277,8 @@ impl Origin {
             return hosts.into_iter().take(1).collect();
         }
 
-        // The record limit applies per type, so each family is limited separately.
+        // The record limit applies per type, so each family is limited separately. The index 0 in
+        // `ips` is IPv4, and 1 is IPv6.
         let mut chosen = Vec::new();
         for family in [0, 1] {
             let all = reachable_first(group, |endpoint| endpoint.ips[family].map(address));
@@ -326,7 +332,8 @@ impl Origin {
         Some([&self.labels(dotted)?, &*self.zone].concat())
     }
 
-    /// Encodes a name below the zone, without the zone.
+    /// Encodes a name below the zone, without the zone. Returns `None` if a label is empty or too
+    /// long, or if the name would be too long with the zone.
     fn labels(&self, dotted: &str) -> Option<Vec<u8>> {
         let mut wire = Vec::with_capacity(dotted.len() + 1);
         for label in dotted.split('.') {
@@ -357,7 +364,8 @@ fn by_tag<'a, 'v>(
     service: &str,
     endpoints: &'a [Endpoint<'v>],
 ) -> BTreeMap<Option<String>, Vec<&'a Endpoint<'v>>> {
-    // `_a._b.service` is the service `a` with the tag `b`, and not the service `_b` with the tag `_a`.
+    // If both the tag and the service start with `_`, the tag gets no name. `_a._b.service` means
+    // the service `a` with the tag `b`, and not the service `_b` with the tag `_a`.
     let is_usable =
         |tag: &str| is_literal(tag) && !(tag.starts_with('_') && service.starts_with('_'));
     let mut groups = BTreeMap::<_, Vec<_>>::new();
@@ -390,7 +398,8 @@ fn reachable_first<'v, T: Ord>(
     if of_reachable.is_empty() { distinct_values(true) } else { of_reachable }
 }
 
-/// Returns whether a node name, service name or tag is free of empty labels and `*` labels.
+/// Returns whether a node name, service name or tag can be part of a name in the zone. An empty
+/// label cannot be encoded, and the label `*` would be a wildcard.
 fn is_literal(name: &str) -> bool {
     name.split('.').all(|label| !matches!(label, "" | "*"))
 }

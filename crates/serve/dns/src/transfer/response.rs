@@ -89,12 +89,15 @@ impl Response {
             // name is written as its labels, followed by a pointer to the zone name in the
             // question.
             let offset = match &previous {
+                // The apex has an empty owner, so no labels were written that a pointer could refer
+                // to.
                 Some((owner, offset)) if *owner == record.owner && !record.owner.is_empty() => {
                     *offset
                 }
                 _ => {
                     previous = Some((record.owner.clone(), message.len()));
                     message.extend_from_slice(&record.owner);
+                    // The question's name directly follows the header.
                     HEADER_BYTES
                 }
             };

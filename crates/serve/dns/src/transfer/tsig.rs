@@ -11,7 +11,8 @@ use crate::config::options::TransferOptions;
 
 /// Permitted clock skew, in seconds (RFC 8945 §10).
 const FUDGE: u16 = 300;
-/// Size of the fixed fields, the algorithm name and the MAC of a TSIG record.
+/// Size of a TSIG record without the key's name: 26 bytes of fixed fields, 13 for the algorithm
+/// name `hmac-sha256`, and 32 for the MAC.
 const FIXED_RECORD_BYTES: usize = 71;
 
 /// Builds the configured key, if there is one.
@@ -27,11 +28,14 @@ pub(super) struct Signer {
     key: Option<TSigner>,
     /// The TSIG record of the request, and later that of the response message that was signed last.
     previous: Record<TSIG>,
+    /// Whether no message of the response has been signed yet.
     is_first: bool,
 }
 
 impl Signer {
-    /// Verifies `request`, which was decoded from `bytes`. Returns `None` if it is not signed.
+    /// Verifies `request`, which was decoded from `bytes`, against the configured `key`. Returns
+    /// `None` if the request is not signed. A request that fails verification also gets a signer,
+    /// whose [`Signer::error`] is set.
     pub(super) fn for_request(
         request: &Message,
         bytes: &[u8],
@@ -44,7 +48,7 @@ impl Signer {
         });
         let is_in_time = now().abs_diff(tsig.time) <= tsig.fudge.into();
 
-        // RFC 8945 §5.2 gives the order: key, MAC, time.
+        // RFC 8945 §5.2 gives the order of the checks: key, MAC, time.
         let (signing_key, error) = match matching_key {
             None => (None, Some(TsigError::BadKey)),
             // The hickory library subtracts the fudge (the permitted clock skew) from the time,

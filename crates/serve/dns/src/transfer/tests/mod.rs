@@ -130,6 +130,7 @@ fn apply_random_change(fixture: &mut Fixture, random: &mut SmallRng) {
         fixture.node(node, host);
     }
     let status = *[Status::Passing, Status::Warning, Status::Critical].choose(random).unwrap();
+    // Seven of twelve changes register an instance.
     match random.random_range(0..12) {
         0 => {
             fixture.node(node, host);
@@ -198,6 +199,7 @@ async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
     }
 
     let (serial, mut zone) = server.zone().await;
+    // The `consul` service is registered only so that `ns.consul.` has an address.
     zone.retain(|line| !line.contains("consul.service") && !line.contains("_consul"));
     // Each of the five catalog changes above raised the serial by one, from 100.
     assert_eq!(serial, 105);
@@ -219,6 +221,7 @@ async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
     }
 
     let soa = server.transfer(&request(RecordType::SOA, None)).await;
+    // The numbers are the serial, and the default refresh, retry, expire and negative TTL.
     assert_eq!(text(&soa[0]), "consul. SOA ns.consul. hostmaster.consul. 105 10 5 2419200 0");
 }
 
@@ -301,6 +304,7 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
             let first_seen = zones_by_serial.entry(new_serial).or_insert(zone.clone());
             assert_eq!(*first_seen, zone, "seed {seed}: the zone changed but its serial did not");
 
+            // Request an IXFR from each of the five serials before the current one.
             for (old_serial, old) in zones_by_serial.range(new_serial.saturating_sub(5)..new_serial)
             {
                 let records = server.transfer(&request(RecordType::IXFR, Some(*old_serial))).await;
@@ -329,6 +333,7 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
             }
         }
     }
+    // Make sure that enough transfers were incremental, and did not fall back to the whole zone.
     assert!(incremental > 1_000, "{incremental}");
 }
 
@@ -395,6 +400,7 @@ async fn host_names_yield_one_cname_and_no_wildcards() {
     }
 
     let db = server.records_below("db.service.consul.").await;
+    // Of the two host names, the first in alphabetical order becomes the CNAME.
     let expected = [
         "*._tcp.db.service.consul. SRV 1 1 80 a.example.",
         "*._tcp.db.service.consul. SRV 1 1 80 b.example.",
@@ -403,6 +409,7 @@ async fn host_names_yield_one_cname_and_no_wildcards() {
     assert_eq!(db, expected);
 
     let (_, zone) = server.zone().await;
+    // An instance whose address is its service's own name resolves to its node.
     assert!(zone.contains("own.service.consul. A 10.0.0.1"));
     assert!(
         zone.iter().all(|line| !line.contains('*') || line.starts_with("*._tcp.")),

@@ -82,6 +82,7 @@ async fn each_message_of_a_long_transfer_is_signed() {
     for (query_type, records) in [(RecordType::AXFR, 2_003), (RecordType::SOA, 1)] {
         let mut request = request(query_type, None);
         request.set_edns(Edns::new());
+        // The server's key is named `herald`, but key names are case-insensitive.
         let mut verifier = request.finalize(&key("Herald", SECRET), tsig::now()).unwrap().unwrap();
         let messages = server.exchange(&request, SECONDARY, Transport::Tcp).await;
 
