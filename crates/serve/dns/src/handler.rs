@@ -8,7 +8,7 @@ use crate::config::settings::Settings;
 use crate::upstream::{LookupMiss, UpstreamResults};
 pub use herald_types::Transport;
 
-/// Maximum size of a datagram, query or answer.
+/// Maximum size of a DNS message, whether it is a query or an answer.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 65_535;
 
 /// A received query, which occupies the first `length` bytes of the buffer.
@@ -57,9 +57,9 @@ pub struct QuerySummary {
 pub enum LocalityStep {
     /// Those of the client's zone.
     Zone,
-    /// Those of its region.
+    /// Those of the client's region.
     Region,
-    /// All, because neither has enough healthy ones.
+    /// All, because neither the zone nor the region has enough healthy instances.
     All,
     /// All, because the client's locality is unknown.
     Unknown,
@@ -131,7 +131,7 @@ pub trait Handler: Send + 'static {
     }
 
     /// Answers on the slow path. Returns the next action and the message that it applies to, or
-    /// `None` if there is no answer.
+    /// `None` if there is no answer and fetching more would not produce one.
     ///
     /// # Errors
     /// [`LookupMiss`] if the answer needs more from the upstream than `results` holds.

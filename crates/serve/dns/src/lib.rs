@@ -8,24 +8,27 @@
 //! 2. `server::udp` receives a batch, sheds queries that have waited too long under overload, and
 //!    passes the others to a [`Handler`], in production a [`Responder`].
 //! 3. `wire::question` decodes the query, and `answer` finds its zone and parses the name. For a
-//!    service, `answer::instances` selects from its view: an immutable snapshot of its instances.
+//!    service, `answer::instances` selects from the service's view: an immutable snapshot of its
+//!    instances.
 //! 4. `answer::records` writes the response over the query. The [`ResponseLimiter`] truncates it if
 //!    the client's network is over its rate limit, and the worker sends the batch.
 //!
-//! Each answer that was sent is then offered to the `Tap` of `herald-dns-tap`.
+//! Each answer that was sent is then offered to the `Tap` of `herald-dns-tap`, which passes it on
+//! if anything is listening.
 //!
 //! TCP connections run on tokio and borrow their handlers from a pool.
 //!
-//! A worker also answers the external names that `Recursors` has cached. The crate `herald-dns-kernel`
-//! can have the kernel answer the most used names, with answers from [`Responder::precompute`].
+//! A worker also answers the external names that `Recursors` has cached. The crate
+//! `herald-dns-kernel` can have the kernel answer the most used names, with answers from
+//! [`Responder::precompute`].
 //!
 //! If a worker cannot answer from memory, the handler returns an `Action` that sends the query to
 //! `server::slow_path`. The slow path first tries `StaticZones`. Then it retries the lookup in
-//! memory, which reports what it lacks as a `LookupMiss`. `Upstream` resolves each miss through the
-//! servers: it catches up with the Raft leader, fetches a name that a client agent has not cached,
-//! or executes a prepared query. It reaches them through the traits `upstream::Cluster` and
-//! `upstream::NameCache`, which the agent implements. `Recursors` resolves external names, and
-//! `server::aliases` follows CNAMEs across all sources.
+//! memory, which reports any missing data as a `LookupMiss`. `Upstream` resolves each miss through
+//! the servers: it catches up with the Raft leader, fetches a name that a client agent has not
+//! cached, or executes a prepared query. `Upstream` reaches the servers through the traits
+//! `upstream::Cluster` and `upstream::NameCache`, which the agent implements. `Recursors` resolves
+//! external names, and `server::aliases` follows CNAMEs across all sources.
 //!
 //! The same code answers the names of a remote datacenter. It uses a cache of that datacenter's
 //! catalog, which `upstream::remote_dc` fills on the first miss and then keeps up to date. If a
@@ -34,20 +37,21 @@
 //!
 //! Once the leader has enabled zone transfers, each change to the zone raises its serial, and
 //! `transfer::notify` notifies the secondaries. `Primary` builds AXFR and IXFR responses from the
-//! catalog and a journal of revisions; it stores no copy of the zone. `Explainer` reports why each
-//! instance is in an answer or not.
+//! catalog and a journal of revisions; it stores no copy of the zone. `Explainer` reports why an
+//! answer includes or excludes each instance.
 //!
 //! # Invariants
 //!
 //! - In the steady state, steps 3 and 4 do not lock, allocate or await. hickory allocates for every
 //!   record, so it stays off this path.
-//! - A worker takes no lock that a writer of the catalog holds, and never waits for another.
+//! - A worker takes no lock that a writer of the catalog holds, and never waits for another
+//!   worker.
 //! - A record that cannot be encoded is omitted; the query is still answered.
 //! - An unresponsive remote datacenter delays no local name.
 //! - For a given serial, the zone has the same content on all servers, whatever their own
 //!   configuration.
-//! - DNS reveals only what the agent's DNS token may read. The agent passes that in with the
-//!   settings, so no query resolves a token.
+//! - DNS reveals only what the agent's DNS token may read. The agent passes the token's
+//!   permissions in with the settings, so no query resolves a token.
 
 pub mod answer;
 mod config;

@@ -1,13 +1,16 @@
 //! Decides when a UDP worker of DNS runs at a raised priority (`dns_config.worker_priority`).
 //!
-//! The priority keeps answers prompt while the rest of the agent is flooded. But a worker that has it
-//! also preempts a busy client on its core after every query, so its batches shrink and an answer
-//! costs a third more CPU time. A worker therefore gives it up while it has many queries, its queue
-//! does not stand, and the rest of the agent has been calm for a second.
+//! The raised priority keeps answers prompt while the rest of the agent is flooded. But a worker
+//! with that priority also preempts a busy client on the same core after every query. The worker's
+//! batches then shrink, and an answer costs a third more CPU time. A worker therefore returns to
+//! the normal priority while it has many queries and there has been no contention for a second.
+//! Contention means that the rest of the agent is busy, or that the worker's queue of queries is
+//! standing: it does not drain (see `server::udp::load_shed`).
 //!
-//! Even at that priority, Linux often lets a busy thread run until the next timer tick. Only a real-time
-//! thread (`dns_config.worker_realtime`) never waits. But it would starve the agent in a flood, so a
-//! worker is one only while it has been lightly loaded for a second.
+//! Even at the raised priority a worker may have to wait, because Linux often lets a busy thread
+//! run until the next timer tick. Only a real-time thread (`dns_config.worker_realtime`) never
+//! waits. But such a thread would starve the agent in a flood, so a worker has real-time priority
+//! only while it has been lightly loaded for a second.
 
 use std::time::{Duration, Instant};
 
@@ -16,8 +19,8 @@ use thread_priority::{
     NormalThreadSchedulePolicy, RealtimeThreadSchedulePolicy, ThreadSchedulePolicy,
 };
 
-/// The interval between decisions. A flood that begins at the normal priority delays queries for about
-/// this long.
+/// The interval between decisions. A flood that begins at the normal priority delays queries for
+/// about this long.
 const WINDOW: Duration = Duration::from_millis(20);
 /// Queries per second from which batches are large enough to matter.
 const BUSY_RATE: f64 = 20_000.0;
@@ -25,13 +28,14 @@ const BUSY_RATE: f64 = 20_000.0;
 const BUSY_AGENT_SHARE: f64 = 0.1;
 /// The share of one core from which a worker gives up real-time priority.
 const MAX_REALTIME_SHARE: f64 = 0.25;
-/// How long after the last contention the priority is given up.
+/// How long contention, or a load above [`MAX_REALTIME_SHARE`], still affects the level after it
+/// has ended.
 const CALM_TIME: Duration = Duration::from_secs(1);
 
 /// Totals since the worker started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
-    /// When they were read.
+    /// When the totals were read.
     pub(crate) at: Instant,
     /// The queries that the worker has received.
     pub(crate) queries: u64,
@@ -44,11 +48,11 @@ pub(crate) struct Load {
 /// The priority that suits a worker's load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Level {
-    /// That of the rest of the agent.
+    /// The priority of the rest of the agent.
     Normal,
     /// A lower `nice` value.
     Raised,
-    /// The same as `Raised`, unless real-time priority is configured.
+    /// Real-time priority if that is configured, and otherwise the same as `Raised`.
     Realtime,
 }
 
@@ -60,8 +64,11 @@ pub(crate) fn thread_cpu_time() -> Duration {
 /// The decisions of one worker. It starts at the highest level.
 #[derive(Debug)]
 pub(crate) struct PriorityPolicy {
+    /// The totals at the last decision.
     previous: Load,
+    /// When the worker's queue was last standing, or the rest of the agent last busy.
     contended_at: Option<Instant>,
+    /// When the worker last used more than [`MAX_REALTIME_SHARE`] of a core.
     loaded_at: Option<Instant>,
     level: Level,
 }
@@ -77,7 +84,8 @@ impl PriorityPolicy {
         now >= self.previous.at + WINDOW
     }
 
-    /// Returns the new level, if it changes.
+    /// Returns the new level, if it changes. `is_standing` is whether the worker's queue is
+    /// standing.
     #[expect(clippy::cast_precision_loss, reason = "a rate needs no precision")]
     pub(crate) fn update(&mut self, load: Load, is_standing: bool) -> Option<Level> {
         let previous = std::mem::replace(&mut self.previous, load);
@@ -110,12 +118,14 @@ impl PriorityPolicy {
 pub(crate) struct ThreadPriority {
     /// The `nice` value of the rest of the agent.
     normal: i32,
+    /// The `nice` value for the other levels. It equals `normal` if it could not be lowered.
     raised: i32,
     may_be_realtime: bool,
 }
 
 impl ThreadPriority {
-    /// Raises the priority by `levels`. Returns `None` if the priority cannot change.
+    /// Raises the priority by subtracting `levels` from the `nice` value. Returns `None` if the
+    /// priority cannot change.
     pub(crate) fn raise(levels: u8, wants_realtime: bool) -> Option<Self> {
         // Only Linux gives each thread a nice value of its own.
         if !cfg!(target_os = "linux") {
@@ -150,11 +160,12 @@ fn set_nice(value: i32) -> bool {
         .is_ok()
 }
 
-/// Switches the current thread to the lowest real-time priority, or back. Returns whether it has become a
-/// real-time thread.
+/// Switches the current thread to the lowest real-time priority, or back. Returns whether it has
+/// become a real-time thread.
 fn set_realtime(is_realtime: bool) -> bool {
-    // For the normal policy, the library also sets a `nice` value, which the caller overwrites. It must be
-    // the highest priority, because a thread may lack the right to return from a lower one.
+    // For the normal policy, the library also sets a `nice` value, which the caller overwrites.
+    // Pass the highest priority for that, because a thread whose priority has been lowered may lack
+    // the permission to raise it again.
     let (policy, priority) = if is_realtime {
         (
             ThreadSchedulePolicy::Realtime(RealtimeThreadSchedulePolicy::Fifo),
@@ -175,8 +186,8 @@ mod tests {
     use super::Level::{Normal, Raised, Realtime};
     use super::*;
 
-    /// One window: the queries, the milliseconds of the worker and of the rest of the agent, and whether
-    /// the queue stands.
+    /// One window: the number of queries, the busy milliseconds of the worker and of the rest of
+    /// the agent, and whether the queue is standing.
     type Window = (u64, u64, u64, bool);
 
     const LIGHT: Window = (20, 1, 0, false);
@@ -206,11 +217,13 @@ mod tests {
 
     #[test]
     fn only_a_busy_worker_gives_up_its_priority() {
+        // The last level is not `Realtime`, because the worker was loaded less than a second ago.
         assert_eq!(levels(&[LIGHT, BUSY, BUSY, LIGHT]), [Realtime, Normal, Normal, Raised]);
     }
 
     #[test]
     fn contention_raises_the_priority_until_a_calm_second_has_passed() {
+        // The rest of the agent is busy, or the queue is standing.
         for contended in [(2_000, 10, 10, false), (2_000, 10, 0, true)] {
             let windows = [&[BUSY, contended][..], &[BUSY; SECOND]].concat();
             assert_eq!(levels(&windows), [&[Normal][..], &[Raised; SECOND], &[Normal]].concat());
@@ -219,6 +232,7 @@ mod tests {
 
     #[test]
     fn few_expensive_queries_end_the_realtime_priority_for_a_second() {
+        // In the second window, 20 queries keep the worker busy for 18 of the 20 ms.
         let windows = [&[LIGHT, (20, 18, 0, false)][..], &[LIGHT; SECOND]].concat();
         assert_eq!(levels(&windows), [&[Realtime][..], &[Raised; SECOND], &[Realtime]].concat());
     }

@@ -125,13 +125,15 @@ async fn query_as(
 /// Encodes a query as a stub resolver would, with RD set.
 fn encode_query(question: &Question, edns: Option<u16>) -> Vec<u8> {
     let additional = u8::from(edns.is_some());
-    // The header: id 0, RD, one question, and the OPT record if there is one.
+    // The header's six fields have two bytes each: the ID, the flags (only RD), and the counts of
+    // questions (1), answers, authority records and additional records (the OPT record, if any).
     let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, additional];
     query.extend_from_slice(&question.wire);
     query.extend(question.qtype().to_be_bytes());
     query.extend(CLASS_IN.to_be_bytes());
     if let Some(size) = edns {
-        // Root, type 41, the size, no flags and no options (RFC 6891 §6.1.2).
+        // The OPT record (RFC 6891 §6.1.2): the root name, the type 41, the size, and six zero
+        // bytes for no flags and no options.
         query.extend([0, 0, 41]);
         query.extend(size.to_be_bytes());
         query.extend([0; 6]);

@@ -27,8 +27,8 @@ impl Explainer {
             partial_answer_log: None,
             ..self.sources.clone()
         };
-        // Run the queries first, so that whatever they fetch from the servers is in memory
-        // afterwards.
+        // Run the queries first, so that the steps below find in memory whatever the queries have
+        // fetched from the servers.
         let replies = answers::query_all(&sources, &self.slow_sources, question).await;
         let name = question.name();
         let failover_note = remote::failover_note(&sources, &name, replies.failed_over.as_ref());
@@ -77,6 +77,7 @@ impl Explainer {
 
         let mut notes = [rule.notes, rule.routed.notes].concat();
         notes.extend(failover_note);
+        // The servers of a remote datacenter apply the DNS token themselves.
         if !settings.is_remote {
             let service = rule.service.as_ref().map(|service| service.name.as_str());
             notes.extend(settings.access.explain(service, rule.node.as_deref()));

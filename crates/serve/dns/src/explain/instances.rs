@@ -1,8 +1,8 @@
 //! Explains why each instance of a service is included in the answer or excluded from it.
 //!
 //! The catalog decides which instances are eligible for DNS answers, and builds a view of each of
-//! them: the precomputed data that answers are made from. Everything else is derived from the
-//! fields of those views.
+//! them: the precomputed data that answers are made from. This module derives all other reasons
+//! from the fields of those views.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -44,13 +44,13 @@ pub(super) fn record_count(instances: &Instances) -> usize {
 
 /// Reports on all instances of the service, or returns `None` if it does not exist. Memory use is
 /// limited to the listed instances and one entry per distinct record.
-pub(super) fn report(state: &Catalog, question: &ServiceQuestion<'_>) -> Option<Instances> {
+pub(super) fn report(catalog: &Catalog, question: &ServiceQuestion<'_>) -> Option<Instances> {
     let name: ServiceName = question.service.name.parse().ok()?;
-    let service = state.service(&name)?;
+    let service = catalog.service(&name)?;
     let candidates = || {
         let instances = service.instances();
         instances.filter_map(|instance| {
-            let node = state.node(&instance.node)?;
+            let node = catalog.node(&instance.node)?;
             Some(Candidate { node, instance })
         })
     };
@@ -167,6 +167,8 @@ impl Candidate<'_> {
             Record::Service { .. } => format!("{record} weight {}", view.weight),
             Record::Address(_) | Record::Alias(_) => record.to_string(),
         }];
+        // An instance that is included although it is not eligible was added by the guard
+        // (`dns-min-healthy`).
         if eligibility(self.node, self.instance).is_err() {
             let checks = describe_checks(self.node, self.instance, Status::Critical);
             parts.push(format!("guard: kept although critical: {checks}"));

@@ -40,10 +40,10 @@ pub const MAX_INSTANCES: usize = 1_000;
 /// Maximum length of a string about one instance, in characters.
 const MAX_CHARACTERS: usize = 512;
 
-/// Maximum number of characters of an unknown record type that its error repeats.
+/// Maximum number of characters of an unknown record type that are quoted in the error message.
 const MAX_ECHOED_CHARACTERS: usize = 64;
 
-/// The source address of the simulated queries, which determines the UDP size limit.
+/// The default source address of the simulated queries, which determines the UDP size limit.
 const CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// The note that explains SERVFAIL before the catalog is loaded.

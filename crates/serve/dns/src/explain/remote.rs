@@ -22,7 +22,7 @@ const RCODE_MASK: u8 = 0x0f;
 struct ParsedName<'n> {
     query_name: QueryName,
     datacenter: DatacenterMatch,
-    /// The datacenter's name, if `datacenter` is [`DatacenterMatch::Remote`].
+    /// The datacenter's name. It is meaningful only if `datacenter` is [`DatacenterMatch::Remote`].
     label: &'n [u8],
 }
 
@@ -41,13 +41,13 @@ fn parse_name<'n>(sources: &Sources, name: &'n Name) -> Option<ParsedName<'n>> {
 /// or `None` if the replies are local.
 pub(super) fn remote_sources(sources: &Sources, name: &Name, replies: &Replies) -> Option<Sources> {
     let parsed = parse_name(sources, name)?;
-    let names_known_remote =
+    let is_known_remote =
         parsed.datacenter == DatacenterMatch::Remote && sources.datacenters.contains(parsed.label);
     // If the named datacenter only produced SERVFAIL, none of its data is available to explain.
     let is_answered = replies.messages.iter().any(|message| is_answer(message));
     let datacenter: Datacenter = match &replies.failed_over {
         Some(datacenter) => datacenter.clone(),
-        None if names_known_remote && is_answered => {
+        None if is_known_remote && is_answered => {
             str::from_utf8(parsed.label).ok()?.parse().ok()?
         }
         None => return None,

@@ -1,4 +1,5 @@
-//! Explains the guard and zone-aware answers, and determines which service a name refers to.
+//! Explains the two routing rules: the guard (`dns-min-healthy`), which adds critical instances if
+//! too few are healthy, and zone-aware answers. Also determines which service a name refers to.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -22,11 +23,12 @@ pub(super) struct Routed {
     pub(super) notes: Vec<String>,
     /// The critical instances that the guard has added.
     pub(super) added: Vec<Arc<InstanceView>>,
-    /// The instances near the client, if it gets only those.
+    /// The instances near the client, or `None` if the answer is not limited to those.
     pub(super) near: Option<HashSet<(NodeName, ServiceId)>>,
 }
 
-/// Routes the name of a service as the answering code does.
+/// Applies the routing rules to a service name as the answering code does. Returns `None` if the
+/// name matches no instances.
 pub(super) fn find(
     context: &Context<'_>,
     state: &mut WorkerState,
@@ -38,7 +40,8 @@ pub(super) fn find(
     let resolved = lookup::resolve(context, state, name, labels, has_port, |state, matched| {
         let mut port_view = None;
         let mut routes = None;
-        // The match will borrow from those two, so it needs a copy with a shorter lifetime.
+        // The match will borrow from `port_view` and `routes`, so it needs a copy with a shorter
+        // lifetime.
         let mut found = matched;
         found.select_port(context, state, port, &mut port_view).ok()?;
         routing::apply(context, state, &mut found, &mut routes).ok()?;
@@ -89,8 +92,8 @@ fn locality_note(context: &Context<'_>, state: &mut WorkerState, step: LocalityS
 }
 
 impl Explainer {
-    /// Returns the services to whose answers the guard adds instances. A client agent knows only the
-    /// services that it has cached.
+    /// Returns the services for which the guard is adding critical instances, each with the reason.
+    /// A client agent knows only the services that it has cached.
     pub fn guarded(&self) -> Vec<(ServiceName, GuardReason)> {
         let policy = self.sources.settings.load().route_policy;
         let views = self.sources.catalog.dns().service_views();
@@ -102,7 +105,8 @@ impl Explainer {
         &self.sources.tap
     }
 
-    /// Returns what a query for the name `wire` asks for, or `None` if the name is not one of the catalog.
+    /// Returns what a query for the name `wire` asks for, or `None` if the name is not in a catalog
+    /// zone or repeats the zone.
     pub fn classify(&self, wire: &[u8]) -> Option<Called> {
         let settings = self.sources.settings.load();
         let mut name = Name::default();
@@ -111,7 +115,8 @@ impl Explainer {
             return None;
         };
         let zone_start = name.label_count() - zone.label_count;
-        // Resolvers with a search list query such names all the time.
+        // Ignore names like `web.service.consul.consul`, which resolvers with a search list query
+        // all the time.
         if settings.repeats_zone(&name, zone_start) {
             return None;
         }

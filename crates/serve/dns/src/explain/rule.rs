@@ -73,11 +73,11 @@ impl Rule {
     }
 }
 
-/// Finds the rule for `name`. `state` is `None` until this agent has loaded the catalog.
+/// Finds the rule for `name`. `catalog` is `None` until this agent has loaded it.
 pub(super) fn find(
     context: &Context<'_>,
     worker_state: &mut WorkerState,
-    state: Option<&Catalog>,
+    catalog: Option<&Catalog>,
     name: &Name,
 ) -> Rule {
     let settings = context.settings;
@@ -91,8 +91,8 @@ pub(super) fn find(
             Rule::new("outside", meaning)
         }
         ZoneMatch::Static => {
-            let label = settings.static_zone_label(name).unwrap_or(0);
-            let zone = dotted_name(name.suffix(label));
+            let zone_start = settings.static_zone_label(name).unwrap_or(0);
+            let zone = dotted_name(name.suffix(zone_start));
             let meaning = format!("answered from the zone {zone} that was loaded from a file");
             Rule::new("static zone", meaning)
         }
@@ -102,9 +102,9 @@ pub(super) fn find(
             Rule::new("reverse", "not a complete address: the recursors answer it")
         }
         ZoneMatch::Reverse(zone) => {
-            reverse_name(settings, worker_state, state.is_some(), name, zone)
+            reverse_name(settings, worker_state, catalog.is_some(), name, zone)
         }
-        ZoneMatch::Catalog(zone) => catalog_name(context, worker_state, state, name, zone),
+        ZoneMatch::Catalog(zone) => catalog_name(context, worker_state, catalog, name, zone),
     }
 }
 
@@ -112,7 +112,7 @@ pub(super) fn find(
 fn catalog_name(
     context: &Context<'_>,
     worker_state: &mut WorkerState,
-    state: Option<&Catalog>,
+    catalog: Option<&Catalog>,
     name: &Name,
     zone: &Zone,
 ) -> Rule {
@@ -131,7 +131,7 @@ fn catalog_name(
         (query_name, _) => query_name,
     };
 
-    match (query_name, state) {
+    match (query_name, catalog) {
         (QueryName::Apex, _) => {
             let rule = Rule::new("apex", "the zone itself: SOA and NS, nothing else");
             match context.qtype {
@@ -159,12 +159,13 @@ fn catalog_name(
             let meaning = format!("the address {ip}, which is the name itself");
             Rule::new("addr", meaning).with_node_ttl(settings)
         }
-        (QueryName::Node { labels }, Some(state)) => {
-            node_name(settings, worker_state, state, name.wire(0, labels))
+        (QueryName::Node { labels }, Some(catalog)) => {
+            node_name(settings, worker_state, catalog, name.wire(0, labels))
         }
-        (QueryName::Service(query), Some(state)) => {
-            service_name(context, worker_state, state, name, query)
+        (QueryName::Service(query), Some(catalog)) => {
+            service_name(context, worker_state, catalog, name, query)
         }
+        // If there is a `query`, `run_prepared_query` replaces this meaning.
         (QueryName::PreparedQuery { labels }, Some(_)) => Rule {
             query: prepared::prepared_query_name(name, labels),
             ..Rule::new("prepared query", "no prepared query can have this name")
@@ -236,14 +237,15 @@ fn describe_error(error: QueryNameError, settings: &Settings) -> String {
 fn node_name(
     settings: &Settings,
     worker_state: &mut WorkerState,
-    state: &Catalog,
+    catalog: &Catalog,
     wire: &[u8],
 ) -> Rule {
     let mut dotted = DottedName::default();
     let joined = dotted.join(wire).map(lossy_string);
     let queried = joined.unwrap_or_default();
-    let found = queried.parse::<NodeName>().ok().and_then(|name| state.node(&name));
+    let found = queried.parse::<NodeName>().ok().and_then(|name| catalog.node(&name));
     let Some(entry) = found else {
+        // The error is the RCODE of the negative answer.
         let (keyword, meaning) = match worker_state.node_by_labels(wire) {
             Err(Rcode::NoError) => (
                 "empty non-terminal",
@@ -273,11 +275,11 @@ fn node_name(
     rule
 }
 
-/// Finds the rule for the service `name`, which has the parts `query`.
+/// Finds the rule for the service name `name`. `query` is the result of parsing that name.
 fn service_name(
     context: &Context<'_>,
     worker_state: &mut WorkerState,
-    state: &Catalog,
+    catalog: &Catalog,
     name: &Name,
     query: ServiceQuery,
 ) -> Rule {
@@ -294,7 +296,7 @@ fn service_name(
             Rule::new("addr", meaning).with_node_ttl(settings)
         }
         Err(NoMatch::Missing | NoMatch::TooExpensive) => {
-            missing_service(settings, state, name, labels, implied)
+            missing_service(settings, catalog, name, labels, implied)
         }
     }
 }
@@ -345,7 +347,7 @@ fn matched_service(
 /// Explains a name whose service does not exist, or has no instance with the tags.
 fn missing_service(
     settings: &Settings,
-    state: &Catalog,
+    catalog: &Catalog,
     name: &Name,
     labels: usize,
     implied: bool,
@@ -354,7 +356,7 @@ fn missing_service(
     let service = lossy_string(parts.service);
     let tags: Vec<String> = parts.tags().into_iter().map(lossy_string).collect();
     // The name failed to match, so distinguish an unknown service from unknown tags.
-    let found = service.parse().ok().and_then(|name| state.service(&name));
+    let found = service.parse().ok().and_then(|name| catalog.service(&name));
     let Some(entry) = found else {
         let meaning = format!("no service named {service:?} is registered");
         return Rule::new("service", meaning).with_negative_ttl(settings);
@@ -376,6 +378,7 @@ fn describe_instances(service: &str, tags: &[String]) -> String {
 
 /// Describes where the TTL `seconds` of a service comes from.
 fn service_ttl(settings: &Settings, folded: &[u8], seconds: u32) -> Ttl {
+    // A TTL that differs from the configured one can only come from the instances.
     if seconds != settings.service_ttls.get(folded) {
         return describe_ttl(
             seconds,
