@@ -11,7 +11,7 @@ use super::question::HEADER_BYTES;
 
 /// First offset that a 14-bit compression pointer cannot reach (RFC 1035 §4.1.4).
 const POINTER_LIMIT: usize = 0x4000;
-/// Pointer to the question's name.
+/// Pointer to the question's name, which starts after the 12 bytes of the header.
 pub(super) const QUESTION_POINTER: [u8; 2] = [POINTER_TAG, 0x0c];
 /// The label `node` with its length byte.
 const NODE_LABEL: &[u8] = b"\x04node";
@@ -56,7 +56,7 @@ pub(crate) enum NameParts<'a> {
 }
 
 impl NameParts<'_> {
-    /// Returns the suffix of the query name that starts at `label`.
+    /// Returns the suffix of the query name `name` that starts at the label with the index `label`.
     pub(crate) fn question_suffix(name: &Name, label: usize) -> Self {
         let start = name.start(label);
         Self::Existing(NameSpan { offset: HEADER_BYTES + start, length: name.length() - start })
@@ -114,8 +114,9 @@ impl Message<'_> {
         question.is_some_and(|question| question.eq_ignore_ascii_case(name))
     }
 
-    /// Returns whether `name`, in wire format with its root, equals `written`. `written` can match
-    /// only if it is the query name or a name that was written uncompressed.
+    /// Returns whether `name`, in wire format with its root, equals `written`. The result is always
+    /// `false` unless `written` is the query name, or an existing name that was written
+    /// uncompressed.
     pub(crate) fn is_same_name(&self, written: NameParts<'_>, name: &[u8]) -> bool {
         match written {
             NameParts::Question => self.is_question(name),
@@ -130,7 +131,8 @@ impl Message<'_> {
         self.buffer.get(range).unwrap_or_default()
     }
 
-    /// Returns `offset` if compression is on and a pointer can reach that offset.
+    /// Returns `offset` as the target of a pointer, or `None` if compression is off or no pointer
+    /// can reach that far.
     #[inline]
     fn pointer_target(&self, offset: usize) -> Option<u16> {
         if !self.settings.compress || offset >= POINTER_LIMIT {
@@ -218,13 +220,15 @@ impl Message<'_> {
         }
     }
 
+    /// Writes `<datacenter>.<zone>` without a pointer.
     fn write_uncompressed_suffix(&mut self) -> Result<(), WriteError> {
         // This name is written in full, but later owner names may still point to its suffix.
         self.suffixes.datacenter = self.suffixes.datacenter.or(self.pointer_offset());
         self.put(&self.zone.name_suffix)
     }
 
-    /// Copies a name that is already in the message. A trailing pointer remains valid.
+    /// Copies a name that is already in the message. If the name ends in a pointer, the copy is
+    /// valid too, because a pointer counts from the start of the message.
     fn copy_name(&mut self, from: usize, length: usize) -> Result<(), WriteError> {
         let end = self.offset + length;
         if end > self.end || end > self.buffer.len() || from + length > self.offset {
@@ -235,7 +239,8 @@ impl Message<'_> {
         Ok(())
     }
 
-    /// Checks the limit of 255 bytes per name (RFC 1035 §2.3.4).
+    /// Checks that `<labels>.<keyword>.<datacenter>.<zone>` is within the limit of 255 bytes per
+    /// name (RFC 1035 §2.3.4).
     fn validate_length(&self, labels: &[u8], keyword: &[u8]) -> Result<(), WriteError> {
         if labels.len() + keyword.len() + self.zone.name_suffix.len() > MAX_NAME_BYTES {
             return Err(WriteError::Unencodable);
@@ -309,6 +314,7 @@ fn hexadecimal_v4(ip: Ipv4Addr) -> [u8; 9] {
 
 /// Encodes `ip` as a label of 32 hex digits.
 fn hexadecimal_v6(ip: Ipv6Addr) -> [u8; 33] {
+    // The first byte is the label's length; the others are overwritten.
     let mut label = [32; 33];
     let (_, digits) = label.split_at_mut(1);
     let bytes = ip.octets();
@@ -329,6 +335,7 @@ fn hexadecimal(word: u32) -> [u8; 8] {
 
     // Adding 6 carries into bit 4 exactly for the nibbles above 9.
     let letters = ((nibbles + 0x0606_0606_0606_0606) >> 4) & 0x0101_0101_0101_0101;
+    // The gap in ASCII between the digits and the lower-case letters.
     let to_letter = u64::from(b'a' - b'9' - 1);
     let ascii_zeros = u64::from_be_bytes([b'0'; 8]);
     (nibbles + ascii_zeros + letters * to_letter).to_be_bytes()

@@ -36,8 +36,9 @@ pub(crate) struct Edns {
 }
 
 impl Edns {
-    /// Parses an OPT record, or returns `None` if it is malformed. Options are skipped for versions
-    /// other than 0, since their format is unknown.
+    /// Parses an OPT record, or returns `None` if it is malformed. In this record, the field
+    /// `class` holds the UDP payload size, and `ttl` the extended RCODE, the version and the flags.
+    /// Options are skipped for versions other than 0, since their format is unknown.
     pub(crate) fn parse(class: u16, ttl: [u8; 4], rdata: &[u8]) -> Option<Self> {
         let [_, version, flags, _] = ttl;
         let dnssec_ok = flags & DNSSEC_OK != 0;
@@ -48,8 +49,8 @@ impl Edns {
         Some(edns)
     }
 
-    /// Checks that the options fill the RDATA exactly, and stores the first client subnet. Other
-    /// options are ignored (RFC 6891 §6.1.2).
+    /// Stores the first client subnet. Returns `None` if a subnet is malformed, or if the options
+    /// do not fill the RDATA exactly. Other options are ignored (RFC 6891 §6.1.2).
     fn parse_options(&mut self, rdata: &[u8]) -> Option<()> {
         let mut rest = rdata;
         while !rest.is_empty() {
@@ -92,12 +93,13 @@ impl Edns {
 pub(crate) struct Subnet {
     /// The family (two bytes), the prefix length, the scope, and the address.
     data: [u8; MAX_SUBNET_BYTES],
+    /// The number of bytes of `data` that are in use. The rest are zero.
     length: usize,
 }
 
 impl Subnet {
-    /// Parses the option. A wrong address length or bits set beyond the prefix are FORMERR
-    /// (RFC 7871 §7.1.1).
+    /// Parses the option. Returns `None` if the family is unknown, the address has the wrong
+    /// length, or bits are set beyond the prefix. The query then gets FORMERR (RFC 7871 §7.1.1).
     fn parse(option: &[u8]) -> Option<Self> {
         let (&[family0, family1, prefix, _scope], address) = option.split_first_chunk()?;
         // The family is 1 for IPv4 and 2 for IPv6. Family 0 is accepted only with an empty prefix.
@@ -130,6 +132,7 @@ impl Subnet {
             [_, _, 0, ..] => None,
             // Family 1 is IPv4.
             [_, 1, _, _, a, b, c, d, ..] => Some([a, b, c, d].into()),
+            // This is IPv6, since family 0 always has a prefix length of 0.
             [_, _, _, _, bytes @ ..] => Some(bytes.into()),
         }
     }
@@ -182,7 +185,7 @@ mod tests {
             // A cookie (option 10), and an empty option 65,535.
             let parsed = edns(b"\0\x0a\0\x08cookie12\xff\xff\0\0").unwrap();
             assert_eq!((parsed.size, parsed.version, parsed.subnet), (4096, 0, None));
-            assert_eq!(parsed.encoded_len(), 11);
+            assert_eq!(parsed.encoded_len(), EMPTY_OPT_BYTES);
         }
 
         #[test]
@@ -205,14 +208,16 @@ mod tests {
 
         #[test]
         fn subnet_is_echoed_with_scope_zero() {
-            // Option 8: the IPv4 subnet 10.1.2.0/24, with scope 16.
+            // Option 8 with 7 bytes of data: family 1 (IPv4), prefix length 24 (`\x18`), scope 16
+            // (`\x10`), and the address 10.1.2.
             let parsed = edns(b"\0\x08\0\x07\0\x01\x18\x10\x0a\x01\x02").unwrap();
             assert_eq!(parsed.subnet.unwrap().as_bytes(), b"\0\x01\x18\0\x0a\x01\x02");
-            assert_eq!(parsed.encoded_len(), 11 + 4 + 7);
+            assert_eq!(parsed.encoded_len(), EMPTY_OPT_BYTES + OPTION_HEADER_BYTES + 7);
         }
 
         #[test]
         fn scoped_subnet_uses_its_prefix_as_scope() {
+            // The subnet 10.1.2.0/24 with scope 0. The scope then becomes 24 (`\x18`).
             let parsed = edns(b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02").unwrap();
             let subnet = parsed.scoped().subnet.unwrap();
             assert_eq!(subnet.as_bytes(), b"\0\x01\x18\x18\x0a\x01\x02");
@@ -229,7 +234,7 @@ mod tests {
                 b"\0\x01\x17\0\x0a\x01\x03",         // a bit beyond the prefix
                 b"\0\x01\x21\0\x0a\x01\x02\x03\x04", // longer than an address
                 b"\0\x03\x08\0\x0a",                 // unknown family
-                b"\0\x01\x18",
+                b"\0\x01\x18",                       // cut off before the scope
             ] {
                 assert_eq!(Subnet::parse(option), None, "{option:?}");
             }

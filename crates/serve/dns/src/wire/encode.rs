@@ -77,7 +77,8 @@ pub(crate) struct ResponseHeader {
 }
 
 impl Message<'_> {
-    /// Writes one record with `write`, and rolls the record back if `write` fails.
+    /// Writes one record with `write`, and rolls the record back if `write` fails. Returns what
+    /// `write` returns: the position of the name in the record that the caller needs.
     fn write_record(
         &mut self,
         section: Section,
@@ -193,6 +194,7 @@ impl Message<'_> {
         let settings = self.settings;
         self.write_record(section, |message| {
             let span = message.write_name(owner)?;
+            // The length 0 is a placeholder, which `patch_length` fills in.
             message.put(&record_header(rtype::SOA, settings.soa_ttl, 0))?;
             let rdata_start = message.offset;
             message.write_name(NameParts::NameServer)?;
@@ -205,7 +207,8 @@ impl Message<'_> {
         Ok(())
     }
 
-    /// Writes the header and the OPT record, and returns the length of the message.
+    /// Writes the header and the OPT record, and returns the length of the message. `edns` is the
+    /// query's OPT record; without one, the answer has no OPT record and no extended `errors`.
     pub(crate) fn finish(
         &mut self,
         response: ResponseHeader,
@@ -246,8 +249,8 @@ impl Message<'_> {
         self.offset
     }
 
-    /// Writes the OPT record. Each extended error is added if it fits, with its text if that fits
-    /// too.
+    /// Writes the OPT record. An extended error that does not fit is written without its text, or
+    /// else omitted.
     fn write_opt(
         &mut self,
         edns: &Edns,
@@ -294,6 +297,7 @@ impl Message<'_> {
     #[inline]
     fn patch_length(&mut self, start: usize) -> Result<(), WriteError> {
         let length = u16::try_from(self.offset - start).map_err(|_| WriteError::Unencodable)?;
+        // The two bytes of RDLENGTH directly precede the RDATA.
         let field = self.buffer.get_mut(start - 2..start).ok_or(WriteError::Full)?;
         field.copy_from_slice(&length.to_be_bytes());
         Ok(())

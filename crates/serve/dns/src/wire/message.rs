@@ -61,12 +61,14 @@ pub(crate) struct Message<'b> {
     pub(crate) suffixes: SuffixTable,
     /// Number of records in the answer, authority and additional sections.
     pub(crate) counts: [u16; 3],
+    /// 1, or 0 if the answer does not echo a question.
     pub(crate) question_count: u16,
 }
 
 impl<'b> Message<'b> {
-    /// Starts an answer to the query whose question ends at `question_end`. The answer may be at
-    /// most `max_bytes` long, including the OPT record. Generated names are placed under `zone`.
+    /// Starts an answer to the query whose question ends at `question_end`. If that is the end of
+    /// the header, the answer has no question. The answer may be at most `max_bytes` long,
+    /// including the OPT record. Generated names are placed under `zone`.
     pub(crate) fn new(
         buffer: &'b mut [u8],
         settings: &'b Settings,

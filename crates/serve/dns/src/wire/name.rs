@@ -105,6 +105,7 @@ impl Name {
     /// `None` if `wire` does not start with a complete, uncompressed name of at most 255 bytes;
     /// `self` then has no labels.
     pub(crate) fn parse(&mut self, wire: &[u8]) -> Option<usize> {
+        // Reset to the length of the root first, so that no labels remain after a failure.
         self.length = 1;
         self.labels = 0;
 
@@ -144,9 +145,10 @@ impl Name {
         Some(length)
     }
 
-    /// Returns the name with each `-` in `labels` replaced by `_`, or `None` if they contain no
-    /// `-`.
+    /// Returns the name with each `-` replaced by `_` in the labels with the indexes `labels`, or
+    /// `None` if those labels contain no `-`.
     pub(crate) fn with_underscores(&self, labels: Range<usize>) -> Option<Self> {
+        // This check only saves the copy. It also matches a length byte, so `changed` decides.
         if !self.wire(labels.start, labels.end).contains(&b'-') {
             return None;
         }
@@ -268,12 +270,14 @@ mod tests {
             wire_from_text(&"a".repeat(64), 255),
             Err(DomainError::Label { bytes: 64, .. })
         ));
+        // Four labels of 63 bytes take 257 bytes with their length bytes and the root.
         let long = ["a".repeat(63).as_str(); 4].join(".");
         assert!(matches!(wire_from_text(&long, 255), Err(DomainError::Length { bytes: 257, .. })));
     }
 
     #[test]
     fn names_are_lowercased_and_split() {
+        // The name takes 12 bytes, and what follows its root is ignored.
         let mut name = Name::default();
         assert_eq!(name.parse(b"\x03WeB\x06consul\0rest"), Some(12));
         assert_eq!(name.label_count(), 2);

@@ -14,6 +14,7 @@ pub(crate) fn is_padded(message: &[u8]) -> bool {
     let Some(mut offset) = final_opt_data(message) else {
         return false;
     };
+    // Each option starts with its code and its length, two bytes each.
     while let Some(code) = read_u16(message, offset)
         && let Some(length) = read_u16(message, offset + 2)
     {
@@ -26,8 +27,8 @@ pub(crate) fn is_padded(message: &[u8]) -> bool {
 }
 
 /// Returns a padded copy of `answer`. Returns `None` if the answer is padded already, would become
-/// too long, or does not end with an OPT record. The last case includes signed answers, which must
-/// not be changed.
+/// too long, or does not end with an OPT record. A signed answer, which must not be changed, ends
+/// with its TSIG record and so is never padded.
 pub(crate) fn pad(answer: &[u8]) -> Option<Vec<u8>> {
     let data_start = final_opt_data(answer)?;
     if is_padded(answer) {
@@ -115,6 +116,7 @@ mod tests {
         assert_eq!(pad(&message(3, false)), None);
     }
 
+    // `message(2, true)` is 79 bytes long, so `at` is any position in it.
     proptest! {
         #[test]
         fn damaged_message_is_padded_correctly_or_not_at_all(at in 0..79_usize, byte: u8) {

@@ -49,7 +49,8 @@ pub(crate) struct Query {
     pub(crate) end: usize,
 }
 
-/// The larger parts of a decoded query, reused in place to avoid copies.
+/// The larger parts of a decoded query. [`decode`] writes them here instead of returning them,
+/// which avoids copies.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuestionBuffers {
     /// The query name, if the packet is a query.
@@ -74,7 +75,8 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
     }
 
     let [questions, answers, authority, additional] = header.counts;
-    // The limits allow for one SOA record, as in NOTIFY or IXFR, and for an OPT and a TSIG record.
+    // The answer and authority sections may each have one SOA record, as in NOTIFY and IXFR. The
+    // additional section may have an OPT and a TSIG record.
     if questions != 1 || answers > 1 || authority > 1 || additional > 2 {
         salvage_edns(buffer, length, &header, edns);
         return Packet::Malformed;
@@ -86,8 +88,8 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuf
     let Some(question) = read_question(buffer, length, name) else {
         return Packet::Malformed;
     };
-    // The packet ended within the question, which `read_question` completed, so it cannot contain
-    // the records that its header announces.
+    // If the question ends after the packet, `read_question` has filled in its type or class. Such
+    // a packet cannot contain the records that its header announces.
     if question.end > length && header.has_records() {
         return Packet::Malformed;
     }
@@ -125,8 +127,9 @@ impl Header {
     }
 }
 
-/// Reads the question. A missing type or class is filled in as type 0 and class IN, as Consul does.
-/// A compressed name is rejected, since nothing precedes it to point to.
+/// Reads the question, or returns `None` if it is malformed. A missing type or class is filled in
+/// as type 0 and class IN, as Consul does. A compressed name is rejected, since nothing precedes it
+/// to point to.
 fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Query> {
     let name_length = name.parse(buffer.get(HEADER_BYTES..length)?)?;
     let name_end = HEADER_BYTES + name_length;
@@ -134,6 +137,7 @@ fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Qu
 
     let [in0, in1] = CLASS_IN.to_be_bytes();
     match *buffer.get(name_end..length.min(end))? {
+        // The packet has both fields, only the type, or neither. Half a field is malformed.
         [_, _, _, _] => {}
         [type0, type1] => buffer.get_mut(name_end..end)?.copy_from_slice(&[type0, type1, in0, in1]),
         [] => buffer.get_mut(name_end..end)?.copy_from_slice(&[0, 0, in0, in1]),
@@ -182,7 +186,8 @@ impl<'a, 'e> RecordReader<'a, 'e> {
         Self { packet: buffer.get(..length).unwrap_or_default(), offset, edns }
     }
 
-    /// Reads all records, and returns `None` at the first error. Trailing bytes are ignored.
+    /// Reads all records, and stores the OPT record in `edns`. Returns `None` at the first error.
+    /// Trailing bytes are ignored.
     #[inline]
     fn walk(&mut self, header: &Header) -> Option<()> {
         let [_, answers, authority, additional] = header.counts;

@@ -67,6 +67,7 @@ fn response_edns(query_edns: &Edns, found: &Message, settings: &Settings) -> Edn
 
 /// Builds a SERVFAIL with one extended error.
 pub(crate) fn servfail(code: EdeCode) -> Message {
+    // The ID 0 is a placeholder: the client's response takes its ID from the query.
     let mut message = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
     let error = EdnsOption::Unknown(OPTION_EXTENDED_ERROR, (code as u16).to_be_bytes().into());
     message.edns.insert(Edns::new()).options_mut().insert(error);
@@ -149,7 +150,8 @@ pub(crate) fn is_same_address_set(first: &Record, second: &Record) -> bool {
         && first.name == second.name
 }
 
-/// Encodes as much of `message` as fits into `max_bytes`, always with its OPT record.
+/// Encodes as much of `message` as fits into `max_bytes`, always with its OPT record. Returns
+/// `None` if the message cannot be encoded within that size even without its other records.
 pub(crate) fn encode(
     mut message: Message,
     max_bytes: u16,
@@ -162,7 +164,9 @@ pub(crate) fn encode(
     let mut encoded = emit(&message, max_bytes, settings);
 
     if encoded.is_none() {
-        // Additional records are optional (RFC 2181 §9), except for glue (RFC 9471 §3.1).
+        // If the message is too long, first drop the additional records and the extended errors.
+        // Only a referral gets TC for that: additional records are optional (RFC 2181 §9), except
+        // for glue (RFC 9471 §3.1).
         is_truncated |= is_referral(&message);
         message.additionals.clear();
         if let Some(edns) = &mut message.edns {
@@ -171,8 +175,8 @@ pub(crate) fn encode(
         encoded = emit(&message, max_bytes, settings);
     }
 
-    // If the message is still too long, drop required records: first the authority section, then
-    // answer records from the end.
+    // If the message is still too long, drop required records: the whole authority section, and as
+    // many answer records from the end as necessary.
     if encoded.is_none() {
         message.authorities.clear();
         retain_fitting_answers(&mut message, max_bytes, settings);
@@ -193,6 +197,7 @@ pub(crate) fn encode(
 fn retain_fitting_answers(message: &mut Message, max_bytes: u16, settings: &Settings) {
     let all_answers = mem::take(&mut message.answers);
     let counts: Vec<_> = (1..=all_answers.len()).collect();
+    // The counts start at 1, so the number of counts that fit is also the highest such count.
     let fitting_count = counts.partition_point(|count| {
         message.answers = all_answers.iter().take(*count).cloned().collect();
         emit(message, max_bytes, settings).is_some()

@@ -37,7 +37,7 @@ pub(crate) fn to_first_address(answer: &mut [u8]) -> Option<usize> {
     let question_end = name_end + QUESTION_TAIL_BYTES;
 
     let retained = RetainedRecords::find(answer, question_end, counts, query_type)?;
-    // Assemble the records elsewhere first, because they overlap the ones that they come from.
+    // Assemble the records elsewhere first, because their new position may overlap their old one.
     let records = retained.encode(answer)?;
     let end = question_end + records.len();
     answer.get_mut(question_end..end)?.copy_from_slice(&records);
@@ -45,9 +45,11 @@ pub(crate) fn to_first_address(answer: &mut [u8]) -> Option<usize> {
     let [_, _, flags_high, flags_low, _, _, record_counts @ ..] =
         answer.first_chunk_mut::<HEADER_BYTES>()?;
     *flags_high |= TRUNCATED;
+    // AD no longer applies: any signatures are gone, and the address may have a new owner.
     *flags_low &= !AUTHENTIC_DATA;
     let answer_count = u8::from(retained.address.is_some());
     let additional_count = u8::from(retained.opt_fields.is_some());
+    // The answer, authority and additional counts, two bytes each.
     *record_counts = [0, answer_count, 0, 0, 0, additional_count];
     Some(end)
 }
@@ -83,6 +85,7 @@ impl RetainedRecords {
                 TYPE_OPT => retained.opt_fields = Some(fields),
                 record_type if index < counts.answers && retained.address.is_none() => {
                     // The address replaces the aliases before it, so it must not outlive them.
+                    // Big-endian bytes compare like the numbers that they encode.
                     retained.min_ttl = retained.min_ttl.min(ttl);
                     if record_type == query_type && matches!(record_type, rtype::A | rtype::AAAA) {
                         retained.address = Some(fields_start..offset);
@@ -141,6 +144,7 @@ mod tests {
         message.answers = records;
         message.additionals.push(address("web.example.", 0, 99));
         let options = message.edns.insert(Edns::new()).options_mut();
+        // Option 15 is an extended error.
         options.insert(EdnsOption::Unknown(15, vec![0; 40]));
         message
     }
@@ -162,6 +166,7 @@ mod tests {
         let records = (1..=50).map(|last| address("web.example.", 7, last));
         let (truncated, growth) = truncate(&answer(RecordType::A, records.collect()));
         assert_eq!(truncated.answers, [address("web.example.", 7, 1)]);
+        // With a pointer as its owner, an A record takes 16 bytes, and an AAAA record 28.
         assert_eq!((truncated.answers[0].ttl, growth), (7, 16));
 
         let data = RData::AAAA(AAAA::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
@@ -176,6 +181,7 @@ mod tests {
         let records = vec![record("web.example.", 5, alias), address("host.test.", 300, 1)];
         let (truncated, _) = truncate(&answer(RecordType::A, records));
         assert_eq!(truncated.answers, [address("web.example.", 5, 1)]);
+        // The comparison of records ignores their TTLs.
         assert_eq!(truncated.answers[0].ttl, 5);
     }
 
@@ -199,6 +205,7 @@ mod tests {
         let mut bytes = answer(RecordType::SOA, Vec::new()).to_vec().unwrap();
         // Append an additional record: the root name, the type TSIG, the class ANY, and no data.
         bytes.extend([0, 0, 250, 0, 255, 0, 0, 0, 0, 0, 0]);
+        // Byte 11 is the low byte of the additional count.
         bytes[11] += 1;
         assert_eq!(to_first_address(&mut bytes), None);
     }
