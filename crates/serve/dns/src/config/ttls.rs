@@ -44,7 +44,8 @@ impl ServiceTtls {
         Self { exact, prefixes, max_stated: settings.max_service_ttl.unwrap_or(0) }
     }
 
-    /// Returns the TTL of the service with this lowercased name.
+    /// Returns the configured TTL of the service with the lowercased name `folded`, or 0 if no
+    /// entry matches.
     pub(crate) fn get(&self, folded: &[u8]) -> u32 {
         self.entry(folded).map_or(0, |entry| entry.ttl)
     }

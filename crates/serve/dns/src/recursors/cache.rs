@@ -1,4 +1,5 @@
-//! Caches the recursors' responses. Each is stored whole, and expires with its lowest TTL.
+//! Caches the recursors' responses. Each is stored whole, and expires when the lowest TTL of its
+//! records has passed.
 //!
 //! A response is only ever served for the request that it answered, so its records cannot poison
 //! another name.
@@ -48,11 +49,14 @@ struct Entry {
     ttl_seconds: u32,
 }
 
-/// The name of a request in lower case and wire format, its type, and its DO, AD and CD flags. EDNS
-/// alone does not affect the records.
+/// The name of a request in lower case and wire format, its type, and its DO, AD and CD flags.
+/// Whether the request has an OPT record is not part of the key, because that does not affect the
+/// records.
 pub(super) struct Key(ArrayVec<u8, MAX_KEY_BYTES>);
 
 impl Key {
+    /// Builds a key from `name`, which must be in lower case and wire format. Returns `None` if the
+    /// name is too long.
     pub(super) fn new(name: &[u8], query_type: u16, flags: DnssecFlags) -> Option<Self> {
         let flag_bytes =
             [flags.dnssec_ok, flags.authentic_data, flags.checking_disabled].map(u8::from);
@@ -90,7 +94,8 @@ impl Cache {
         let Key(key) = Key::of(request)?;
         let entry = {
             let mut generations = self.generations.write();
-            // Promote a hit, so that it survives the next eviction.
+            // Move a hit from the old generation to the young one, so that it survives the next
+            // eviction.
             if let Some((key, entry)) = generations.old.remove_entry(&*key) {
                 generations.insert(key, entry, self.generation_entries);
             }
@@ -108,9 +113,9 @@ impl Cache {
         Some(response)
     }
 
-    /// Calls `inspect` with the cached answer and its age in seconds. This never waits: it returns
-    /// `None` if the cache is being changed, or if the answer must first be promoted by
-    /// [`Cache::get`].
+    /// Calls `inspect` with the cached answer and its age in seconds. This never waits for the
+    /// lock. It returns `None` if the answer is missing or expired, if the cache is being changed,
+    /// or if the answer is in the old generation, from which only [`Cache::get`] promotes it.
     pub(super) fn try_inspect<T>(
         &self,
         Key(key): &Key,
@@ -128,7 +133,8 @@ impl Cache {
         if self.generation_entries == 0 || ttl_seconds == 0 || response.truncation {
             return;
         }
-        // RFC 2308 §5: a negative answer gets its TTL only from the SOA record.
+        // A negative answer gets its TTL from the SOA record, so it is not cached without one
+        // (RFC 2308 §5).
         if is_negative(request, response) && !has_type(&response.authorities, RecordType::SOA) {
             return;
         }

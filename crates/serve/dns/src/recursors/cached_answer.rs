@@ -32,6 +32,7 @@ pub(super) struct CachedAnswer {
     address_sets: Box<[AddressSet]>,
     /// The targets of the CNAME records, in wire format.
     alias_targets: Box<[Vec<u8>]>,
+    /// Whether `message` has extended errors, and therefore an OPT record.
     has_errors: bool,
 }
 
@@ -58,9 +59,9 @@ impl CachedAnswer {
         })
     }
 
-    /// Overwrites the query in `buffer`, whose question ends at `question_end`, with this answer at
-    /// `age` seconds. Returns its length, or `None` if the slow path must build it; `buffer` is then
-    /// unchanged.
+    /// Overwrites the query in `buffer`, whose question ends at `question_end`, with this answer,
+    /// and reduces the TTLs by `age` seconds. Returns the answer's length, or `None` if the slow
+    /// path must build the answer; `buffer` is then unchanged.
     pub(super) fn write(
         &self,
         buffer: &mut [u8],
@@ -69,10 +70,13 @@ impl CachedAnswer {
         age: u32,
         settings: &Settings,
     ) -> Option<usize> {
+        // The stored bytes are copied as they are, so they must not have an OPT record already, and
+        // their compressed names must be acceptable.
         if self.has_errors || !settings.compress {
             return None;
         }
-        // A recursor is never trusted about herald's own names.
+        // A recursor is never trusted about herald's own names, so the slow path must look up such
+        // a target itself.
         if self.alias_targets.iter().any(|target| may_be_own_name(target, settings)) {
             return None;
         }
@@ -94,8 +98,9 @@ impl CachedAnswer {
 
         if let Some(edns) = edns {
             opt.copy_from_slice(&empty_opt(edns, settings));
-            // The header ends with the low byte of the additional count. A cached response is too
-            // small for 255 additional records, so it cannot overflow.
+            // Count the OPT record in the last byte of the header, the low byte of the additional
+            // count. A cached response is too small for 255 additional records, so that byte cannot
+            // overflow.
             answer[HEADER_BYTES - 1] += 1;
         }
         Some(length)

@@ -83,8 +83,8 @@ impl Request {
         query.to_vec().map_err(io::Error::other)
     }
 
-    /// Returns whether `response` echoes this question. Some old servers omit the question, and
-    /// Consul accepts that.
+    /// Returns whether `response` echoes this question or has no question at all. Some old servers
+    /// omit the question, and Consul accepts that.
     fn matches(&self, response: &Message) -> bool {
         response.queries.iter().all(|echoed| *echoed == self.question)
     }
@@ -123,8 +123,8 @@ fn should_retry_without_edns(request: &Request, result: &io::Result<Message>) ->
     {
         return true;
     }
-    // After any other error, do not retry without EDNS if the client wants DNSSEC: the error may be
-    // transient, and the unsigned answer would be cached.
+    // FORMERR and NOTIMP aside, a client that wants DNSSEC gets no retry without EDNS: the error
+    // may be transient, and the unsigned answer would be cached.
     if request.flags.dnssec_ok {
         return false;
     }
@@ -155,6 +155,7 @@ impl Exchange {
         // a TCP client, therefore, try UDP first and then TCP.
         match timeout(self.interval, &mut udp).await {
             Ok(Ok(response)) => Ok(response),
+            // UDP has failed. If TCP fails too, report the error of UDP.
             Ok(Err(error)) => self.over_tcp(request).await.or(Err(error)),
             // UDP is overdue but may still succeed, so race it against TCP.
             Err(_) => {
@@ -193,6 +194,8 @@ impl Exchange {
                 Some(response) if !response.truncation => Ok(response),
                 // If TCP fails, the truncated response is the best available.
                 Some(truncated) => Ok(self.over_tcp(sent).await.unwrap_or(truncated)),
+                // The datagram could not be decoded. If TCP fails too, report `InvalidData`, for
+                // which `send_query` may retry without EDNS.
                 None => {
                     let result = self.over_tcp(sent).await;
                     result.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
@@ -215,6 +218,7 @@ impl Exchange {
             stream.read_exact(&mut bytes).await?;
             io::Result::Ok(bytes)
         };
+        // The outer error is the timeout, and the inner one comes from the socket.
         let bytes = timeout_at(self.deadline, exchange).await??;
 
         match Message::from_vec(&bytes) {
@@ -224,8 +228,8 @@ impl Exchange {
     }
 }
 
-/// Waits for the response to `request`. Returns `None` if it cannot be decoded, for example because
-/// it was cut off.
+/// Waits for the response to `request`. Returns `None` if a response with this `id` arrives but
+/// cannot be decoded, for example because it was cut off.
 async fn receive(socket: &UdpSocket, id: u16, request: &Request) -> io::Result<Option<Message>> {
     let mut bytes = Vec::with_capacity(MAX_DATAGRAM_BYTES);
     loop {

@@ -35,6 +35,7 @@ use crate::wire::{flags, response};
 pub struct Recursors {
     /// Created by the first query, and again after a reload changes the options.
     resolver: Arc<ArcSwapOption<Resolver>>,
+    /// Limits the number of queries that wait for a recursor.
     in_flight: Arc<Semaphore>,
     metrics: RecursorMetrics,
     tasks: Tasks,
@@ -59,7 +60,7 @@ impl Recursors {
         }
     }
 
-    /// Overwrites the query in `buffer` with its cached answer, and returns the length of that.
+    /// Overwrites the query in `buffer` with its cached answer, and returns the answer's length.
     /// Never waits or allocates. Returns `None` if the query needs [`Recursors::resolve`].
     #[inline(never)]
     pub(super) fn answer_in_place(
@@ -70,6 +71,8 @@ impl Recursors {
     ) -> Option<usize> {
         let current = self.resolver.load();
         let resolver = current.as_ref()?;
+        // After a reload, the cache still holds the answers of the old recursors until the slow
+        // path replaces the resolver.
         if resolver.options != settings.recursors {
             return None;
         }
@@ -90,7 +93,8 @@ impl Recursors {
         let length = resolver.cache.try_inspect(&key, |answer, age| {
             let answer_bytes = answer.message.len() + edns.map_or(0, Edns::encoded_len);
             let has_subnet = edns.is_some_and(|edns| edns.subnet.is_some());
-            // The slow path truncates what does not fit, and echoes a client subnet.
+            // Leave these cases to the slow path, which can truncate an answer and echo a client
+            // subnet.
             if answer_bytes > usize::from(max_bytes) || has_subnet {
                 return None;
             }
@@ -127,6 +131,8 @@ impl Recursors {
                 return Arc::clone(resolver);
             }
             let created = Resolver::new(options, self.metrics.clone(), &self.tasks);
+            // Another task may have stored a resolver first. The next iteration checks whichever
+            // one is stored.
             self.resolver.compare_and_swap(&current, Some(Arc::new(created)));
         }
     }

@@ -32,8 +32,8 @@ use crate::wire::response;
 
 /// Maximum TTL of a negative answer from a fallback, which is any recursor but the first.
 const FALLBACK_MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);
-/// Maximum TTL of a fallback's records, which may be the public addresses of a name that the first
-/// recursor resolves to internal ones.
+/// Maximum TTL of a fallback's records. A fallback may return public addresses for a name that the
+/// first recursor resolves to internal ones.
 const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
 
 metrics! {
@@ -51,7 +51,8 @@ type Lookup = Shared<oneshot::Receiver<Message>>;
 /// A recursor in the order of one lookup.
 struct Candidate {
     server: Arc<Server>,
-    /// Whether the strategy put another recursor before it, responsive or not.
+    /// Whether it is not the first in the strategy's order. It remains a fallback even while it is
+    /// tried first because the others are unresponsive.
     is_fallback: bool,
 }
 
@@ -64,8 +65,8 @@ pub(super) struct Resolver {
     /// The counter of the lookups that the cache has answered.
     pub(super) hits: Counter,
     servers: Vec<Arc<Server>>,
-    /// The lookups in flight. Each holds a permit of the `in_flight` semaphore that is passed to
-    /// `resolve`, which bounds their number.
+    /// The lookups in flight. Their number is bounded, because each holds a permit of the semaphore
+    /// `in_flight`, a parameter of `resolve`.
     #[debug(skip)]
     lookups: Mutex<HashMap<Request, Lookup>>,
     metrics: RecursorMetrics,
@@ -110,6 +111,8 @@ impl Resolver {
             return failure();
         };
 
+        // The limit counts waiting queries, so a query that joins a lookup in flight holds its own
+        // permit until the answer arrives.
         let (lookup, _permit) = self.join(request, transport, permit);
         let message = lookup.await.unwrap_or_else(|_| failure());
         let is_answered = response::is_conclusive(&message);
@@ -118,8 +121,8 @@ impl Resolver {
     }
 
     /// If a lookup of `request` is in flight, returns that lookup and hands `permit` back.
-    /// Otherwise starts a new lookup, which keeps the permit. It runs to completion even if the
-    /// client gives up, so that a retry finds the answer in the cache.
+    /// Otherwise starts a new lookup, which keeps the permit. The lookup runs to completion even if
+    /// the client gives up, so that a retry finds the answer in the cache.
     fn join(
         self: &Arc<Self>,
         request: Request,
@@ -127,7 +130,8 @@ impl Resolver {
         permit: OwnedSemaphorePermit,
     ) -> (Lookup, Option<OwnedSemaphorePermit>) {
         let mut lookups = self.lookups.lock();
-        // Many identical queries in flight would make it easier to forge a response (RFC 5452 §5).
+        // Join a lookup instead of repeating it: many identical queries in flight would make it
+        // easier to forge a response (RFC 5452 §5).
         if let Some(lookup) = lookups.get(&request) {
             return (lookup.clone(), Some(permit));
         }
@@ -163,8 +167,8 @@ impl Resolver {
                     self.cache.insert(request, &message);
                     return message;
                 }
-                // The recursor's own reason, such as a bad signature, is more informative than
-                // herald's.
+                // Pass on the recursor's extended error, such as a bad signature, which is more
+                // informative than herald's own.
                 Ok(message) if !response::extended_errors(&message).is_empty() => {
                     failure.edns = message.edns;
                 }

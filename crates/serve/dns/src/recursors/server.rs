@@ -42,10 +42,10 @@ struct Health {
     /// Time of the last response, with any RCODE.
     responded_at: Option<Instant>,
     /// The last client question that got a response.
-    answered: Option<Query>,
+    last_answered: Option<Query>,
     is_unresponsive: bool,
     /// Whether a probe task is running.
-    is_probed: bool,
+    is_being_probed: bool,
 }
 
 impl Health {
@@ -88,7 +88,7 @@ impl Server {
 
         match &result {
             Ok(_) => {
-                self.health.lock().answered = Some(request.question.clone());
+                self.health.lock().last_answered = Some(request.question.clone());
                 self.record_response();
             }
             Err(error) if is_recursor_failure(error) => {
@@ -113,7 +113,8 @@ impl Server {
     /// Marks the recursor as unresponsive after the failure of a query that was sent at `since`.
     fn record_no_response(&self, since: Instant, error: &io::Error) {
         let mut health = self.health.lock();
-        // A response to any query since this one was sent proves that the recursor is alive.
+        // A response to any other query since the failed one was sent proves that the recursor is
+        // alive.
         if !health.has_responded_since(since) && !health.is_unresponsive {
             health.is_unresponsive = true;
             let address = self.address;
@@ -122,13 +123,14 @@ impl Server {
     }
 
     /// Starts a probe task, unless one is running or the recursor has responded after `since`.
+    /// `unanswered` is the question that was sent at `since`.
     fn start_probing(self: &Arc<Self>, since: Instant, unanswered: &Query) {
         let mut health = self.health.lock();
-        if !health.has_responded_since(since) && !health.is_probed {
-            health.is_probed = true;
+        if !health.has_responded_since(since) && !health.is_being_probed {
+            health.is_being_probed = true;
             // Prefer a question that is known to work, since the unanswered name may itself be the
             // problem.
-            let question = health.answered.as_ref().unwrap_or(unanswered).clone();
+            let question = health.last_answered.as_ref().unwrap_or(unanswered).clone();
             self.tasks.spawn_named("recursor-probe", probe(Arc::downgrade(self), since, question));
         }
     }
@@ -136,9 +138,9 @@ impl Server {
 
 /// Probes `server` until it has responded after `since`, or until a reload has replaced it.
 async fn probe(server: Weak<Server>, since: Instant, question: Query) {
-    // Ask for the root name servers, which most recursors have cached. A recursor that has lost its
-    // uplink may respond only for internal names, so also send `question`, which a client has
-    // asked.
+    // Each probe has two questions, and a response to either counts. One asks for the root name
+    // servers, which most recursors have cached. The other is `question`, which a client has asked,
+    // because a recursor that has lost its uplink may respond only for internal names.
     let requests = [Query::query(Name::root(), RecordType::NS), question].map(Request::plain);
     while let Some(server) = server.upgrade() {
         let next_probe_at = clock::now() + PROBE_INTERVAL;
@@ -156,10 +158,10 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
 
         {
             let mut health = server.health.lock();
-            // Check the health and clear `is_probed` under one lock, so that a new failure either
-            // sees this probe running or starts another.
+            // Check the health and clear `is_being_probed` under one lock, so that a new failure
+            // either sees this probe running or starts another.
             if health.has_responded_since(since) && !health.is_unresponsive {
-                health.is_probed = false;
+                health.is_being_probed = false;
                 return;
             }
         }

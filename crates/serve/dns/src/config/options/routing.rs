@@ -1,4 +1,5 @@
-//! The settings of zone-aware answers and of the guard.
+//! The settings of zone-aware answers, which prefer the instances in the client's availability
+//! zone, and of the guard, which keeps critical instances in answers while too few are healthy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +35,7 @@ keys! {
 }
 
 impl RoutingOptions {
+    /// Returns the settings that decide which instances count as healthy, and how many suffice.
     pub(crate) fn policy(&self, only_passing: bool) -> RoutePolicy {
         RoutePolicy {
             only_passing,

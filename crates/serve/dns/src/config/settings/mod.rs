@@ -61,6 +61,7 @@ pub struct Settings {
     catalog_zones: Vec<Zone>,
     /// Longest first; the last one is `arpa.` itself.
     reverse_zones: Vec<Zone>,
+    /// The names of the static zones, in wire format.
     static_zones: HashSet<Box<[u8]>>,
     /// Label count of the longest static zone, or `None` if there are no static zones.
     max_static_zone_labels: Option<usize>,
@@ -101,6 +102,7 @@ pub struct Settings {
     pub(crate) access: Access,
     pub(crate) recursors: RecursorOptions,
     pub(crate) transfer: TransferOptions,
+    /// `None` if zone transfer is disabled.
     transfer_settings: Option<Arc<zone::Settings>>,
 }
 
@@ -113,14 +115,14 @@ impl Settings {
         let datacenter_label = encode_label(options.datacenter.as_str());
         let catalog_zones = catalog_zones(&options, &datacenter_label)?;
         let static_zones = parse_static_zones(&options.static_zones)?;
-        let zone = zone_settings(&options)?;
+        let content = zone_settings(&options)?;
         if options.transfer.key_name.is_some() != options.transfer.key_secret.is_some() {
             return Err(SettingsError::IncompleteKey);
         }
         validate_limits(&options)?;
 
-        // The names above a zone exist as empty non-terminals (RFC 8020), so they are collected
-        // once here.
+        // The names above a zone have no records, but must not get NXDOMAIN (RFC 8020). Collect
+        // them for `is_above_zone`.
         let apexes = catalog_zones.iter().map(|zone| &zone.wire).chain(&static_zones);
         let zone_parents = apexes.flat_map(|apex| parents(apex)).collect();
 
@@ -135,8 +137,8 @@ impl Settings {
             is_remote: false,
             datacenter_label,
             node_folded: options.node_name.folded(),
-            node_ttl: zone.node_ttl,
-            service_ttls: ServiceTtls::new(&zone),
+            node_ttl: content.node_ttl,
+            service_ttls: ServiceTtls::new(&content),
             route_policy: options.routing.policy(options.only_passing),
             routing: options.routing,
             only_passing: options.only_passing,
@@ -148,18 +150,19 @@ impl Settings {
             },
             compress: !options.disable_compression,
             additional_txt: options.enable_additional_node_meta_txt,
-            soa_timers: zone.timers(),
-            soa_ttl: zone.negative_ttl,
+            soa_timers: content.timers(),
+            soa_ttl: content.negative_ttl,
             allow_stale: options.allow_stale,
             max_stale: options.max_stale,
             max_local_udp_bytes: options.max_udp_size.unwrap_or(MAX_UDP_BYTES),
             max_external_udp_bytes: options.max_udp_size.unwrap_or(DEFAULT_EXTERNAL_UDP_BYTES),
             local_networks: options.local_networks,
+            // The answers of one second may be sent in one burst.
             response_rate: Rate::per_second(options.responses_per_second, 1),
             rate_limit_exempt: options.rate_limit_exempt,
             edns_size: options.edns_size,
             recursors: options.recursors,
-            transfer_settings: options.transfer.is_enabled().then(|| Arc::new(zone)),
+            transfer_settings: options.transfer.is_enabled().then(|| Arc::new(content)),
             transfer: options.transfer,
         })
     }
@@ -220,7 +223,8 @@ impl Settings {
         }
     }
 
-    /// Returns the limit on UDP answers to `client`, a public address, or `None` if it has none.
+    /// Returns the rate limit on UDP answers to `client`, or `None` if it is exempt or there is no
+    /// limit. The caller has already exempted private addresses.
     pub(crate) fn response_rate(&self, client: IpAddr) -> Option<Rate> {
         let rate = self.response_rate?;
         let mut exempt = self.local_networks.iter().chain(&self.rate_limit_exempt);
@@ -293,9 +297,9 @@ impl Settings {
         self.catalog_zones.first().expect("`catalog_zones` puts `domain` first")
     }
 
-    /// Returns whether the part of `name` before its zone, which starts at label `zone_start`, also
-    /// ends in a catalog zone, as in `web.service.consul.consul`. Resolvers with a search list send
-    /// such names, and they never exist.
+    /// Returns whether the labels before the zone of `name` repeat a catalog zone, as in
+    /// `web.service.consul.consul`. The zone of `name` starts at the label `zone_start`. Resolvers
+    /// with a search list send such names, and they never exist.
     pub(crate) fn repeats_zone(&self, name: &Name, zone_start: usize) -> bool {
         // If the repeated label is the name of the datacenter, it does not count as a repetition.
         self.catalog_zones.iter().any(|zone| {
@@ -332,8 +336,8 @@ fn encode_label(text: &str) -> Box<[u8]> {
     [&[length][..], text.as_bytes()].concat().into()
 }
 
-/// Validates the durations and limits that apply both to this agent's answers and to the
-/// transferred zone.
+/// Validates and collects the settings that determine the content of records, such as TTLs. They
+/// apply both to this agent's answers and to the transferred zone.
 fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
     let defaults = if options.transfer.is_enabled() {
         DefaultTimers::WITH_TRANSFER
@@ -359,6 +363,7 @@ fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
         visibility: match &options.access {
             Access::All => None,
             Access::Only(restriction) => Some(restriction.visibility.clone()),
+            // The default visibility hides every name.
             Access::Unavailable => Some(Visibility::default()),
         },
     })

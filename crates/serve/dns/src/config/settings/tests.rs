@@ -28,6 +28,7 @@ fn service_ttl_key_without_star_is_not_a_prefix() {
     let mut options = options();
     options.service_ttl = [("web".to_owned(), Duration::from_secs(31))].into();
     let settings = Settings::new(options).unwrap();
+    // No entry matches, so the default TTL of 0 applies.
     assert_eq!(settings.service_ttls.get(b"web2"), 0);
 }
 
@@ -53,6 +54,7 @@ fn longest_zone_matches() {
     assert_eq!(zone("xconsul"), "outside");
     assert_eq!(zone("."), "outside");
     assert_eq!(zone("1.0.0.10.in-addr.arpa"), "static");
+    // These match the standard zone `in-addr.arpa`, the configured zone, and `arpa`.
     assert_eq!(zone("1.0.0.11.in-addr.arpa"), "reverse 2");
     assert_eq!(zone("1.0.168.192.in-addr.arpa"), "reverse 4");
     assert_eq!(zone("e164.arpa"), "reverse 1");
@@ -73,6 +75,7 @@ fn static_root_zone_matches_names_outside_other_zones() {
 fn domain_that_is_too_long_or_the_root_is_rejected() {
     let mut options = options();
     let label = "a".repeat(60);
+    // This is a valid name of 245 bytes, but the names generated below it would exceed 255.
     options.domain = [label.as_str(); 4].join(".");
     assert!(matches!(
         Settings::new(options.clone()),

@@ -24,17 +24,19 @@ pub struct Zone {
 
 impl Zone {
     pub(super) fn catalog(wire: Box<[u8]>, datacenter_label: &[u8]) -> Self {
-        Self { name_suffix: [datacenter_label, &wire].concat().into(), ..Self::reverse(wire) }
+        let name_suffix = [datacenter_label, &wire].concat().into();
+        Self { label_count: count_labels(&wire), wire, name_suffix }
     }
 
     fn reverse(wire: Box<[u8]>) -> Self {
         Self { label_count: count_labels(&wire), wire, name_suffix: Box::default() }
     }
 
+    /// Returns whether `name` is this zone's apex or below it.
     pub(super) fn covers(&self, name: &Name) -> bool {
         name.label_count()
             .checked_sub(self.label_count)
-            .is_some_and(|label| name.suffix(label) == &*self.wire)
+            .is_some_and(|labels_to_skip| name.suffix(labels_to_skip) == &*self.wire)
     }
 }
 
@@ -64,6 +66,7 @@ fn parse_zone(key: &'static str, text: &str, max_bytes: usize) -> Result<Box<[u8
     wire_from_text(text, max_bytes).map_err(|source| SettingsError::Domain { key, source })
 }
 
+/// Returns the zone of `domain`, followed by that of `alt_domain` if it is set and differs.
 pub(super) fn catalog_zones(
     options: &Options,
     datacenter_label: &[u8],
@@ -90,6 +93,7 @@ pub(super) fn catalog_zones(
     Ok(zones)
 }
 
+/// Returns the configured reverse zones `texts` and the standard ones.
 pub(super) fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
     let standard = ["in-addr.arpa.", "ip6.arpa.", "arpa."];
     let mut zones = Vec::new();
@@ -104,6 +108,7 @@ pub(super) fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError
         }
         zones.push(Zone::reverse(wire));
     }
+    // Sort the longest zones first, because `Settings::match_zone` takes the first match.
     zones.sort_by_key(|zone| std::cmp::Reverse(zone.label_count));
     Ok(zones)
 }
