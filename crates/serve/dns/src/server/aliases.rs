@@ -3,12 +3,12 @@
 //!
 //! A stub resolver treats a CNAME without its target as "no such host". Each target is therefore
 //! looked up as if the client had queried it: in the catalog of any datacenter, in a static zone
-//! (one loaded from a file), or at the recursors. A worker has already followed the first aliases,
-//! as far as they stay in its catalog.
+//! (one loaded from a file), or at the recursors. A worker thread may already have followed the
+//! first few aliases within the catalog.
 //!
 //! **Invariant**: a chain of aliases ends in the target's records, in a negative answer, or in
-//! SERVFAIL. It ends in a CNAME only at a loop, or at an external name that herald does not resolve
-//! for this client.
+//! SERVFAIL. It ends in a CNAME only if the chain loops, or leads to an external name that herald
+//! does not resolve for this client.
 
 use std::time::Duration;
 
@@ -101,6 +101,7 @@ impl AliasResolver<'_> {
             return self.complete_chain(question, first_step, max_bytes).await;
         }
 
+        // The action is `Action::Forward`, so `decoded` is the client's query.
         let edns_size = decoded.edns.as_ref().map(Edns::max_payload);
         let max_bytes = self.received.max_answer_bytes(edns_size, settings);
         let found = self.query_recursors(&decoded).await;
@@ -152,8 +153,9 @@ impl AliasResolver<'_> {
         response::encode(answer, max_bytes, tc_policy, self.settings)
     }
 
-    /// Extends `chain` until a source gives a final response, and returns that response. The EDNS
-    /// options of earlier steps are merged into `answer`.
+    /// Extends `chain` until a source gives a final response, and returns that response. If the
+    /// chain loops or cannot be followed, returns an empty response, so that the client gets only
+    /// the aliases. The EDNS options of earlier steps are merged into `answer`.
     async fn follow(
         &self,
         chain: &mut Chain,
@@ -172,15 +174,19 @@ impl AliasResolver<'_> {
                 if chain.aliases.len() > MAX_ALIASES {
                     return response::servfail(EdeCode::Other);
                 }
-                // Never trust a recursor about one of herald's own names.
+                // Never trust a recursor about one of herald's own names. Discarding the rest of
+                // its response makes the next lookup ask herald's own source.
                 if step.source == Source::Recursors && self.is_authoritative_for(&target) {
                     step.response = empty_response();
                 }
                 has_advanced = true;
             }
 
+            // The response is final if it has no further alias, or if it also answers the last
+            // target.
             if !has_advanced || chain.ends_in(&step.response) {
-                // From a recursor only the SOA is retained, which a negative answer needs.
+                // Of a recursor's authority and additional records, retain only the SOA, which a
+                // negative answer needs.
                 if step.source == Source::Recursors {
                     let is_soa = |record: &Record| record.record_type() == RecordType::SOA;
                     step.response.authorities.retain(is_soa);
@@ -203,11 +209,12 @@ impl AliasResolver<'_> {
     async fn lookup(&self, query: &Message) -> Option<Step> {
         let question = query.queries.first()?;
         // A client that does not set RD (recursion desired) is a resolver that follows aliases
-        // itself.
+        // itself, so herald asks no recursor for it.
         let may_recurse =
             query.recursion_desired && self.settings.recurses_for(self.received.source.ip());
 
         match response::match_zone(&question.name, self.settings) {
+            // An arm that does not return falls through to the recursors.
             ZoneMatch::External => {}
             ZoneMatch::Static => {
                 let found = self.sources.zones.lookup(question)?;
@@ -247,6 +254,7 @@ impl AliasResolver<'_> {
     }
 
     /// Answers `query` from the catalog, asking the servers for whatever is missing from memory.
+    /// The error is the extended error for a SERVFAIL.
     async fn query_memory(&self, query: &Message) -> Result<MemoryAnswer, EdeCode> {
         let sources = self.sources;
         let encoded = query.to_vec().map_err(|_| EdeCode::Other)?;
@@ -271,8 +279,8 @@ impl AliasResolver<'_> {
 }
 
 impl Chain {
-    /// Appends the CNAME that `step_response` has for the end of the chain, and returns the new
-    /// end.
+    /// Appends the CNAME that `step_response` has for the end of the chain, and returns its target,
+    /// the new end. Returns `None` if there is no such CNAME.
     fn advance(&mut self, step_response: &Message) -> Option<Name> {
         let records = step_response.answers.iter().filter(|record| record.name == self.end.name);
         let target = records.clone().find_map(alias_target)?.clone();
@@ -303,8 +311,8 @@ impl Chain {
             last.answers.retain(|record| self.is_wanted(record));
             last.answers.splice(..0, self.aliases.drain(..));
         } else {
-            // A client would mistake an answer with only the aliases for a negative answer, and
-            // cache it.
+            // The target could not be resolved, so send SERVFAIL without the aliases. A client
+            // would mistake an answer with only aliases for a negative answer, and cache it.
             last = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
             answer.metadata.authoritative = false;
         }
@@ -323,8 +331,8 @@ fn empty_response() -> Message {
     Message::response(0, OpCode::Query)
 }
 
-/// Builds the query that the client would send for `question`. The client's flags and subnet are
-/// copied from `answer`, which echoes them.
+/// Builds the query that the client would send for `question`. The client's RD and CD flags and its
+/// subnet are copied from `answer`, which echoes them.
 fn next_query(answer: &Message, question: Query, max_bytes: u16) -> Message {
     let mut query = Message::query();
     query.metadata.recursion_desired = answer.recursion_desired;

@@ -7,8 +7,8 @@ use crate::handler::{
 use crate::upstream::{LookupMiss, UpstreamResults};
 use parking_lot::Mutex;
 
-/// A pool of handlers. Answering never awaits, so the pool never grows beyond the number of runtime
-/// threads, however many connections are open.
+/// A pool of handlers. A handler is borrowed only for one synchronous call, so the pool never grows
+/// beyond the number of runtime threads, however many connections are open.
 pub(crate) struct HandlerPool<H> {
     factory: HandlerFactory<H>,
     free: Mutex<Vec<PooledHandler<H>>>,

@@ -29,7 +29,8 @@ const BUCKETS: usize = 21;
 /// share one counter.
 const TYPES: [&str; 10] = ["A", "AAAA", "SRV", "TXT", "ANY", "PTR", "SOA", "NS", "CNAME", "other"];
 
-/// The label of each `LocalityStep`.
+/// The label of each `LocalityStep`, in the order of its variants, whose discriminants are the
+/// indexes.
 const STEPS: [&str; 4] = ["zone", "region", "all", "unknown"];
 
 /// Number of header RCODEs (RFC 6895 §2.3). Extended RCODEs are counted under their low four bits.
@@ -64,13 +65,15 @@ pub(crate) struct MetricsShard {
     pub(crate) partial: ShardCounter,
     /// Answers that failed over to another datacenter.
     pub(crate) failed_over: ShardCounter,
-    /// Answers to which the guard has added critical instances.
+    /// Answers to which the guard (`dns-min-healthy`) has added critical instances.
     guarded: ShardCounter,
     /// Zone-aware answers, by `LocalityStep`.
     steps: [ShardCounter; STEPS.len()],
     /// Answers truncated by the rate limit.
     pub(crate) rate_limited: ShardCounter,
+    /// Queries, by the index of their type in [`TYPES`].
     questions: [ShardCounter; TYPES.len()],
+    /// Answers sent, by RCODE.
     answers: [ShardCounter; RCODES],
     latency_buckets: [ShardCounter; BUCKETS],
     /// The sum of all latencies.
@@ -147,8 +150,8 @@ impl ShardCounter {
 }
 
 impl MetricsShard {
-    /// Records the query type, and whether the answer was stale, omitted instances or failed over.
-    /// `add` is [`ShardCounter::add`] on a worker's shard, else [`ShardCounter::add_atomic`].
+    /// Records the query type and the properties of the answer, such as whether it was stale. `add`
+    /// is [`ShardCounter::add`] on a worker's shard, else [`ShardCounter::add_atomic`].
     pub(crate) fn record_query(&self, summary: QuerySummary, add: impl Fn(&ShardCounter, u64)) {
         if let Some(qtype) = summary.qtype
             && let Some(counter) = self.questions.get(type_index(qtype))
@@ -198,7 +201,8 @@ impl MetricsShard {
         add(&self.nanoseconds, nanoseconds);
     }
 
-    /// Records `count` queries of type `qtype` that got NOERROR after an unknown time.
+    /// Records `count` queries of type `qtype` that the kernel has answered with NOERROR. Their
+    /// latency is unknown, so none is recorded.
     pub(crate) fn record_answered(&self, qtype: u16, count: u64) {
         self.received.add_atomic(count);
         self.questions[type_index(qtype)].add_atomic(count);
@@ -233,7 +237,8 @@ fn rcode(message: &[u8]) -> usize {
 /// Returns the index of the latency bucket for a duration.
 fn bucket(nanoseconds: u64) -> usize {
     let micros = nanoseconds.div_ceil(1_000);
-    // Subtracting 1 puts an exact power of two into its own bucket, since the bounds are inclusive.
+    // The index is log2 of `micros`, rounded up. Subtracting 1 keeps exactly 2^n µs in bucket `n`,
+    // whose upper bound is inclusive.
     let bits = u64::BITS - micros.saturating_sub(1).leading_zeros();
     usize::try_from(bits).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
@@ -485,6 +490,7 @@ mod tests {
             "herald_dns_partial_answers_total{transport=\"udp\"} 2",
             "herald_dns_answers_total{transport=\"udp\",rcode=\"3\"} 2",
             "herald_dns_answers_total{transport=\"tcp\",rcode=\"3\"} 1",
+            // 3 µs falls into the bucket up to 4 µs, and 9 s into the last bucket.
             "herald_dns_query_seconds_bucket{le=\"0.000004\",transport=\"udp\"} 2",
             "herald_dns_query_seconds_bucket{le=\"+Inf\",transport=\"tcp\"} 1",
             "herald_dns_kernel_drops_total 0",
@@ -497,6 +503,7 @@ mod tests {
 
     #[test]
     fn bucket_holds_times_up_to_its_power_of_two() {
+        // The argument is in nanoseconds. Buckets 0, 1 and 2 end at 1, 2 and 4 µs.
         assert_eq!(bucket(0), 0);
         assert_eq!(bucket(1_000), 0);
         assert_eq!(bucket(1_001), 1);

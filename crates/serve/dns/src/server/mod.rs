@@ -64,8 +64,8 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Returns the UDP and TCP listen addresses, in configuration order, and then `::` if `0.0.0.0`
-    /// implies it.
+    /// Returns the UDP and TCP listen addresses, in configuration order. If `0.0.0.0` is configured
+    /// without any IPv6 address, `::` follows, provided that it could be bound.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
@@ -93,8 +93,8 @@ impl Handle {
 
 /// Like [`start`], with a [`Responder`] for `sources` as each handler.
 ///
-/// This function is not generic, so the worker loop is compiled in this crate and optimised for
-/// speed, even if the caller's crate is optimised for size.
+/// This function is not generic, so the worker loop is compiled in this crate, together with the
+/// responder, and not in the caller's crate.
 ///
 /// # Errors
 /// The same as [`start`].
@@ -169,6 +169,7 @@ pub fn start<H: Handler>(
     }
 
     let server = tcp::Server::new(&config.tcp, handler_pool, slow_path, &dns_metrics, tasks);
+    // Pair each listener with its certificate, which plain TCP does not have.
     let plain = bound.into_iter().map(|sockets| (sockets.listener, None));
     let encrypted = tls_listeners.into_iter().map(|listener| (listener.socket, config.tls.clone()));
     for (socket, tls) in plain.chain(encrypted) {
@@ -178,7 +179,8 @@ pub fn start<H: Handler>(
     Ok(Handle { addresses, tls_addresses, workers, metrics: dns_metrics })
 }
 
-/// Starts a thread that waits for the initial state and then runs `worker`.
+/// Starts a thread that waits for the initial state, that is, until the catalog is loaded, and then
+/// runs `worker`.
 fn spawn_worker<H: Handler>(worker: Worker<H>, config: Config, tasks: &Tasks) -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let freshness = Arc::clone(&worker.slow_path.sources().freshness);
@@ -200,8 +202,9 @@ async fn wait_for_initial_state(freshness: Arc<Freshness>, stopping: Cancellatio
 /// Returns the sockets of each worker thread.
 ///
 /// A worker with one socket blocks in the receive call. With two, it must poll, and a query that
-/// arrives alone takes 29% more instructions. So the wildcards of the two families each get
-/// `workers` threads.
+/// arrives alone takes 29% more instructions. So if all addresses are wildcards, such as `0.0.0.0`
+/// and `::`, each gets `workers` threads of its own. Otherwise each of `workers` threads serves all
+/// addresses.
 fn assign_sockets(bound: &[BoundSockets], workers: usize) -> Vec<Vec<Arc<DnsSocket>>> {
     let are_wildcards = bound.iter().all(|sockets| sockets.address.ip().is_unspecified());
     let addresses_per_worker = if are_wildcards { 1 } else { bound.len() };

@@ -30,17 +30,21 @@ const MAX_LOGGED_NETWORKS: usize = 256;
 const IPV4_PREFIX_BITS: u8 = 24;
 /// Prefix length of the IPv6 networks whose clients share a limit.
 const IPV6_PREFIX_BITS: u8 = 56;
-/// How often one network is logged.
+/// Each network is logged at most once an hour.
 const LOG_RATE_PER_NETWORK: Rate = Rate::new(Duration::from_secs(3_600), 1);
-/// How often any network is logged. An attacker can forge any number of them.
+/// The limit on log lines for all networks together, since an attacker can forge any number of
+/// networks.
 const LOG_RATE: Rate = Rate::new(Duration::from_secs(60), 10);
 
 /// Counts the UDP answers of all workers and of the slow path.
 #[derive(Debug)]
 pub struct ResponseLimiter {
     settings: Arc<ArcSwap<Settings>>,
+    /// Counts the answers to each network.
     answers: RateTable,
+    /// Enforces [`LOG_RATE_PER_NETWORK`].
     logged_networks: RateTable,
+    /// Enforces [`LOG_RATE`], with a single entry under the key `()`.
     log_lines: RateTable,
 }
 
@@ -55,12 +59,12 @@ impl ResponseLimiter {
         }
     }
 
-    /// Counts an answer to `client`. If it is above the limit, truncates it in place and returns
-    /// its new length.
+    /// Counts an answer to `client`. If it is above the limit, truncates the answer in place and
+    /// returns its new length. `None` means that the answer is to be sent unchanged.
     #[inline]
     pub fn limit(&self, client: IpAddr, answer: &mut [u8]) -> Option<usize> {
-        // Nearly all clients are private, so they are checked before the settings or the clock are
-        // read.
+        // Private addresses are exempt. Nearly all clients have one, so check that before reading
+        // the settings or the clock.
         if is_private(client) {
             return None;
         }
@@ -96,7 +100,8 @@ mod tests {
     use super::*;
     use crate::config::options::Options;
 
-    /// An answer without records for the root name.
+    /// An answer without records: the ID 7, the QR flag, the counts with one question, and that
+    /// question, for the root name, type A and class IN.
     const ANSWER: [u8; 17] = [0, 7, 0x80, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1];
 
     fn limiter(responses_per_second: u32) -> ResponseLimiter {
@@ -124,6 +129,8 @@ mod tests {
         for client in exempt.split(' ') {
             assert!(!is_limited(&limiter(1), client, 100), "{client}");
         }
+        // The IPv4 addresses lie just past the local and the exempt network. A rate of 0 turns the
+        // limit off.
         for client in ["192.0.2.16", "203.0.113.128", "2001:db8::1"] {
             assert!(is_limited(&limiter(1), client, 100), "{client}");
             assert!(!is_limited(&limiter(0), client, 100), "{client}");
@@ -133,6 +140,7 @@ mod tests {
     #[test]
     fn clients_are_counted_by_network() {
         for (client, same_network, other_network) in [
+            // A network is a /24 in IPv4, and a /56 in IPv6.
             ("198.51.100.1", "::ffff:198.51.100.254", "198.51.101.1"),
             ("2001:db8::1", "2001:db8:0:ff::1", "2001:db8:0:100::1"),
         ] {

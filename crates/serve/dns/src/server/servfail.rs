@@ -1,7 +1,7 @@
 //! Writes the SERVFAIL for a query that the slow path rejects or cannot answer in time.
 
 use crate::handler::Action;
-use crate::wire::edns::EdeCode;
+use crate::wire::edns::{EdeCode, OPTION_EXTENDED_ERROR};
 use crate::wire::encode::Rcode;
 use crate::wire::flags::{
     CHECKING_DISABLED, OPCODE_MASK, RECURSION_AVAILABLE, RECURSION_DESIRED, RESPONSE,
@@ -12,27 +12,30 @@ use crate::wire::scan::{SectionCounts, read_u16, record_end, skip_name};
 
 /// Size of an OPT record whose only option is an extended error without text.
 pub(super) const ERROR_OPT_BYTES: usize = 17;
+/// The UDP payload size that the OPT record of a SERVFAIL advertises.
+const EDNS_BYTES: u16 = 1_232;
 
-/// Overwrites the query or unfinished answer in `buffer[..length]` with SERVFAIL and an extended
-/// error, and returns the new length.
+/// Overwrites the message in `buffer[..length]` with SERVFAIL and an extended error, and returns
+/// the new length. For [`Action::Alias`] the message is an unfinished answer, which ends in a
+/// CNAME. For every other `action` it is the query.
 pub(super) fn write_servfail(
     buffer: &mut [u8],
     length: usize,
     action: Action,
     code: EdeCode,
 ) -> usize {
-    let query = buffer.get(..length).unwrap_or_default();
-    let question_end = find_question_end(query);
+    let message = buffer.get(..length).unwrap_or_default();
+    let question_end = find_question_end(message);
     let has_edns = match action {
         Action::Alias { has_edns, .. } => has_edns,
-        _ => question_end.is_some_and(|end| find_opt(query, end).is_some()),
+        _ => question_end.is_some_and(|end| find_opt(message, end).is_some()),
     };
 
     let [_, _, flags_high, flags_low, after_flags @ ..] = buffer else {
         return 0;
     };
-    // A forwarded query implies that the client may recurse; an unfinished answer already has the
-    // right RA bit.
+    // A query is forwarded only if the client may use recursion. The unfinished answer of
+    // `Action::Alias` already has the right RA bit.
     let recursion_available = match action {
         Action::Forward => RECURSION_AVAILABLE,
         Action::Alias { .. } => *flags_low & RECURSION_AVAILABLE,
@@ -59,9 +62,20 @@ pub(super) fn write_servfail(
 /// Encodes an OPT record with the extended error `code`.
 fn error_opt(code: EdeCode) -> [u8; ERROR_OPT_BYTES] {
     let [code0, code1] = (code as u16).to_be_bytes();
-    // The record has the root name, type 41, a size of 1,232 bytes, no flags, and one option: the
-    // extended error (15) with its two-byte code (RFC 6891 §6.1.2, RFC 8914 §2).
-    [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, code0, code1]
+    let [type0, type1] = TYPE_OPT.to_be_bytes();
+    let [size0, size1] = EDNS_BYTES.to_be_bytes();
+    let [option0, option1] = OPTION_EXTENDED_ERROR.to_be_bytes();
+    // The fields are those of RFC 6891 §6.1.2 and RFC 8914 §2.
+    [
+        0, // the owner, which is the root
+        type0, type1, // the type
+        size0, size1, // the UDP payload size
+        0, 0, 0, 0, // the extended RCODE, the version and the flags
+        0, 6, // the length of the RDATA, which is one option
+        option0, option1, // the option's code
+        0, 2, // the option's length
+        code0, code1, // the option's data
+    ]
 }
 
 /// Returns the offset at which the single question ends, or `None` if the query is malformed.
@@ -74,8 +88,8 @@ fn find_question_end(query: &[u8]) -> Option<usize> {
     let mut offset = HEADER_BYTES;
     loop {
         let label_length = usize::from(*query.get(offset)?);
-        // A longer length byte is a compression pointer or reserved, and neither belongs in a
-        // question.
+        // A higher value starts a compression pointer or a reserved label type, and neither belongs
+        // in a question.
         if label_length > MAX_LABEL_BYTES {
             return None;
         }
@@ -119,7 +133,7 @@ mod tests {
     /// Returns the SERVFAIL for a query with these authority and additional records.
     fn servfail(authority: &[&[u8]], additional: &[&[u8]]) -> Answer {
         let mut buffer = new_query("consul", "IXFR").without_edns().encode();
-        // The low bytes of the two counts in the header.
+        // The low bytes of the authority and additional counts in the header.
         buffer[9] = u8::try_from(authority.len()).unwrap();
         buffer[11] = u8::try_from(additional.len()).unwrap();
         buffer.extend(authority.concat());
@@ -135,6 +149,7 @@ mod tests {
 
     #[test]
     fn query_with_opt_gets_the_extended_error_whatever_else_it_has() {
+        // The extended error 14 is Not Ready.
         let not_ready = [(14, String::new())];
         assert_eq!(servfail(&[], &[OPT]).errors(), not_ready);
         assert_eq!(servfail(&[], &[OPT, TSIG]).errors(), not_ready);

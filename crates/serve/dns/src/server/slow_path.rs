@@ -2,10 +2,11 @@
 //! worker threads.
 //!
 //! A worker passes on the query's bytes and where to send the answer. A bounded pool of tasks first
-//! tries the static zones, which are loaded from files. It then tries this agent's memory again,
-//! after the `upstream` module has fetched the missing data from the servers. This module enforces
-//! the pool's capacity and the deadline. Queries for the recursors and unfinished CNAME chains have
-//! their own capacity and deadlines, so that a dead recursor does not delay other names.
+//! tries the static zones, which are loaded from files. The pool then tries this agent's memory
+//! again, and has the `upstream` module fetch any missing data from the servers. This module
+//! enforces the pool's capacity and the deadline. Queries for the recursors and unfinished CNAME
+//! chains have their own capacity and deadlines, so that a dead recursor does not delay other
+//! names.
 //!
 //! Until the initial state (the catalog) is loaded, queries that need it wait here. A delay of a
 //! second does less harm than SERVFAIL: resolvers cache a SERVFAIL for 5 to 60 s, and a stub
@@ -93,13 +94,14 @@ pub struct SlowPathSources {
     pub settings: Arc<ArcSwap<Settings>>,
     /// Signals when the initial state is loaded.
     pub freshness: Arc<Freshness>,
-    /// Gets each answer that is sent, while anyone listens.
+    /// Passes each sent answer on to whoever listens to the DNS traffic.
     pub tap: Tap,
 }
 
 impl SlowPathSources {
-    /// Returns `action`, unless it forwards a query whose answer the recursors' cache can write to
-    /// `buffer` at once.
+    /// Skips the slow path for a query that is to be forwarded, if the recursors' answer is cached:
+    /// writes that answer to `buffer`, and returns [`Action::Send`]. Otherwise returns `action`
+    /// unchanged.
     #[inline]
     pub fn skip_if_cached(
         &self,
@@ -129,7 +131,8 @@ impl SlowPathSources {
 }
 
 impl From<StaticZones> for SlowPathSources {
-    /// Creates sources with only static zones, default settings and nothing to wait for.
+    /// Creates sources with only static zones and default settings. The catalog is empty and counts
+    /// as loaded.
     fn from(zones: StaticZones) -> Self {
         let datacenter = "dc1".parse().expect("the datacenter name is valid");
         let node_name = "n1".parse().expect("the node name is valid");
@@ -160,7 +163,8 @@ struct Pool {
     internal_permits: Arc<Semaphore>,
     /// Permits for the queued or running queries that may wait for a recursor.
     recursor_permits: Arc<Semaphore>,
-    /// Limits how many queries are being answered at the same time.
+    /// Limits how many queries are being answered at the same time. Unlike the permits above, one
+    /// of these is not held while a query waits for other servers.
     concurrency: Semaphore,
     deadline: Duration,
     stopping: CancellationToken,
@@ -226,6 +230,7 @@ impl SlowPath {
         }
 
         self.pool.metrics.engine.slow_path_rejected.inc();
+        // A resolver would cache the SERVFAIL, whereas a retry may find the state loaded.
         if action == Action::SlowPath && !self.sources().freshness.is_loaded() {
             return None;
         }
@@ -277,8 +282,9 @@ impl Pool {
             job.permit = self.try_acquire(job.action);
         }
 
-        // A TCP connection streams its zone transfers itself, so this transfer was requested over
-        // UDP. Only its first message is sent, because the answer is a single datagram.
+        // A TCP connection streams its zone transfers itself, so a transfer that gets here was
+        // requested over UDP. Only the transfer's first message is sent, because the answer is a
+        // single datagram.
         if job.action == Action::Transfer {
             let mut messages = self.sources.transfer(&job.message, &job.received).await;
             let answer = messages.recv().await.unwrap_or_else(|| servfail(&job, EdeCode::Other));
@@ -354,20 +360,24 @@ impl Pool {
         };
         let zone_deadline = job.started + self.deadline;
         let from_zones = tokio::time::timeout_at(zone_deadline, zone_lookup).await;
+        // `None` means that the static zones have no answer for this name.
         if let Some(next) = from_zones.unwrap_or(Err(TIMED_OUT))? {
             return Ok(next);
         }
 
-        // Reserve a tenth of the time to answer from memory if the upstream times out.
+        // Reserve a tenth of the time, so that the query can still be answered from memory if the
+        // upstream (the servers) times out.
         let upstream_deadline = job.started + self.deadline * 9 / 10;
         // Wait without a concurrency permit, so that static zones are answered in the meantime.
         sources.freshness.wait_until_loaded(upstream_deadline).await;
+        // In a new cluster, also wait briefly for the agents to register their services.
         sources.freshness.wait_until_complete(upstream_deadline).await;
 
         let mut concurrency_permit = Some(self.acquire_concurrency().await?);
         let attempt = |results: &UpstreamResults| {
             let answer = self.memory.answer(&job.message, &job.received, results);
-            // Release the permit: a query that waits for the upstream must not hold up others.
+            // `attempt` runs again after each fetch. Release the permit after the first run: a
+            // query that waits for the upstream must not hold up others.
             concurrency_permit = None;
             answer
         };

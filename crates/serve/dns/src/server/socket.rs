@@ -8,8 +8,8 @@
 //! would also let a second agent share it unnoticed. Binding the TCP listener first makes the
 //! second agent fail.
 //!
-//! For `0.0.0.0`, IPv6 gets sockets of its own. On a socket of both families, an IPv4 query would
-//! take about 4% more instructions.
+//! The address `0.0.0.0` also serves IPv6, through separate sockets on `::`. On a socket of both
+//! families, an IPv4 query would take about 4% more instructions.
 //!
 //! Sockets may be inherited from the service manager, which keeps them open while the agent
 //! restarts. An inherited UDP socket is read by all workers. Queries still queued in it when the
@@ -58,7 +58,7 @@ pub struct BindError {
 pub(crate) enum LocalAddress {
     /// An IPv4 address.
     V4(Ipv4Addr),
-    /// An IPv6 address and, for link-local ones, the interface.
+    /// An IPv6 address and the index of its interface, which is 0 unless the address is link-local.
     V6(Ipv6Addr, u32),
 }
 
@@ -108,6 +108,7 @@ pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>,
 
 fn bind_all(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
     let mut listed = config.addresses.clone();
+    // `0.0.0.0` implies `::`, unless an IPv6 address is configured.
     let is_ipv4_only = listed.iter().all(IpAddr::is_ipv4);
     let has_wildcard = listed.iter().any(IpAddr::is_unspecified);
     if is_ipv4_only && has_wildcard && has_ipv6() {
@@ -123,7 +124,8 @@ fn bind_all(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindEr
                 port = bound.address.port();
                 all_sockets.push(bound);
             }
-            // A socket unit may provide `0.0.0.0:53` to an agent that may not bind that port itself.
+            // Go on without the implied `::` if binding it is not permitted. A systemd socket unit
+            // can provide `0.0.0.0:53` to an agent that lacks the privilege to bind that port.
             Err(error)
                 if error.source.kind() == io::ErrorKind::PermissionDenied
                     && !config.addresses.contains(ip) =>
@@ -136,7 +138,8 @@ fn bind_all(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindEr
     Ok(all_sockets)
 }
 
-/// Binds `address`, which is one of the `listed` addresses.
+/// Binds `address`, which is one of the `listed` addresses. The list decides whether a wildcard
+/// covers both address families or only its own.
 fn bind_one(
     address: SocketAddr,
     listed: &[IpAddr],
@@ -181,7 +184,8 @@ fn bind_tcp(
     Ok(BoundListener { address: actual_address, socket })
 }
 
-/// Distributes inherited sockets among the workers.
+/// Returns one inherited socket for each worker. If there are fewer sockets than workers, the
+/// workers share them.
 fn adopt_all(
     sockets: Vec<UdpSocket>,
     address: SocketAddr,
@@ -213,6 +217,7 @@ impl DnsSocket {
         // Set all options before binding, so that no datagram arrives without its control messages.
         system::prepare(&socket, address)?;
         socket.bind(&address.into())?;
+        // Give the service manager a copy, so that the socket stays open during a restart.
         config.sockets.store(&socket);
         Self::new(socket.into(), address, config)
     }
@@ -226,7 +231,10 @@ impl DnsSocket {
         Self::new(socket.into(), address, config)
     }
 
-    #[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "see the field"))]
+    #[cfg_attr(
+        not(target_os = "linux"),
+        expect(unused_variables, reason = "only Linux stores `address`")
+    )]
     fn new(socket: UdpSocket, address: SocketAddr, config: &Config) -> io::Result<Self> {
         // The timeouts let a blocked worker notice the stop signal.
         socket.set_read_timeout(Some(POLL_TIMEOUT))?;
@@ -361,6 +369,8 @@ pub(crate) mod system {
         fn from(local: LocalAddress) -> Self {
             match local {
                 LocalAddress::V4(address) => Self::V4(libc::in_pktinfo {
+                    // `ipi_spec_dst` is the source address. The interface 0 leaves the choice of
+                    // interface to the routing table.
                     ipi_ifindex: 0,
                     ipi_spec_dst: libc::in_addr { s_addr: u32::from_ne_bytes(address.octets()) },
                     ipi_addr: libc::in_addr { s_addr: 0 },

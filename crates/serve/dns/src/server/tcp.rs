@@ -3,7 +3,7 @@
 //!
 //! This module handles framing, timeouts and connection limits. Answers come from the same
 //! [`Handler`] as for UDP, or from the slow path, whose tasks may wait for other servers. Later
-//! answers may overtake one that is waiting for a recursor (§6.2.1.1).
+//! answers may overtake one that is waiting for a recursor (RFC 7766 §6.2.1.1).
 //!
 //! **Invariants**: a connection buffers at most one incomplete query as input, and at most
 //! [`FLUSH_BYTES`] plus one answer as output. A peer that stalls in either direction is
@@ -93,7 +93,7 @@ enum Padding {
     Useless,
     /// The connection is encrypted, but no query has been padded so far.
     NotRequested,
-    /// A query was padded, so all answers with an OPT record are.
+    /// A query was padded, so all answers with an OPT record are padded too.
     Requested,
 }
 
@@ -105,7 +105,7 @@ enum NextStep {
     Answered,
     /// Wait for the slow path before handling the next query, for at most [`IN_ORDER_WAIT`].
     Wait(oneshot::Receiver<Vec<u8>>),
-    /// The slow path answers, and later queries may overtake it.
+    /// The slow path answers, and the answers to later queries may be sent first.
     Defer(oneshot::Receiver<Vec<u8>>),
     /// The query asks for the zone or its serial. The zone transfer code answers it, with any
     /// number of messages.
@@ -189,9 +189,9 @@ impl<H: Handler> Server<H> {
                     shard.slow.add_atomic(1);
                     let (sender, answer) = oneshot::channel();
                     let reply_to = || ReplyTarget::Connection(sender);
-                    // Do not wait for the answer to a PTR query. A client agent learns only on the
-                    // slow path that the address is unknown, and may then forward the query to a
-                    // recursor.
+                    // Keep answers in order unless a recursor may delay them. That includes PTR
+                    // queries: a client agent learns only on the slow path that an address is
+                    // unknown, and may then forward the query.
                     let should_wait =
                         action == Action::SlowPath && summary.qtype != Some(rtype::PTR);
                     match self.slow_path.submit(action, received, buffer, reply_to) {
@@ -242,6 +242,7 @@ impl<H: Handler> Server<H> {
             return;
         };
 
+        // Both count the connection as open until its task ends.
         let guards = (GaugeGuard::new(&self.metrics.engine.connections), permit);
         let server = Arc::clone(self);
         // The connection watches the stop signal itself, and finishes the answers in flight.
@@ -267,13 +268,14 @@ impl<H: Handler> Server<H> {
             Ok(mut stream) => {
                 let write_timeout = self.limits.write_timeout;
                 Connection::new(self, &mut stream, peer, Padding::NotRequested).run().await;
-                // Send `close_notify`, or the client could not tell the end from an attack.
+                // Send `close_notify`, or the client could not tell the close from a truncation
+                // attack.
                 drop(timeout(write_timeout, stream.shutdown()).await);
             }
             Err(error) => {
                 self.metrics.engine.failed_handshakes.inc();
-                // A resolver that rejects the certificate only lets its own clients time out, so
-                // this line may be the only trace of the cause.
+                // If a resolver rejects the certificate, its own clients see only timeouts, so this
+                // log line may be the only trace of the cause.
                 if self.rejection_log.should_log(peer.ip()) {
                     tracing::warn!(client = %peer.ip(), "a DNS over TLS handshake failed: {error}");
                 }
@@ -297,9 +299,9 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
 
     async fn run(&mut self) {
         let Err(closed) = self.serve().await;
-        // A client that has only closed its sending side still expects its answers. After a failed
-        // write, though, the stream may end in the middle of a message, so nothing more is sent. In
-        // that case `outgoing` is not empty.
+        // A client that has only closed its sending side still expects its answers. But if
+        // `outgoing` is not empty, a write has failed. The stream may then end in the middle of a
+        // message, so nothing more is sent.
         while self.outgoing.is_empty()
             && let Some(deferred) = self.pending.next().await
         {
@@ -353,8 +355,9 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
             let deferred = tokio::select! {
                 biased;
                 () = self.server.stopping.cancelled() => return Err(CloseReason::Stopping),
-                Some(arrived) = self.pending.next() => arrived,
+                Some(deferred) = self.pending.next() => deferred,
                 result = read => return match result {
+                    // The outer result is the timeout's. A read of 0 bytes means end of file.
                     Ok(Ok(0)) => Err(CloseReason::Peer(io::ErrorKind::UnexpectedEof.into())),
                     Ok(Ok(_)) => Ok(()),
                     Ok(Err(error)) => Err(error.into()),
@@ -444,6 +447,7 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
             let mut messages = server.slow_path.sources().transfer(query, received).await;
             self.push(messages.recv().await.as_deref(), start);
             self.flush().await?;
+            // Unlike `push`, `frame` records no answer in the metrics.
             while let Some(message) = messages.recv().await {
                 frame(&mut self.outgoing, &message);
                 self.flush().await?;
@@ -454,7 +458,8 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
         result.unwrap_or(Err(CloseReason::Stopping))
     }
 
-    /// Appends the slow path's answer to a query that arrived at `start`.
+    /// Appends the slow path's answer to a query that arrived at `start`. `answer` is `None` if the
+    /// slow path dropped the query.
     fn push(&mut self, answer: Option<&[u8]>, start: Instant) {
         if let Some(answer) = answer {
             self.server.push(&mut self.outgoing, answer, self.peer, self.padding, start);
@@ -475,8 +480,8 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
         };
         written?;
 
-        // Free the buffer, so that an idle connection holds no memory. After a failed write it
-        // stays filled, which `run` checks.
+        // Free the buffer, so that an idle connection holds no memory. After a failed write the
+        // buffer stays filled, which is how `run` detects the failure.
         self.outgoing = Vec::new();
         Ok(())
     }

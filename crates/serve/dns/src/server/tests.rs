@@ -1,9 +1,9 @@
 //! Tests the engine (the UDP and TCP server that calls a `Handler`) through real sockets, with
 //! handlers that need no catalog.
 //!
-//! In a DNS header, bytes 0 and 1 are the id, the bit `0x80` of byte 2 (QR) marks a response, and
-//! the low four bits of byte 3 are the RCODE: 2 is SERVFAIL and 6 is YXDOMAIN. The slow path is the
-//! pool of tasks for the queries that a handler cannot answer at once.
+//! In a DNS header, bytes 0 and 1 are the id, byte 2 has the QR flag, and the low four bits of byte
+//! 3 are the RCODE. The slow path is the pool of tasks for the queries that a handler cannot answer
+//! at once.
 //!
 //! This file is long because the UDP, TCP, slow path and zone tests share one engine fixture and
 //! its clients.
@@ -28,15 +28,22 @@ use crate::server::config::{SlowPathConfig, TcpLimits};
 use crate::wire::encode::rtype;
 use crate::{StaticZones, UpstreamResults};
 
+/// The QR flag in byte 2 of the header, which marks a response.
+const QR: u8 = 0x80;
+/// The RCODE of a server failure.
+const SERVFAIL: u8 = 2;
+/// The RCODE by which the answers of [`AlwaysSlow`] are recognized.
+const YXDOMAIN: u8 = 6;
+
 /// Echoes each query as a response.
 struct Echo;
 
 impl Handler for Echo {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
-        if buffer[2] & 0x80 != 0 {
+        if buffer[2] & QR != 0 {
             return Action::Drop;
         }
-        buffer[2] |= 0x80;
+        buffer[2] |= QR;
         Action::Send(received.length)
     }
 }
@@ -59,8 +66,8 @@ impl Handler for AlwaysSlow {
         if received.length < 20 {
             return Action::SlowPath;
         }
-        buffer[2] |= 0x80;
-        buffer[3] |= 6;
+        buffer[2] |= QR;
+        buffer[3] |= YXDOMAIN;
         Action::Send(received.length)
     }
 }
@@ -249,7 +256,7 @@ fn is_closed(stream: &mut TcpStream) -> bool {
 fn assert_answers(address: SocketAddr, id: u16) {
     let answer = exchange_udp(&client(address), &query(id));
     assert_eq!(answer[..2], id.to_be_bytes());
-    assert_eq!(answer[2], 0x80);
+    assert_eq!(answer[2], QR);
 }
 
 /// Runs a UDP test with and without batched system calls.
@@ -282,7 +289,7 @@ fn assert_every_address_answers(addresses: &[&str]) {
                 assert_answers(*address, id);
             }
             let mut stream = TcpStream::connect(address).unwrap();
-            assert_eq!(exchange_tcp(&mut stream, &query(7))[..3], [0, 7, 0x80]);
+            assert_eq!(exchange_tcp(&mut stream, &query(7))[..3], [0, 7, QR]);
         }
     });
 }
@@ -310,10 +317,11 @@ async fn ipv6_wildcard_socket_replies_from_queried_address() {
         let address = SocketAddr::new(host.parse().unwrap(), port);
         assert_answers(address, 3);
         let mut stream = TcpStream::connect(address).unwrap();
-        assert_eq!(exchange_tcp(&mut stream, &query(4))[..3], [0, 4, 0x80]);
+        assert_eq!(exchange_tcp(&mut stream, &query(4))[..3], [0, 4, QR]);
     }
     engine.stop().await;
 
+    // Each of these configurations serves both address families.
     for listed in ["0.0.0.0 ::", "0.0.0.0", "0.0.0.0 ::1"] {
         let engine = start_echo(&Config {
             addresses: listed.split(' ').map(|text| text.parse().unwrap()).collect(),
@@ -340,6 +348,7 @@ async fn one_batch_may_hold_queries_to_many_addresses() {
     // While the handler blocks on the first query, the other queries queue up and form one batch.
     clients[0].send(&query(0)).unwrap();
     entered.recv().unwrap();
+    // In all, each of the nine clients sends three queries. A batch holds up to 32.
     for id in 1..27 {
         clients[usize::from(id) % 9].send(&query(id)).unwrap();
     }
@@ -440,7 +449,7 @@ async fn non_queries_are_dropped_and_next_query_is_answered() {
             client.send(&query(9)[..length]).unwrap();
         }
         let mut response = query(9);
-        response[2] = 0x80;
+        response[2] = QR;
         client.send(&response).unwrap();
 
         assert_eq!(exchange_udp(&client, &query(10))[..2], [0, 10]);
@@ -587,6 +596,7 @@ mod tcp {
         while stream.write_all(&[0xff]).is_ok() {
             std::thread::yield_now();
         }
+        // The engine still answers over UDP.
         assert_answers(engine.address(), 8);
         engine.stop().await;
     }
@@ -598,7 +608,8 @@ mod tcp {
             ..TcpLimits::default()
         });
         let mut stream = engine.connect();
-        // From now on the server always holds a partial message.
+        // Each write completes one message and begins the next, so the server always holds a
+        // partial message. That goes on for at least 500 ms, longer than the timeout.
         let bytes = framed(&query(7));
         let (head, tail) = bytes.split_at(5);
         stream.write_all(head).unwrap();
@@ -647,6 +658,7 @@ mod tcp {
         assert!(text.contains("herald_dns_tcp_connections 2"), "{text}");
         assert_eq!(exchange_tcp(&mut open[0], &query(2))[..2], [0, 2]);
         engine.stop().await;
+        // Stopping closes the connections that are still open.
         assert!(is_closed(&mut open[1]));
     }
 }
@@ -683,6 +695,7 @@ mod slow_path {
         let answer = decode_message(&exchange_udp(&engine.client(), &bytes));
         assert_eq!(answer.metadata.id, 77);
         assert!(answer.metadata.authoritative);
+        // The zone file has two A records for `www`.
         assert_eq!(answer.answers.len(), 2);
 
         let mut stream = engine.connect();
@@ -744,6 +757,7 @@ mod slow_path {
         assert_eq!(zones.origins(), ["limits.test."]);
         let engine = start_engine(&config(), zones.clone(), || AlwaysSlow);
 
+        // An advertised size below 512 bytes counts as 512.
         for (edns, max_bytes) in [(None, 512), (Some(100), 512), (Some(1_000), 1_000)] {
             let query = question("big.limits.test.", RecordType::A, edns);
             let reply = exchange_udp(&engine.client(), &query);
@@ -850,6 +864,7 @@ mod slow_path {
         let slow = SlowPathConfig { max_queries: 0, ..SlowPathConfig::default() };
         let engine = start_engine(&Config { slow, ..config() }, zones(), || Aliasing);
         for edns in [None, Some(1_232)] {
+            // In the zone file, `ftp` is a CNAME.
             let query = question("ftp.example.", RecordType::A, edns);
             assert_failure(&exchange_udp(&engine.client(), &query), edns.is_some());
         }
@@ -876,7 +891,7 @@ mod slow_path {
         bytes[5] = 1;
         bytes.extend_from_slice(&[60, 1, 2]);
         let answer = exchange_udp(&engine.client(), &bytes);
-        assert_eq!(answer, [0, 77, 0x80, 2, 0, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(answer, [0, 77, QR, SERVFAIL, 0, 0, 0, 0, 0, 0, 0, 0]);
         engine.stop().await;
     }
 }
@@ -914,8 +929,8 @@ mod initial_state {
         client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let mut answer = [0; 64];
         client.recv(&mut answer).unwrap();
-        assert_eq!(answer[..4], [0, 1, 0x80, 6]);
-        assert_eq!(read_framed(&mut stream)[..4], [0, 1, 0x80, 6]);
+        assert_eq!(answer[..4], [0, 1, QR, YXDOMAIN]);
+        assert_eq!(read_framed(&mut stream)[..4], [0, 1, QR, YXDOMAIN]);
         engine.stop().await;
     }
 
@@ -937,8 +952,9 @@ mod initial_state {
         freshness.set_loaded();
         let answer = exchange_udp(&client, &query(3));
 
-        // The first reply is a SERVFAIL, and not for query 1, which was rejected silently.
-        assert_eq!(answer[3] & 0x0f, 2);
+        // Query 1 was rejected before the state was loaded, so it got no reply. The first reply is
+        // a SERVFAIL for query 2, if that was rejected late enough, or else for query 3.
+        assert_eq!(answer[3] & 0x0f, SERVFAIL);
         assert_ne!(answer[..2], [0, 1]);
         engine.stop().await;
     }
@@ -961,6 +977,7 @@ mod zones {
         for (file, text, reason) in [
             ("soa.zone", "@ 60 IN A 192.0.2.1\n", "SOA record must be present"),
             ("type.zone", "@ IN WHAT 1\n", "WHAT"),
+            // The line has 9 bytes before the 5,000 bytes of text.
             ("long.zone", &format!("@ IN TXT {}\n", "x".repeat(5_000)), "line 1 has 5009 bytes"),
             ("include.zone", "$INCLUDE /etc/passwd\n", "$INCLUDE is not supported"),
             ("a..b.zone", "", "not a domain name"),
@@ -996,6 +1013,7 @@ async fn panic_drops_one_query_and_is_counted() {
         let engine = start_engine(&config, StaticZones::none(), Panicking::default);
         let client = engine.client();
 
+        // Query 13 panics. Queries 2 and 3 are answered only if the handler is replaced.
         for id in [1, 13, 2, 3] {
             client.send(&query(id)).unwrap();
         }

@@ -3,7 +3,7 @@
 //!
 //! A queue absorbs bursts, but a queue that never empties delays every query. A single query that
 //! has waited long does not prove overload, because the process may just have been waiting for a
-//! CPU. Its client is still waiting, so it is answered.
+//! CPU. The client is still waiting, so such a query is answered.
 //!
 //! Two durations control shedding: `deadline` (100 ms by default) and `target` (5 ms). The queue is
 //! *standing* if it was never empty during a whole `deadline`, and even the shortest wait in that
@@ -46,7 +46,7 @@ struct Window {
     /// Number of batches recorded.
     batches: u32,
     /// Sum of their waiting times.
-    sum: Duration,
+    total_wait: Duration,
     min_wait: Duration,
     /// Whether a batch emptied the queue.
     emptied: bool,
@@ -62,8 +62,8 @@ pub(crate) struct ShedDecision {
 }
 
 impl LoadShedder {
-    /// Creates a shedder for a buffer of `max_bytes`. Once the queue has been standing for
-    /// `deadline`, no query waits longer than `target`.
+    /// Creates a shedder for a receive buffer of `max_bytes`. Once the queue has not been empty for
+    /// `deadline`, queries that have waited longer than `target` are shed.
     pub(crate) fn new(deadline: Duration, target: Duration, max_bytes: usize) -> Self {
         Self {
             deadline,
@@ -86,8 +86,8 @@ impl LoadShedder {
         }
 
         let received = now.saturating_sub(wait);
-        // Queries arrive in order. If the oldest arrived after the previous batch was read, that
-        // batch emptied the queue.
+        // Queries arrive in order. If the oldest query of this batch arrived after the previous
+        // batch was read, then the previous batch emptied the queue.
         if received >= self.last_read {
             self.is_standing = false;
             self.window.emptied = true;
@@ -112,7 +112,8 @@ impl LoadShedder {
     }
 
     /// Ends the measurement window if its time is up, and returns the buffer size that its
-    /// measurements call for.
+    /// measurements call for. Returns `None` if the window goes on, or if it has no usable
+    /// measurements.
     fn roll_window(&mut self, now: Duration) -> Option<usize> {
         // Measure more often while the buffer is shrunk, so that its size adapts and recovers
         // quickly.
@@ -132,8 +133,9 @@ impl LoadShedder {
             return Some(self.max_buffer_bytes);
         }
 
-        // A window without batches says nothing, so the size stays.
-        let mean_wait = window.sum.checked_div(window.batches)?;
+        // The division fails for a window without batches. Such a window says nothing, so the size
+        // stays.
+        let mean_wait = window.total_wait.checked_div(window.batches)?;
         // A shrunk buffer keeps waits short by itself. So while it is shrunk, only an empty queue
         // proves that the overload is over.
         self.is_standing = !window.emptied && (self.is_shrunk() || window.min_wait > self.target);
@@ -148,7 +150,8 @@ impl LoadShedder {
 
     /// Returns the next size of a shrunk buffer in which queries waited `wait` on average.
     fn adjust(&self, wait: Duration) -> usize {
-        // Leave a band around half the target, so that the size settles instead of oscillating.
+        // Keep the size while the wait is between 1/4 and 3/4 of the target, so that the size
+        // settles instead of oscillating.
         if wait > self.target * 3 / 4 {
             self.shrink(wait)
         } else if wait < self.target / 4 {
@@ -170,18 +173,25 @@ impl LoadShedder {
         let current_bytes = u128::try_from(self.buffer_bytes).unwrap_or(u128::MAX);
         let scaled_bytes = current_bytes * self.target.as_nanos() / (2 * wait.as_nanos()).max(1);
         let bytes = usize::try_from(scaled_bytes).unwrap_or(usize::MAX);
+        // Never grow the buffer here, even if it was configured below the minimum.
         bytes.clamp(MIN_BUFFER_BYTES.min(self.buffer_bytes), self.buffer_bytes)
     }
 }
 
 impl Window {
     fn new(start: Duration) -> Self {
-        Self { start, batches: 0, sum: Duration::ZERO, min_wait: Duration::MAX, emptied: false }
+        Self {
+            start,
+            batches: 0,
+            total_wait: Duration::ZERO,
+            min_wait: Duration::MAX,
+            emptied: false,
+        }
     }
 
     fn record(&mut self, wait: Duration) {
         self.batches += 1;
-        self.sum = self.sum.saturating_add(wait);
+        self.total_wait = self.total_wait.saturating_add(wait);
         self.min_wait = self.min_wait.min(wait);
     }
 }
@@ -192,6 +202,7 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_millis(100);
     const TARGET: Duration = Duration::from_millis(5);
+    /// The configured size of the receive buffer, 4 MiB.
     const FULL: usize = 4 << 20;
 
     /// Returns the wall-clock time `millis` ms after an arbitrary start.
@@ -220,7 +231,7 @@ mod tests {
 
     /// Returns the wait under overload with a buffer of `bytes`, for a server that takes 80 ms to
     /// drain a full buffer.
-    fn standing(bytes: usize) -> Duration {
+    fn overloaded(bytes: usize) -> Duration {
         let pages = |size: usize| u32::try_from(size / 4_096).unwrap();
         Duration::from_millis(80) * pages(bytes) / pages(FULL)
     }
@@ -258,7 +269,7 @@ mod tests {
     #[test]
     fn late_query_after_overload_is_answered() {
         let mut queue = queue();
-        let decision = run(&mut queue, 0..1_000, standing);
+        let decision = run(&mut queue, 0..1_000, overloaded);
         assert_eq!(decision.max_wait, Some(TARGET));
         // This query arrived after the last batch was read, so the queue was empty in between.
         let decision = queue.observe(ms(1_060), Duration::from_millis(50));
@@ -268,19 +279,19 @@ mod tests {
     #[test]
     fn standing_queue_shrinks_the_buffer_until_waits_are_below_target() {
         let mut queue = queue();
-        let decision = run(&mut queue, 0..250, standing);
+        let decision = run(&mut queue, 0..250, overloaded);
         assert_eq!(decision.max_wait, Some(TARGET));
-        assert!(standing(queue.buffer_bytes) <= TARGET / 2, "{}", queue.buffer_bytes);
+        assert!(overloaded(queue.buffer_bytes) <= TARGET / 2, "{}", queue.buffer_bytes);
         // The buffer size then stays the same.
         let settled = queue.buffer_bytes;
-        run(&mut queue, 250..5_000, standing);
+        run(&mut queue, 250..5_000, overloaded);
         assert_eq!(queue.buffer_bytes, settled);
     }
 
     #[test]
     fn buffer_recovers_within_a_second_after_overload() {
         let mut queue = queue();
-        run(&mut queue, 0..1_000, standing);
+        run(&mut queue, 0..1_000, overloaded);
         let decision = run(&mut queue, 1_000..2_000, |_| Duration::from_micros(50));
         assert_eq!(queue.buffer_bytes, FULL);
         assert_eq!(decision, ANSWER_ALL);
@@ -303,7 +314,7 @@ mod tests {
     #[test]
     fn idle_period_restores_full_buffer() {
         let mut queue = queue();
-        run(&mut queue, 0..1_000, standing);
+        run(&mut queue, 0..1_000, overloaded);
         assert!(queue.buffer_bytes < FULL);
         queue.observe(ms(1_500), Duration::from_micros(10));
         assert_eq!(queue.buffer_bytes, FULL);

@@ -179,8 +179,9 @@ impl<A: AddressFamily> Headers<A> {
         batch.set_filled(filled);
 
         if !has_all_control_messages {
-            // In each header, the kernel reduces the length of the control buffer to what the last
-            // message used. Allocate new headers to restore the full length.
+            // The kernel reduces the length of each header's control buffer to what the last
+            // datagram used. After a datagram that lacked a control message, the buffer would be
+            // too short for the next one, so allocate new headers.
             self.incoming = receive_headers(&self.socket);
         }
         Ok(())
@@ -219,9 +220,10 @@ impl<A: AddressFamily> Headers<A> {
     }
 }
 
-/// Implements [`BatchIo::send`] for a socket that is bound to one address. musl's `sendmmsg`, which
-/// nix calls, makes a system call for each datagram. rustix makes one in all, but cannot set the
-/// source address.
+/// Implements [`BatchIo::send`] for a socket that is bound to one address. It uses rustix, which
+/// makes one system call for the whole batch, whereas nix calls musl's `sendmmsg`, which makes one
+/// for each datagram. Wildcard sockets still need nix, because rustix cannot set the source
+/// address.
 fn send_from_bound_address(socket: &DnsSocket, batch: &mut Batch) -> u64 {
     let rejected = send_replies(socket, batch);
     for index in &rejected {
@@ -251,7 +253,8 @@ fn send_replies(socket: &DnsSocket, batch: &Batch) -> ArrayVec<usize, BATCH_SIZE
     let mut rejected = ArrayVec::new();
     let mut done = 0;
     while done < headers.len() {
-        // The call stops at a datagram that the kernel rejects, and fails if that is the first.
+        // The call stops at a datagram that the kernel rejects, and returns an error only if that
+        // datagram is the first. So the next iteration finds and skips a rejected datagram.
         match rustix::net::sendmmsg(socket.socket(), &mut headers[done..], SendFlags::empty()) {
             Ok(0) | Err(_) => {
                 rejected.push(replies[done].slot_index);
@@ -293,7 +296,8 @@ fn receive_headers<A: AddressFamily>(socket: &DnsSocket) -> MultiHeaders<A> {
 /// Stores a datagram's metadata in `slot`.
 fn fill_slot<A: AddressFamily>(slot: &mut Slot, message: &RecvMsg<'_, '_, A>) {
     let source = message.address.map(A::to_socket_addr);
-    // A datagram without a source cannot be answered. A length of 0 gets it dropped.
+    // A datagram without a source cannot be answered. Its length is set to 0, so that the worker
+    // drops it as too short.
     slot.length = if source.is_some() { message.bytes } else { 0 };
     slot.source = source.unwrap_or(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
     slot.reply_length = 0;
@@ -309,8 +313,9 @@ fn fill_slot<A: AddressFamily>(slot: &mut Slot, message: &RecvMsg<'_, '_, A>) {
         match control {
             ControlMessageOwned::ScmTimestampns(stamp) => slot.received = stamp.into(),
             ControlMessageOwned::Ipv4PacketInfo(info) => {
-                // A datagram queued before the socket options were set carries only its destination
-                // address.
+                // `ipi_spec_dst` is the local address to reply from. It is 0 for a datagram that
+                // was queued before the socket options were set; then use `ipi_addr`, the
+                // destination in the IP header.
                 let local = match info.ipi_spec_dst.s_addr {
                     0 => info.ipi_addr,
                     _ => info.ipi_spec_dst,

@@ -61,7 +61,8 @@ pub(crate) struct Worker<H> {
     pub(crate) limiter: Arc<ResponseLimiter>,
     /// The engine's metrics.
     pub(crate) metrics: Arc<DnsMetrics>,
-    /// The runtime on which the rest of the agent runs.
+    /// The metrics of the runtime on which the rest of the agent runs. They show how busy the agent
+    /// is.
     pub(crate) runtime: RuntimeMetrics,
     /// Set when the worker should stop.
     pub(crate) stop: Arc<AtomicBool>,
@@ -91,6 +92,7 @@ struct WorkerLoop<'a, H> {
     limiter: Arc<ResponseLimiter>,
     /// This worker's own counters.
     shard: &'a MetricsShard,
+    /// Passes the sent answers on to whoever listens to the DNS traffic.
     tap: Producer,
 }
 
@@ -134,6 +136,8 @@ impl<H: Handler> Worker<H> {
         // With a single socket, the worker can block in the receive call, and needs no `poll`.
         let wait_mode = if entries.len() == 1 { Wait::First } else { Wait::No };
 
+        // `policy` adapts this thread's priority to the load. `priority` is `None` if the thread
+        // keeps its normal priority.
         let priority = ThreadPriority::raise(config.worker_priority, config.worker_realtime);
         let mut policy =
             PriorityPolicy::new(measure_load(clock::monotonic(), shard, &self.runtime));
@@ -143,6 +147,7 @@ impl<H: Handler> Worker<H> {
                 let now = clock::monotonic();
                 if policy.is_due(now) {
                     let load = measure_load(now, shard, &self.runtime);
+                    // A standing queue is one that never empties, which means overload.
                     let is_standing = entries.iter().any(|entry| entry.shedder.is_standing());
                     if let Some(level) = policy.update(load, is_standing) {
                         priority.set(level);
@@ -213,25 +218,31 @@ impl<H: Handler> WorkerLoop<'_, H> {
         self.shard.batches.add(1);
         self.shard.received.add(to_u64(batch.slots().len()));
 
-        let earliest = match decision.max_wait {
+        let shed_before = match decision.max_wait {
             Some(max_wait) => now.saturating_sub(max_wait),
+            // No query was received before the epoch, so none is shed.
             None => Duration::ZERO,
         };
-        let shed = self.answer_batch(&entry.socket, batch, earliest);
+        let shed = self.answer_batch(&entry.socket, batch, shed_before);
         self.shard.shed.add(shed);
 
-        let end = clock::since_epoch();
+        let answered_at = clock::since_epoch();
         let rejected = entry.io.send(batch);
         self.shard.send_errors.add(rejected);
 
         // Record after sending, which zeroes the length of each reply that the kernel rejected.
+        // `tap` is `None` if nobody listens or no buffer is free. Otherwise it holds a lock on a
+        // buffer until it is dropped.
         let mut tap = self.tap.batch();
         for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
-            let latency = end.saturating_sub(slot.received);
+            let latency = answered_at.saturating_sub(slot.received);
             self.shard.record_answer(bytes, latency, ShardCounter::add);
             if let Some(tap) = &mut tap {
                 let message = &bytes[..slot.reply_length];
-                tap.record(Sent { message, client: &slot.source, arrived: slot.received }, end);
+                tap.record(
+                    Sent { message, client: &slot.source, arrived: slot.received },
+                    answered_at,
+                );
             }
         }
         drop(tap);
@@ -243,7 +254,8 @@ impl<H: Handler> WorkerLoop<'_, H> {
         }
     }
 
-    /// Answers the queries received since `earliest`, and returns how many older ones were shed.
+    /// Sheds the queries that were received before the time `shed_before`, and answers the others.
+    /// Returns how many were shed.
     ///
     /// A handler panic loses only the current query. The rest of the batch goes to a new handler,
     /// because the old one's state may be corrupt.
@@ -251,12 +263,12 @@ impl<H: Handler> WorkerLoop<'_, H> {
         &mut self,
         socket: &Arc<DnsSocket>,
         batch: &mut Batch,
-        earliest: Duration,
+        shed_before: Duration,
     ) -> u64 {
         let mut progress = Progress::default();
         loop {
             let answer = AssertUnwindSafe(|| {
-                self.answer_remaining(socket, batch, earliest, &mut progress);
+                self.answer_remaining(socket, batch, shed_before, &mut progress);
             });
             if catch_unwind(answer).is_ok() {
                 return progress.shed;
@@ -273,13 +285,13 @@ impl<H: Handler> WorkerLoop<'_, H> {
         &mut self,
         socket: &Arc<DnsSocket>,
         batch: &mut Batch,
-        earliest: Duration,
+        shed_before: Duration,
         progress: &mut Progress,
     ) {
         for (slot, buffer) in batch.entries_mut().skip(progress.done) {
             // Advance first, so that a query that panics is not retried.
             progress.done += 1;
-            if slot.received < earliest {
+            if slot.received < shed_before {
                 progress.shed += 1;
             } else if slot.length < HEADER_BYTES {
                 self.shard.dropped.add(1);
@@ -289,7 +301,8 @@ impl<H: Handler> WorkerLoop<'_, H> {
         }
     }
 
-    /// Answers one query, and returns the number of bytes to send, or 0.
+    /// Answers one query, and returns the number of bytes to send. Returns 0 if the query gets no
+    /// reply, or gets it later from the slow path.
     fn answer(&mut self, socket: &Arc<DnsSocket>, slot: &Slot, buffer: &mut [u8]) -> usize {
         let received =
             ReceivedQuery { length: slot.length, transport: Transport::Udp, source: slot.source };
@@ -336,8 +349,8 @@ fn measure_load(now: Instant, shard: &MetricsShard, runtime: &RuntimeMetrics) ->
     }
 }
 
-/// Sets each timestamp that is older than `MAX_PLAUSIBLE_WAIT` to `now`. In the normal case, only
-/// the first timestamp is checked.
+/// Sets each timestamp that is older than `MAX_PLAUSIBLE_WAIT` to `now`. The first timestamp is the
+/// oldest, so if it is plausible, the others are not checked.
 fn reset_implausible_timestamps(batch: &mut Batch, now: Duration) {
     let is_implausible = |slot: &Slot| now.saturating_sub(slot.received) > MAX_PLAUSIBLE_WAIT;
     if batch.slots().first().is_some_and(is_implausible) {

@@ -16,6 +16,7 @@ use crate::server::socket::DnsSocket;
 #[derive(Debug)]
 pub(crate) struct PortableSocket {
     socket: Arc<DnsSocket>,
+    /// The socket's current mode, remembered to save a system call for each receive.
     blocking: bool,
 }
 
@@ -49,6 +50,7 @@ impl BatchIo for PortableSocket {
         slot.local = None;
         slot.received = clock::since_epoch();
 
+        // End the iterator's borrow of `batch`.
         drop(buffers);
         batch.set_filled(1);
         Ok(())
