@@ -98,10 +98,12 @@ mod rfc8020 {
             "dc.consul",
             "dc1.dc.consul",
             "service.dc1.dc.consul",
+            // The parents of the names for the tags `v1.0` and `x.y`, and for the node `a.b.c`.
             "0.web.service.consul",
             "y.web.service.dc1.consul",
             "c.node.consul",
             "b.c.node.consul",
+            // The parents of names in the form of RFC 2782, such as `_web._a.service.consul`.
             "_a.service.consul",
             "_tcp.service.consul",
             "_.service.consul",
@@ -110,14 +112,16 @@ mod rfc8020 {
             "_tcp.dc1.consul",
         ] {
             for qtype in ["A", "SRV", "ANY", "NS"] {
+                // The apex has NS records as soon as the catalog has a server.
                 if name == "consul" && qtype == "NS" {
-                    continue; // the apex has NS records, although there are no servers here
+                    continue;
                 }
                 assert!(fixture.send(&new_query(name, qtype)).is_nodata(), "{name} {qtype}");
             }
         }
 
         for name in [
+            // No existing name lies below these.
             "_nosuch.service.consul",
             "1.web.service.consul",
             "d.node.consul",
@@ -155,6 +159,7 @@ mod name_without_eligible_instances {
             let text = "2 instances: 1 critical, 1 in maintenance".to_owned();
             assert_eq!(answer.errors(), [(0, text)]);
         }
+        // Only the instance on `n1` has these tags.
         for name in ["a.web.service.consul", "a.b.web.service.consul"] {
             let answer = fixture.send(&new_query(name, "A"));
             assert!(answer.is_nodata());
@@ -211,12 +216,14 @@ mod operations {
                 bytes[2] |= opcode << 3;
                 let reply = fixture.send_raw(&bytes, Transport::Udp).unwrap();
                 assert_eq!(reply[3] & 0x0f, 4, "{opcode}");
+                // The opcode is echoed.
                 assert_eq!(reply[2] & 0x78, opcode << 3);
                 // The reply has only the header and, with EDNS, an OPT record.
                 let length = if edns.is_some() { 12 + 11 } else { 12 };
                 assert_eq!(reply.len(), length);
             }
         }
+        // The opcodes above include NOTIFY.
         assert_eq!(u8::from(OpCode::Notify), 4);
     }
 
@@ -283,6 +290,7 @@ mod rfc6891 {
         // Bytes 7 and 9 of the header are the record counts of the answer and authority sections.
         for count_offset in [7, 9] {
             let mut bytes = new_query("n1.node.consul", "A").encode();
+            // Move the OPT record from the additional count, in byte 11, to that section's count.
             bytes[11] = 0;
             bytes[count_offset] = 1;
             let reply = fixture.send_raw(&bytes, Transport::Udp).unwrap();
@@ -317,6 +325,7 @@ mod addresses {
         for qtype in OTHER_TYPES.into_iter().chain(["AAAA"]) {
             assert!(fixture.send(&new_query("0a000001.addr.consul", qtype)).is_nodata(), "{qtype}");
         }
+        // The IPv4-mapped address `::ffff:10.0.0.1` counts as IPv6.
         let v6 = "00000000000000000000ffff0a000001.addr.consul";
         assert!(fixture.send(&new_query(v6, "A")).is_nodata());
         assert_eq!(fixture.send(&new_query(v6, "AAAA")).answers().len(), 1);
@@ -366,6 +375,7 @@ mod alt_domain {
         // Reverse lookups always use the primary zone.
         let answer = fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR"));
         assert!(answer.answers()[0].ends_with("PTR n1.node.dc1.consul."));
+        // This name has one zone in front of the other.
         assert!(fixture.send(&new_query("web.service.consul.sub.consul", "A")).is_nxdomain());
     }
 }
@@ -412,6 +422,7 @@ mod reverse_names {
         }
 
         for (name, soa_owner) in [
+            // Two unknown addresses, a name below an address, and an invalid address.
             ("9.0.0.10.in-addr.arpa", "10.in-addr.arpa."),
             ("9.9.9.9.in-addr.arpa", "in-addr.arpa."),
             ("x.1.0.0.10.in-addr.arpa", "10.in-addr.arpa."),
@@ -423,6 +434,7 @@ mod reverse_names {
         }
 
         for (name, soa_owner) in [
+            // Partial addresses have no records, but full addresses may lie below them.
             ("0.10.in-addr.arpa", "10.in-addr.arpa."),
             ("2.192.in-addr.arpa", "in-addr.arpa."),
             ("in-addr.arpa", "in-addr.arpa."),
@@ -459,10 +471,13 @@ mod unencodable_records {
         fixture.instance("bad", "web-3", |_| {});
 
         let name = format!("web.service.{zone}");
+        // Only the instance on `n1` gets an SRV record. The one on the long node counts as
+        // unencodable.
         let answer = fixture.send(&new_query(&name, "SRV").with_edns_size(4096));
         assert_eq!(answer.answers().len(), 1);
         assert_eq!(fixture.sources.unencodable.get(), 1);
 
+        // An A record does not contain the node's name, so the long node is included here.
         let answer = fixture.send(&new_query(&name, "A").with_edns_size(4096));
         assert_eq!(answer.answers().len(), 2);
         assert!(fixture.send(&new_query(&format!("bad.node.{zone}"), "A")).is_nodata());
@@ -515,6 +530,7 @@ mod chains {
     #[test]
     fn are_resolved_with_the_query_type() {
         let mut fixture = chain(&[("a", "n1.node.consul")]);
+        // The CNAME and the node's address. The node has no IPv6 address, so AAAA gets an SOA.
         assert_eq!(fixture.send(&new_query("a.service.consul", "A")).answers().len(), 2);
         let answer = fixture.send(&new_query("a.service.consul", "AAAA"));
         assert_eq!(answer.answers(), ["a.service.consul. CNAME n1.node.consul."]);
@@ -556,16 +572,23 @@ mod chains {
         // EDNS.
         assert_eq!(fixture.send(&question.clone().without_edns()).answers().len(), 4);
         assert!(fixture.send(&question.clone().with_edns_size(600)).bytes.len() <= 600);
+        // The CNAME record and all 60 addresses.
         assert_eq!(fixture.send(&question.over_tcp()).answers().len(), 61);
     }
 }
 
-/// Extended errors (RFC 8914). The codes used here are 0 (Other), 3 (Stale Answer), 14 (Not Ready),
-/// 19 (Stale NXDOMAIN Answer) and 22 (No Reachable Authority).
+/// Extended errors (RFC 8914).
 mod rfc8914 {
     use super::*;
     use crate::wire::encode::rtype;
     use crate::{Freshness, Handler, QuerySummary};
+
+    // The codes of the extended errors.
+    const OTHER: u16 = 0;
+    const STALE_ANSWER: u16 = 3;
+    const NOT_READY: u16 = 14;
+    const STALE_NXDOMAIN: u16 = 19;
+    const NO_REACHABLE_AUTHORITY: u16 = 22;
 
     /// Builds [`single_instance`] with this `freshness`, which tracks whether the catalog is loaded
     /// and when the leader was last heard from. With `Freshness::new()` the catalog is not loaded
@@ -592,14 +615,17 @@ mod rfc8914 {
         assert!(fixture.send(&new_query("n1.node.consul", "A")).errors().is_empty());
 
         fixture.sources.freshness.set_last_contact(Duration::from_secs(6));
-        assert_eq!(error_codes(&mut fixture, "n1.node.consul"), [3]);
-        assert_eq!(error_codes(&mut fixture, "no.node.consul"), [19]);
-        assert_eq!(error_codes(&mut fixture, "1.0.0.10.in-addr.arpa"), [3]);
+        assert_eq!(error_codes(&mut fixture, "n1.node.consul"), [STALE_ANSWER]);
+        assert_eq!(error_codes(&mut fixture, "no.node.consul"), [STALE_NXDOMAIN]);
+        assert_eq!(error_codes(&mut fixture, "1.0.0.10.in-addr.arpa"), [STALE_ANSWER]);
+        // An `addr` name encodes its own address, so its answer does not come from the catalog.
         assert!(error_codes(&mut fixture, "0a000001.addr.consul").is_empty());
 
         fixture.check("n1", "c", None, Status::Critical);
-        assert_eq!(error_codes(&mut fixture, "web.service.consul"), [3, 0]);
+        // The second error says why the service has no healthy instance.
+        assert_eq!(error_codes(&mut fixture, "web.service.consul"), [STALE_ANSWER, OTHER]);
 
+        // The leader's own state is never stale.
         fixture.sources.freshness.set_leader();
         assert!(error_codes(&mut fixture, "n1.node.consul").is_empty());
     }
@@ -639,14 +665,16 @@ mod rfc8914 {
 
         // If the leader is unreachable, the server answers from its own stale state.
         let answer = fixture.send_without_upstream(&query);
-        assert_eq!((answer.answers().len(), answer.errors()[0].0), (1, 3));
+        assert_eq!((answer.answers().len(), answer.errors()[0].0), (1, STALE_ANSWER));
 
+        // Without `allow_stale`, the leader is always consulted, and the query fails if the leader
+        // is unreachable.
         fixture.reload(|options| options.allow_stale = false);
         fixture.sources.freshness.set_last_contact(Duration::ZERO);
         assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.rcode(), ResponseCode::ServFail);
-        assert_eq!(answer.errors()[0].0, 22);
+        assert_eq!(answer.errors()[0].0, NO_REACHABLE_AUTHORITY);
     }
 
     #[test]
@@ -657,7 +685,7 @@ mod rfc8914 {
             assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
             let answer = fixture.send_without_upstream(&query);
             assert_eq!(answer.rcode(), ResponseCode::ServFail);
-            assert_eq!(answer.errors(), [(14, String::new())]);
+            assert_eq!(answer.errors(), [(NOT_READY, String::new())]);
             assert!(answer.is_authoritative());
         }
         assert_eq!(fixture.send(&new_query("0a000001.addr.consul", "A")).answers().len(), 1);
@@ -673,9 +701,13 @@ mod rfc8914 {
 
         // The list of datacenters is not known yet.
         let remote = new_query("web.service.dc9.consul", "A");
-        assert_eq!(fixture.send_without_upstream(&remote.encode()).errors(), [(14, String::new())]);
+        assert_eq!(
+            fixture.send_without_upstream(&remote.encode()).errors(),
+            [(NOT_READY, String::new())]
+        );
 
         fixture.sources.freshness.set_loaded();
+        // Now `dc9` is known not to exist.
         assert_eq!(fixture.send(&remote).rcode(), ResponseCode::NXDomain);
         assert_eq!(fixture.send(&new_query("n1.node.consul", "A")).answers().len(), 1);
     }
@@ -687,7 +719,7 @@ mod rfc8914 {
         for name in ["web.service.DC2.consul", "n1.node.dc2.consul", "_web._tcp.dc2.consul"] {
             let answer = fixture.send_without_upstream(&new_query(name, "SRV").encode());
             assert_eq!(answer.rcode(), ResponseCode::ServFail);
-            assert_eq!(answer.errors()[0].0, 22);
+            assert_eq!(answer.errors()[0].0, NO_REACHABLE_AUTHORITY);
             assert!(answer.is_authoritative() && answer.authorities().is_empty());
         }
         assert!(fixture.send(&new_query("service.dc2.consul", "A")).is_nodata());
@@ -706,11 +738,11 @@ mod rfc8914 {
         fixture.check("n1", "c", None, Status::Critical);
         let query = new_query(&format!("web.service.{zone}"), "A");
         let text = "1 instance: 1 critical".to_owned();
-        assert_eq!(fixture.send(&query).errors(), [(0, text)]);
+        assert_eq!(fixture.send(&query).errors(), [(OTHER, text)]);
 
         let answer = fixture.send(&query.with_edns_size(512));
         assert!(answer.bytes.len() <= 512 && answer.is_nodata());
-        assert_eq!(answer.errors(), [(0, String::new())]);
+        assert_eq!(answer.errors(), [(OTHER, String::new())]);
 
         // The error is also reported if the zone name is so long that the SOA does not fit.
         let zone = format!("{}.{}.x", "z".repeat(63), "y".repeat(63));
@@ -741,6 +773,8 @@ mod several_tags {
         };
 
         assert_eq!(addresses(&mut fixture, "a.web"), ["10.0.0.1", "10.0.0.2"]);
+        // Only `n1` has both `a` and `b`. But `b.a` is a single tag of `n2`, which takes
+        // precedence.
         assert_eq!(addresses(&mut fixture, "a.B.web"), ["10.0.0.1"]);
         assert_eq!(addresses(&mut fixture, "b.a.web"), ["10.0.0.2"]);
         assert_eq!(addresses(&mut fixture, "x.y.web"), ["10.0.0.1"]);
@@ -893,6 +927,7 @@ mod client_derived_names {
             "_kerberos._udp.orders.service.consul",
         ] {
             assert_eq!(fixture.send(&new_query(name, "SRV")).answers().len(), 2, "{name}");
+            // Only one of the two instances has an IPv4 address.
             assert_eq!(fixture.send(&new_query(name, "A")).answers().len(), 1, "{name}");
         }
         let tagged = "_mongodb._tcp.primary.orders.service.consul";
@@ -939,7 +974,8 @@ mod client_derived_names {
             assert!(fixture.send(&new_query(&name, "A")).is_nxdomain(), "{name}");
         }
 
-        // A tag that equals the hex label takes precedence.
+        // A tag that equals the hex label takes precedence. The name then selects `orders-2`, which
+        // has only an IPv6 address.
         fixture.instance("n6", "orders-2", |service| {
             service.tags = tags(&["0A000001"]);
         });
@@ -1000,6 +1036,7 @@ mod hyphens {
         }
         assert!(fixture.send(&new_query("my-apps.service.consul", "A")).is_nxdomain());
 
+        // Once a service has the hyphenated name, the query matches that service instead.
         fixture.node("n2", "10.0.0.2").instance("n2", "x", |service| {
             service.name = "my-app".parse().unwrap();
         });
@@ -1040,6 +1077,7 @@ mod partial_answer {
                 reported += 1;
             }
         }
+        // The text fits for a good share of the 100 sizes.
         assert!(reported > 20, "{reported}");
 
         let complete = fixture.send(&new_query(name, "A").with_edns_size(4096));

@@ -18,6 +18,7 @@ use herald_types::{
     Address, Check, CheckType, Index, Meta, Node, Service, Status, TaggedAddress, Weights,
 };
 
+use crate::wire::question::CLASS_IN;
 use crate::{
     Action, Freshness, Handler, Options, ReceivedQuery, Responder, Settings, Sources, Transport,
     UpstreamResults,
@@ -59,7 +60,7 @@ pub(crate) fn new_query(name: &str, qtype: &str) -> TestQuery {
     TestQuery {
         name: name.to_owned(),
         qtype: qtype.into(),
-        class: 1,
+        class: CLASS_IN,
         transport: Transport::Udp,
         edns: Some(1232),
         options: Vec::new(),
@@ -107,11 +108,12 @@ impl TestQuery {
         packet.extend(self.qtype.to_be_bytes());
         packet.extend(self.class.to_be_bytes());
         if let Some(size) = self.edns {
-            // Add one additional record: the root name, type OPT, the size, the version and the DO
-            // flag.
+            // Byte 11 is the low byte of the additional count.
             packet[11] = 1;
+            // The OPT record has the root name, type 41, and the size in place of a class.
             packet.extend([0, 0, 41]);
             packet.extend(size.to_be_bytes());
+            // The extended RCODE, the version, and two bytes of flags with DO set.
             packet.extend([0, self.version, 0x80, 0]);
             packet.extend(u16::try_from(self.options.len()).unwrap().to_be_bytes());
             packet.extend(&self.options);
@@ -255,6 +257,7 @@ impl Fixture {
     /// Applies `operations` to the catalog as the next Raft log entry.
     pub(crate) fn apply(&mut self, operations: Vec<Operation>) {
         let index = Index(self.writer.applied().0 + 1);
+        // The request ID, here 0, only identifies a command in logs and responses.
         let command = Command::new(0, operations);
         let outcomes = self.writer.apply(vec![(index, command)]).unwrap();
         assert_eq!(outcomes, [Outcome::applied(index)]);
@@ -277,6 +280,7 @@ impl Fixture {
         self.node_with(name, address, |_| {})
     }
 
+    /// Registers a node that `change` has modified.
     pub(crate) fn node_with(
         &mut self,
         name: &str,
@@ -301,7 +305,9 @@ impl Fixture {
         self
     }
 
-    /// Registers an instance on an existing node. `id` is `<service>` or `<service>-<rest>`.
+    /// Registers an instance on an existing node. `id` is `<service>` or `<service>-<rest>`, from
+    /// which the service takes its name. Unless `change` modifies it, the instance has port 80 and
+    /// its node's address.
     pub(crate) fn instance(
         &mut self,
         node: &str,
@@ -348,6 +354,8 @@ impl Fixture {
         self.register(node, None, vec![check])
     }
 
+    /// Registers `service` and `checks` on an existing node. Of the `Node` below, only the name is
+    /// used.
     fn register(&mut self, node: &str, service: Option<Service>, checks: Vec<Check>) -> &mut Self {
         let node = Node {
             id: None,
@@ -373,7 +381,7 @@ impl Fixture {
         self
     }
 
-    /// Sends a query and decodes the reply.
+    /// Sends a query and decodes the reply. Panics if the responder writes no answer.
     pub(crate) fn send(&mut self, query: &TestQuery) -> Answer {
         let bytes = query.encode();
         let answer = self.send_bytes(&bytes, query.transport);
@@ -445,6 +453,7 @@ impl Fixture {
     }
 }
 
+/// Describes `bytes` as a query from a client on loopback.
 fn received(bytes: &[u8], transport: Transport) -> ReceivedQuery {
     ReceivedQuery {
         length: bytes.len(),

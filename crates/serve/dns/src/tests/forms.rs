@@ -75,6 +75,7 @@ fn tags_and_datacenters_narrow_a_service() {
         assert_eq!(answer.answers(), [format!("{name}. A {address}")]);
     }
 
+    // In place of a tag, `_tcp` and `_` select all instances.
     for name in ["_web._tcp.service.consul", "_web._TCP.service.consul", "_web._.service.consul"] {
         assert_eq!(fixture.send(&new_query(name, "A")).answers().len(), 2, "{name}");
     }
@@ -86,6 +87,7 @@ fn tags_and_datacenters_narrow_a_service() {
         "_._tcp.service.consul",
         "web.service.dc9.consul",
         "web.service.x.dc1.consul",
+        // The single label `v1.0`, unlike the two labels above, matches no tag.
         "v1\\.0.web.service.consul",
         "a.b.c.d.e.service.consul",
     ] {
@@ -98,6 +100,7 @@ fn srv_names_may_omit_the_service_keyword() {
     let mut fixture = web();
     for name in ["_web._tcp.consul", "_web._tcp.dc1.consul", "_web._prod.consul"] {
         assert!(!fixture.send(&new_query(name, "SRV")).answers().is_empty(), "{name}");
+        // Without the keyword, the name exists but has only SRV records.
         assert!(fixture.send(&new_query(name, "A")).is_nodata(), "{name}");
     }
     assert!(fixture.send(&new_query("_nosuch._tcp.consul", "SRV")).is_nxdomain());
@@ -144,6 +147,7 @@ fn node_name_resolves_to_address_and_metadata() {
     let texts = [format!("{name}. TXT plain"), format!("{name}. TXT rack=7")];
     assert_eq!(fixture.send(&new_query(name, "A")).additionals(), texts);
     assert_eq!(fixture.send(&new_query(name, "TXT")).answers(), texts);
+    // The address and the two TXT records.
     assert_eq!(fixture.send(&new_query(name, "ANY")).answers().len(), 3);
     assert!(fixture.send(&new_query("foo\\.bar.node.consul", "A")).is_nxdomain());
     let answer = fixture.send(&new_query(name, "AAAA"));
@@ -169,6 +173,7 @@ fn addr_names_resolve_to_their_address() {
     let mut fixture = Fixture::new();
     let v4 = "0A000001.addr.consul";
     assert_eq!(fixture.send(&new_query(v4, "A")).answers(), [format!("{v4}. A 10.0.0.1")]);
+    // The datacenter label of an `addr` name is not checked.
     let v6 = "20010db8000000000000000000000001.addr.anywhere.consul";
     assert_eq!(fixture.send(&new_query(v6, "AAAA")).answers(), [format!("{v6}. AAAA 2001:db8::1")]);
     assert_eq!(fixture.send(&new_query(v6, "ANY")).answers().len(), 1);
@@ -178,7 +183,7 @@ fn addr_names_resolve_to_their_address() {
 #[test]
 fn reverse_lookup_prefers_nodes_to_services() {
     let mut fixture = web();
-    // `N0` shares its address with `n1`.
+    // `N0` shares its address with `n1`, and with `web-1`, which uses its node's address.
     fixture.node("N0", "10.0.0.1").instance("n2", "db", |service| {
         service.address = Address::from_text("2001:db8::1");
     });
@@ -187,6 +192,7 @@ fn reverse_lookup_prefers_nodes_to_services() {
     let answer = fixture.send(&new_query("1.0.0.10.IN-addr.arpa", "PTR"));
     assert_eq!(answer.answers(), ["1.0.0.10.IN-addr.arpa. PTR N0.node.dc1.consul."]);
 
+    // No node has the address of `web-2`, so it resolves to the service.
     let answer = fixture.send(&new_query("2.0.1.10.in-addr.arpa", "PTR"));
     assert_eq!(answer.answers(), ["2.0.1.10.in-addr.arpa. PTR web.service.dc1.consul."]);
 
@@ -230,6 +236,7 @@ fn with_recursors_the_ra_flag_is_set_and_unknown_reverse_names_are_forwarded() {
 
     let unknown = new_query("9.9.9.9.in-addr.arpa", "PTR").encode();
     assert_eq!(fixture.send_raw(&unknown, Transport::Udp), Err(Action::Forward));
+    // The address of a node is answered from the catalog.
     assert_eq!(fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR")).answers().len(), 1);
 }
 
@@ -293,6 +300,7 @@ fn tagged_lan_addresses_override_the_address() {
         fixture.send(&new_query(name, "AAAA")).answers(),
         [format!("{name}. AAAA 2001:db8::9")]
     );
+    // ANY and SRV answers have one address for each instance, and prefer `lan_ipv6`.
     assert_eq!(
         fixture.send(&new_query(name, "ANY")).answers(),
         [format!("{name}. AAAA 2001:db8::9")]

@@ -1,10 +1,16 @@
 //! Tests malformed and unusual packets.
 //!
-//! Bytes 5, 7, 9 and 11 of the header are the low bytes of the question, answer, authority and
-//! additional counts.
+//! Byte 2 of the header has the QR flag (`0x80`), and the low four bits of byte 3 are the RCODE. A
+//! name's bytes `\xc0\x0c` are a pointer to the question, which starts at offset 12.
 
 use super::fixture::{Fixture, new_query, wire};
 use crate::{Action, Transport};
+
+// The offsets of the low bytes of the four counts in the header.
+const QUESTION_COUNT: usize = 5;
+const ANSWER_COUNT: usize = 7;
+const AUTHORITY_COUNT: usize = 9;
+const ADDITIONAL_COUNT: usize = 11;
 
 fn single_node() -> Fixture {
     let mut fixture = Fixture::new();
@@ -54,24 +60,24 @@ fn responses_and_short_packets_are_dropped() {
 fn any_number_of_questions_but_one_is_malformed() {
     let mut fixture = single_node();
     let mut no_question = query();
-    no_question[5] = 0;
+    no_question[QUESTION_COUNT] = 0;
     assert_eq!(outcome(&mut fixture, &no_question), FORMERR);
 
     for has_edns in [false, true] {
         for count in [0, 2] {
             // A header with all counts 0. Each question is for type A and class IN.
             let mut packet = b"\x12\x34\0\0\0\0\0\0\0\0\0\0".to_vec();
-            packet[5] = count;
+            packet[QUESTION_COUNT] = count;
             for _ in 0..count {
                 packet.extend(wire("n1.node.consul"));
                 packet.extend(b"\0\x01\0\x01");
             }
             if has_edns {
-                packet[11] = 1;
+                packet[ADDITIONAL_COUNT] = 1;
                 // An OPT record, which adds 11 bytes to the FORMERR reply.
                 packet.extend(b"\0\0\x29\x04\xd0\0\0\0\0\0\0");
             }
-            let length = if has_edns { 23 } else { 12 };
+            let length = if has_edns { 12 + 11 } else { 12 };
             assert_eq!(outcome(&mut fixture, &packet), Outcome { length, ..FORMERR }, "{count}");
         }
     }
@@ -80,7 +86,7 @@ fn any_number_of_questions_but_one_is_malformed() {
 #[test]
 fn too_many_records_are_malformed() {
     let mut fixture = single_node();
-    for (count_offset, max) in [(7, 1), (9, 1), (11, 2)] {
+    for (count_offset, max) in [(ANSWER_COUNT, 1), (AUTHORITY_COUNT, 1), (ADDITIONAL_COUNT, 2)] {
         let mut packet = query();
         packet[count_offset] = max + 1;
         for _ in 0..=max {
@@ -89,6 +95,7 @@ fn too_many_records_are_malformed() {
         }
         assert_eq!(outcome(&mut fixture, &packet), FORMERR);
 
+        // With the count lowered, the last record becomes trailing bytes, which are ignored.
         packet[count_offset] = max;
         assert_eq!(outcome(&mut fixture, &packet).rcode, NOERROR);
     }
@@ -97,7 +104,7 @@ fn too_many_records_are_malformed() {
 #[test]
 fn extra_records_in_a_query_are_ignored_but_must_be_complete() {
     let mut fixture = single_node();
-    for count_offset in [7, 9, 11] {
+    for count_offset in [ANSWER_COUNT, AUTHORITY_COUNT, ADDITIONAL_COUNT] {
         let mut packet = query();
         packet[count_offset] = 1;
         // An A record whose name is a pointer to the question.
@@ -126,6 +133,7 @@ fn truncated_question_is_parsed_as_far_as_possible() {
 
     // A bare header gets REFUSED (5).
     assert_eq!(outcome(&mut fixture, &packet[..12]), Outcome { rcode: 5, length: 12 });
+    // These packets end within the name. The last four bytes are the type and the class.
     for length in 13..end - 4 {
         assert_eq!(outcome(&mut fixture, &packet[..length]), FORMERR, "{length}");
     }
@@ -133,6 +141,7 @@ fn truncated_question_is_parsed_as_far_as_possible() {
     // A question that ends before its type and class is treated as a query for type 0.
     let answer = fixture.send_bytes(&packet[..end - 4], Transport::Udp).unwrap();
     assert!(answer.is_nodata());
+    // Half a type is malformed, and so is half a class below.
     assert_eq!(outcome(&mut fixture, &packet[..end - 3]), FORMERR);
 
     // A question that lacks only its class is answered.
@@ -142,7 +151,7 @@ fn truncated_question_is_parsed_as_far_as_possible() {
 
     // A cut-off question is malformed if the header announces a record after it.
     let mut overcounted = packet[..end - 4].to_vec();
-    overcounted[11] = 1;
+    overcounted[ADDITIONAL_COUNT] = 1;
     assert_eq!(outcome(&mut fixture, &overcounted), FORMERR);
 }
 
@@ -161,6 +170,7 @@ fn invalid_names_are_malformed() {
         b"\x40a\0",
         b"\x80a\0",
         b"\x3fab",
+        // A label of 64 bytes, and a name of 257.
         &long_label,
         &[&long_name[..], &[0]].concat(),
     ] {
@@ -175,7 +185,7 @@ fn record_pointers_must_point_backwards() {
     // Builds a query with an additional A record of this owner name.
     let with_owner = |owner: &[u8]| {
         let mut packet = query();
-        packet[11] = 1;
+        packet[ADDITIONAL_COUNT] = 1;
         packet.extend(owner);
         packet.extend(b"\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
         packet
@@ -208,7 +218,7 @@ fn invalid_opt_record_is_malformed() {
         b"\0\0\x29\x04\xd0\0\0\0\0\0\x08\0\x08\0\x04\0\x01\x21\0", // subnet prefix of 33 bits
     ] {
         let mut packet = query();
-        packet[11] = 1;
+        packet[ADDITIONAL_COUNT] = 1;
         packet.extend(record);
         assert_eq!(outcome(&mut fixture, &packet), FORMERR, "{record:02x?}");
     }
@@ -228,5 +238,6 @@ fn rd_and_cd_are_echoed_but_ad_and_z_are_not() {
     packet[2] = 0;
     packet[3] = 0;
     let reply = fixture.send_raw(&packet, Transport::Udp).unwrap();
+    // Without any flag in the query, the reply has only QR and AA.
     assert_eq!((reply[2], reply[3]), (0x84, 0x00));
 }

@@ -1,4 +1,5 @@
-//! Tests the names that select a named port.
+//! Tests the DNS names that select one of a service's named ports, such as
+//! `api.service.grpc.port.consul` for the port `grpc` of the service `api`.
 
 use hickory_proto::rr::RData;
 
@@ -75,8 +76,10 @@ fn name_selects_the_instances_with_its_port() {
         assert_eq!(srv_ports(&mut fixture, name), [9001], "{name}");
     }
 
+    // Both instances with this port are on `n1`, so they share one address.
     let answer = fixture.send(&new_query("api.service.grpc.port.consul", "A"));
     assert_eq!(answer.answers(), ["api.service.grpc.port.consul. A 10.0.0.1"]);
+    // No instance has the port `admin`, and the one with the tag `old` has no named ports.
     for name in ["api.service.admin.port.consul", "old.api.service.grpc.port.consul"] {
         assert!(fixture.send(&new_query(name, "SRV")).is_nxdomain(), "{name}");
     }
@@ -88,6 +91,7 @@ fn first_label_is_ignored_in_a_name_with_a_port() {
     fixture.instance("n2", "api-4", |service| {
         set_ports(service, &[("admin", 7004), ("grpc", 9004)]);
     });
+    // `_admin` would select the port `admin`, but `grpc.port` takes precedence.
     assert_eq!(
         srv_ports(&mut fixture, "_admin._tcp.api.service.grpc.port.consul"),
         [9001, 9002, 9004]
@@ -97,6 +101,7 @@ fn first_label_is_ignored_in_a_name_with_a_port() {
 #[test]
 fn other_names_keep_the_default_port() {
     let mut fixture = api();
+    // `api-3` has the fixture's port 80. The service has no port named `mongodb`.
     for name in ["api.service.consul", "_mongodb._tcp.api.service.consul"] {
         assert_eq!(srv_ports(&mut fixture, name), [80, 8001, 8002], "{name}");
     }
@@ -117,6 +122,7 @@ fn answers_follow_changes_of_ports_and_health() {
     fixture.check("n1", "alive", Some("api-1"), Status::Critical);
     assert_eq!(srv_ports(&mut fixture, name), [9003]);
 
+    // Only the critical `api-1` has the port now, so the name still exists.
     fixture.remove("n1", "api-2");
     assert!(fixture.send(&new_query(name, "SRV")).is_nodata());
 
@@ -127,6 +133,8 @@ fn answers_follow_changes_of_ports_and_health() {
 #[test]
 fn guard_keeps_an_instance_at_the_named_port() {
     let mut fixture = api();
+    // The guard (`dns-min-healthy`) keeps a critical instance in an answer that has too few healthy
+    // ones, but only an instance that has been healthy before.
     fixture
         .instance("n2", "api-4", |service| {
             set_ports(service, &[("http", 8004), ("admin", 7004)]);
@@ -136,12 +144,15 @@ fn guard_keeps_an_instance_at_the_named_port() {
         .check("n2", "alive", Some("api-4"), Status::Critical);
 
     assert_eq!(srv_ports(&mut fixture, "api.service.admin.port.consul"), [7004]);
+    // The port `http` has enough healthy instances without `api-4`.
     assert_eq!(srv_ports(&mut fixture, "api.service.http.port.consul"), [8001, 8002]);
 }
 
 #[test]
 fn view_of_a_large_service_is_built_once_on_the_slow_path() {
     let mut fixture = api();
+    // A port's view holds the instances that have the port. For a service this large, building it
+    // would take a worker thread too long.
     for number in 4..100 {
         fixture.instance("n2", &format!("api-{number}"), |_| {});
     }
@@ -150,5 +161,6 @@ fn view_of_a_large_service_is_built_once_on_the_slow_path() {
 
     fixture.send_without_upstream(&query.encode());
 
+    // The slow path has stored the view, so a worker answers from it.
     assert_eq!(fixture.send(&query).answers().len(), 2);
 }

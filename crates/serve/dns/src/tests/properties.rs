@@ -96,6 +96,7 @@ fn assert_valid_reply(fixture: &mut Fixture, packet: &[u8], transport: Transport
                 Transport::Tcp => 65_535,
             };
             assert!(reply.len() <= max_bytes);
+            // Decoding panics if the reply is malformed.
             Answer::decode(reply);
         }
         Err(Action::Drop) => assert!(!is_query, "{packet:02x?}"),
@@ -114,6 +115,7 @@ fn random_packet(random: &mut Random) -> Vec<u8> {
 
     let mut question = new_query(NAMES[random.below(NAMES.len())], "A");
     question.qtype = TYPES[random.below(TYPES.len())];
+    // One query in four has no EDNS, one has any size, and two have a size below 2,000 bytes.
     question.edns = match random.below(4) {
         0 => None,
         1 => Some(u16::try_from(random.below(65_536)).unwrap()),
@@ -130,6 +132,7 @@ fn random_packet(random: &mut Random) -> Vec<u8> {
         match random.below(4) {
             0 => packet[offset] = random_byte(random),
             1 => packet[offset] ^= 1 << random.below(8),
+            // Keep one byte, so that the next corruption has an offset to choose.
             2 => packet.truncate(offset.max(1)),
             _ => packet.insert(offset, random_byte(random)),
         }
@@ -260,6 +263,7 @@ struct Instance {
 }
 
 fn catalog() -> impl Strategy<Value = Catalog> {
+    // Some labels equal keywords or the datacenter, to make names ambiguous.
     let label =
         || prop::sample::select(vec!["a", "b", "_a", "_b", "service", "node", "tcp", "dc1"]);
     let dotted = || prop::collection::vec(label(), 1..4).prop_map(|labels| labels.join("."));

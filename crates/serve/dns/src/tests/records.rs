@@ -29,6 +29,7 @@ fn records_use_the_configured_node_or_service_ttl() {
     // The SRV record, the target's address and the TXT record.
     assert_eq!(ttls(&fixture.send(&new_query("WEB.service.consul", "SRV"))), [9, 9, 9]);
     assert_eq!(ttls(&fixture.send(&new_query("_web._tcp.consul", "SRV"))), [9, 9, 9]);
+    // `addr` names and reverse names use the node TTL.
     assert_eq!(ttls(&fixture.send(&new_query("0a000001.addr.consul", "A"))), [7]);
     assert_eq!(ttls(&fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR"))), [7]);
 }
@@ -107,6 +108,7 @@ fn additional_section_repeats_addresses_but_not_metadata() {
 
     let targets: Vec<String> = answer.message.answers.iter().map(target_of).collect();
     let additionals = &answer.message.additionals;
+    // Each SRV record has an A record, in the same order. The three on `n1` also have an AAAA.
     assert_eq!(owners(additionals, RecordType::A), targets);
     assert_eq!(owners(additionals, RecordType::AAAA), ["n1.node.dc1.consul."; 3]);
 
@@ -114,6 +116,7 @@ fn additional_section_repeats_addresses_but_not_metadata() {
     type_order.dedup();
     assert_eq!(type_order, [RecordType::A, RecordType::AAAA, RecordType::TXT]);
 
+    // The metadata appears once for each node: two keys of `n1`, and one of `n2`.
     let mut txt_owners = owners(additionals, RecordType::TXT);
     txt_owners.sort();
     assert_eq!(txt_owners, ["n1.node.dc1.consul.", "n1.node.dc1.consul.", "n2.node.dc1.consul."]);
@@ -169,6 +172,7 @@ fn duplicate_records_are_answered_once() {
         fixture.instance("n1", id, |service| service.port = port);
     }
     fixture.instance("n2", "web-4", |_| {});
+    // `web-2` duplicates `web-1`, even though its status differs.
     fixture.check("n1", "web-2", Some("web-2"), Status::Warning);
 
     let answer = fixture.send(&new_query("web.service.consul", "A"));
@@ -202,7 +206,9 @@ fn soa_and_ns_answers_list_only_servers_with_valid_host_names() {
     assert_eq!(soa.rname.to_string(), "hostmaster.consul.");
     assert_eq!((soa.refresh, soa.retry, soa.expire, soa.minimum), (3600, 600, 86400, 30));
     assert_eq!(answer.message.answers[0].ttl, 30);
+    // The serial is the current Unix time.
     assert!(soa.serial > 1_700_000_000);
+    // `bad_name` is left out, because a host name cannot contain an underscore.
     let servers = ["consul. NS n1.node.dc1.consul.", "consul. NS n3.node.dc1.consul."];
     assert_eq!(answer.authorities(), servers);
     let addresses = ["n1.node.dc1.consul. A 10.0.0.1", "n3.node.dc1.consul. AAAA 2001:db8::3"];
@@ -237,6 +243,7 @@ fn no_more_than_three_servers_are_named() {
         assert_eq!(answer.additionals().len(), 3);
         seen.extend(answer.answers());
     }
+    // The three are picked at random, so each server is named sooner or later.
     assert_eq!(seen.len(), 9);
 }
 
@@ -326,9 +333,9 @@ fn service_that_points_to_itself_resolves_to_its_node() {
     );
 
     // If the query uses another name for the service, the address is an ordinary CNAME target.
-    let tagged = "_web._tcp.service.consul";
-    let answer = fixture.send(&new_query(tagged, "A"));
-    assert_eq!(answer.answers()[0], format!("{tagged}. CNAME web.service.consul."));
+    let other_name = "_web._tcp.service.consul";
+    let answer = fixture.send(&new_query(other_name, "A"));
+    assert_eq!(answer.answers()[0], format!("{other_name}. CNAME web.service.consul."));
 }
 
 #[test]

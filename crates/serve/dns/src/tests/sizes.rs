@@ -49,6 +49,7 @@ fn client_without_edns_gets_three_answers_and_no_tc() {
     // A `udp_answer_limit` above 8 is treated as 8.
     fixture.reload(|options| options.udp_answer_limit = 100);
     assert_eq!(fixture.send(&big_query("A").without_edns()).answers().len(), 8);
+    // The limit applies only to UDP without EDNS.
     assert_eq!(fixture.send(&big_query("A").with_edns_size(1232)).answers().len(), 40);
     assert_eq!(fixture.send(&big_query("A").without_edns().over_tcp()).answers().len(), 40);
 }
@@ -70,17 +71,18 @@ fn ten_instances_reach_a_client_that_advertises_512_bytes() {
 #[test]
 fn records_that_do_not_fit_are_dropped_in_order() {
     let mut fixture = large_service(20);
-    let complete = fixture.send(&big_query("SRV").with_edns_size(4096)).bytes.len();
+    let complete_bytes = fixture.send(&big_query("SRV").with_edns_size(4096)).bytes.len();
 
     let mut previous_srv_count = usize::MAX;
     let mut previous_txt_count = usize::MAX;
-    for size in (512..=u16::try_from(complete).unwrap()).rev() {
+    for size in (512..=u16::try_from(complete_bytes).unwrap()).rev() {
         let answer = fixture.send(&big_query("SRV").with_edns_size(size));
         let additionals = answer.additionals();
         let srv_count = answer.answers().len();
         let address_count = additionals.iter().filter(|record| record.contains(" A ")).count();
         let txt_count = additionals.len() - address_count;
 
+        // Metadata is all or nothing: one TXT record for each of the ten nodes.
         if txt_count > 0 {
             assert_eq!((srv_count, address_count, txt_count), (20, 20, 10), "{size}");
         }
@@ -128,6 +130,7 @@ fn a_record_limit_does_not_set_tc() {
         assert!(!answer.is_truncated());
     }
     assert_eq!(fixture.send(&big_query("SRV").over_tcp()).answers().len(), 40);
+    // Without EDNS, `udp_answer_limit` cuts the answer further, and that limit does set TC.
     let answer = fixture.send(&big_query("A").without_edns());
     assert!(answer.answers().len() == 3 && answer.is_truncated());
 }
@@ -182,6 +185,7 @@ fn largest_datagram_is_65000_bytes() {
 
     fixture.reload(|options| options.max_udp_size = Some(1400));
     let answer = fixture.send(&big_query("SRV").with_edns_size(65_535));
+    // Both answers end within 60 bytes of their limit.
     assert!((1340..=1400).contains(&answer.bytes.len()));
     let answer = fixture.send(&big_query("SRV").over_tcp());
     assert!((65_480..=65_535).contains(&answer.bytes.len()));
@@ -206,6 +210,7 @@ fn clients_outside_local_networks_get_small_datagrams() {
         let client = client.parse().unwrap();
         let bytes = fixture.send_from(client, &question).bytes.len();
         assert_eq!(bytes <= 1232, is_limited, "{client}: {bytes}");
+        // Even a limited answer nearly fills its 1,232 bytes.
         assert!(bytes > 1100 && bytes <= 4096, "{client}: {bytes}");
         let complete = fixture.send_from(client, &big_query("SRV").over_tcp());
         assert_eq!(complete.answers().len(), 200);
@@ -223,6 +228,7 @@ fn clients_outside_local_networks_get_small_datagrams() {
 fn tcp_answers_use_the_maximum_message_size() {
     let mut fixture = large_service(2500);
     assert_eq!(fixture.send(&big_query("A").over_tcp()).answers().len(), 2500);
+    // An SRV record takes about 45 bytes, so 65,535 bytes hold just over 1,400 of them.
     assert!(fixture.send(&big_query("SRV").over_tcp()).answers().len() > 1400);
 
     // Every SRV target gets its address record, even past the first 16 KiB of the message, which
@@ -264,11 +270,13 @@ fn node_answers_respect_the_size_limit() {
         fixture.reload(|options| options.enable_truncate = expects_tc);
         for qtype in ["TXT", "ANY"] {
             let answer = fixture.send(&new_query("n1.node.consul", qtype).without_edns());
+            // The answer is full: less than one TXT record would still fit.
             assert!((470..=512).contains(&answer.bytes.len()));
             assert_eq!(answer.is_truncated(), expects_tc);
             let answer = fixture.send(&new_query("n1.node.consul", qtype).over_tcp());
             assert!(answer.answers().len() >= 30 && !answer.is_truncated());
         }
+        // For an A query the metadata is additional, so omitting it never sets TC.
         let answer = fixture.send(&new_query("n1.node.consul", "A").without_edns());
         assert_eq!(answer.answers().len(), 1);
         assert!(answer.additionals().is_empty() && !answer.is_truncated());
@@ -336,6 +344,7 @@ fn address_shared_by_many_instances_yields_one_record() {
     for id in ["web-7", "web-8", "web-9"] {
         fixture.check("n1", id, Some(id), Status::Warning);
     }
+    // Each answer has one record for each of the two nodes.
     for question in [
         new_query("web.service.consul", "A"),
         new_query("web.service.consul", "SRV").with_edns_size(4096),

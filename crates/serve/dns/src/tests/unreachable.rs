@@ -37,12 +37,14 @@ fn three_instances() -> Fixture {
 fn unreachable_instances_are_returned_only_as_a_last_resort() {
     let mut fixture = three_instances();
     set_unreachable(&mut fixture, "n1");
+    // `n2` and `n3` remain, of which only `n2` has an IPv4 address.
     assert_eq!(answer_count(&mut fixture, "web", "A"), 1);
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
     // These names match only the unreachable instance.
     assert_eq!(answer_count(&mut fixture, "n1.web", "A"), 1);
     assert_eq!(answer_count(&mut fixture, "all.n1.web", "A"), 1);
 
+    // If all instances are unreachable, all are returned.
     set_unreachable(&mut fixture, "n2");
     set_unreachable(&mut fixture, "n3");
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 3);
@@ -50,6 +52,7 @@ fn unreachable_instances_are_returned_only_as_a_last_resort() {
     set_reachable(&mut fixture, "n1");
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 1);
 
+    // Without the only reachable instance, the two unreachable ones return.
     fixture.remove("n1", "web-n1");
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
 }
@@ -61,8 +64,8 @@ fn unreachable_instance_is_returned_if_no_other_has_the_address_family() {
     assert_eq!(answer_count(&mut fixture, "web", "AAAA"), 1);
     assert_eq!(answer_count(&mut fixture, "web", "A"), 2);
 
-    // Add a reachable instance whose address is a host name. Its CNAME replaces the unreachable
-    // instance's AAAA record only once no reachable instance has an IP address.
+    // Add a reachable instance whose address is a host name. Other reachable instances have IP
+    // addresses, so the host name yields no CNAME, and the unreachable `n3` still answers AAAA.
     fixture.instance("n1", "web-host", |service| {
         service.address = Address::from_text("h.example");
     });
@@ -70,6 +73,7 @@ fn unreachable_instance_is_returned_if_no_other_has_the_address_family() {
         |fixture: &mut Fixture| fixture.send(&new_query("web.service.consul", "AAAA")).answers();
     assert!(records(&mut fixture)[0].contains("AAAA"));
 
+    // Now the host name is the only reachable address, so its CNAME replaces the AAAA record.
     fixture.remove("n1", "web-n1").remove("n2", "web-n2");
     assert!(records(&mut fixture)[0].contains("CNAME"));
 }
@@ -83,6 +87,7 @@ fn unreachable_instances_are_returned_if_only_passing_excludes_the_others() {
     }
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 2);
 
+    // This excludes the two instances with warnings, which leaves the unreachable one.
     fixture.reload(|options| options.only_passing = true);
     assert_eq!(answer_count(&mut fixture, "web", "SRV"), 1);
 }
@@ -90,7 +95,9 @@ fn unreachable_instances_are_returned_if_only_passing_excludes_the_others() {
 #[test]
 fn unreachable_instance_yields_no_cname_if_a_reachable_one_has_an_ip_address() {
     let mut fixture = three_instances();
-    fixture.remove("n3", "web-n3").instance("n2", "web-n2", |service| {
+    // Remove the only IPv6 address, so that an AAAA query can get only a CNAME or nothing.
+    fixture.remove("n3", "web-n3");
+    fixture.instance("n2", "web-n2", |service| {
         service.address = Address::from_text("h.example");
     });
     set_unreachable(&mut fixture, "n2");
