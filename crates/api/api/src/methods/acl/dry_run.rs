@@ -1,5 +1,7 @@
-//! Stores and lists the findings of the dry run: the rules that tokens would need under
-//! `default_policy = "deny"`.
+//! Stores and lists the findings of the dry run.
+//!
+//! The dry run is active while ACLs are enabled with `default_policy = "allow"`. A finding is a
+//! rule that a token would need under `default_policy = "deny"`, and does not have.
 
 use itertools::Itertools as _;
 
@@ -18,8 +20,9 @@ use crate::server::Server;
 use crate::wire::{encode, record};
 use crate::{Api, MethodError};
 
-/// Maximum number of findings for one token, and for all tokens together.
+/// Maximum number of findings for one token.
 const MAX_FINDINGS_PER_TOKEN: usize = 1_000;
+/// Maximum number of findings for all tokens together.
 const MAX_FINDINGS: usize = 20_000;
 /// The comment that ends the rules of a token whose further findings have been dropped.
 const INCOMPLETE_NOTE: &str = "# The limit of findings was reached, so this token may lack more. Grant these rules, \
@@ -71,7 +74,8 @@ impl Write for Report {
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        // The leader would discard the other rules, whose names can make the report too large.
+        // Send only possible findings. The server would discard the other rules, and their names
+        // could make the report too large.
         let mut findings = self.0.iter().filter(|rule| is_possible_finding(rule));
         encode(&ReportRequest { rules: findings.join("\n") })
     }
@@ -116,7 +120,8 @@ impl Write for Report {
     }
 }
 
-/// Returns whether an honest report can contain `rule`. The default policy never grants `acl`.
+/// Returns whether `rule` can be stored as a finding. A finding is something that the default
+/// policy has granted, so it is never a rule for `acl` and never a denial.
 fn is_possible_finding(rule: &Rule) -> bool {
     rule.resource != Resource::Acl
         && rule.access != Access::Deny
@@ -194,7 +199,8 @@ fn suggestions(access: &AccessControl, acl: &Acl) -> Vec<Suggestion> {
 
         let mut lacking = parsed.rules;
         let is_incomplete = is_full || lacking.len() >= MAX_FINDINGS_PER_TOKEN;
-        // Once a rule decides, the default policy no longer matters.
+        // Omit what one of the token's rules decides by now: the default policy no longer matters
+        // there.
         lacking.retain(|rule| permissions.deciding_rule(rule.permission()).is_none());
         let mut lines: Vec<_> = suggest_rules(&lacking).iter().map(Rule::to_string).collect();
         if is_incomplete {
@@ -238,12 +244,13 @@ impl Write for ResetFindings {
     }
 }
 
-/// Reports what this agent records. Never returns.
+/// Periodically sends the findings that this agent has recorded to the servers. Never returns.
 pub(super) async fn report_findings(api: Api) {
     loop {
         tokio::time::sleep(DRY_RUN_REPORT_INTERVAL).await;
         for (token, rules) in api.access().dry_run.take() {
             let context = RequestContext::with_token(token);
+            // Consul's servers do not have this method.
             if api.may_reach_consul(&context) {
                 continue;
             }

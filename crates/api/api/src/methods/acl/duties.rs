@@ -55,7 +55,8 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     tasks.spawn_named("acl-leader", async move {
         let mut restores = server.reader.watch(&Cluster::restore_scope().into());
         loop {
-            // A restored state may lack the built-in objects, and its replicas may be outdated.
+            // Start over after each restore of a snapshot. The restored state may lack the built-in
+            // objects, and its copies of the primary datacenter's objects may be outdated.
             tokio::select! {
                 () = run(&api, &server) => return,
                 () = restores.changed() => {}
@@ -66,7 +67,7 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
 
 /// Initializes the ACL tables, then runs the leader's tasks until Raft stops.
 async fn run(api: &Api, server: &Server) {
-    // Every server does this, since the leader may not have ACLs enabled yet.
+    // Every server initializes the tables, since the leader may not have ACLs enabled yet.
     let mut failure_log = FailureLog::default();
     while let Err(error) = initialize(server).await {
         if matches!(error, MethodError::UnknownKind(_)) {
@@ -77,6 +78,8 @@ async fn run(api: &Api, server: &Server) {
         sleep(RETRY_DELAY).await;
     }
     failure_log.succeeded(|| tracing::info!("ACLs can be used now"));
+    // Wake the authorizations that wait for the built-in objects. After a restore, the flag is
+    // already set.
     _ = server.unreplicated_state::<Initialized>().0.set(());
 
     let mut status = server.raft.subscribe_status();
@@ -104,6 +107,8 @@ async fn initialize(server: &Server) -> Result<(), MethodError> {
     {
         let mut token = Token::management("Initial Management Token");
         token.secret = secret.to_string();
+        // `Bootstrap(None)` records that a management token exists, so that the bootstrap method
+        // creates no other.
         operations.extend([Operation::Bootstrap(None), token.seal(Mode::IfMissing)]);
     }
 

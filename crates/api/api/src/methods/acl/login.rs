@@ -27,7 +27,8 @@ use crate::wire::{Map, Text, decode, encode, record};
 const MAX_TOKENS_PER_JWT: usize = 256;
 /// The description of a token from a login holds the caller's metadata up to this size.
 const MAX_DESCRIPTION_BYTES: usize = 4_096;
-/// Logins fail once all objects have this many bytes, so that operators can still create theirs.
+/// Logins fail once all ACL objects together have this many bytes. The rest of the table is
+/// reserved for the objects that operators create.
 const MAX_TABLE_BYTES_FOR_LOGINS: u64 = MAX_TABLE_BYTES / 4 * 3;
 
 record! {
@@ -80,7 +81,8 @@ impl Write for Bootstrap {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
-        // The reset file is on the leader.
+        // An operator allows a second bootstrap by writing the index of the first into a reset file
+        // on the leader, so only the leader can run this method.
         if let Some(reply) =
             server.call_leader(context, Self::METHOD, || self.encode_request()).await?
         {
@@ -97,20 +99,23 @@ impl Write for Bootstrap {
 
         let files = access.bootstrap_reset_files.clone();
         let read = move || files.iter().filter_map(|file| read_reset_index(file)).max();
-        let reset = spawn_blocking(read).await.ok().flatten();
+        let reset_index = spawn_blocking(read).await.ok().flatten();
         // Anyone can call this method, so an attempt that cannot succeed must not reach the Raft log.
         if let Some(index) = server.reader.peek(|state| state.acl.bootstrap_index())
-            && Some(index) != reset
+            && Some(index) != reset_index
         {
             return Err(AccessDenied::Refused(AclError::Bootstrapped(index.0).to_string()).into());
         }
 
         let mut operations = server.reader.peek(|state| missing_builtins(&state.acl));
-        // A configured management token closes the bootstrap, even if it is not stored yet.
+        // A configured management token rules out a bootstrap, even if that token is not stored
+        // yet. `Bootstrap(None)` records that a management token exists.
         if access.config.initial_management.is_some() {
             operations.push(Operation::Bootstrap(None));
         }
-        operations.push(Operation::Bootstrap(Some(reset.unwrap_or_default())));
+        // The store rejects this operation if a management token was recorded at any other index
+        // than the reset index.
+        operations.push(Operation::Bootstrap(Some(reset_index.unwrap_or_default())));
         let token = match store(server, context, token, Mode::Create, operations).await {
             Err(MethodError::Rejected(StoreError::Acl(closed @ AclError::Bootstrapped(_)))) => {
                 return Err(AccessDenied::Refused(closed.to_string()).into());
@@ -118,9 +123,9 @@ impl Write for Bootstrap {
             stored => stored?,
         };
 
-        if reset.is_some() {
+        if reset_index.is_some() {
             for file in access.bootstrap_reset_files.clone() {
-                // A file that remains does no harm, because the reset index has changed.
+                // A file that remains does no harm, because the next bootstrap needs another index.
                 drop(spawn_blocking(|| std::fs::remove_file(file)).await);
             }
         }
@@ -210,6 +215,7 @@ impl Write for Login {
 
         let prefix = accessor_prefix(&self.bearer_token);
         token.accessor.replace_range(..prefix.len(), &prefix);
+        // The login counts as in flight until this function returns, by when its token is stored.
         let pending = PendingLogin::start(server.unreplicated_state(), prefix);
         server.reader.peek(|state| admit_login(&state.acl, &pending))?;
 
@@ -226,12 +232,14 @@ fn refused(reason: impl Display) -> AccessDenied {
     AccessDenied::Refused(reason.to_string())
 }
 
-/// Returns how the accessor IDs of all tokens for this JWT begin, which makes them easy to count.
+/// Returns the prefix with which the accessor ID of every token for this JWT begins. The prefix
+/// lets [`admit_login`] count those tokens.
 fn accessor_prefix(jwt: &str) -> String {
-    // The holder of a JWT can vary its signature, but not what is signed.
+    // Hash only the signed part: the holder of a JWT can vary its signature, and would get a new
+    // prefix each time.
     let signed = jwt.rsplit_once('.').map_or(jwt, |(signed, _)| signed);
     let digest = Digest::of(signed).to_string();
-    // These are the first two groups of a UUID.
+    // The first two groups of a UUID have 8 and 4 hex digits.
     format!("{}-{}", &digest[..8], &digest[8..12])
 }
 
@@ -273,7 +281,8 @@ impl Drop for PendingLogin {
 
 /// Enforces the limits on tokens from logins.
 fn admit_login(acl: &Acl, login: &PendingLogin) -> Result<(), MethodError> {
-    // Concurrent logins would otherwise all see the same count.
+    // Count the logins in flight too, or concurrent logins would all see the same number of stored
+    // tokens.
     let tokens = acl.count_with_prefix(Kind::Token, &login.prefix) + login.earlier;
     if tokens >= MAX_TOKENS_PER_JWT {
         return Err(MethodError::TooMany(format!(
@@ -313,9 +322,12 @@ impl Write for Logout {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<bool, MethodError> {
         let secret = context.token.as_ref().ok_or(AccessDenied::UnknownToken)?;
         let state = server.reader.state();
+        // The name under which a token is stored is the digest of its secret.
         let row = state.acl.find_by_name(Kind::Token, &Digest::of(secret).to_string());
         let stored = row.map(|row| &row.value.content);
 
+        // Only the primary datacenter may delete a global token, and an unknown token may be a
+        // global one. A call crosses the WAN at most once.
         if let Some(primary) = server.config.access.remote_primary()
             && !context.crossed_wan
             && stored.is_none_or(|token| belongs_to_primary(&state.acl, Kind::Token, &token.id))

@@ -104,7 +104,7 @@ macro_rules! methods {
 methods! {
     Token, "Tokens", token {
         fn matches(&self, request: &ObjectRequest) -> bool {
-            // A request for neither scope lists both.
+            // A request for neither local nor global tokens lists both.
             let is_in_scope = match (request.includes_local, request.includes_global) {
                 (true, false) => self.is_local,
                 (false, true) => !self.is_local,
@@ -126,7 +126,8 @@ methods! {
     BindingRule, "BindingRules", binding_rule {}
 }
 
-/// Hides the secret from a caller that could not create such a token anyway, unless it is its own.
+/// Hides the token's secret, unless it is the caller's own token or the caller has `acl:write`.
+/// With that permission, the caller could create an equal token anyway.
 impl Row for Token {
     fn redact(&mut self, viewer: &Viewer) -> bool {
         let is_own = viewer.accessor.as_deref() == Some(&self.accessor);
@@ -191,7 +192,7 @@ pub(super) fn is_replicated(kind: Kind) -> bool {
     matches!(kind, Kind::Token | Kind::Policy | Kind::Role)
 }
 
-/// Returns whether `id` is empty, or among `links`.
+/// Returns whether `id` is among `links`. An empty `id` means no filter, and always matches.
 fn links_to(links: &[herald_acl::object::Link], id: &str) -> bool {
     id.is_empty() || links.iter().any(|link| link.id.eq_ignore_ascii_case(id))
 }

@@ -1,12 +1,13 @@
 //! `ACL.*` methods: tokens, policies, roles, auth methods and binding rules.
 //!
-//! The five types share their `read` and `write` methods, which differ only in the names in
-//! `messages`. `login` creates tokens for callers without one, `dry_run` stores findings, and
-//! `duties` and `replication` run in the background. `replicas` decides whether to rely on what was
-//! replicated.
+//! The five types share the methods in `read` and `write`; `messages` has the method and field
+//! names of each type. `login` creates tokens for callers without one, and `dry_run` records the
+//! rules that tokens would need under `default_policy = "deny"`. `duties` and `replication` run in
+//! the background. `replicas` decides whether to rely on what was replicated.
 //!
 //! Policies, roles and global tokens belong to the primary datacenter. A server elsewhere forwards
-//! their writes to it, and also a read of one that it does not have.
+//! writes of these objects to the primary datacenter. It also forwards a read if it has no copy of
+//! the object.
 
 mod dry_run;
 mod duties;
@@ -29,7 +30,8 @@ pub use self::write::{CloneToken, Delete, Set};
 use crate::rpc::{self, MethodEntry, RpcService, read, write};
 use crate::wire::{encode, record, with_header};
 
-/// The methods that a server has while ACLs are enabled.
+/// The methods that a server has while ACLs are enabled. `ReadBatch<_, false>` is a `BatchRead`
+/// method, and `ReadBatch<_, true>` a `Resolve` method.
 pub(super) const METHODS: &[MethodEntry] = &[
     (Token::READ, |service, call| Box::pin(serve_token_read(service, call))),
     read::<List<Token>>(),
@@ -76,6 +78,7 @@ record! {
 /// Serves `ACL.TokenRead`, whose reply also names the datacenter that has the token. Agents accept a
 /// local token only from their own datacenter.
 async fn serve_token_read(service: &RpcService, call: Call<'_>) -> CallResult {
+    // Use the handler from the table entry that an ordinary read would have.
     let (_, serve_read) = read::<Get<Token>>();
     let reply = serve_read(service, call).await?;
 

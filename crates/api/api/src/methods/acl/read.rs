@@ -1,4 +1,5 @@
-//! Reads of objects. They need `acl:read`, except those with which an agent resolves a token.
+//! Reads of objects. They need `acl:read`, except for the reads that an agent makes to resolve a
+//! token: that of the token by its secret, and those of the token's own policies and roles.
 
 use std::marker::PhantomData;
 
@@ -33,6 +34,7 @@ impl<T: Methods> Get<T> {
         let row = match &self.0 {
             Key::Id(id) => acl.find(T::KIND, id),
             Key::Name(name) => acl.find_by_name(T::KIND, name),
+            // The name under which a token is stored is the digest of its secret.
             Key::Secret(digest) => acl.find_by_name(T::KIND, &digest.to_string()),
         };
         row.filter(|row| is_live(row))
@@ -47,6 +49,7 @@ impl<T: Methods> Read for Get<T> {
     type Row<'a> = T;
 
     fn new(request: &ObjectRequest) -> Result<Self, MethodError> {
+        // The request is cloned because `id` borrows it mutably.
         let id = request.clone().id(T::KIND).to_ascii_lowercase();
         let key = match T::KIND {
             Kind::Token if request.token_id_type != "accessor" => {
@@ -71,7 +74,8 @@ impl<T: Methods> Read for Get<T> {
         is_replicated(T::KIND) && self.find(&state.acl).is_none()
     }
 
-    /// Includes all policies and roles, so that an agent which watches a token notices their changes.
+    /// Includes all policies and roles, so that an agent which watches a token also notices when
+    /// the token's rules change.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
         let object = match self.find(&state.acl) {
             Some(row) => Acl::scope(T::KIND, &row.value.content.id),
@@ -141,8 +145,10 @@ impl<T: Methods> Read for List<T> {
     }
 }
 
-/// Reads several objects by ID, and omits those that do not exist. With `OWN`, they must be linked to
-/// the caller's token, which then needs no permission.
+/// Reads several objects by ID, and omits those that do not exist.
+///
+/// If `OWN` is true, the caller needs no permission, but its own token must link to each of the
+/// objects.
 #[derive(Debug)]
 pub struct ReadBatch<T, const OWN: bool>(Vec<String>, PhantomData<T>);
 
@@ -173,10 +179,11 @@ impl<T: Methods, const OWN: bool> Read for ReadBatch<T, OWN> {
     }
 
     fn check_state(&mut self, state: &State, viewer: &Viewer) -> Result<(), MethodError> {
-        // Omitting the object instead would make a Consul agent believe that it was deleted.
-        let is_foreign =
+        // Refuse the read if an object exists but is not linked to the token. Omitting the object
+        // instead would make a Consul agent believe that it was deleted.
+        let is_unlinked =
             |id: &String| !viewer.links.contains(id) && state.acl.find(T::KIND, id).is_some();
-        if OWN && self.0.iter().any(is_foreign) {
+        if OWN && self.0.iter().any(is_unlinked) {
             let reason = format!("the token is not linked to this {:?}", T::KIND);
             return Err(AccessDenied::Refused(reason).into());
         }

@@ -1,9 +1,10 @@
 //! Decides whether a server of a secondary datacenter may rely on its copies of global tokens.
 //!
-//! Each server asks its leader whether replication works. Once that has not been confirmed for
-//! `acl.token_ttl`, and from its start until the first confirmation, the server resolves global tokens
-//! in the primary datacenter, as a client agent does with its servers. If that datacenter does not
-//! respond, `acl.down_policy` applies.
+//! Each server periodically asks its leader to confirm that replication works. The copies count as
+//! outdated from the server's start until the first confirmation, and whenever the last
+//! confirmation is older than `acl.token_ttl`. While they are outdated, the server resolves global
+//! tokens in the primary datacenter, as a client agent does with its servers. If that datacenter
+//! does not respond, `acl.down_policy` applies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,8 @@ use crate::remote_tokens::{self, ResolveError, TokenWatches, unresolved};
 use crate::server::Server;
 use crate::{MethodError, RemoteError};
 
-/// The bounds of the interval between two checks, which is a third of `acl.token_ttl`.
+/// The interval between two requests for a confirmation is a third of `acl.token_ttl`, within these
+/// bounds.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest interval while a server that has just started waits for the first confirmation.
@@ -47,9 +49,11 @@ pub(crate) struct Replicas {
     pub(super) watches: TokenWatches,
 }
 
+/// A period in which the copies count as outdated.
 #[derive(Clone, Debug, Default)]
 struct Outage {
-    /// Why replication is not confirmed. `None` while a server that has just started gives it time.
+    /// Why replication is not confirmed. `None` while a server that has just started waits for the
+    /// first confirmation, which is not a failure yet.
     reason: Option<String>,
     is_primary_down: bool,
 }
@@ -67,12 +71,14 @@ impl Replicas {
         self.outage.borrow().is_some()
     }
 
-    /// Returns why they are outdated, if replication has failed for long enough to report that.
+    /// Returns why the copies are outdated, if replication has failed for long enough to report
+    /// that.
     pub(crate) fn outage_reason(&self) -> Option<String> {
         self.outage.borrow().as_ref()?.reason.clone()
     }
 
-    /// Treats the copies as outdated until [`monitor`] confirms them. The age of those on the disk is unknown.
+    /// Treats the copies as outdated until [`monitor`] confirms them. A starting server calls this,
+    /// because it does not know how old the copies on its disk are.
     pub(super) fn mark_outdated(&self) {
         self.outage.send_replace(Some(Outage::default()));
     }
@@ -81,8 +87,8 @@ impl Replicas {
         self.outage.borrow().as_ref().is_some_and(|outage| outage.is_primary_down)
     }
 
-    /// Waits until `permissions` may have changed. `copy_changed` waits for a change of the local
-    /// copy of their token.
+    /// Waits until `permissions`, which are those of `token`, may have changed. `copy_changed`
+    /// completes when this server's copy of the token changes.
     pub(crate) async fn permissions_changed(
         &self,
         token: Option<&TokenSecret>,
@@ -90,6 +96,8 @@ impl Replicas {
         copy_changed: impl Future<Output = ()>,
     ) {
         let mut outage = self.outage.subscribe();
+        // Wait on the source of the permissions: the copy, or a watch in the primary datacenter.
+        // Without a watch, the copy also decides while that datacenter is down.
         let changed = async {
             if !self.are_outdated() || permissions.is_local {
                 copy_changed.await;
@@ -109,7 +117,8 @@ impl Replicas {
     }
 }
 
-/// Resolves a global token while the copies are outdated. `copy` is what they say about it.
+/// Resolves a global token while the copies are outdated. `copy` has the token's permissions
+/// according to those copies.
 ///
 /// # Errors
 /// [`MethodError::Denied`], or another error if a retry will soon have an answer.
@@ -131,6 +140,8 @@ pub(crate) async fn resolve_outdated(
                 if matches!(denied, AccessDenied::UnknownToken)
                     && let Some(token) = token
                 {
+                    // Remember the deletion, so that the outdated copy does not make the token
+                    // valid again while the primary datacenter is down.
                     access.unknown_tokens.insert_deleted(token);
                 }
                 return Err(denied.into());
@@ -143,15 +154,15 @@ pub(crate) async fn resolve_outdated(
         return Err(AccessDenied::UnknownToken.into());
     }
     match access.config.down_policy {
-        // A server that has just started may not have joined the WAN yet, and clients take a refusal to
-        // be permanent.
+        // A server that has just started may not have joined the WAN yet. Return an error that
+        // clients retry, because they take a refusal to be permanent.
         DownPolicy::Deny if replicas.outage_reason().is_none() => {
             let text = "Not ready: this server has not reached the primary datacenter yet";
             Err(RemoteError::Unavailable(text.to_owned()).into())
         }
         DownPolicy::Deny => Err(unresolved("the primary datacenter does not respond").into()),
-        // A server has every secret, so it never allows everything. The last response of the primary
-        // datacenter is newer than the copy.
+        // A server has a copy of every token, so even `Allow` never has to allow everything. Prefer
+        // the last response of the primary datacenter, which is newer than the copy.
         DownPolicy::ExtendCache | DownPolicy::Allow => match replicas.watches.watched(token) {
             Some(permissions) if permissions.has_expired() => {
                 Err(AccessDenied::UnknownToken.into())
@@ -176,14 +187,17 @@ pub(super) async fn monitor(server: Server, primary: Datacenter, metrics: Replic
     let interval = (server.config.access.config.token_ttl / 3).clamp(MIN_INTERVAL, MAX_INTERVAL);
     let max_age = server.config.access.config.token_ttl.max(interval);
     let replicas = server.replicas();
-    let mut failing_since = clock::now();
+    // Until the first confirmation, the age counts from the start of this server.
+    let mut last_confirmed = clock::now();
     loop {
         let failure = find_failure(&server).await;
-        let is_overdue = failure.is_some() && failing_since.elapsed() >= max_age;
+        let is_overdue = failure.is_some() && last_confirmed.elapsed() >= max_age;
         let mut outage = None;
         if failure.is_none() {
-            failing_since = clock::now();
+            last_confirmed = clock::now();
         } else if is_overdue || replicas.are_outdated() {
+            // A failure that is not overdue starts no outage, but prolongs the one with which this
+            // server has started.
             outage = Some(Outage {
                 reason: if is_overdue { failure } else { None },
                 is_primary_down: !responds(&server, &primary).await,
@@ -197,6 +211,7 @@ pub(super) async fn monitor(server: Server, primary: Datacenter, metrics: Replic
     }
 }
 
+/// Stores `outage` in `replicas`, and logs when the copies become outdated or current.
 fn publish(replicas: &Replicas, primary: &Datacenter, outage: Option<Outage>) {
     let reason = outage.as_ref().and_then(|outage| outage.reason.as_ref());
     match (reason, replicas.outage_reason()) {
@@ -211,15 +226,16 @@ fn publish(replicas: &Replicas, primary: &Datacenter, outage: Option<Outage>) {
 
     let mode = |outage: &Option<Outage>| outage.as_ref().map(|outage| outage.is_primary_down);
     replicas.outage.send_if_modified(|current| {
-        // Another reason alone is not worth ending all blocking queries.
+        // A notification ends all blocking queries, so send none if only the reason has changed.
         let has_changed = mode(current) != mode(&outage);
         *current = outage;
         has_changed
     });
 }
 
-/// Returns why replication cannot be confirmed, if it cannot. A confirmation includes that this
-/// server has caught up with its leader.
+/// Asks the leader whether replication works. Returns `None` if it does, and otherwise the reason.
+/// The call first waits until this server has caught up with the leader, so the answer also holds
+/// for this server's copies.
 async fn find_failure(server: &Server) -> Option<String> {
     let context = RequestContext::own(None);
     match timeout(PRIMARY_TIMEOUT, GetReplicationStatus.run(server, &context)).await {
@@ -240,6 +256,7 @@ async fn responds(server: &Server, primary: &Datacenter) -> bool {
     };
     match remote_tokens::fetch(&servers, &primary_context(primary, None)).await {
         Ok(_) => true,
+        // A refusal is a response too.
         Err(error) => error.is_denied() || error.is_rate_limited(),
     }
 }

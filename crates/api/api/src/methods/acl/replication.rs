@@ -1,7 +1,8 @@
 //! Replicates policies, roles and global tokens from the primary datacenter, which may run Consul.
 //!
-//! The leader of a secondary datacenter lists the objects, fetches those whose hash differs from its
-//! own copy, and then waits with blocking queries for the next change.
+//! The leader of a secondary datacenter works in rounds. In each round, it lists the objects and
+//! fetches those whose hash differs from that of its own copy. It then waits with blocking queries
+//! for the next change.
 //!
 //! **Invariant**: a token is stored after the policies and roles that it links to, and deleted before
 //! them. It therefore never lacks a `deny` rule that it has in the primary datacenter.
@@ -143,6 +144,8 @@ pub(super) async fn run(api: &Api, server: &Server) {
 
     let mut retry = Retry::new(Backoff::constant(RETRY_DELAY));
     loop {
+        // Do this before reading the replication token, so that only a later change of it ends the
+        // wait below.
         agent_tokens.mark_unchanged();
         let context = RequestContext {
             datacenter: Some(primary.clone()),
@@ -182,7 +185,8 @@ async fn replicate(
     server: &Server,
     context: &RequestContext,
 ) -> Result<ReplicatedIndexes, MethodError> {
-    // Each list is at least as new as the one before it, which links to it.
+    // Tokens link to roles and policies, and roles to policies. List them in that order, so that
+    // the target of a link is never read before the link itself.
     let state = server.reader.state();
     let tokens = difference::<Token>(api, context, &state.acl).await?;
     let roles = difference::<Role>(api, context, &state.acl).await?;
@@ -272,13 +276,15 @@ fn put_operation<T: Methods>(object: &T) -> Result<Operation, MethodError> {
             let reason = "the token needs acl:write, or else the secrets of tokens are hidden";
             return Err(AccessDenied::Refused(reason.to_owned()).into());
         }
-        // Auth methods are not replicated, so one of the same name here is unrelated.
+        // Drop the link to the auth method. Auth methods are not replicated, so a local one of the
+        // same name is unrelated.
         stored.auth_method = Arc::default();
     }
     Ok(put)
 }
 
-/// Lists the global objects of one type, after their index has passed `after`.
+/// Lists the global objects of one type. With `after`, this is a blocking query, which waits until
+/// their index exceeds `after`.
 async fn list<T: Methods>(
     api: &Api,
     context: &RequestContext,

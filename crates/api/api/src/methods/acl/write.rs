@@ -1,6 +1,7 @@
 //! Writes of objects. They need `acl:write`.
 //!
-//! Every message about invalid input starts with `Invalid`, by which a client agent recognises it.
+//! Every message about invalid input starts with `Invalid`. A client agent recognises such an error
+//! by that word.
 
 use std::any::Any;
 use std::fmt::Display;
@@ -73,11 +74,12 @@ impl<T: Methods> Write for Set<T> {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<T, MethodError> {
         let mut object = self.object;
         let state = server.reader.state();
-        // An auth method is named by the caller, and is created or replaced by the same request.
-        let is_named = T::KIND == Kind::AuthMethod;
+        // The ID of an auth method is the name that the caller chooses. The same request creates or
+        // replaces it, so an unknown ID is no error.
+        let is_auth_method = T::KIND == Kind::AuthMethod;
         let is_new = self.is_new || object.id().is_empty();
         let id = if object.id().is_empty() { new_id() } else { object.id().to_ascii_lowercase() };
-        if !is_named {
+        if !is_auth_method {
             object.set_id(id.clone());
         }
 
@@ -85,7 +87,7 @@ impl<T: Methods> Write for Set<T> {
             Some(row) if !is_new && is_live(row) => Some(T::from_row(&state.acl, row)),
             _ => None,
         };
-        if old.is_none() && !is_new && !is_named {
+        if old.is_none() && !is_new && !is_auth_method {
             return Err(invalid(T::KIND, not_found(T::KIND, &id)));
         }
 
@@ -101,8 +103,9 @@ impl<T: Methods> Write for Set<T> {
     }
 }
 
-/// Gives replication time to deliver a policy or role that a local token links to. The caller may
-/// just have created it, through this server, in the primary datacenter.
+/// Waits briefly until the policies and roles that a local token links to have been replicated to
+/// this datacenter. The caller may just have created one through this server, which has forwarded
+/// that write to the primary datacenter.
 async fn wait_for_links<T: Methods>(server: &Server, object: &T) {
     if server.config.access.remote_primary().is_none() {
         return;
@@ -113,6 +116,7 @@ async fn wait_for_links<T: Methods>(server: &Server, object: &T) {
             any_changed(&mut watchers).await;
         }
     };
+    // Ignore a timeout: the validation of the object reports a link that is still broken.
     drop(tokio::time::timeout(PRIMARY_TIMEOUT, replicated).await);
 }
 
@@ -186,8 +190,10 @@ impl Write for CloneToken {
     }
 }
 
-/// Deletes an object. Only a missing policy or role is an error: Vault revokes a lease by deleting
-/// its token, and would retry for ever.
+/// Deletes the object whose ID is the first field.
+///
+/// A missing object is an error only if it is a policy or a role. For a token it must not be: Vault
+/// revokes a lease by deleting its token, and would retry for ever.
 #[derive(Debug)]
 pub struct Delete<T>(String, PhantomData<T>);
 
@@ -299,7 +305,8 @@ fn not_found(kind: Kind, id: &str) -> String {
     }
 }
 
-/// Returns whether only the primary datacenter may change the object with this ID.
+/// Returns whether only the primary datacenter may change the object with this ID. That includes an
+/// unknown token, which may be a global one that is not replicated yet.
 pub(super) fn belongs_to_primary(acl: &Acl, kind: Kind, id: &str) -> bool {
     let row = acl.find(kind, &id.to_ascii_lowercase());
     is_replicated(kind) && row.is_none_or(|row| !row.value.content.is_local)

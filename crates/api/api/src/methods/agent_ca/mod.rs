@@ -1,8 +1,9 @@
 //! Consul's `auto_encrypt` protocol, which a server with `auto_encrypt.allow_tls` serves.
 //!
-//! An agent gets its first certificate from `AutoEncrypt.Sign`. It then watches `ConnectCA.Roots`, and
-//! calls `ConnectCA.Sign` when the certificate is old, or is not from the active root's key. Any
-//! server signs. The first request creates the CA, unless the cluster has taken over Consul's.
+//! An agent gets its first certificate from `AutoEncrypt.Sign`. It then watches `ConnectCA.Roots`,
+//! and calls `ConnectCA.Sign` when the certificate is old, or was not signed with the active root's
+//! key. Any server can sign. The first request creates the CA, unless the cluster has taken over
+//! Consul's CA.
 //!
 //! **Invariant**: a certificate needs `node:write` on the node that it names.
 //! **Invariant**: no response and no error of these methods contains a private key.
@@ -34,8 +35,9 @@ use crate::{Api, MethodError, Resource, TokenKind};
 const ROOTS: &str = "ConnectCA.Roots";
 const SIGN: &str = "ConnectCA.Sign";
 
-/// How long a root is trusted after it has been replaced, in milliseconds. Agents renew within minutes
-/// of seeing the new root, but one that is cut off meanwhile needs its old certificate to renew.
+/// How long a root is trusted after it has been replaced, in milliseconds. Agents renew within
+/// minutes of seeing the new root. But an agent that is cut off meanwhile can renew only with its
+/// old certificate, so this is the whole lifetime of a certificate.
 const REPLACED_ROOT_GRACE_MS: u64 = AUTO_ENCRYPT_LIFETIME.as_secs() * 1_000;
 
 /// The methods of a server that signs for client agents.
@@ -94,7 +96,7 @@ impl Api {
 async fn serve_roots(service: &RpcService, call: Call<'_>) -> CallResult {
     let context = service.context(call)?;
     service.api.require_local(&context)?;
-    // The roots are public, and agents ask for them without a token.
+    // The roots are public, and agents ask for them without a token, so no permission is required.
     service.api.authorize(&context, &[]).await?;
     let scopes = [Scope::from(Cluster::agent_ca_scope())];
     let query = service.api.server()?.blocking_query(&context, &scopes);
@@ -111,6 +113,7 @@ async fn serve_enrolment(service: &RpcService, call: Call<'_>) -> CallResult {
     Ok(encode(&sign(service, call).await?).into())
 }
 
+/// Authorizes a signing request, and returns the new certificate together with the roots.
 async fn sign(service: &RpcService, call: Call<'_>) -> Result<Enrolment, ServiceError> {
     let settings = service.auto_encrypt.as_ref().ok_or(SignError::NoSigner)?;
     let api = &service.api;
@@ -142,6 +145,7 @@ async fn sign(service: &RpcService, call: Call<'_>) -> Result<Enrolment, Service
         let signer = active_signer(&authority).ok_or(SignError::NoSigner)?;
         Ok(signer.sign(request, realm)?)
     });
+    // The outer error is a failure of the thread, and the inner one a failure to sign.
     let issued = signing.await.map_err(|_| SignError::NoSigner)??;
     if !issued.omitted_names.is_empty() && settings.omission_log.should_log(call.peer) {
         tracing::warn!(
@@ -169,10 +173,12 @@ async fn sign(service: &RpcService, call: Call<'_>) -> Result<Enrolment, Service
     })
 }
 
-/// Commits a command for a certificate, which also brings the CA up to date. A Consul agent starts to
+/// Commits a command so that the next certificate gets a new Raft index. A Consul agent starts to
 /// use a certificate only if its index is above that of the previous one.
+///
+/// If the CA is missing or out of date, the same command stores the result of [`update`].
 async fn commit_issuance(server: &Server, context: &RequestContext) -> Result<(), ServiceError> {
-    // This also waits for a takeover, which may bring a CA.
+    // This also waits for a takeover from Consul's servers, which may bring their CA.
     let fresh = server.ensure_consistency(Consistency::Default).await;
     fresh.map_err(MethodError::from)?;
 
@@ -199,9 +205,11 @@ fn update(stored: &AgentCa, now: Timestamp) -> Result<AgentCa, PkiError> {
         updated.keep_trusting(&stored.roots);
     }
 
+    // The first root is the active one, and all others have been replaced.
     for replaced in updated.roots.iter_mut().skip(1) {
         let end = Timestamp(now.0.saturating_add(REPLACED_ROOT_GRACE_MS));
-        // A later end can come from a snapshot, which must not make a root trusted forever.
+        // End the trust within the grace period. That also shortens a later end, which can come
+        // from a snapshot and must not make a root trusted forever.
         if replaced.is_trusted(end) {
             replaced.trusted_until = Some(end);
         }
@@ -210,6 +218,7 @@ fn update(stored: &AgentCa, now: Timestamp) -> Result<AgentCa, PkiError> {
     Ok(updated)
 }
 
+/// Returns the signer of the active root, or `None` if there is no root or it has no usable key.
 fn active_signer(authority: &AgentCa) -> Option<Signer> {
     load_signer(authority.roots.first()?)
 }

@@ -29,6 +29,7 @@ fn sign_request(node: &str, token: &str) -> Vec<u8> {
 async fn agent_gets_certificates_with_rising_indexes_for_its_own_node_only() {
     let mut fixture = Fixture::new().await.with_acls();
     fixture.service.auto_encrypt = Some(Arc::new(settings()));
+    // A cluster can store a CA only in a format that has one.
     let format = Format { kind: LATEST_KIND, release: "test".into() };
     let command = Command::new(1, [Operation::SetFormat(format)]);
     let context = RequestContext::default();
@@ -50,7 +51,8 @@ async fn agent_gets_certificates_with_rising_indexes_for_its_own_node_only() {
     let id = format!("spiffe://{}/agent/client/dc/dc1/id/a", first.roots.trust_domain);
     assert_eq!(second.spiffe_id, id);
 
-    // A certificate must not wake the agents that watch the roots.
+    // Issuing a certificate must not change the index of the roots, or it would wake every agent
+    // that watches them.
     let roots: Roots = from_msgpack(&fixture.call(ROOTS, &request).await.unwrap());
     assert_eq!(roots, first.roots);
 }
@@ -76,11 +78,13 @@ fn root_without_a_key_is_replaced_and_stays_trusted_for_a_time() {
     assert_eq!(replaced.trust_domain, imported.trust_domain);
     assert_eq!(replaced.roots[1].certificate, imported.roots[0].certificate);
 
+    // The root was replaced at the time 1.
     let end = 1 + REPLACED_ROOT_GRACE_MS;
     assert_eq!(update(&replaced, Timestamp(end - 1)).unwrap(), replaced);
     let pruned = update(&replaced, Timestamp(end)).unwrap();
     assert_eq!(pruned.roots, replaced.roots[..1]);
 
+    // A later end of trust, as from a snapshot, is cut back to the grace period.
     let mut restored = replaced.clone();
     restored.roots[1].trusted_until = Some(Timestamp(u64::MAX));
     assert_eq!(update(&restored, Timestamp(1)).unwrap(), replaced);
@@ -97,6 +101,7 @@ fn replaced_root_is_trusted_until_its_last_certificate_expires() {
     let chain = signer.sign(request, realm).unwrap().chain;
     let not_after = Summary::of(&chain).unwrap().not_after;
 
+    // Without its key, the root gets replaced, and moves to the second position.
     authority.roots[0].key.clear();
     let replaced = update(&authority, clock::timestamp()).unwrap();
 
