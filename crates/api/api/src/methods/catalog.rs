@@ -135,7 +135,8 @@ impl Read for ListServices {
             }
         }
 
-        // The rotation of a service's tags depends on the tags of the services before it.
+        // Remove the hidden services before rotating. The rotation of a service's tags depends on
+        // the services before it, and so would reveal something about hidden ones.
         services.retain(|(name, _)| can_read_service(viewer, name));
         let rotated = state.catalog.rotate_tags(services.into_iter());
         std::iter::once(Map(rotated.collect()))
@@ -188,6 +189,7 @@ impl Read for ServiceList {
 #[derive(Debug)]
 pub struct ServiceNodes {
     service: ServiceSelector,
+    /// If set, the read searches all services for this address, and ignores the service name.
     address: Option<Address>,
 }
 
@@ -205,8 +207,8 @@ impl Read for ServiceNodes {
 
         // A lookup by address searches all services, so it needs no name.
         let service = ServiceSelector::with_optional_name(request, RowKind::Catalog)?;
-        // herald has no service mesh, so a request for proxies or gateways must match nothing, even
-        // if it has an address.
+        // herald has no service mesh, so a request for proxies or gateways must match nothing. Drop
+        // the address: the lookup by name finds nothing for such a request.
         if service.is_mesh_request {
             return Ok(Self { service, address: None });
         }

@@ -1,5 +1,5 @@
-//! Answers the reads of what herald never has: the objects of a service mesh, and those of access
-//! control while ACLs are disabled.
+//! Returns empty results for the objects that this server never has: those of a service mesh, and
+//! ACL objects while ACLs are disabled.
 //!
 //! If such a call fails, a Consul agent, or the leader of a secondary datacenter, retries it forever
 //! and logs each failure. An empty result prevents that.
@@ -13,8 +13,9 @@ use crate::rpc::{RpcService, token};
 use crate::wire::{Map, QueryMeta, Text, encode, with_header};
 use crate::{MethodError, Resource};
 
-/// The write with which a secondary reports its mesh gateways. It names no datacenter.
-const APPLY: &str = "FederationState.Apply";
+/// The write with which a secondary datacenter reports its mesh gateways. The request names no
+/// datacenter.
+const FEDERATION_STATE_APPLY: &str = "FederationState.Apply";
 
 /// The encoding of an empty result.
 #[derive(Clone, Copy)]
@@ -23,17 +24,18 @@ enum Shape {
     List(&'static str),
     /// The query metadata, with a list of one empty list in this field.
     Nested(&'static str),
-    /// A byte string that holds these values, and then the query metadata.
+    /// A byte string that holds these msgpack values, followed by the query metadata.
     Wrapped(&'static [u8]),
     /// An empty string.
     Text,
 }
 
-/// The reads with which a secondary replicates. They are always stale. Any other such read comes from
-/// a user, who should learn that the feature is unsupported.
+/// The reads with which a secondary datacenter replicates. Replication always allows stale results.
+/// If one of these reads does not, it comes from a user, who should learn that the feature is
+/// unsupported.
 const REPLICATION: [(&str, Shape); 7] = [
     ("FederationState.List", Shape::List("States")),
-    // The number of entries.
+    // The number of entries, 0.
     ("ConfigEntry.ListAll", Shape::Wrapped(&[0])),
     ("ACL.TokenList", Shape::List("Tokens")),
     ("ACL.TokenBatchRead", Shape::List("Tokens")),
@@ -45,7 +47,7 @@ const REPLICATION: [(&str, Shape); 7] = [
 /// The reads of client agents and of their web UI.
 const AGENT_READS: [(&str, Shape); 9] = [
     ("Catalog.VirtualIPForService", Shape::Text),
-    // The number of entries, and their kind as an empty string.
+    // The number of entries, 0, and their kind as an empty string (`0xa0`).
     ("ConfigEntry.List", Shape::Wrapped(&[0, 0xa0])),
     ("ConfigEntry.ResolveServiceConfig", Shape::Wrapped(&[])),
     ("Intention.List", Shape::List("Intentions")),
@@ -59,14 +61,15 @@ const AGENT_READS: [(&str, Shape); 9] = [
 /// Handles a call that has an empty result. Returns `None` for any other call.
 pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallResult> {
     let context = RequestContext { token: token(call), ..RequestContext::default() };
-    if call.method == APPLY {
+    if call.method == FEDERATION_STATE_APPLY {
         let authorization = service.api.authorize(&context, &[Resource::Operator.write("")]).await;
         // Acknowledge and discard the report, so that the secondary stops retrying.
         return Some(authorization.map(|_| encode(&true).into()).map_err(Into::into));
     }
 
     let (shape, context) = match find_shape(&AGENT_READS, call.method) {
-        // Agents name no datacenter in this call.
+        // Only `Catalog.VirtualIPForService` has this shape. Agents name no datacenter in that
+        // call, so `service.context` would reject it.
         Some(Shape::Text) => (Shape::Text, context),
         Some(shape) => (shape, service.context(call).ok()?),
         None => {
@@ -78,7 +81,7 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
             (shape, context)
         }
     };
-    // Another datacenter may run Consul, and have such objects.
+    // Do not answer for another datacenter, which may run Consul and have such objects.
     if service.api.is_remote(&context) {
         return None;
     }

@@ -65,6 +65,7 @@ impl Api {
         join_all(searches).await;
     }
 
+    /// Probes all datacenters of one record at once, and sets its `answered_by`.
     async fn resolve_failover_target(
         &self,
         caller: &RequestContext,

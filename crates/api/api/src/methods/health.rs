@@ -71,8 +71,9 @@ impl Read for ServiceNodes {
             })
         };
 
-        // Whether unreachable nodes are hidden depends on all matching instances that the caller may
-        // read, so this takes two passes over them.
+        // Instances on unreachable nodes are hidden only if another instance is passing. The first
+        // pass decides that, among the matching instances that the caller may read. The second pass
+        // yields the rows.
         let readable =
             matching_instances().filter(|(_, instance)| can_read_instance(viewer, instance));
         let hides_unreachable =
@@ -116,6 +117,7 @@ fn add_health_details(row: &mut CheckServiceNode<'_>, node: &NodeEntry, instance
 /// Lists the checks of a node and of its services.
 #[derive(Debug)]
 pub struct NodeChecks {
+    /// `None` if the requested name is invalid, so that no node matches.
     name: Option<NodeName>,
     selection: Selection,
 }
@@ -263,6 +265,7 @@ impl Read for ChecksInState {
         _: &'a Datacenter,
         viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
+        // Iterating over the `Result` yields nothing for an unknown status.
         let checks = self
             .status
             .iter()
@@ -280,6 +283,7 @@ fn select<'a>(
     checks: impl Iterator<Item = (&'a NodeEntry, &'a CheckEntry)> + 'a,
 ) -> impl Iterator<Item = HealthCheck<'a>> {
     let matching = checks
+        // The owner of a check is its service instance. A node check has none.
         .map(|(node, entry)| (node, entry, node.owner_of(entry).map(AsRef::as_ref)))
         .filter(|(node, entry, owner)| {
             selection.matches_node(&node.node)

@@ -16,9 +16,10 @@ pub use crate::wire::stored::kv::KeyRecord;
 use crate::wire::{Blob, QueryOptions, Text, encode, record};
 use crate::{Limits, MethodError, Permission, Permissions, Resource, Viewer};
 
-/// If a key's lock-delay is at most this long, a lock request waits for it to end instead of
-/// failing. Clients set 1 ms when they want no delay, but even that delay lasts until its end has
-/// been committed through Raft.
+/// A lock-delay is the time for which a key cannot be locked after its holder's session was
+/// invalidated. If it is at most this long, a lock request waits for it to end instead of failing.
+/// Clients set 1 ms when they want no delay, but even that delay lasts until its end has been
+/// committed through Raft.
 const SHORT_LOCK_DELAY: Duration = Duration::from_millis(100);
 /// Maximum time that a lock request waits for a short lock-delay to end.
 const SHORT_LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,10 +59,12 @@ pub(super) fn read_tree(prefix: &str) -> Permission<'_> {
     Resource::Key.read(prefix).for_tree()
 }
 
-/// Returns the scope of all keys if the rules could hide one with `prefix`. With the index of the prefix
-/// itself, a caller could find the names of hidden keys one character at a time.
+/// Returns the scope of all keys if the caller's rules could hide a key with `prefix`, so that the
+/// response gets the index of all keys. The index of the prefix would show whether it has keys, and
+/// a caller could find the names of hidden keys one character at a time.
 fn tree_scopes_if_hidden(prefix: &str, permissions: &Permissions) -> Option<Vec<Scope>> {
-    // A dry run records the prefix here, even while it has no keys.
+    // Use `allows` rather than `would_allow`, so that a dry run of ACLs records the permission for
+    // the prefix even while the prefix has no keys.
     let is_readable = permissions.allows(read_tree(prefix));
     (!is_readable).then(|| vec![Entries::prefix_scope("").into()])
 }
@@ -120,6 +123,7 @@ impl Write for Apply {
         prepare(&operation, server).await?;
         let has_condition = operation.verb.has_condition();
         match server.commit(context, vec![operation]).await {
+            // The condition, if any, has held. A verb without one replies `false`.
             Ok(_) => Ok(has_condition),
             // As in Consul, a failed condition is a `false` reply rather than an error.
             Err(MethodError::Rejected(store::StoreError::Key(refusal))) => match refusal {
@@ -350,5 +354,6 @@ fn truncate_after_separator<'a>(key: &'a str, prefix: &str, separator: &str) -> 
 
 /// Estimates the cost of encoding an entry, in rows.
 fn row_weight(row: &store::Row<Entry>) -> usize {
+    // `row.value` is the entry, whose `value` has the stored bytes.
     1 + row.value.value.len() / VALUE_BYTES_PER_ROW
 }

@@ -103,12 +103,14 @@ const METHODS: &[MethodEntry] = &[
     lookup::<status::Voters>(),
     lookup::<status::Stats>(),
     // These two methods neither return nor change replicated state, so they do not use `read`,
-    // `write` or `lookup`. The first needs no token, and the second authorizes its caller itself.
+    // `write` or `lookup`. A heartbeat needs no token, and a keyring operation authorizes its
+    // caller itself.
     (HEARTBEAT, |service, call| Box::pin(status::heartbeat(service, call))),
     (KEYRING_OPERATION, |service, call| Box::pin(internal::keyring_operation(service, call))),
 ];
 
-/// Starts the background tasks for coordinates, sessions, ACLs and autopilot. `node` is this agent's node name.
+/// Starts the background tasks for coordinates, sessions, ACLs and autopilot. `node` is this
+/// agent's node name.
 pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     coordinate::start(api, node, lan, metrics, tasks);
     session::start(api, metrics, tasks);

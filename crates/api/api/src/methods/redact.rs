@@ -136,7 +136,8 @@ impl<T: Row> Row for Vec<T> {
     }
 }
 
-/// Redacts a list that is nil if it has no rows. An empty one would show that rows were removed.
+/// Redacts a list, and makes it nil if that removes its last row. A list without rows is nil on the
+/// wire, so an empty list would show that rows were removed.
 fn redact_list<T: Row>(list: &mut Option<Vec<T>>, permissions: &Viewer) {
     let had_rows = list.as_ref().is_some_and(|rows| !rows.is_empty());
     list.redact(permissions);

@@ -1,5 +1,6 @@
-//! `Restart.Register` and `Restart.Deregister`, with which an agent begins and ends the grace period
-//! of its own restart. Only herald has these methods.
+//! `Restart.Register` and `Restart.Deregister`, with which an agent begins and ends the grace
+//! period of its own restart. In that period, its node is neither marked unreachable nor gets a
+//! critical `serfHealth` check. Only herald has these methods.
 
 use herald_document::quote_truncated;
 use herald_runtime::clock;
@@ -118,13 +119,14 @@ impl Write for End {
     }
 }
 
-/// Returns the name of the catalog's node, if that has exactly this name and ID.
+/// Checks that the catalog has a node with exactly this name and ID, and returns the name.
 async fn own_node(server: &Server, name: &str, id: &str) -> Result<NodeName, MethodError> {
     server.ensure_consistency(Consistency::Default).await?;
     let catalog = server.reader.catalog();
     let entry = id.parse().ok().and_then(|id| catalog.node_by_id(id));
     match entry {
-        // Rules distinguish spellings that the catalog takes to be the same name.
+        // Compare the exact spelling. The catalog ignores case, but the caller was authorized only
+        // for `name` as it is written.
         Some(entry) if entry.node.name.as_str() == name => Ok(entry.node.name.clone()),
         _ => Err(MethodError::Invalid(format!(
             "Invalid restart: the catalog has no node {} with the ID {}",

@@ -73,8 +73,9 @@ impl ServiceSelector {
 
     pub(super) fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
         let name = self.name.as_ref()?.as_str();
-        // The servers' service is known to exist. Every client agent watches it, whatever its DNS token,
-        // and must not wake on every change of the catalog.
+        // The servers' service is never hidden, because everyone knows that it exists. Every client
+        // agent watches it, whatever the agent's DNS token may read, and must not wake on every
+        // change of the catalog.
         let is_visible =
             permissions.may_observe(Resource::Service, name) || name == SERVERS_SERVICE;
         (!is_visible).then(health_scopes)
@@ -129,13 +130,15 @@ impl NodeSelector {
 
     pub(super) fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
         let needed = self.node_permission();
+        // The node was requested by ID, so the permission is that for all nodes.
         if needed.is_tree {
             return (!permissions.would_allow(needed)).then(health_scopes);
         }
         node_scopes_if_hidden(&self.name_or_id, permissions)
     }
 
-    /// Returns the permission to read the node. An ID may be that of any node.
+    /// Returns the permission to read the node. An ID could belong to any node, so it requires
+    /// permission on all nodes.
     fn node_permission(&self) -> Permission<'_> {
         match self.name_or_id.parse::<NodeId>() {
             Ok(_) => Resource::Node.read_all(),

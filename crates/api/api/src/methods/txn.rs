@@ -1,4 +1,5 @@
-//! The `Txn.*` RPC methods: transactions over keys and the catalog.
+//! The `Txn.*` RPC methods: transactions over keys and the catalog. Once an operation of a request
+//! has been validated, it is called a step.
 //!
 //! A transaction that writes is forwarded to the leader as a whole request, because the outcome of
 //! a forwarded Raft proposal does not include the results of the operations. A read-only
@@ -26,8 +27,9 @@ use herald_types::{Consistency, Datacenter, RequestContext};
 
 /// Maximum number of operations in one transaction.
 const MAX_OPERATIONS: usize = 128;
-/// Maximum number of `get-tree` operations whose keys the caller may not all read. Hidden keys cost time,
-/// but do not count towards [`MAX_RESULTS_BYTES`].
+/// Maximum number of `get-tree` operations on prefixes that the caller may not read in full. They
+/// need a limit of their own, because skipping hidden keys takes time, but those keys do not count
+/// towards [`MAX_RESULTS_BYTES`].
 const MAX_FILTERED_TREES: usize = 16;
 /// Maximum size of a transaction's results in bytes, as estimated by `estimate_bytes`.
 const MAX_RESULTS_BYTES: usize = 48 << 20;
@@ -63,7 +65,8 @@ impl InvalidTransaction {
     fn into_failures(self, permissions: &Permissions, state: &State) -> TxnFailures {
         let mut failures = self.failures;
         let is_valid = |position: &usize| failures.iter().all(|(failed, _)| failed != position);
-        // The position in the request of each valid step.
+        // `authorize_steps` numbers only the valid steps. This maps its numbers to the positions in
+        // the request.
         let positions: Vec<usize> = (0..MAX_OPERATIONS).filter(is_valid).collect();
         if let Err(TxnFailures(refused)) = authorize_steps(self.valid_steps, permissions, state) {
             for (index, reason) in refused {
@@ -131,6 +134,8 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
+        // Only resolve the token here. Each step is authorized below, and a refusal goes into the
+        // reply.
         let permissions = server.authorize(context, &[]).await?;
 
         // Only a read-only transaction reports how fresh its state was.
@@ -164,11 +169,13 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         };
 
         let datacenter = server.config.datacenter.clone();
-        let bytes = estimate_bytes(&step_results, &server.config.access.unrestricted);
+        // This is the size of all results, including those that are hidden from the caller.
+        let total_bytes = estimate_bytes(&step_results, &server.config.access.unrestricted);
         let encode = move || {
-            // Each `get-tree` operation can return the whole KV store, so check the size before encoding
-            // anything. What is hidden must not count, or the limit would reveal its size.
-            if bytes > MAX_RESULTS_BYTES
+            // Each `get-tree` operation can return the whole KV store, so check the size before
+            // encoding anything. If the total is too large, count again without the hidden results,
+            // or the limit would reveal their size.
+            if total_bytes > MAX_RESULTS_BYTES
                 && estimate_bytes(&step_results, &permissions) > MAX_RESULTS_BYTES
             {
                 let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
@@ -177,7 +184,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             Ok(encode_reply(&step_results, failures, meta, &datacenter, &permissions))
         };
         let limiter = server.unreplicated_state::<EncodeLimiter>();
-        let rows = bytes.div_ceil(TYPICAL_ROW_BYTES);
+        let rows = total_bytes.div_ceil(TYPICAL_ROW_BYTES);
         let encoded = limiter.run_sized(rows, encode).await;
         encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))?
     }
@@ -196,7 +203,8 @@ async fn run_on_leader(
         .and_then(|steps| reject_steps_that_change_servers(steps, &server.reader.state()));
     match checked {
         Ok(steps) if has_writes => commit(steps, server, context).await,
-        // Gets need no permission, so anyone could fill the Raft log with them.
+        // Evaluate the steps without committing them. Gets need no permission, so anyone could
+        // otherwise fill the Raft log with them.
         Ok(steps) => Ok(server.reader.state().dry_run(steps)),
         Err(refused) => Ok(Err(refused)),
     }
@@ -210,7 +218,8 @@ fn may_change_state(step: &Step, server: &Server, context: &RequestContext) -> b
     if context.author.is_none() {
         return true;
     }
-    // Setting a node as it is needs only the permission to read it.
+    // A step that sets a node to what it already is changes nothing. Such a step requires only read
+    // permissions.
     let state = server.reader.state();
     step_permissions(step, &state).iter().any(Permission::is_write)
 }
@@ -227,7 +236,8 @@ fn step_permissions<'a>(step: &'a Step, state: &'a State) -> Vec<Permission<'a>>
             None => deregister_permissions(&step.entry, state),
         },
     };
-    // As in Consul, `check-not-exists` counts as a write.
+    // A step that only reads needs the same names, but only read access. As in Consul,
+    // `check-not-exists` counts as a write.
     if !step.verb().is_write() && step.verb() != Verb::CheckNotExists {
         for permission in &mut permissions {
             permission.access = Access::Read;
@@ -236,12 +246,14 @@ fn step_permissions<'a>(step: &'a Step, state: &'a State) -> Vec<Permission<'a>>
     permissions
 }
 
-/// Fails each step that lacks a permission, except for gets, which find nothing instead.
+/// Fails each step that lacks a permission, except for gets, which behave as if the hidden entries
+/// did not exist.
 fn authorize_steps(
     mut steps: Vec<Step>,
     permissions: &Permissions,
     state: &State,
 ) -> Result<Vec<Step>, TxnFailures> {
+    // ACLs are disabled.
     if permissions.accessor.is_none() {
         return Ok(steps);
     }
@@ -253,8 +265,9 @@ fn authorize_steps(
         if let Step::Catalog(step) = step
             && step.verb == Verb::Get
         {
-            // A missing entry fails here too. Left to the store, it would be reported together with the
-            // failures of other steps, unlike a hidden one.
+            // Fail a missing entry here too, just like a hidden one. If the store failed it later,
+            // the reply would list it with other failures than a hidden entry, and so tell the two
+            // apart.
             let sees_all = permissions.reads_all(&[Resource::Node, Resource::Service]);
             if !sees_all && !is_visible(&step.entry, &state, permissions) {
                 let missing = ConditionError::Missing(step.entry.clone());
@@ -264,17 +277,20 @@ fn authorize_steps(
         }
 
         let Err(refusal) = permissions.require(&step_permissions(step, &state)) else {
-            // This step may create or move the entry whose owner a later step needs.
+            // The step is allowed. Apply it to a private copy of the state, because it may create
+            // or move an entry on which the permissions of a later step depend.
             if matches!(step, Step::Catalog(_)) {
                 state.to_mut().preview(step.clone());
             }
             continue;
         };
         match (step.verb(), step) {
-            // A missing key would fail the transaction, and so reveal that it is missing.
+            // Make the get succeed whether or not the hidden key exists, or its failure would
+            // reveal that the key is missing. `encode_reply` drops the result.
             (Verb::Get | Verb::GetOrEmpty, Step::Key(operation)) => {
                 operation.verb = Verb::GetOrEmpty;
             }
+            // `encode_reply` drops the hidden keys of the tree.
             (Verb::GetTree, _) if filtered_trees < MAX_FILTERED_TREES => filtered_trees += 1,
             _ => failures.push((position, refusal.to_string())),
         }
@@ -299,7 +315,8 @@ fn reject_steps_that_change_servers(
     if failures.is_empty() { Ok(steps) } else { Err(TxnFailures(failures)) }
 }
 
-/// Returns whether the node, service or check exists, and the caller may read it.
+/// Returns whether the node, service or check exists, and the caller may read it. The
+/// `Deregistration` only identifies the entry.
 fn is_visible(entry: &Deregistration, state: &State, permissions: &Permissions) -> bool {
     let Some(node) = state.catalog.node(entry.node()) else {
         return false;
@@ -321,7 +338,7 @@ fn is_visible(entry: &Deregistration, state: &State, permissions: &Permissions) 
     }
 }
 
-/// Returns the permission to see one result.
+/// Returns the permission to see one result, or `None` if the result holds no entry.
 fn result_permission<'a>(result: &'a TxnResult<'_>) -> Option<Permission<'a>> {
     if let Some(check) = &result.check {
         if check.service_id.is_empty() {

@@ -64,7 +64,8 @@ impl Api {
             let mut failure_log = FailureLog::default();
             loop {
                 queue.non_empty.notified().await;
-                // Measure the period from the start, so that a slow commit does not lengthen it.
+                // Measure the period from the start of the write, so that a slow commit does not
+                // lengthen it.
                 let next_write_at = clock::now() + period;
                 match flush(&server).await {
                     Ok(()) => {
@@ -303,11 +304,13 @@ mod tests {
         drop(tokio::time::timeout(Duration::from_secs(300), report).await);
         // Each round calls `sample` twice. The first call sees the previous round's report.
         let rounds: Vec<_> = reports.take().into_iter().step_by(2).skip(1).collect();
+        // Each report is followed by `MAX_SKIPPED_REPORTS` rounds without one.
         assert_eq!(rounds[..9], [1, 0, 0, 0, 1, 0, 0, 0, 1]);
     }
 
     #[test]
     fn many_agents_report_less_often() {
+        // The interval grows once the agents would exceed 64 reports per second together.
         assert_eq!(report_interval(1), Duration::from_secs(15));
         assert_eq!(report_interval(64 * 15), Duration::from_secs(15));
         assert_eq!(report_interval(64 * 100), Duration::from_secs(100));

@@ -163,6 +163,7 @@ const MAX_BATCH_LEN: usize = 512;
 #[derive(Debug, Default)]
 struct PendingCoordinates {
     newest: Mutex<BTreeMap<NodeName, Coordinate>>,
+    /// Wakes the task that writes the batches.
     non_empty: Notify,
 }
 

@@ -80,6 +80,7 @@ impl Write for EventFire {
 /// Lists one node with its services and checks. A filter applies to the node.
 #[derive(Debug)]
 pub struct NodeInfo {
+    /// `None` if the requested name is invalid, so that no node matches.
     name: Option<NodeName>,
     selection: Selection,
 }
@@ -108,6 +109,7 @@ impl Read for NodeInfo {
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         match self.name.clone() {
             Some(name) => vec![WatchKey::NodeServices(name.clone()), WatchKey::NodeChecks(name)],
+            // No node can match, but the response still needs a Raft index.
             None => vec![WatchKey::Nodes],
         }
     }
@@ -182,7 +184,8 @@ impl Read for ServiceDump {
         selection.tags = request.service_tags.iter().map(ToString::to_string).collect();
         selection.health = HealthFilter::from_wire(request.health_filter);
 
-        // If every name is invalid, the empty set must match nothing rather than everything.
+        // Test for "no names" before dropping the invalid ones. If every name is invalid, the empty
+        // set must match nothing rather than everything.
         let names = if request.service_names.is_empty() {
             None
         } else {

@@ -1,4 +1,5 @@
-//! Reads and changes the settings of autopilot.
+//! Reads and changes the settings of autopilot, which judges the health of the servers and removes
+//! dead ones.
 
 use std::time::Duration;
 
@@ -100,6 +101,7 @@ impl LeaderCall for SetAutopilot {
     type Reply = bool;
 
     async fn run(self, leader: &Server, context: &RequestContext) -> Result<bool, MethodError> {
+        // Raft and gossip may each know a server that the other does not, so take the larger count.
         let server_count = leader.raft.status().servers.len().max(leader.gossip_servers().0.len());
         loop {
             let current = leader.autopilot();
@@ -112,7 +114,8 @@ impl LeaderCall for SetAutopilot {
             warn_about(&settings, server_count);
             let operation = Operation::SetAutopilot(settings, current.modify_index);
             match leader.commit_cluster(context, operation).await {
-                // Start again from the other request's result, so that both changes are kept.
+                // Another request has changed the settings meanwhile. Start again from its result,
+                // so that both changes are kept.
                 Err(MethodError::Rejected(StoreError::Cluster(ClusterError::Conflict))) => {}
                 result => return result.map(|()| true),
             }

@@ -73,6 +73,7 @@ struct LeaderView {
     /// The contact with each server, including the leader itself.
     contacts: BTreeMap<ServerId, Contact>,
     gossip: GossipServers,
+    /// The settings of autopilot, which have the thresholds of health.
     rules: Autopilot,
 }
 
@@ -118,7 +119,8 @@ impl Server {
 impl LeaderView {
     fn new(leader: &Server, status: &herald_raft::Status) -> Self {
         let mut contacts = leader.raft.contacts();
-        // The status is published at intervals, so a follower can appear to be ahead of it.
+        // `status` is published at intervals, so a follower can have acknowledged an entry beyond
+        // `status.last_log`. Take the highest index, so that no lag is negative.
         let matched_indexes = contacts.values().filter_map(|contact| contact.matched);
         let last_index = matched_indexes.max().unwrap_or_default().max(status.last_log);
         let own_contact = Contact {
@@ -156,6 +158,7 @@ impl LeaderView {
         } else if contact.is_some_and(|contact| contact.cannot_call) {
             Some("it cannot call the leader".to_owned())
         } else {
+            // Even a healthy server is silent for one interval between two heartbeats.
             let overdue =
                 since_response.map(|elapsed| elapsed.saturating_sub(self.heartbeat_interval));
             find_problem(&self.rules, member_status, overdue, lag)
@@ -172,7 +175,8 @@ impl LeaderView {
             herald_version: herald_version.unwrap_or_default().to_owned(),
             is_leader,
             last_contact: since_response.map_or(0, nanoseconds),
-            // A server acknowledges this leader only in its term.
+            // A server that has responded to this leader is in the leader's term. The term of any
+            // other server is unknown.
             last_term: if since_response.is_some() { self.term } else { 0 },
             last_index: matched_index.0,
             is_healthy: problem.is_none(),
@@ -191,13 +195,13 @@ impl ClusterHealth {
         let healthy_voters = voters().filter(|voter| voter.is_healthy).count();
         let failure_tolerance = healthy_voters.saturating_sub(quorum);
 
-        let is_peer = |id: NodeId| servers.iter().any(|server| server.id == id.to_string());
+        let is_in_raft = |id: NodeId| servers.iter().any(|server| server.id == id.to_string());
         let mut removed = Vec::new();
         let mut left_out = Vec::new();
         for member in &gossip.0 {
             if member.is_left_out {
                 left_out.push(member.name.clone());
-            } else if member.status == MemberStatus::Failed && !member.id.is_some_and(is_peer) {
+            } else if member.status == MemberStatus::Failed && !member.id.is_some_and(is_in_raft) {
                 removed.push(member.name.clone());
             }
         }
@@ -247,10 +251,11 @@ mod tests {
 
     #[test]
     fn problem_names_the_threshold_that_is_missed() {
-        let problem = |millis, lag| {
-            let overdue = Some(Duration::from_millis(millis));
+        let problem = |overdue_millis, lag| {
+            let overdue = Some(Duration::from_millis(overdue_millis));
             find_problem(&Autopilot::default(), MemberStatus::Alive, overdue, lag)
         };
+        // By default, a server may be 200 ms overdue and 250 entries behind.
         assert_eq!(problem(200, 250), None);
         assert!(problem(201, 0).unwrap().ends_with("LastContactThreshold (200ms)"));
         assert!(problem(0, 251).unwrap().ends_with("MaxTrailingLogs (250)"));

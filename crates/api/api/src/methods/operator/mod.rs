@@ -74,6 +74,7 @@ impl<M: LeaderCall> Write for OnLeader<M> {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<M::Reply, MethodError> {
         match server.call_leader(context, M::METHOD, || self.encode_request()).await? {
             Some(reply) => Ok(decode(&reply)?),
+            // This server is the leader.
             None => self.0.run(server, context).await,
         }
     }
@@ -95,7 +96,7 @@ impl Api {
 }
 
 impl Server {
-    /// Commits an operation while this server is the leader.
+    /// Commits an operation. Fails, rather than forwards it, if this server is not the leader.
     pub(super) async fn commit_cluster(
         &self,
         context: &RequestContext,
@@ -123,7 +124,8 @@ impl Server {
 struct GossipServers(Vec<tags::Server>);
 
 impl GossipServers {
-    /// Finds a server by ID. A renamed machine appears twice, and its live member is preferred.
+    /// Finds a server by ID. After a rename, gossip lists a server under both names, and the entry
+    /// that is alive is preferred.
     fn find(&self, id: ServerId) -> Option<&tags::Server> {
         let matching = self.0.iter().filter(|server| server.id.map(ServerId::from) == Some(id));
         matching.max_by_key(|server| server.status == MemberStatus::Alive)

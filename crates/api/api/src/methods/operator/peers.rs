@@ -118,6 +118,7 @@ impl Server {
             id == self.raft.id() || contacts.get(&id).is_some_and(|contact| contact.responsive)
         };
         let status = self.raft.status();
+        // The voters that would remain.
         let (alive, dead): (Vec<_>, Vec<_>) = status
             .servers
             .iter()
@@ -140,7 +141,9 @@ impl Server {
 }
 
 impl Api {
-    /// Returns why this agent should not leave: it is a voter, and the others would have no quorum.
+    /// Returns why this agent should not leave: it is a voter, and the other voters would have no
+    /// quorum. Returns `None` if it may leave, as a client agent or a cluster's only server always
+    /// may.
     pub async fn objection_to_leave(&self) -> Option<String> {
         let server = self.server().ok()?;
         let lan = &server.membership.as_ref()?.lan;

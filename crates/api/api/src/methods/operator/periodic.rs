@@ -1,5 +1,5 @@
-//! The periodic work of a server: autopilot's metrics, the switch to a new format, and the cleanup
-//! after an interrupted restore.
+//! The periodic work of a server: autopilot's metrics, the switch to the data format of a new
+//! release, and the cleanup after an interrupted restore.
 
 use std::time::Duration;
 
@@ -58,7 +58,8 @@ async fn run_once(server: &Server, metrics: &AutopilotMetrics) {
     let health = if is_leader { server.health() } else { ClusterHealth::default() };
     metrics.update(&health);
 
-    // Followers keep track of this too, so that an election does not restart the wait.
+    // This call also starts the wait before the switch to a new format. Followers make it too, so
+    // that an election does not restart the wait.
     let is_upgrade_due = server.time_until_finalized() == Some(Duration::ZERO);
     if !is_leader {
         return;

@@ -208,12 +208,14 @@ impl Api {
             }
         }
 
+        // The leader is asked twice: for the health and for the upgrade.
         let leader_calls = tokio::time::timeout(2 * TIMEOUT, self.summary_from_leader(context));
         let (from_leader, reports) = tokio::join!(leader_calls, join_all(calls));
         let Summary { health, upgrade, .. } = from_leader.unwrap_or_default();
         servers.extend(reports.into_iter().flatten());
 
-        // A server with the log of another cluster believes that it is a member.
+        // A server with the log of another cluster reports that it is a member, so also compare
+        // with the leader's list.
         if let Some(health) = &health {
             for report in &mut servers {
                 let is_known_to_leader = health.servers.iter().any(|peer| peer.name == report.name);
@@ -253,7 +255,9 @@ async fn fetch_report(
 
     match reply.and_then(|bytes| Ok(decode::<ServerReport>(&bytes)?)) {
         Ok(report) => {
-            // The server read its clock at some time between the two readings here.
+            // The server read its clock at some time between `sent` and `received`, so only the
+            // distance to that range is certain to be an offset. The wrapping subtraction makes it
+            // negative for a clock that is behind.
             let nearest_own_time = report.time.clamp(sent, received);
             let clock_offset = report.time.wrapping_sub(nearest_own_time).cast_signed();
             Some(ServerReport { clock_offset, ..report })

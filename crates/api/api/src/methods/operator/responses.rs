@@ -183,7 +183,7 @@ mod tests {
     fn server_state_has_every_field_of_its_health() {
         let health = ServerHealth {
             id: "u1".to_owned(),
-            status: 4,
+            status: herald_types::MemberStatus::Failed as u8,
             last_contact: 12_000_000,
             is_voter: true,
             problem: "it has failed".to_owned(),
@@ -211,6 +211,7 @@ mod tests {
             is_voter,
             ..ServerHealth::default()
         };
+        // A voter, the leader and a non-voter.
         let servers =
             vec![server("c", false, true), server("b", true, true), server("a", false, false)];
 
@@ -218,6 +219,7 @@ mod tests {
 
         assert_eq!(state.leader.as_deref(), Some("b"));
         assert_eq!(json!(state.voters), json!(["c", "b"]));
+        // The servers are ordered by ID, unlike the voters.
         let roles: Vec<&str> = state.servers.values().map(|entry| entry.role.as_str()).collect();
         assert_eq!(roles, ["non-voter", "leader", "voter"]);
         assert_sorted(&state);

@@ -1,7 +1,10 @@
 //! Switches the cluster to the data format of a new release.
 //!
-//! An upgraded server writes only what the previous release can read, until the format is raised. That
-//! happens on request, or `upgrade.finalize_after` after the last server was upgraded.
+//! Each type of operation in the Raft log has a number, its kind, and newer types have higher
+//! numbers. The format is the highest kind that servers may write.
+//!
+//! An upgraded server writes only what the previous release can read, until the format is raised.
+//! That happens on request, or `upgrade.finalize_after` after the last server was upgraded.
 //!
 //! **Invariant**: the format is raised only to one that every server in the Raft configuration is
 //! known to read, including the dead ones.
@@ -55,7 +58,7 @@ record! {
     }
 }
 
-/// Since when this server has seen that the format could be raised.
+/// When this server first saw that the format could be raised. `None` while it cannot be.
 #[derive(Default)]
 struct UpgradedSince(Mutex<Option<Instant>>);
 
@@ -148,8 +151,9 @@ impl Server {
         Ok(())
     }
 
-    /// Stores a format if the cluster has none. Such a cluster is new, whoever has bootstrapped it
-    /// and whenever, so it has no release to go back to.
+    /// Stores a format if the cluster has none. Only a new cluster has none, and it has no earlier
+    /// release to go back to. So it gets the latest format at once, unless one of its servers may
+    /// not read that.
     pub(crate) async fn initialize_format(&self) -> Result<(), MethodError> {
         if self.has_stored_format() {
             return Ok(());

@@ -86,8 +86,9 @@ impl Api {
     ) -> Result<T, MethodError> {
         // An execution is never a blocking query, so ignore the caller's `?index`.
         let context = &RequestContext { index: None, ..context.clone() };
-        // Forward the execution. If there is no route to the datacenter, this branch is taken too,
-        // because a cached result may still be available.
+        // Forward the execution unless this agent is a server of the requested datacenter. Do so
+        // even if there is no route to the datacenter, because a cached result may still be
+        // available.
         let Ok(Route::Local(server)) = self.route(context) else {
             let (response, meta) =
                 Box::pin(self.forward_execute(context, &encode(request))).await?;
@@ -104,7 +105,9 @@ impl Api {
         let query = query?;
 
         let can_fail_over = query.service.failover.has_targets();
-        // Even an empty result would confirm the query's name, and reveal that of its service.
+        // The query is hidden from a token that may read neither the query nor its service. Such a
+        // caller gets "not found" instead of an empty result, which would confirm the query's name
+        // and reveal the name of its service.
         let is_hidden = if permissions.may_observe(Resource::Service, &query.service.service) {
             false
         } else {
@@ -115,7 +118,8 @@ impl Api {
         let execution = Execution::new(&state, &query, request, self.datacenter(), permissions);
         let work = move |result: QueryResult<'_>| {
             if (can_fail_over || is_hidden) && result.nodes.is_empty() {
-                // Return the unused encoder, so that it can encode the result of the failover.
+                // This is no failure: `Err` hands back the unused encoder, so that it can encode
+                // the result of the failover.
                 return Err(encoder);
             }
             Ok(encoder(result, meta))
@@ -125,12 +129,14 @@ impl Api {
             Err(unused_encoder) => unused_encoder,
         };
         if !can_fail_over {
+            // The result is empty and the query is hidden.
             return Err(QueryLookupError::NotFound.into());
         }
 
         let remote_request = ExecuteRemoteRequest::new(query, request);
         let bytes = Box::pin(failover::fail_over(server, context, &remote_request, meta)).await?;
-        // The token may have other permissions in another datacenter.
+        // The token may be allowed to see instances in another datacenter, so a hidden query is
+        // "not found" only if the failover finds none either.
         if is_hidden && decode_response::<QueryResult<'_>>(&bytes)?.nodes.is_empty() {
             return Err(QueryLookupError::NotFound.into());
         }
@@ -200,6 +206,7 @@ async fn encode_forwarded<T: Send + 'static>(
     encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
 ) -> Result<T, MethodError> {
     let rows = bytes.len() / TYPICAL_ROW_BYTES;
+    // The response counts towards the limiter's backlog until it has been encoded.
     let _reservation = limiter.reserve(bytes.len())?;
     let work = move || Ok(encoder(decode_response(&bytes)?, meta));
     limiter.run_sized(rows, work).await?
@@ -229,6 +236,7 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     let permissions = api.query_permissions(&context, Some(&request.query)).await?;
     request.query.validate_size().map_err(MethodError::invalid)?;
 
+    // An execution is never a blocking query, so the call below only ensures the consistency.
     context.index = None;
     let read = api.server()?.blocking_query(&context, &[]).await;
     let (state, meta) = read.map_err(MethodError::from)?;
@@ -342,7 +350,8 @@ impl Execution {
         let sorted =
             selection.sort_by_distance(state, permissions, instances.into_iter(), |(node, _)| node);
         let mut instances: Vec<_> = sorted.collect();
-        // A node is nearest to itself, even before it has a coordinate.
+        // Move the instances on the `near` node to the front (`false` sorts first). A node is
+        // nearest to itself, even before it has a coordinate.
         instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
         // Truncate last, so that the nearest instances remain.
         instances.truncate(self.limit.unwrap_or(usize::MAX));

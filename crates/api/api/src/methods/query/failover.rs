@@ -77,6 +77,7 @@ fn destinations<'a>(
     failover: &QueryFailover<'a>,
     remote_datacenters: &[Datacenter],
 ) -> Vec<Destination<'a>> {
+    // A negative count means none.
     let nearest_count = failover.nearest.try_into().unwrap_or(0);
     let nearest =
         remote_datacenters.iter().take(nearest_count).cloned().map(Destination::Datacenter);
@@ -121,7 +122,7 @@ async fn execute_remote(
     }
     let bytes = response?;
 
-    // Read only the length; the rows are passed on without being decoded.
+    // Read only the number of rows; the rows are passed on without being decoded.
     let mut reader = response_field(&bytes, "Nodes")?;
     let row_count = reader.array().map_err(DecodeError::from)?;
     Ok((row_count > 0).then_some(bytes))

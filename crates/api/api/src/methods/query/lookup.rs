@@ -11,6 +11,7 @@ use crate::{MethodError, Permission, Resource};
 /// Finds a query by ID, or else by name.
 pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryLookupError> {
     match state.queries.find(name) {
+        // A template is rendered from the name that it is called by, so its ID is not enough.
         Some(row) if row.value.content.is_template => Err(QueryLookupError::TemplateById),
         Some(row) => Ok(row),
         // The empty name would match the catch-all template, the one whose own name is empty.
@@ -32,7 +33,8 @@ pub(super) fn resolve<'a>(
     Ok(query)
 }
 
-/// Returns the permission to read a query. Anyone who knows its ID may read an unnamed query.
+/// Returns the permission to read a query, or `None` for an unnamed query, which anyone who knows
+/// its ID may read.
 pub(super) fn read_permission(row: &QueryRow) -> Option<Permission<'_>> {
     let query = &row.value.content;
     query.is_named().then(|| Resource::Query.read(&query.name).stored())

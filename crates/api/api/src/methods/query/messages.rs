@@ -24,7 +24,8 @@ record! {
     /// The instances that a query selected, in order.
     QueryResult<'a> {
         "Service" service: Text<'a>,
-        // Never nil, or Consul agents would return `null`.
+        // Not an `Option`, unlike other lists: no rows must be encoded as an empty list. For nil,
+        // Consul agents would return `null` to their HTTP clients.
         "Nodes" nodes: Vec<CheckServiceNode<'a>>,
         "DNS" dns: QueryDns<'a>,
         "Datacenter" datacenter: Text<'a>,

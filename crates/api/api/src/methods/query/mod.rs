@@ -115,7 +115,6 @@ impl Write for Apply {
     /// Requires write permission on both the old and the new name. For an unnamed query with a
     /// session, requires `session` write permission on that session's node instead.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
-        // A row's value is a pair: the query, and the Raft index at which it was created.
         let old_query = state.queries.find(self.id()).map(|row| &row.value.content);
         let mut required = Vec::new();
         if let Some(query) = old_query {
@@ -288,7 +287,8 @@ impl Read for Explain {
 
     fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
         let needed = read_permission(lookup::find(state, &self.0)?);
-        // Unlike an ID, a name can be guessed, so a refusal would confirm it.
+        // Answer "not found" rather than refuse. Unlike an ID, a name can be guessed, and a refusal
+        // would confirm the guess.
         if needed.is_some_and(|needed| !permissions.allows(needed)) {
             return Err(QueryLookupError::NotFound.into());
         }
@@ -305,6 +305,7 @@ impl Read for Explain {
         _: &'a Datacenter,
         _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
+        // If the query cannot be resolved, there is no row.
         lookup::resolve(state, &self.0, &PatternCache::default()).into_iter()
     }
 }

@@ -1,8 +1,9 @@
 //! Keeps one rejected entry from stopping the sync of a Consul agent.
 //!
-//! A Consul agent skips an entry that is refused for lack of permission. At any other error it abandons the
-//! whole sync, so its failing checks would never reach the catalog. herald rejects entries that Consul's servers
-//! accept, so it words those rejections as refusals.
+//! A Consul agent skips an entry that is refused for lack of permission. At any other error it
+//! abandons the whole sync, so its failing checks would never reach the catalog. herald rejects
+//! some entries that Consul's servers accept. Towards a Consul agent, it therefore words such a
+//! rejection as a lack of permission.
 //!
 //! Source: observed with Consul 1.8.7.
 
@@ -25,6 +26,7 @@ async fn serve(service: &RpcService, call: Call<'_>) -> CallResult {
     serve_write::<Register>(service, call, move |error| reword(service, call, error)).await
 }
 
+/// Turns a lasting rejection of a Consul agent's entry into a lack of permission.
 fn reword(service: &RpcService, call: Call<'_>, error: MethodError) -> MethodError {
     if is_lasting(&error) && is_for_a_consul_agent(service, call) {
         let refusal = AccessDenied::Refused(error.to_string());
@@ -39,6 +41,7 @@ fn is_lasting(error: &MethodError) -> bool {
 }
 
 fn is_for_a_consul_agent(service: &RpcService, call: Call<'_>) -> bool {
+    // Only the field `Node` is needed, which a registration shares with this smaller request.
     let Ok(request) = decode::<NodeRequest<'_>>(call) else {
         return false;
     };

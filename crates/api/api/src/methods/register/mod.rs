@@ -64,7 +64,8 @@ impl Write for Register {
         encode(&RegisterRequest::new(&self.registration))
     }
 
-    /// Consul's servers before 1.22 ignore `Ports` and need `Port`. Later ones refuse the two together.
+    /// Leaves out `Port` if the server has refused it beside `Ports`. The first attempt has both,
+    /// because Consul's servers before 1.22 ignore `Ports` and need `Port`.
     fn encode_alternative(&self, error: &MethodError) -> Option<Vec<u8>> {
         if !error.is_port_with_ports() {
             return None;
@@ -92,16 +93,20 @@ impl Write for Register {
 
         // Only with ACLs does a write have an author.
         if context.author.is_some() {
-            // The node may have been removed while the claim waited, and other permissions be needed now.
+            // Authorize again: the node may have been removed while `claim_node` waited, and
+            // creating it needs other permissions.
             let state = server.reader.state();
             let needed = register_permissions(&registration, &state);
             server.authorize(context, &needed).await?;
-            // Any reader can send a registration that changes nothing, so it must not reach the Raft log.
+            // A registration that changes nothing needs only read permissions. Keep it out of the
+            // Raft log, which any reader could otherwise fill.
             if !needed.iter().any(Permission::is_write) {
                 return Ok(());
             }
-            // If the node is removed before this is applied, it is created again. That must not be with the
-            // caller's fields, for which nothing was required: another node's ID would rename that node.
+            // With `SkipNodeUpdate`, the node's fields in the request were not authorized. Yet if
+            // the node is removed before the command is applied, the store creates it from them,
+            // and the ID of another node would rename that node. So replace them with the stored
+            // fields.
             if registration.skip_node_update
                 && let Some(entry) = state.catalog.node(&registration.node.name)
             {
@@ -139,7 +144,8 @@ pub struct Deregister {
 }
 
 impl Deregister {
-    /// Creates a deregistration. If a node ID is given, it applies only while the node has that ID.
+    /// Creates a deregistration. With a `node_id`, the deregistration applies only while the node
+    /// has that ID.
     pub fn with_owner(node_id: Option<NodeId>, target: Deregistration) -> Self {
         Self { target, node_id, by_agent: node_id.is_some() }
     }
@@ -189,8 +195,10 @@ impl Write for Deregister {
 
 /// Returns the permissions needed for everything that a registration writes or replaces.
 ///
-/// A refusal names the first missing permission. So those that the request alone determines come first,
-/// and the others are worded so that a hidden entry is refused like a missing one.
+/// A refusal names the first missing permission, and must not reveal an entry that the caller may
+/// not read. So the permissions that follow from the request alone come first. Those whose names
+/// come from the catalog are marked with `stored` or `stored_on`, which makes a refusal omit a
+/// hidden name.
 pub(crate) fn register_permissions<'a>(
     registration: &'a Registration,
     state: &'a State,
@@ -207,15 +215,18 @@ pub(crate) fn register_permissions<'a>(
     if let Some(entry) = node_entry
         && leaves_node_unchanged(registration, entry)
     {
-        // Success would confirm a guess of the node's fields or, without anything to write, of its name.
+        // The node is not written, but success would confirm that the caller has guessed its
+        // fields, so require permission to read it. With `SkipNodeUpdate` the fields are ignored,
+        // but a request without anything to write would still confirm the node's name.
         if !registration.skip_node_update || (service.is_none() && registration.checks.is_empty()) {
             let read = Resource::Node.read(entry.node.name.as_str());
             permissions.push(read.stored_on(node.name.as_str()));
         }
     } else {
-        // A missing node is created even with `SkipNodeUpdate`.
+        // The node is changed or missing. A missing node is created even with `SkipNodeUpdate`.
         permissions.push(Resource::Node.write(node.name.as_str()));
-        // Rules distinguish spellings that the catalog takes to be the same name.
+        // Rules distinguish upper and lower case, but the catalog does not. So the stored spelling
+        // of the name needs the permission too.
         if let Some(entry) = node_entry {
             permissions.push(write_permission(entry, None).stored());
         }
@@ -226,6 +237,7 @@ pub(crate) fn register_permissions<'a>(
         }
     }
 
+    // The service's name may be stored in another spelling too.
     if let Some(existing) = service.and_then(|service| state.catalog.service(&service.name)) {
         permissions.push(Resource::Service.write(existing.name.as_str()).stored());
     }
@@ -261,15 +273,18 @@ fn add_check_permissions<'a>(
     node_entry: &'a NodeEntry,
 ) {
     let replaced_check = node_entry.check(&check.id).map(|entry| &entry.check);
-    // A token that may write the node may remove this check, so it may also update it. An agent
-    // relies on that after the token of the check's service has been deleted.
+    // Permission to write the node is enough for two changes to the check of an instance. The first
+    // is an update, because such a token could remove the check anyway. An agent relies on that
+    // after the token of the check's service has been deleted.
     let is_update = replaced_check.is_some_and(|old| old.service_id == check.service_id);
-    // It may remove the instance too, so it may also take that out of service.
+    // The second is a new maintenance check, which takes the instance out of service. Such a token
+    // could remove the instance anyway.
     let is_maintenance =
         replaced_check.is_none() && check.is_maintenance() && check.status == Status::Critical;
 
     let new_instance_id = registration.service.as_ref().map(|service| &service.id);
-    // A check needs permission on both its old and its new owner.
+    // A check needs permission on both its old and its new owner, which is an instance or else the
+    // node.
     for version in replaced_check.into_iter().chain([check]) {
         let owner = version.service_id.as_ref();
         // The service being registered is already covered.
@@ -284,8 +299,9 @@ fn add_check_permissions<'a>(
     }
 }
 
-/// Returns the permissions needed for checks of the type `session`, whose status reveals whether the
-/// node has a session of some name. `stored` is that node in the catalog.
+/// Returns the permissions needed to register a check of the type `session`. The status of such a
+/// check reveals whether the node has a session with a given name. `stored` is the node as the
+/// catalog has it.
 fn session_permissions<'a>(
     registration: &'a Registration,
     stored: Option<&'a Node>,
@@ -295,7 +311,7 @@ fn session_permissions<'a>(
         return Vec::new();
     }
     let mut permissions = vec![Resource::Session.read(registration.node.name.as_str())];
-    // Rules distinguish spellings that the catalog takes to be the same name.
+    // As in `register_permissions`, the stored spelling of the name needs the permission too.
     if let Some(node) = stored {
         permissions.push(Resource::Session.read(node.name.as_str()).stored());
     }
@@ -368,7 +384,8 @@ async fn commit(
     let Err(error) = server.commit(context, operations).await else {
         return Ok(());
     };
-    // The store's error has the owner's ID, which not every caller may read.
+    // The store's error has the ID of the agent that owns the name. Not every caller may read that
+    // ID, so build the error again for this caller.
     if let MethodError::Rejected(StoreError::Catalog(CatalogError::NodeNameTaken { name, .. })) =
         &error
         && let Ok(node) = name.parse()
@@ -378,8 +395,8 @@ async fn commit(
     Err(error)
 }
 
-/// Returns the error that another agent has the name `node`. It has the ID of that agent if the caller
-/// may read the node.
+/// Returns the error that another agent has the name `node`. The error includes that agent's ID
+/// only if the caller may read the node.
 fn name_taken(server: &Server, context: &RequestContext, node: &NodeName) -> MethodError {
     let permissions = server.try_authorize(context, &[]);
     let catalog = server.reader.catalog();

@@ -41,8 +41,11 @@ impl Remove {
             .collect()
     }
 
-    /// Returns the instances that the caller may read. If there are none, returns the hidden one that it may
-    /// remove, provided that there is exactly one. An error about several would count and name their nodes.
+    /// Returns the matching instances that the caller may read.
+    ///
+    /// If there are none, but the caller may remove exactly one instance that it may not read,
+    /// returns that instance. Several such instances are not returned, because the error for an
+    /// ambiguous ID would count them and name their nodes.
     fn find_for<'a>(&self, permissions: &Permissions, state: &'a State) -> Vec<&'a Instance> {
         let (readable, mut hidden): (Vec<_>, Vec<_>) =
             self.find(state).into_iter().partition(|instance| would_read(permissions, instance));
@@ -74,8 +77,8 @@ impl Remove {
     }
 }
 
-/// Returns whether the caller may read `instance`. A removal does not depend on these permissions, so
-/// a dry run must not record them.
+/// Returns whether the caller may read `instance`. A removal does not require these permissions, so
+/// this uses `would_allow`, which a dry run of ACLs does not record.
 fn would_read(permissions: &Permissions, instance: &Instance) -> bool {
     permissions.would_allow(Resource::Node.read(instance.node.as_str()))
         && permissions.would_allow(Resource::Service.read(instance.service.name.as_str()))
@@ -119,6 +122,8 @@ impl Write for Remove {
         let permissions = server.authorize(context, &[]).await?;
         let state = server.reader.state();
         let found = self.find_for(&permissions, &state);
+        // Only a caller that may read everything learns that no instance exists; others are
+        // refused. Several instances are all readable, so that error needs no further permission.
         let needed = match found[..] {
             [] => read_whole_catalog(),
             [instance] => vec![removal_permission(instance)],
@@ -139,6 +144,7 @@ impl Write for Remove {
         let operation =
             cluster::Operation::Remove(instance.node.clone(), instance.service.id.clone());
         server.commit(context, vec![operation]).await?;
+        // Do not reveal the name of a hidden node; repeat the name from the request.
         if !permissions.would_allow(Resource::Node.read(instance.node.as_str())) {
             return Ok(self.node);
         }
@@ -157,7 +163,8 @@ mod tests {
     const WRITE_WEB: &str = r#"service "web" { policy = "write" }"#;
     const READ_WEB: &str = r#"service "web" { policy = "read" }"#;
 
-    /// Returns the nodes on which a token with `rules` finds `web`, which the nodes `a` and `b` have.
+    /// Registers the instance `web` on the nodes `a` and `b`, and returns the nodes on which a
+    /// token with `rules` finds it. An empty `node` searches all nodes.
     async fn nodes_found(node: &str, rules: &[&str]) -> Vec<String> {
         let fixture = Fixture::new().await.with_acls();
         for name in ["a", "b"] {

@@ -1,6 +1,7 @@
 //! Keeps callers from changing what DNS says about the servers.
 //!
-//! The leader and a server's own agent write to the catalog directly, so this does not limit them.
+//! The leader and a server's own agent write to the catalog directly, so this module does not limit
+//! them.
 
 use herald_store::catalog::{Catalog, NodeEntry, Registration};
 use herald_types::{SERVERS_SERVICE, ServiceId, Status};
@@ -23,7 +24,8 @@ pub(crate) fn reject_server_changes(
 ) -> Result<(), ManagedByServers> {
     let node = &registration.node;
     let by_name = catalog.node(&node.name);
-    // A missing node is created even with `SkipNodeUpdate`, and a known ID then renames another one.
+    // A missing node is created even with `SkipNodeUpdate`. If the registration has the ID of
+    // another node, that node is renamed instead.
     let writes_node = by_name.is_none() || !registration.skip_node_update;
     let mut targets = Vec::from_iter(by_name);
     if writes_node {
@@ -46,8 +48,8 @@ pub(crate) fn reject_server_changes(
     Ok(())
 }
 
-/// Returns whether `entry` is the node of a live server. The node of a dead server is in no answer, and
-/// another machine may take it over.
+/// Returns whether `entry` is the node of a live server. The node of a dead server needs no
+/// protection: it is in no DNS answer, and another machine may take it over.
 fn is_live_server(entry: &NodeEntry) -> bool {
     let is_server = entry.instances().any(|instance| instance.service.name.is_servers());
     let is_dead = entry
@@ -56,6 +58,7 @@ fn is_live_server(entry: &NodeEntry) -> bool {
     is_server && !is_dead
 }
 
+/// Returns whether `id` is that of a server's own instance of the service `consul`.
 fn is_servers_id(id: &ServiceId) -> bool {
     id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE)
 }
@@ -105,6 +108,7 @@ mod tests {
         server
     }
 
+    /// Returns whether `registration` is allowed in a catalog that has only `existing`.
     fn is_allowed_after(existing: Registration, registration: &Registration) -> bool {
         let (mut writer, reader) = open_server();
         let command = Command::new(1, [Operation::from(existing)]);

@@ -188,6 +188,7 @@ async fn fields_from_newer_agents_round_trip_and_reregistration_is_a_no_op() {
         let sent: RegisterRequest<'_> = from_msgpack(&registration);
 
         let mut indexes = Vec::new();
+        // Register twice. Each round adds the index of the service list and that of the check list.
         for _ in 0..2 {
             let response = fixture.call("Catalog.Register", &registration).await;
             assert!(response.is_ok(), "{response:?}");

@@ -71,7 +71,8 @@ impl Write for Apply {
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         match &self.operation {
             Some(Operation::Create(session)) => {
-                // Rules distinguish spellings that the catalog takes to be the same name.
+                // The catalog ignores the case of a name, but rules do not, so the stored spelling
+                // needs the permission too.
                 let mut needed = vec![Resource::Session.write(session.node.as_str())];
                 if let Some(entry) = state.catalog.node(&session.node) {
                     needed.push(Resource::Session.write(entry.node.name.as_str()).stored());
@@ -99,18 +100,20 @@ impl Write for Apply {
 
         // Only with ACLs does a write have an author.
         let has_acls = context.author.is_some();
-        // Destroying an unknown session needs no permission, so make sure that it is not merely
-        // unknown to this server.
+        // Destroying an unknown session needs no permission. So catch up with the leader first, in
+        // case the session is unknown only to this server.
         if has_acls && self.required_permissions(&server.reader.state()).is_empty() {
             server.ensure_consistency(Consistency::Default).await?;
         }
         if has_acls && matches!(self.operation, Some(Operation::Invalidate(_))) {
             let state = server.reader.state();
             let needed = self.required_permissions(&state);
-            // Anyone can destroy an unknown session, so that must not reach the Raft log.
+            // The session is still unknown. Anyone can send such a request, so keep it out of the
+            // Raft log.
             if needed.is_empty() {
                 return Ok(id);
             }
+            // Authorize again, because the session may have become known only now.
             server.authorize(context, &needed).await?;
         }
 
@@ -187,7 +190,8 @@ impl Write for Renew {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
         let context = RequestContext { deadline: Some(RENEW_TIMEOUT), ..context.clone() };
         let call = || server.call_leader(&context, Self::METHOD, || self.encode_request());
-        // The leader may have just died, and renewing twice is harmless.
+        // Retry once if the call did not get through. The leader may have just died, and renewing
+        // twice is harmless.
         let response = match call().await {
             Err(error @ MethodError::Remote(_)) if !error.is_rejection() => call().await,
             response => response,
@@ -276,6 +280,7 @@ impl Write for TimeLeft {
             return Ok(Encoded(response));
         }
 
+        // Either this server is the leader, or the list is empty.
         let remaining = timers::with_timers(server, |timers| {
             running_timers
                 .into_iter()
@@ -337,6 +342,8 @@ impl Read for Get {
     }
 
     fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        // The session could belong to any node. Unless the caller may read them all, use the index
+        // of all sessions, which does not show whether this one exists.
         let is_visible = permissions.would_allow(Resource::Session.read_all());
         (!is_visible).then(|| vec![Sessions::scope_of(None).into()])
     }
@@ -395,7 +402,8 @@ impl Read for List {
     }
 }
 
-/// Lists the sessions of a node, ordered by ID.
+/// Lists the sessions of a node, ordered by ID. The field is `None` if the requested node name is
+/// invalid.
 #[derive(Debug)]
 pub struct NodeSessions(Option<NodeName>);
 

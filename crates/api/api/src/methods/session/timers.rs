@@ -46,7 +46,7 @@ pub(super) struct Timer {
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     term: u64,
-    /// The index of the last restore.
+    /// The Raft index at which a snapshot was last restored.
     restored_at: Index,
     deadlines: HashMap<Timer, Instant>,
 }
@@ -79,8 +79,8 @@ pub(super) fn with_timers<T>(server: &Server, work: impl FnOnce(&mut Timers) -> 
     let restored_at = server.reader.peek(|state| state.cluster.restored_at());
     let term = server.raft.status().term;
     if timers.term != term || timers.restored_at != restored_at {
-        // Another server may have been the leader in between, and accepted renewals. After a
-        // restore, an index may denote another session.
+        // Restart all timers. In a new term, another server may have been the leader in between,
+        // and accepted renewals. After a restore, a timer's index may denote another session.
         *timers = Timers { term, restored_at, deadlines: HashMap::new() };
     }
     work(&mut timers)
@@ -105,7 +105,8 @@ impl Timers {
         is_running
     }
 
-    /// Syncs the timers with the sessions and lock-delays in `state`.
+    /// Syncs the timers with the sessions and lock-delays in `state`, and returns the commands for
+    /// those that are due.
     fn scan(&mut self, state: &State) -> Scan {
         let now = clock::now();
         // Rebuild the map, which drops the timers of entries that no longer exist.
@@ -206,6 +207,7 @@ async fn run_expiry_loop(server: &Server, expired: &Counter) {
             continue;
         }
 
+        // Without a deadline, the last branch is disabled, and `started` is only a placeholder.
         tokio::select! {
             () = session_watcher.changed() => {}
             () = delay_watcher.changed() => {}

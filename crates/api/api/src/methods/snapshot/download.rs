@@ -28,6 +28,8 @@ pub(super) fn checked(archive: Archive) -> Archive {
     Box::new(StreamReader::new(Box::pin(pieces)))
 }
 
+/// Reads the next piece, and hands back the reader and the check for the one after it. Returns
+/// `None` at the end of a complete archive.
 async fn next_piece(
     mut archive: Archive,
     mut check: CompletenessCheck,
@@ -71,6 +73,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silent_server_ends_the_download() {
+        // The server's end stays open, so the download sees silence rather than an end.
         let (_server, connection) = tokio::io::duplex(1);
         let error = checked(Box::new(connection)).read_u8().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

@@ -1,9 +1,9 @@
 //! Saves and restores snapshots, for HTTP and for snapshot connections on the server port.
 //!
-//! Any server saves from its own state, on a thread of its own. Only the leader restores: it verifies
-//! the whole archive, commits the encoded state in chunks, and then commits the one operation at which
-//! every server switches to it. Chunks that an interrupted restore leaves behind have no effect, and
-//! the leader discards them.
+//! Any server saves from its own state, on a dedicated thread. Only the leader restores. It
+//! verifies the whole archive, stages the encoded state by committing it in chunks, and then
+//! commits one operation at which every server switches to that state. Chunks that an interrupted
+//! restore leaves behind have no effect, and the leader discards them.
 //!
 //! **Invariant**: nothing of an archive enters the log before every record has been decoded.
 
@@ -52,6 +52,7 @@ const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 struct Transfers {
     #[default(Arc::new(Semaphore::new(MAX_SAVES)))]
     saves: Arc<Semaphore>,
+    /// Held during a restore, so that only one runs at a time.
     restore: Mutex<()>,
 }
 
@@ -127,7 +128,8 @@ impl Api {
             return forward(peers, Some(leader), context, RESTORE, upload).await.map(drop);
         }
 
-        // Note the author now, because the restore may delete the token.
+        // Note the caller's accessor ID for the audit log now, because the restore may delete the
+        // token.
         let mut context = context.clone();
         let result = match server.authorize(&context, &permissions()).await {
             Ok(permissions) => {
@@ -183,16 +185,16 @@ impl Server {
         let state = self.reader.state();
         let term = self.raft.status().term;
         let index = state.latest_index().max(Index(1));
-        let (input, output) = duplex(PIPE_BYTES);
-        let blocking_input = SyncIoBridge::new(input);
+        let (write_end, read_end) = duplex(PIPE_BYTES);
+        let blocking_writer = SyncIoBridge::new(write_end);
         let saving = archive::spawn(move || {
             // Writing fails only if the caller has gone.
-            drop(archive::write(&state, term, blocking_input));
+            drop(archive::write(&state, term, blocking_writer));
             drop(permit);
         });
         // The thread runs on without being awaited.
         drop(saving.map_err(internal)?);
-        Ok((ReadMeta { index, ..meta }, Box::new(output)))
+        Ok((ReadMeta { index, ..meta }, Box::new(read_end)))
     }
 
     async fn restore(
@@ -204,7 +206,8 @@ impl Server {
         let busy = |_| MethodError::TooMany("another snapshot is being restored".to_owned());
         let _exclusive = transfers.restore.try_lock().map_err(busy)?;
 
-        // An encoded state is smaller than it is in memory, so anything larger could not be held.
+        // A state takes more bytes in memory than encoded. So if even its encoding exceeds this
+        // server's capacity, the state cannot fit.
         let max_bytes =
             self.capacity.total_bytes().unwrap_or(u64::MAX).min(archive::MAX_STATE_BYTES);
         let VerifiedArchive { contents, needed_format, is_converted } =
@@ -214,7 +217,8 @@ impl Server {
         let previous_restore = self.reader.peek(|state| state.cluster.restored_at());
         let leader_context = RequestContext { leader_only: true, ..context.clone() };
         let StagedUpload { id, chunk_count } = self.stage(&leader_context, &contents.state).await?;
-        // The log has a copy now, and the new state is about to need the memory.
+        // Free the encoded state. The log has a copy now, and decoding the new state is about to
+        // need the memory.
         let Contents { meta, state } = contents;
         drop(state);
 
@@ -225,7 +229,8 @@ impl Server {
             Operation::Restore(id, chunk_count)
         };
         if let Err(error) = self.commit_cluster(context, operation).await {
-            // Applying a large state can take longer than a write may. The log has the entry by then.
+            // Applying a large state can take longer than the deadline of a write. The log has the
+            // operation by then, so wait for its outcome rather than fail.
             let has_timed_out =
                 matches!(error, MethodError::Propose(ProposeError::Deadline { .. }));
             if !has_timed_out || !self.wait_for_restore(previous_restore).await {
@@ -254,12 +259,14 @@ impl Server {
         false
     }
 
-    /// Fails unless every server can read a state of the format `needed`. The chunks of a state are
-    /// opaque, so `commit` cannot tell.
+    /// Fails unless every server can read a state of the format `needed`. `commit` checks the
+    /// format of other operations, but cannot look into the chunks of a state.
     async fn require_format(&self, needed: u16) -> Result<(), MethodError> {
-        // A restore or an import is often the first thing that a new cluster is asked for.
+        // A restore or an import is often a new cluster's first request, so the cluster may not
+        // have a format yet.
         self.initialize_format().await?;
         let format = self.reader.peek(|state| state.cluster.format_kind());
+        // The operations that stage the chunks need `cluster::KIND` themselves.
         if format < needed.max(cluster::KIND) {
             return Err(MethodError::FormatPending(format));
         }
@@ -290,7 +297,8 @@ impl Server {
     /// Discards the chunks of a restore that is no longer in progress. Call this on the leader.
     pub(super) async fn discard_staged(&self) {
         let transfers = self.unreplicated_state::<Transfers>();
-        // Any server may be the one that imports.
+        // An import from Consul stages chunks too. It can run on any server, so the phase shows it
+        // rather than this server's lock.
         if self.reader.peek(|state| state.cluster.is_staging())
             && self.reader.phase() != Phase::Importing
             && let Ok(_exclusive) = transfers.restore.try_lock()
@@ -318,17 +326,18 @@ async fn receive(
     max_bytes: u64,
     convert: fn(&Contents) -> Result<State, ArchiveError>,
 ) -> Result<VerifiedArchive, MethodError> {
-    let (mut input, output) = duplex(PIPE_BYTES);
-    let blocking_output = SyncIoBridge::new(output);
-    let spawned = archive::spawn(move || verify(blocking_output, max_bytes, convert));
+    let (mut write_end, read_end) = duplex(PIPE_BYTES);
+    let blocking_reader = SyncIoBridge::new(read_end);
+    let spawned = archive::spawn(move || verify(blocking_reader, max_bytes, convert));
     let mut verifying = pin!(spawned.map_err(internal)?);
 
     // If the upload fails, the pipe closes, and the thread reports an archive that ends early.
-    let copying = async move { herald_rpc::copy(upload, &mut input).await };
+    let copying = async move { herald_rpc::copy(upload, &mut write_end).await };
     let joined = tokio::select! {
         result = &mut verifying => result,
         _ = copying => verifying.await,
     };
+    // The outer error is a failure of the thread, and the inner one an unusable archive.
     let verified = joined.map_err(internal)?;
     verified.map_err(internal)
 }
@@ -356,7 +365,7 @@ fn verify(
     }
 }
 
-/// Returns an error with status 500, with which Consul answers an unusable archive.
+/// Returns an error with the HTTP status 500, which is Consul's status for an unusable archive.
 fn internal(error: impl std::fmt::Display) -> MethodError {
     MethodError::InvalidAs500(error.to_string())
 }
@@ -380,7 +389,8 @@ async fn forward(
         return Ok((reply.meta.into(), archive));
     }
     match MethodError::from_server(&reply.error) {
-        // Unlike other calls, these report the server's message without a prefix.
+        // Unlike other forwarded calls, a snapshot operation reports the server's message without a
+        // prefix.
         MethodError::Remote(RemoteError::Failed(_)) => Err(internal(reply.error)),
         error => Err(error),
     }

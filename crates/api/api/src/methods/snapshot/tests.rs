@@ -71,6 +71,7 @@ async fn state_with_an_agent_ca_is_not_imported_into_an_older_format() {
     let state = source.service.api.server().unwrap().reader.state();
     let mut encoded = Vec::new();
     snapshot::write(&state, &mut encoded).unwrap();
+    // This format has imports, but no CA.
     let older = cluster::Format { kind: cluster::KIND_RESTART, release: "test".into() };
     let target = with_operation(Operation::SetFormat(older)).await;
 

@@ -74,12 +74,14 @@ async fn invalid_service_name_returns_no_rows() {
     let response = fixture.call("Health.ServiceNodes", &request).await.unwrap();
     let reply = from_msgpack::<CheckServiceNodesReply<'_>>(&response);
     assert_eq!(reply.nodes, None);
+    // 1 is the index of an empty catalog.
     assert_eq!(reply.meta.index, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn timed_out_query_returns_the_same_index() {
     let fixture = Fixture::new().await;
+    // The catalog is empty and stays at the index 1, so the query blocks until its timeout.
     let mut request = request("nothing", 1);
     // Use a stale read. Other reads wait for another thread, and the paused clock would jump ahead
     // during that wait.

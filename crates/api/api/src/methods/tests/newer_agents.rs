@@ -175,6 +175,7 @@ async fn filter_on_the_service_list_selects_matching_instances_and_their_tags() 
         tags.sort_unstable();
         assert_eq!(tags, expected, "{filter}");
     }
+    // A filter with an unknown selector is an error.
     let body = crate::methods::fixture::to_msgpack(&request("Nobody == x"));
     let result = fixture.call("Catalog.ListServices", &body).await;
     assert!(matches!(result, Err(ServiceError::Method(_))), "{result:?}");

@@ -12,6 +12,8 @@ use crate::wire;
 
 /// The length of a UUID as text.
 const ID_BYTES: usize = 36;
+/// The sequence number of the first call in the agent's recording that finds its query deleted.
+const FIRST_CALL_AFTER_DELETION: u64 = 204;
 
 /// Calls `method` in the fixture's datacenter, with the request and the response as JSON.
 pub(super) async fn call(
@@ -78,7 +80,7 @@ async fn responses_match_the_recordings() {
             }
             register_rows(&fixture, &value(&recorded.response)).await;
             // The agent's recording is missing the call that deletes this query.
-            if recorded.sequence == 204 {
+            if recorded.sequence == FIRST_CALL_AFTER_DELETION {
                 let delete = json!({"Op": "delete", "Query": {"ID": own_id}});
                 call(&fixture, "PreparedQuery.Apply", delete).await.unwrap();
             }
@@ -115,7 +117,8 @@ async fn with_query(token: &str) -> (Fixture, Value) {
     (fixture, id.unwrap())
 }
 
-/// As `with_query`, with ACLs. The secret of each token is the list of its permissions.
+/// As `with_query`, with ACLs. The secret of each token is the list of its permissions, such as
+/// `query:read`. The token `none` has no permission, and `root` has all.
 async fn with_query_and_acl(token: &str) -> (Fixture, Value) {
     let (fixture, id) = with_query(token).await;
     let fixture = fixture.with_acls();
@@ -143,8 +146,8 @@ async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
 #[tokio::test]
 async fn readers_see_a_query_but_only_management_sees_its_token() {
     let (fixture, id) = with_query_and_acl("secret").await;
-    // Each method, with the position of the token in its response, and the outcome for a caller
-    // without any permission.
+    // Each method, with the JSON pointer to the query's token in its response, and the outcome for
+    // a caller without any permission. `Ok(None)` is a response without the query.
     for (method, token_pointer, without_permission) in [
         ("PreparedQuery.List", "/Queries/0/Token", Ok(None)),
         (
@@ -193,8 +196,10 @@ async fn query_token_replaces_the_callers_token() {
     let request = json!({"QueryIDOrName": "q", "Token": "node:read"});
     let hidden = call(&fixture, "PreparedQuery.Execute", request).await;
     assert!(hidden.unwrap_err().to_string().ends_with("Query not found"));
+    // This token may know of the service, so it gets a result, but may read none of the nodes.
     assert!(nodes(&fixture, "service:read").await.is_empty());
 
+    // With a token stored in the query, even an anonymous caller sees the instances.
     let (fixture, _) = with_query_and_acl("node:read service:read").await;
     assert_eq!(nodes(&fixture, "").await, ["a", "b"]);
 }

@@ -148,6 +148,8 @@ const NAMES: &[&str] = &[
 fn scalar() -> impl Strategy<Value = Vec<u8>> {
     let text = prop_oneof![any::<String>().prop_map(String::into_bytes), vec(any::<u8>(), 0..9)];
     prop_oneof![
+        // The first byte is the msgpack type: 0xc0 is nil, 0xc2 and 0xc3 are false and true, 0xd3
+        // is an i64, 0xcf a u64 and 0xcb an f64. A small number is its own byte.
         Just(vec![0xc0]),
         any::<bool>().prop_map(|flag| vec![if flag { 0xc3 } else { 0xc2 }]),
         any::<i64>().prop_map(|signed| [&[0xd3][..], &signed.to_be_bytes()].concat()),
@@ -164,6 +166,7 @@ fn scalar() -> impl Strategy<Value = Vec<u8>> {
 
 /// Generates a value whose maps use real field names.
 fn value() -> impl Strategy<Value = Vec<u8>> {
+    // At most 4 levels, about 48 values in all, and about 6 in each list or map.
     scalar().prop_recursive(4, 48, 6, |inner| {
         let pair = (0..NAMES.len(), inner.clone());
         let list = vec(inner, 0..4).prop_map(|items| {
@@ -275,10 +278,12 @@ fn booleans_accept_numbers_but_not_strings() {
 #[test]
 fn str8_and_bin_formats_are_decoded() {
     let long = "x".repeat(40);
+    // `0xd9` starts a str8, and is followed by its length.
     let mut text = vec![0xd9, 40];
     text.extend_from_slice(long.as_bytes());
     let bytes = field("Node", &text);
     assert_eq!(read::<NodeRequest<'_>>(&bytes).unwrap().node, long);
+    // `0xc4` starts a bin8, here of two bytes.
     let bytes = field("Payload", b"\xc4\x02\xff\xfe");
     let event: EventFireRequest<'_> = read(&bytes).unwrap();
     assert_eq!(event.payload, [0xff, 0xfe]);
@@ -317,6 +322,7 @@ fn out_of_range_numbers_are_rejected() {
 
 #[test]
 fn oversized_list_or_map_is_rejected_with_its_field() {
+    // A list or map in a request may have 4,096 entries.
     let bytes = field("Checks", &nils(4_096));
     let request: RegisterRequest<'_> = read(&bytes).unwrap();
     assert_eq!(request.checks.map(|checks| checks.len()), Some(4_096));

@@ -15,6 +15,7 @@ const PREFIX_ONLY_ERRORS: [&str; 3] =
 fn normalize(bytes: &[u8]) -> Tree {
     // `rsrv` and `rcli` are the recorded server and client agent.
     let is_unrelated = |item: &Tree| {
+        // `Node` is a name or, in the rows of `Health.ServiceNodes`, a record that has the name.
         let node = item.get("Node").map(|node| node.get("Node").unwrap_or(node));
         matches!(node.and_then(Tree::text), Some("rsrv" | "rcli"))
     };
@@ -23,6 +24,7 @@ fn normalize(bytes: &[u8]) -> Tree {
         // If there are no tagged addresses, herald returns an empty map, as agents expect. The
         // recordings can have nil there, because the test client omitted the field.
         let no_addresses = key == "TaggedAddresses" && item.is_nil_or_empty();
+        // `web` and `consul` are the services that the test client did not register.
         !is_index && !no_addresses && !matches!(key, "web" | "consul") && !is_unrelated(item)
     })
 }

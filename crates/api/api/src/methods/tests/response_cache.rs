@@ -41,13 +41,15 @@ fn metric(metrics: &Metrics, name: &str) -> u64 {
 #[tokio::test]
 async fn concurrent_readers_share_one_encoding_of_each_version() {
     let (fixture, metrics) = fixture_with_cache(10_000_000).await;
-    // So many rows are encoded on another thread, which lets the other readers arrive meanwhile.
+    // A response with this many rows is encoded on another thread, which lets the other readers
+    // arrive meanwhile.
     join_all((0..1_000).map(async |number| set(&fixture, &format!("k{number}"), 10).await)).await;
     for version in 1..=2 {
         set(&fixture, "k0", 100 * version).await;
         let lists =
             join_all((0..50).map(|_| call(&fixture, "KVS.List", json!({"Key": "k"})))).await;
         assert!(lists.iter().all(|list| *list == lists[0]));
+        // For each version, one of the 50 readers misses and the other 49 hit.
         assert_eq!(metric(&metrics, "misses_total"), version as u64);
         assert_eq!(metric(&metrics, "hits_total"), 49 * version as u64);
     }
@@ -56,7 +58,8 @@ async fn concurrent_readers_share_one_encoding_of_each_version() {
 #[tokio::test]
 async fn cache_stays_within_its_bound() {
     let (fixture, metrics) = fixture_with_cache(100_000).await;
-    // The last response does not fit at all.
+    // Thirty values of 10,000 bytes overflow the cache, and the last value is larger than the whole
+    // cache.
     for (number, bytes) in [10_000; 30].into_iter().chain([200_000]).enumerate() {
         let key = number.to_string();
         set(&fixture, &key, bytes).await;

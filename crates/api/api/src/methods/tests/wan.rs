@@ -35,8 +35,9 @@ async fn wan_calls_match_the_recordings() {
             ("Internal.KeyringOperation", response) => {
                 assert!(response.unwrap_err().contains("verified certificate"));
             }
-            // The reply is a new, random session ID.
+            // The reply is a new, random session ID: a UUID of 36 characters.
             ("Session.Apply", id) => assert_eq!(value(&id.unwrap()).as_str().unwrap().len(), 36),
+            // The leader is the fixture's server, rather than the recorded one.
             ("Status.Leader", leader) => assert_eq!(value(&leader.unwrap()), "127.0.0.81:27300"),
             (_, Err(error)) => assert_eq!(error, recorded.error, "{label}"),
             (_, Ok(bytes)) => {

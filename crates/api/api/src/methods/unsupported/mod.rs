@@ -15,8 +15,8 @@
 //! A disabled feature returns the same error as in Consul and leaves the stream open; agents then
 //! work without it. An unknown method closes its stream, as agents expect.
 //!
-//! These responses never block. The reads that Consul repeats by itself get the answers of the
-//! `empty` module instead.
+//! These responses never block. A few reads, which Consul would retry for ever after an error, get
+//! an empty result from the `empty` module instead.
 
 use herald_rpc::ServiceError;
 

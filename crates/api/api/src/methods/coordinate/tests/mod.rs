@@ -44,6 +44,7 @@ async fn updates_match_the_recordings() {
             continue;
         }
         match fixture.call(&call.method, &call.request).await {
+            // The recording of a successful call has an empty error.
             Ok(response) => assert_eq!((response, ""), (call.response, &*call.error)),
             Err(error) => assert_eq!(error, ServiceError::Method(call.error)),
         }
@@ -96,8 +97,9 @@ async fn datacenter_list_matches_the_recordings() {
 #[tokio::test]
 async fn recorded_requests_round_trip() {
     let mut compared = 0;
-    // Only requests that have all five keys (map header `0x85`) re-encode to the same bytes. Agents
-    // write every key, but the test client does not.
+    // Only requests that have all five keys re-encode to the same bytes. Agents write every key,
+    // but the client that made the other recorded calls does not. `0x85` is the header of a msgpack
+    // map with five keys.
     for call in recorded_calls("agent_coordinate.json") {
         let request: CoordinateUpdate<'_> = match &*call.method {
             "Coordinate.Update" => from_msgpack(&call.request),
@@ -129,6 +131,7 @@ async fn update_is_visible_after_the_next_batch_write() {
     assert_eq!(fixture.call_ok("Coordinate.Update", &request).await, [0x80]);
     watcher.changed().await;
 
+    // Node names are case-insensitive, so `N1` finds `n1`.
     let read_request =
         NodeRequest { datacenter: "dc1".into(), node: "N1".into(), ..NodeRequest::default() };
     let bytes = fixture.call_ok("Coordinate.Node", &read_request).await;
@@ -277,6 +280,8 @@ fn servers_are_grouped_by_datacenter_and_named_without_its_suffix() {
             (datacenter.datacenter.as_str(), nodes.join(" "))
         })
         .collect();
+    // The datacenters keep the order of `known`. A failed server is listed, but not one that has
+    // left.
     let expected = [("dc1", ""), ("dc3", ""), ("dc2", "a b odd")];
     assert_eq!(datacenters, expected.map(|(name, nodes)| (name, nodes.to_owned())));
 }

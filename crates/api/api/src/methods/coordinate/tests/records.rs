@@ -31,7 +31,7 @@ fn excess_components_are_counted_but_not_stored() {
     (0..1_000).for_each(|_| writer.float(1.0));
     let vector: Vector = read(&bytes).unwrap();
     assert_eq!((vector.count, vector.as_slice()), (1_000, &[][..]));
-    // The array declares a length, but no elements follow.
+    // The header of an array of `u32::MAX` elements, none of which follow.
     assert!(read::<Vector>(&[0xdd, 0xff, 0xff, 0xff, 0xff]).is_err());
 }
 

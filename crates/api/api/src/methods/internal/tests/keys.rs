@@ -27,6 +27,7 @@ async fn key_list_matches_the_recordings() {
         // Go writes map keys in random order.
         let expected = sorted(from_msgpack(&call.response));
         assert_eq!(response, to_msgpack(&expected));
+        // `expected` was decoded and encoded again. Equal lengths show that this lost no field.
         assert_eq!(to_msgpack(&expected).len(), call.response.len());
     }
 }
@@ -63,6 +64,7 @@ async fn changing_a_key_queries_both_pools_and_reports_failures() {
         let reply: KeyringReply<'_> = from_msgpack(&bytes);
         assert_eq!(reply.responses.len(), 2);
         for response in reply.responses {
+            // The fixture's pools are not encrypted, so their only member fails.
             assert_eq!(response.error, "1/1 nodes reported failure");
             let Some(Map(messages)) = response.messages else {
                 panic!("there is no message");

@@ -22,6 +22,9 @@ use crate::wire::{CheckServiceNodesReply, NodeDumpReply, QueryOptions};
 
 const FILES: [&str; 2] = ["agent_internal.json", "check_internal.json"];
 
+const MSGPACK_NIL: u8 = 0xc0;
+const MSGPACK_EMPTY_MAP: u8 = 0x80;
+
 /// Returns the recorded calls of one method that were made with ACLs disabled.
 fn calls(method: &str) -> Vec<RecordedCall> {
     let calls = FILES.into_iter().flat_map(recorded_calls);
@@ -143,8 +146,8 @@ fn replace_nil_with_map(bytes: &[u8], part: &[u8]) -> Vec<u8> {
     let positions: Vec<usize> =
         bytes.windows(part.len()).positions(|window| window == part).collect();
     assert_eq!(positions.len(), 1);
-    let nil = part.iter().position(|byte| *byte == 0xc0).unwrap();
-    bytes[positions[0] + nil] = 0x80;
+    let nil_offset = part.iter().position(|byte| *byte == MSGPACK_NIL).unwrap();
+    bytes[positions[0] + nil_offset] = MSGPACK_EMPTY_MAP;
     bytes
 }
 
@@ -231,6 +234,7 @@ async fn dumps_list_every_node_and_instance() {
     let instance = DumpedInstance { node: "b".to_owned(), id: "rcsvc-x1".to_owned(), checks: 1 };
     assert_eq!(instances_of(&reply), [instance]);
 
+    // Node names are case-insensitive.
     let reply = fixture.call_ok("Internal.NodeInfo", &node_request("B", 0)).await;
     assert_eq!(nodes_of(&reply), [full_node("b")]);
 }
@@ -242,6 +246,7 @@ async fn empty_dumps_are_nil() {
         ("Internal.NodeDump", to_msgpack(&nodes_request(0, ""))),
         ("Internal.ServiceDump", to_msgpack(&services_request(0, ""))),
         ("Internal.NodeInfo", to_msgpack(&node_request("nobody", 0))),
+        // This name is invalid, rather than unknown.
         ("Internal.NodeInfo", to_msgpack(&node_request("no name", 0))),
     ] {
         let reply = fixture.call(method, &request).await.unwrap();
@@ -258,6 +263,7 @@ async fn empty_dumps_are_nil() {
 async fn service_dump_for_a_mesh_or_unknown_kind_is_empty() {
     let fixture = Fixture::new().await;
     register(&fixture, full_registration("a")).await;
+    // The kind counts only if `use_kind` is set. `count` is the number of instances in the dump.
     for (kind, use_kind, count) in [
         ("", false, 1),
         ("", true, 1),
@@ -309,6 +315,7 @@ async fn blocking_dumps_wake_on_changes_to_nodes_services_or_checks() {
         failing_registration("b"),
     ];
     for change in changes {
+        // With the index 0, the reads would not block.
         let index = fixture.service.api.reader().applied().0.max(1);
         let for_nodes = nodes_request(index, "");
         let for_services = services_request(index, "");
