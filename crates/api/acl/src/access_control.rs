@@ -1,4 +1,7 @@
 //! One agent's part of access control, and the cache of compiled tokens on a server.
+//!
+//! To compile a token is to merge the rules of its policies, roles and identities into
+//! [`Permissions`].
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -26,9 +29,10 @@ use crate::permissions::{Permissions, SourcedRule};
 use crate::rule;
 use crate::unknown_tokens::UnknownTokens;
 
-/// The cache is emptied when its tokens have more rules than this together.
-const MAX_CACHED_RULES: usize = 500_000;
-/// The number of rules that each cached token counts in addition to its own, for its fixed size.
+/// The cache is emptied when its weight exceeds this. A token weighs its number of rules plus
+/// [`TOKEN_WEIGHT`].
+const MAX_CACHE_WEIGHT: usize = 500_000;
+/// The weight of a cached token without rules, which accounts for the fixed size of its entry.
 const TOKEN_WEIGHT: usize = 10;
 
 /// The settings and state of access control in one agent. The default is disabled.
@@ -38,16 +42,16 @@ pub struct AccessControl {
     pub config: Config,
     /// The agent's own tokens.
     pub tokens: AgentTokens,
-    /// The tokens that other servers have reported as unknown to this agent.
+    /// The tokens that another server did not know when this agent sent them.
     pub unknown_tokens: UnknownTokens,
     /// What `default_policy = "deny"` would have refused.
     pub dry_run: DryRun,
     /// The audit log, if it is enabled.
     pub audit: Option<AuditLog>,
-    /// The files in any of which an operator can allow another bootstrap.
+    /// An operator allows another bootstrap by writing the reset index to any of these files.
     pub bootstrap_reset_files: Vec<PathBuf>,
-    /// Signals that the DNS token or its permissions have changed, which invalidates whatever was
-    /// fetched with it.
+    /// Signals that the DNS token or its permissions have changed. Whatever was fetched with that
+    /// token is then invalid.
     pub dns_changes: watch::Sender<()>,
     /// Counts the refused calls.
     pub denials: Counter,
@@ -74,18 +78,21 @@ pub enum StartError {
 #[derive(Default)]
 struct Cache {
     by_digest: HashMap<Digest, Cached>,
-    /// The number of rules that were added since the cache was last emptied; see [`TOKEN_WEIGHT`].
+    /// The total weight of the tokens that were added since the cache was last emptied. Replacing
+    /// an entry does not subtract the old entry's weight.
     weight: usize,
 }
 
 struct Cached {
     permissions: Arc<Permissions>,
-    /// The last change of any object when this entry was last found to be current.
+    /// The value that [`Acl::last_change`] had at the latest check of this entry. While that value
+    /// stays the same, the entry needs no further check.
     checked_at: Index,
     versions: Versions,
 }
 
-/// The state from which a token was compiled. The result is current while this is unchanged.
+/// The indexes of the objects from which a token was compiled. The compiled permissions are current
+/// while these indexes are unchanged.
 #[derive(PartialEq, Eq)]
 struct Versions {
     /// The last change of the token.
@@ -140,7 +147,8 @@ impl AccessControl {
         self.config.enabled && self.config.default_policy == DefaultPolicy::Allow
     }
 
-    /// Returns the primary datacenter, unless ACLs are disabled or that is this agent's own.
+    /// Returns the primary datacenter. Returns `None` if ACLs are disabled, or if this agent is in
+    /// the primary datacenter.
     pub fn remote_primary(&self) -> Option<&Datacenter> {
         match &self.config.primary_datacenter {
             Some(primary) if self.config.enabled && primary.as_str() != self.datacenter => {
@@ -150,7 +158,8 @@ impl AccessControl {
         }
     }
 
-    /// Returns the permissions of the recovery token, if `token` is that.
+    /// Returns the permissions of the recovery token, or `None` if `token` is not the recovery
+    /// token.
     pub fn resolve_recovery(&self, token: Option<&TokenSecret>) -> Option<Permissions> {
         let recovery = self.tokens.get(TokenKind::Recovery)?;
         // Digests are compared, so that the time taken reveals nothing about the secret.
@@ -158,7 +167,8 @@ impl AccessControl {
             return None;
         }
 
-        // A JSON value displays with quotes and escapes, which HCL reads too.
+        // Quote the node name for the rules. A JSON string displays with quotes and escapes, which
+        // HCL reads too.
         let node = serde_json::Value::from(&*self.node);
         let text =
             format!("agent {node} {{ policy = \"write\" }} node {node} {{ policy = \"read\" }}");
@@ -166,7 +176,7 @@ impl AccessControl {
         Some(Permissions::new(&format!("agent-recovery:{}", self.node), rules))
     }
 
-    /// Returns the permissions of a token, or of the anonymous token, from a server's state.
+    /// Returns the permissions of `token` from a server's state. `None` is the anonymous token.
     ///
     /// # Errors
     /// The token does not exist or has expired, or one of its policies is unusable.
@@ -226,6 +236,7 @@ impl AccessControl {
             permissions.fingerprint.extend_from_slice(&hash.0);
         }
 
+        // The default time gives the timestamp zero, which means that the token never expires.
         permissions.expires = token.expires.unwrap_or_default().timestamp();
         permissions.is_local = token.is_local;
         permissions.checks_key_lists = self.config.enable_key_list_policy;
@@ -259,15 +270,18 @@ impl AccessControl {
         Some(Arc::clone(&cached.permissions))
     }
 
-    /// Looks a token up after some object has changed, and compiles it unless it is unaffected.
+    /// Looks up a token that is not cached, or was last checked before some object changed.
+    /// Compiles the token unless its cached permissions are still current.
     fn refresh(
         &self,
         acl: &Acl,
         digest: Digest,
         secret: &str,
     ) -> Result<Arc<Permissions>, AccessDenied> {
+        // In the store, a token's name is the digest of its secret.
         let row = acl.find_by_name(Kind::Token, &digest.to_string());
         if row.is_none() && secret != ANONYMOUS_SECRET {
+            // A secondary datacenter gets its tokens by replication, so it needs no bootstrap.
             if acl.bootstrap_index().is_none() && self.remote_primary().is_none() {
                 return Err(AccessDenied::NotBootstrapped);
             }
@@ -292,12 +306,13 @@ impl AccessControl {
             None => Token::anonymous(),
         };
         let mut permissions = self.compile_stored(acl, &token)?;
+        // The token is in this server's own state, so the server sees every change to it.
         permissions.is_watched = true;
 
         let mut cache = self.cache.write();
         cache.weight += TOKEN_WEIGHT + permissions.rule_count();
-        // This also drops the entries of deleted tokens, which nothing looks up any more.
-        if cache.weight > MAX_CACHED_RULES {
+        // Emptying the cache also drops the entries of deleted tokens, which nothing looks up.
+        if cache.weight > MAX_CACHE_WEIGHT {
             *cache = Cache::default();
         }
         let permissions = Arc::new(permissions);
@@ -508,11 +523,13 @@ mod tests {
         objects.put(policy("p", WRITE_WEB));
         let secret =
             put_token(&mut objects, Token { policies: links(&["p-id"]), ..Token::new("") });
-        control.cache.write().weight = MAX_CACHED_RULES - TOKEN_WEIGHT - 1;
+        // Leave exactly enough space for this token, which has one rule.
+        control.cache.write().weight = MAX_CACHE_WEIGHT - TOKEN_WEIGHT - 1;
 
         control.resolve(&objects.acl, Some(&secret)).unwrap();
-        assert_eq!(control.cache.read().weight, MAX_CACHED_RULES);
+        assert_eq!(control.cache.read().weight, MAX_CACHE_WEIGHT);
 
+        // The anonymous token does not fit. The cache is emptied, and then holds only that token.
         control.resolve(&objects.acl, None).unwrap();
         assert_eq!(control.cache.read().by_digest.len(), 1);
     }
@@ -528,6 +545,7 @@ mod tests {
         let permissions = start(denying()).compile(&token, &roles, &policies).unwrap();
 
         assert_eq!(permissions.links, ["r-id", "p-id"]);
+        // These are the hashes of the token, the role and the policy.
         assert_eq!(permissions.fingerprint, [1, 2, 3]);
         for (name, expected) in [("web", r#"policy "p""#), ("db", "template builtin/service db")] {
             let (_, source) = permissions.deciding_rule(Resource::Service.write(name)).unwrap();

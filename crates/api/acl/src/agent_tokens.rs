@@ -14,11 +14,11 @@ use herald_types::TokenSecret;
 
 use crate::config::Config;
 
-/// A token for each [`TokenKind`].
+/// A token for each [`TokenKind`], indexed by `kind as usize`.
 type Tokens = [Option<TokenSecret>; TokenKind::COUNT];
 
-/// What an agent uses a token for. It displays as its name in `acl.tokens`, and also parses from
-/// the earlier names.
+/// What an agent uses a token for. A kind displays as its name in `acl.tokens`, and also parses
+/// from the names that older releases of Consul used.
 #[derive(
     Clone,
     Copy,
@@ -91,6 +91,7 @@ impl AgentTokens {
             }
             None => Tokens::default(),
         };
+        // Start without configured tokens, so that `reload` sees each of them as a change.
         let tokens = Self {
             in_use: watch::Sender::new(persisted.clone()),
             sources: Mutex::new(Sources { configured: Tokens::default(), persisted }),
@@ -302,6 +303,7 @@ mod tests {
         let directory = Directory::create();
         let path = directory.0.join("tokens.json");
         let tokens = AgentTokens::load(&with_agent_token("old"), Some(path.clone())).unwrap();
+        // A directory in the file's place makes the write fail.
         fs::create_dir(path).unwrap();
         assert_error(tokens.set(TokenKind::Agent, Some("new".into())), "cannot use the token file");
         assert_eq!(tokens.get(TokenKind::Agent).as_deref(), Some("old"));

@@ -69,7 +69,8 @@ impl AuditLog {
             loop {
                 let mut batch = Vec::new();
                 tokio::select! {
-                    // What is queued is written even while the agent stops.
+                    // Poll the queue first, so that queued lines are written even while the agent
+                    // stops.
                     biased;
                     1.. = queue.recv_many(&mut batch, MAX_QUEUED_LINES) => {}
                     () = stopping.cancelled() => return,

@@ -7,8 +7,8 @@ use herald_document::{Field, FromField, from_field, keys};
 use herald_runtime::log::FileConfig;
 use herald_types::{Datacenter, TokenSecret};
 
-/// Earlier names of settings, each with its current name. They are accepted, and those outside
-/// `acl.tokens` get a warning.
+/// Earlier names of settings, each with its current name. All are accepted. An earlier name outside
+/// `acl.tokens` also causes a warning.
 pub const LEGACY_KEYS: [(&str, &str); 12] = [
     ("acl.tokens.agent_master", "acl.tokens.agent_recovery"),
     ("acl.tokens.master", "acl.tokens.initial_management"),
@@ -135,7 +135,8 @@ fn renamed<T: FromField + 'static>(name: &'static str) -> Key<T> {
         let legacy_keys = LEGACY_KEYS.iter().filter(|(_, current)| *current == name);
         let legacy_names = legacy_keys.map(|(legacy, _)| *legacy);
 
-        // Every name is taken, or it would count as unknown. The last one that is set wins.
+        // Take every name from the source, since a key that is left there is reported as unknown.
+        // The last name that is set wins, and the current name comes last.
         let mut value = None;
         for candidate in legacy_names.chain([name]) {
             if let Some(mut field) = source.take(candidate)
@@ -148,7 +149,8 @@ fn renamed<T: FromField + 'static>(name: &'static str) -> Key<T> {
     })
 }
 
-/// Reads `audit.sink`, which has at most one sink.
+/// Reads `audit.sink`, which has at most one sink. Returns `None` if there is no valid sink. The
+/// inner option is the type of the setting, and is always `Some`.
 #[expect(clippy::option_option, reason = "the outer option says whether the key is set")]
 fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
     let mut sinks = field.map(|sink| {
@@ -159,7 +161,8 @@ fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
                 };
                 fields.get_with(key, |setting| setting.parse("a string", check));
             }
-            // Ignoring the permissions could leave the log readable to more users than intended.
+            // `mode` sets the file's permissions. Ignoring it could leave the log readable to more
+            // users than intended.
             fields.reject_unsupported(&["mode"]);
 
             // For each limit, zero selects the default.

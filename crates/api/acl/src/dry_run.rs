@@ -29,7 +29,9 @@ const MAX_NAMES_READ: usize = 16;
 /// The rules that tokens have lacked since the last report. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct DryRun {
+    /// The recorders that have unreported rules.
     recorders: Arc<Mutex<Vec<Recorder>>>,
+    /// How often [`DryRun::take`] has been called.
     reports: Arc<AtomicU64>,
 }
 
@@ -76,12 +78,13 @@ impl Recorder {
         self.dry_run.reports.load(Ordering::Relaxed)
     }
 
-    /// Records the rule that would grant `permission`. What does not fit is recorded at a later
-    /// use.
+    /// Records the rule that would grant `permission`. If the next report is full, the rule is
+    /// dropped. It is recorded when the token needs it again after that report.
     pub(crate) fn record(&self, permission: Permission<'_>) {
         let scope = Scope::suggested_for(permission);
         let mut lacking = self.lacking.lock();
-        // The first rule since the last report adds this recorder to the next one.
+        // If this is the token's first rule since the last report, list the recorder for the next
+        // report.
         if lacking.is_empty() {
             let mut recorders = self.dry_run.recorders.lock();
             if recorders.len() >= MAX_PENDING_TOKENS {
@@ -96,7 +99,8 @@ impl Recorder {
 }
 
 impl<'a> Scope<'a> {
-    /// Returns the scope of the rule that should grant `permission`, which may be wider than that.
+    /// Returns the scope of the rule to suggest for `permission`. The scope may cover more names
+    /// than the permission does.
     fn suggested_for(permission: Permission<'a>) -> Self {
         let Permission { resource, name, access, is_tree, .. } = permission;
         if is_tree || !resource.is_named() {
@@ -131,9 +135,9 @@ pub fn suggest_rules(lacking: &[Rule]) -> Vec<Rule> {
     // Each scope gets one rule, with the highest level that was needed.
     let mut levels: BTreeMap<Scope<'_>, Access> = BTreeMap::new();
     for rule in lacking {
-        let is_listing =
+        let reads_many_names =
             rule.access == Access::Read && read_counts[&(rule.resource as usize)] > MAX_NAMES_READ;
-        let scope = if is_listing {
+        let scope = if reads_many_names {
             Scope::prefix(rule.resource, "")
         } else {
             Scope { resource: rule.resource, name: &rule.name, is_prefix: rule.is_prefix }
@@ -144,8 +148,8 @@ pub fn suggest_rules(lacking: &[Rule]) -> Vec<Rule> {
     let rules: Vec<Rule> =
         levels.into_iter().map(|(scope, access)| scope.to_rule(access)).collect();
 
-    // A more specific rule takes precedence, so one that is weaker than its prefix would take away
-    // what the prefix grants.
+    // Drop the rules that a prefix rule covers. This does more than shorten the list: a more
+    // specific rule takes precedence, so a weaker one would take away what the prefix grants.
     let is_covered = |rule: &Rule| rules.iter().any(|other| covers(other, rule));
     rules.iter().filter(|rule| !is_covered(rule)).cloned().collect()
 }
@@ -247,6 +251,7 @@ service "s1" { policy = "write" }"#
     #[test]
     fn rule_is_dropped_only_below_a_prefix_that_grants_as_much() {
         let prefix = r#"key_prefix "a" { policy = "list" }"#;
+        // Columns: a second rule, and the number of rules that remain.
         for (other, count) in [
             (r#"key "ab" { policy = "read" }"#, 1),
             (r#"key "ab" { policy = "list" }"#, 1),

@@ -79,10 +79,11 @@ impl Objects {
         Self { writer, acl: Acl::default() }
     }
 
-    /// Applies `operation` at the next index, of which the first is 1.
+    /// Applies `operation` at the next index. The first operation gets index 1.
     pub(crate) fn apply(&mut self, operation: Operation) {
         let index = self.writer.applied().next();
-        let outcomes = self.writer.apply([(index, Command::new(0, [operation]))]).unwrap();
+        let request_id = 0;
+        let outcomes = self.writer.apply([(index, Command::new(request_id, [operation]))]).unwrap();
         assert!(matches!(outcomes[..], [Outcome::Applied { .. }]));
         self.acl.clone_from(&self.writer.state().acl);
     }

@@ -43,8 +43,8 @@ pub enum Resource {
     Session,
 }
 
-/// A level of access. Each level includes those before it. If two rules are for the same name, the
-/// later variant wins, so `Deny` beats all.
+/// A level of access. The order of the variants matters: each level up to `Write` includes those
+/// before it. If two rules are for the same name, the later variant wins, so `Deny` beats all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum Access {
@@ -69,7 +69,7 @@ pub struct Permission<'a> {
     pub access: Access,
     /// Whether access is needed to every name that starts with `name`.
     pub is_tree: bool,
-    /// A node whose write permission is accepted instead.
+    /// A token that a rule allows to write this node also has the permission.
     pub or_node: Option<&'a str>,
     /// Where `name` comes from, which decides whether a refusal may quote it.
     pub source: NameSource<'a>,
@@ -83,9 +83,9 @@ pub enum NameSource<'a> {
     /// The name belongs to a stored object. A refusal omits it unless the caller may read the
     /// object.
     State,
-    /// The name belongs to this node, given as the request spells it, or to a service on it. Unless
-    /// the caller may read both, the call is refused as if the node did not exist: for lack of
-    /// write permission on the node.
+    /// The name is the stored name of a node, or of a service on that node. The field is the node's
+    /// name as the request spells it. Unless the caller may read both names, the refusal is the
+    /// same as if the node did not exist: it cites the missing write permission on the node.
     Node(&'a str),
 }
 

@@ -33,16 +33,22 @@ pub struct Permissions {
     pub is_watched: bool,
     /// The IDs of the token's roles and policies, including those of its roles.
     pub links: Vec<String>,
-    /// The hashes of the token and its links. It changes whenever one of them does.
+    /// The concatenated hashes of the token and its links. A change to any of those objects changes
+    /// the fingerprint.
     pub fingerprint: Vec<u8>,
+    /// Whether `acl.default_policy` is `allow`.
     pub(crate) allows_by_default: bool,
+    /// Whether listing keys needs a rule (`acl.enable_key_list_policy`).
     pub(crate) checks_key_lists: bool,
+    /// During a dry run, collects the permissions that only the default policy grants.
     pub(crate) recorder: Option<Recorder>,
+    /// The merged rules. Like the other arrays here, it is indexed by `Resource as usize`.
     rules: [NameRules<SourcedRule>; Resource::COUNT],
-    /// Whether rules make all names of a type readable, which spares large responses the lookups.
+    /// Whether rules make all names of a type readable. If so, filtering a large response needs no
+    /// lookup for each row.
     reads_all: [bool; Resource::COUNT],
     read_digest: OnceLock<Digest>,
-    /// Whether each rule allows reading, by its name in lower case.
+    /// The rules with their names folded to lower case; see `fold_reads`. Built at the first use.
     folded_reads: [OnceLock<NameRules<bool>>; Resource::COUNT],
 }
 
@@ -65,6 +71,7 @@ impl Permissions {
         for (rule, source) in rules {
             let NameRules { exact, prefixes } = &mut merged.rules[rule.resource as usize];
             let by_name = if rule.is_prefix { prefixes } else { exact };
+            // The higher level wins, and `Deny` is the highest in the order of `Access`.
             let earlier = by_name.get(&rule.name);
             if earlier.is_none_or(|(earlier, _)| earlier.access < rule.access) {
                 by_name.insert(rule.name.clone(), (rule, source));
@@ -97,13 +104,16 @@ impl Permissions {
         self.read_digest.get_or_init(|| {
             let readable = self.rules.each_ref().map(readable_names);
             let flags = (self.accessor.is_some(), self.is_anonymous(), self.allows_by_default);
-            // A dry run records for each token what it has read.
+            // A dry run records the reads of each token separately, so no two tokens may share a
+            // response then.
             let recorded_for = if self.recorder.is_some() { self.accessor.as_ref() } else { None };
             Digest::of(&format!("{:?}", (readable, flags, recorded_for)))
         })
     }
 
-    /// Returns a number that changes whenever a dry run has to see this token's reads again.
+    /// Returns a number that changes with each report of the dry run, or 0 without a dry run. A
+    /// cached response is valid within one period only, so that the token's reads are recorded
+    /// again.
     pub fn dry_run_period(&self) -> u64 {
         self.recorder.as_ref().map_or(0, Recorder::report_count)
     }
@@ -115,22 +125,25 @@ impl Permissions {
         self.is_unlimited_read(permission) || self.decide(permission, self.recorder.as_ref())
     }
 
-    /// Like [`Permissions::allows`], but records nothing, since no call depends on the result.
+    /// Like [`Permissions::allows`], but records nothing. Use it where the result does not decide
+    /// whether a call is refused.
     pub fn would_allow(&self, permission: Permission<'_>) -> bool {
         self.is_unlimited_read(permission) || self.decide(permission, None)
     }
 
-    /// Returns whether to mark a response as filtered, if seeing all of its rows takes `needed`. An
-    /// anonymous caller is not told.
+    /// Returns whether to mark a response as filtered. `needed` are the permissions with which a
+    /// token would see all rows. The response to an anonymous caller is never marked.
     ///
-    /// Only the rules decide. If the mark depended on the rows that exist, it would confirm guesses.
+    /// Only the rules decide. If the mark depended on the rows that exist, a caller could guess a
+    /// hidden name and learn from the mark whether it exists.
     pub fn marks_filtered(&self, needed: &[Permission<'_>]) -> bool {
         let sees_all_rows = needed.iter().all(|permission| self.would_allow(*permission));
         !sees_all_rows && !self.is_anonymous()
     }
 
-    /// Returns whether the token may learn that a node, service or query with this name exists or has
-    /// changed. Such a name is found in any spelling, so the rules for all spellings must agree.
+    /// Returns whether the token may learn that a node, service or query with this name exists or
+    /// has changed. The store finds such a name in upper or lower case, while rules are
+    /// case-sensitive. So all rules whose names differ only in case must allow reading.
     pub fn may_observe(&self, resource: Resource, name: &str) -> bool {
         if self.reads_all(&[resource]) {
             return true;
@@ -143,6 +156,7 @@ impl Permissions {
     /// Returns whether there is any name of this type that the token may read.
     pub fn reads_any(&self, resource: Resource) -> bool {
         let mut rules = self.rules[resource as usize].below("");
+        // Asking for the empty name covers the default policy, which is not among the rules.
         self.would_allow(resource.read(""))
             || rules.any(|(rule, _)| rule.access.grants(Access::Read))
     }
@@ -182,13 +196,17 @@ impl Permissions {
     pub fn deciding_rule(&self, permission: Permission<'_>) -> Option<&(Rule, Arc<str>)> {
         let rules = &self.rules[permission.resource as usize];
         if permission.is_tree {
-            // Any weaker rule within the tree refuses all of it, whether or not such names exist.
+            // A rule within the tree that does not grant the access refuses the whole tree, whether
+            // or not a name that it matches exists. Without such a rule, the longest prefix that
+            // covers the tree decides.
             let mut within = rules.below(permission.name);
             let weaker = within.find(|(rule, _)| !rule.access.grants(permission.access));
             return weaker.or_else(|| rules.find_prefix(permission.name));
         }
 
-        // The catalog ignores case, so writing `Web` would be a way around a denial of `web`.
+        // The catalog ignores case, so writing `Web` would be a way around a denial of `web`. Keys
+        // are exempt, because they are case-sensitive. So is a denial of the empty prefix, which
+        // would override every rule that grants a name with upper-case letters.
         let writes_upper_case = permission.access == Access::Write
             && permission.resource != Resource::Key
             && permission.name.bytes().any(|byte| byte.is_ascii_uppercase());
@@ -223,8 +241,9 @@ impl Permissions {
     /// Returns which names of a type the token may read, with the default policy as a rule.
     fn visible_names(&self, resource: Resource) -> NameRules<bool> {
         let mut readable = readable_names(&self.rules[resource as usize]);
-        // DNS decides without this token, so a dry run cannot see its lookups. Unless the token
-        // names what it may read, assume that it needs everything.
+        // DNS filters with the result of this function and does not call `allows`, so a dry run
+        // cannot record its lookups. Unless the token has a rule that allows reading some name,
+        // assume that DNS needs all names.
         if let Some(recorder) = &self.recorder
             && !readable.allows_any()
         {
@@ -243,8 +262,9 @@ impl Permissions {
             NameSource::Node(node) => {
                 let is_visible = self.may_reveal(missing.resource, missing.name)
                     && self.may_reveal(Resource::Node, node);
-                // Even the stored spelling of a readable node would distinguish this refusal from
-                // the others.
+                // A node's stored name is hidden even if the node is readable. Its spelling may
+                // differ from the request's, which would distinguish this refusal from that for a
+                // node that does not exist.
                 let must_hide = !is_visible || missing.resource == Resource::Node;
                 let node_write = Resource::Node.write(node);
                 if must_hide && !self.would_allow(node_write) {
@@ -277,13 +297,14 @@ impl Permissions {
         folded
     }
 
+    /// Returns whether `permission` is a read of a type whose names the token may all read.
     #[inline]
     fn is_unlimited_read(&self, permission: Permission<'_>) -> bool {
         permission.access == Access::Read && self.reads_all[permission.resource as usize]
     }
 
-    /// Returns whether the token has `permission`. If only the default policy grants it, it is
-    /// recorded in `recorder`.
+    /// Returns whether the token has `permission`. If only the default policy grants the
+    /// permission, records it in `recorder`.
     fn decide(&self, permission: Permission<'_>, recorder: Option<&Recorder>) -> bool {
         let is_unrestricted = self.accessor.is_none();
         let is_unchecked_listing = permission.access == Access::List && !self.checks_key_lists;
@@ -299,8 +320,8 @@ impl Permissions {
             return rule.access.grants(permission.access);
         }
 
-        // The default policy never grants `acl`, or anyone could create a management token before
-        // the cluster is closed.
+        // The default policy never grants `acl`. Otherwise anyone could create a management token
+        // while the default policy is still `allow`.
         let is_allowed = self.allows_by_default && permission.resource != Resource::Acl;
         if is_allowed && let Some(recorder) = recorder {
             recorder.record(permission);
@@ -450,6 +471,7 @@ mod tests {
 
     #[test]
     fn rules_are_counted_after_merging() {
+        // The two equal rules merge into one.
         assert_eq!(permissions(&[READ_WEB, READ_WEB, DENY_DB, READ_SERVICES]).rule_count(), 3);
     }
 
@@ -505,6 +527,8 @@ mod tests {
             READ_WEB,
         ]);
         assert!(!token.allows(Resource::Service.write("DB")));
+        // Not affected: a read, a lower-case rule other than `deny`, a key, and a denial of the
+        // empty prefix.
         assert!(token.allows(Resource::Service.read("DB")));
         assert!(token.allows(Resource::Service.write("Web")));
         assert!(token.allows(Resource::Key.write("DB")));

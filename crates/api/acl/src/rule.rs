@@ -40,8 +40,8 @@ pub struct ParsedRules {
     pub rules: Vec<Rule>,
     /// The resources that Consul knows and herald ignores.
     pub ignored: Vec<String>,
-    /// Resources that neither herald nor Consul knows. A new policy with one is rejected. Consul
-    /// accepts them, so they may occur in a policy that it stores.
+    /// Resources that neither herald nor Consul knows. herald rejects a new policy that names such
+    /// a resource. Consul accepts that policy, so a policy that comes from Consul may have them.
     pub unknown: Vec<Problem>,
 }
 
@@ -65,6 +65,7 @@ pub fn parse(text: &str) -> Result<ParsedRules, Problem> {
             }
             // Go's encoders write an unset resource as an empty string.
             Ok(_) if matches!(&entry.node.value, Value::Text(text) if text.is_empty()) => {}
+            // A resource without names, as in `operator = "read"`. Its rule has the empty prefix.
             Ok(resource) if !is_prefix => parsed.rules.push(Rule {
                 resource,
                 is_prefix: true,
@@ -98,13 +99,15 @@ impl fmt::Display for Rule {
             return write!(formatter, "{resource} = \"{access}\"");
         }
         let suffix = if self.is_prefix { "_prefix" } else { "" };
-        // HCL reads JSON's escapes. `$` is escaped too, since `${` would suspend them.
+        // Quote the name as a JSON string, whose escapes HCL reads too. Escape `$` as well, because
+        // HCL does not process escapes after `${`.
         let name = serde_json::Value::from(&*self.name).to_string().replace('$', "\\u0024");
         write!(formatter, "{resource}{suffix} {name} {{ policy = \"{access}\" }}")
     }
 }
 
-/// Returns the members of an object. Tools that convert HCL to JSON wrap objects in lists.
+/// Returns the members of an object, or of all objects in a list: tools that convert HCL to JSON
+/// wrap objects in lists. `key` only serves the error message.
 fn members<'a>(node: &'a Node, key: &str) -> Result<Vec<&'a Entry>, Problem> {
     let objects = match &node.value {
         Value::List(items) => items,

@@ -1,4 +1,5 @@
-//! Built-in rules: the templated policies, of which service and node identities are two.
+//! Built-in rules: the templated policies. A service identity and a node identity are short forms
+//! for the templates [`SERVICE`] and [`NODE`].
 
 use itertools::Itertools as _;
 
@@ -142,8 +143,8 @@ fn all_names() -> String {
     ALL.iter().map(|template| template.name).join(", ")
 }
 
-/// Returns whether `name` may replace the variable. It becomes part of the rules, so it must not
-/// contain their syntax.
+/// Returns whether `name` may replace the variable. The name is inserted into the text of the
+/// rules, so it must not contain quotes or other syntax.
 fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
     (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed)

@@ -1,5 +1,5 @@
-//! Remembers which tokens a server has reported as unknown, so that an outdated server cannot
-//! bring them back.
+//! Remembers which tokens a server has reported as unknown. A server with an outdated state may
+//! still accept a deleted token, and must not make that token valid again.
 
 use std::time::Duration;
 
@@ -11,9 +11,10 @@ use herald_types::TokenSecret;
 
 use crate::object::Digest;
 
-/// Maximum number of tokens of each kind.
+/// Maximum number of tokens in each of the three sets of [`Digests`].
 const MAX_TOKENS: usize = 4_096;
-/// A server that is cut off for longer than this has been removed from the member list.
+/// How long a token is remembered. A server that is cut off for longer than this has been removed
+/// from the member list.
 const RETENTION: Duration = Duration::from_secs(72 * 3_600);
 
 /// The tokens that only the leader may declare valid again.
@@ -22,7 +23,7 @@ pub struct UnknownTokens(Mutex<Digests>);
 
 #[derive(Debug)]
 struct Digests {
-    /// Tokens that this agent knew to be valid before.
+    /// Unknown tokens that this agent knew to be valid before.
     deleted: NegativeCache<Digest>,
     /// All other unknown tokens. Anyone can invent these, so they must not evict the deleted ones.
     others: NegativeCache<Digest>,
@@ -81,7 +82,8 @@ impl Default for UnknownTokens {
     }
 }
 
-/// Adds `digest` unless it is there, since each repetition would take the place of another token.
+/// Adds `digest` unless it is already there. The cache counts each `put` against its limit, so
+/// repeating one digest would evict others.
 fn put_once(digests: &mut NegativeCache<Digest>, digest: Digest) {
     let now = clock::now();
     if !digests.contains(&digest, now) {
@@ -110,6 +112,7 @@ mod tests {
 
         assert!(tokens.contains(&deleted));
         assert!(tokens.contains(&forwarded));
+        // The made-up tokens exceed the limit by one, so only the oldest of them was evicted.
         assert!(tokens.contains(&"1".into()));
         assert!(!tokens.contains(&"0".into()));
         tokens.remove(&deleted);

@@ -53,6 +53,7 @@ pub(super) fn public_key_pem(der: &[u8]) -> String {
 pub(super) struct KeyServer {
     address: SocketAddr,
     site: Arc<Mutex<Site>>,
+    /// Keeps a blocking task running until the server is dropped; see `start`.
     _clock_guard: SyncSender<()>,
 }
 
@@ -74,7 +75,8 @@ impl KeyServer {
                 answer(stream, &served).await;
             }
         });
-        // Without a blocking task, Tokio would skip to a request's timeout while its socket waits.
+        // With paused time, an idle runtime jumps to the next timer, so a request would time out
+        // while it waits for its socket. Tokio does not jump while a blocking task is running.
         let (guard, released) = sync_channel(0);
         drop(spawn_blocking(move || released.recv()));
         Self { address, site, _clock_guard: guard }

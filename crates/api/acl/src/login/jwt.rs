@@ -94,7 +94,8 @@ pub enum ClaimsError {
     /// The start that the JWT states is in the future.
     #[error("it is not valid yet (nbf, iat)")]
     NotYetValid,
-    /// The JWT states no start, and the one that follows from its expiry is in the future.
+    /// The JWT states no start of its validity. The start is then `NotBeforeLeeway` before the
+    /// expiry, and that is in the future.
     #[error("it has neither nbf nor iat, and exp is further away than NotBeforeLeeway")]
     DistantExpiry,
     /// This mapped claim, or an element of it, is not a scalar.
@@ -105,14 +106,19 @@ pub enum ClaimsError {
 /// The validated `Config` of an auth method. Leeways are in seconds.
 #[derive(Debug)]
 pub struct JwtConfig {
-    /// Where the keys are fetched from, unless they are in `keys`.
+    /// Where the keys are fetched from; `None` if the configuration lists them.
     source: Option<KeySource>,
+    /// The keys that the configuration lists; empty if there is a `source`.
     keys: Keys,
     algorithms: Vec<Algorithm>,
+    /// The issuer that a JWT must name; empty for any.
     issuer: String,
+    /// The audiences of which a JWT must name one; empty if it must name none.
     audiences: Vec<String>,
-    /// Pairs of a claim, or a JSON pointer to one, and its name in selectors.
+    /// Pairs of a claim and the name by which binding rules refer to it. The claim is given by its
+    /// name or by a JSON pointer.
     pub(crate) claim_mappings: Vec<(String, String)>,
+    /// Like `claim_mappings`, for claims whose value is a list.
     list_claim_mappings: Vec<(String, String)>,
     /// How far the issuer's clock may differ from this one.
     clock_skew_leeway: f64,
@@ -185,7 +191,7 @@ impl JwtConfig {
         let Ok(claims @ Value::Object(_)) = serde_json::from_slice::<Value>(payload) else {
             return Err(ClaimsError::Malformed);
         };
-        self.validate_recipient(&claims)?;
+        self.validate_issuer_and_audience(&claims)?;
         self.validate_times(&claims, clock::since_epoch().as_secs_f64())?;
         self.map_claims(&claims)
     }
@@ -224,7 +230,7 @@ impl JwtConfig {
         Some(config)
     }
 
-    fn validate_recipient(&self, claims: &Value) -> Result<(), ClaimsError> {
+    fn validate_issuer_and_audience(&self, claims: &Value) -> Result<(), ClaimsError> {
         if !self.issuer.is_empty() && claims["iss"].as_str() != Some(self.issuer.as_str()) {
             return Err(ClaimsError::Issuer);
         }
@@ -234,7 +240,8 @@ impl JwtConfig {
             Value::Array(audiences) => audiences,
             audience => std::slice::from_ref(audience),
         };
-        // Without bound audiences, a JWT that names any is refused: it is meant for someone else.
+        // A method without `BoundAudiences` accepts only JWTs without an audience. A JWT that names
+        // an audience is meant for someone else.
         if self.audiences.is_empty() && audiences.is_empty() {
             return Ok(());
         }
@@ -245,7 +252,7 @@ impl JwtConfig {
         Err(ClaimsError::Audience)
     }
 
-    /// `now` is in seconds since the Unix epoch.
+    /// Checks that the JWT is valid at `now`, which is in seconds since the Unix epoch.
     fn validate_times(&self, claims: &Value, now: f64) -> Result<(), ClaimsError> {
         let issued = time_claim(claims, "iat")?;
         let not_before = time_claim(claims, "nbf")?;
@@ -310,7 +317,9 @@ async fn verify_with_fetched_keys<'a>(
     if let Some(payload) = keys::verify(&cached, jwt, algorithm) {
         return Ok(Some(payload));
     }
-    // The issuer may have a new key, with a new ID, with the old one or without any.
+    // The issuer may have a new key, so fetch the keys again unless they were just fetched. The
+    // JWT's key ID does not tell: a new key may have a new ID, the old ID or none. If the cache
+    // returns the same keys as before, a second verification is pointless.
     if let Ok(fresh) = cache.get(source, MIN_FETCH_INTERVAL).await
         && !Arc::ptr_eq(&cached, &fresh)
     {
@@ -369,8 +378,9 @@ fn read_algorithm(field: &mut Field<'_>) -> Option<Algorithm> {
     field.parse("a string", |text| text.parse::<Algorithm>().map_err(|_| UnknownAlgorithm))
 }
 
-/// Reads a duration or a number of nanoseconds, which may be quoted, and returns it in seconds.
-/// Zero selects the default, so it yields `None`. A negative value means no leeway.
+/// Reads a leeway, and returns it in seconds. The value is a duration, or a number of nanoseconds
+/// that may be quoted. Returns `None`, which selects the default, if the value is missing or zero.
+/// A negative value means no leeway, and gives `Some(0.0)`.
 fn read_leeway(fields: &mut Fields<'_>, name: &'static str) -> Option<f64> {
     let field = fields.take(name)?;
     let seconds = match field.deserialize::<Value>()? {
@@ -394,7 +404,7 @@ fn read_leeway(fields: &mut Fields<'_>, name: &'static str) -> Option<f64> {
 }
 
 /// The claims of a verified JWT, under the names that the auth method maps them to. A claim that
-/// the JWT lacks has no entry.
+/// the JWT lacks has no entry in `values`, and is an empty list in `lists`.
 #[derive(Debug, Default)]
 pub struct Claims {
     pub(super) values: BTreeMap<String, String>,
@@ -443,7 +453,7 @@ mod tests {
             (&unbound, json!({"iss": "any"}), Ok(())),
             (&unbound, json!({"aud": "a"}), Err(ClaimsError::Audience)),
         ] {
-            assert_eq!(method.validate_recipient(&claims), expected, "{claims}");
+            assert_eq!(method.validate_issuer_and_audience(&claims), expected, "{claims}");
         }
     }
 
@@ -613,6 +623,7 @@ mod tests {
         assert_eq!(method.verify(&jwt, &cache).await.unwrap_err(), UNKNOWN_KEY);
         tokio::time::advance(std::time::Duration::from_secs(1)).await;
         method.verify(&jwt, &cache).await.unwrap();
+        // The first and the last login fetched the keys. The second came too soon after the first.
         assert_eq!(server.request_count(), 2);
     }
 

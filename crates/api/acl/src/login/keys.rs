@@ -1,6 +1,6 @@
 //! The public keys of an auth method: from its configuration, or from a JWKS (RFC 7517 §5).
 //!
-//! Fetched keys stay in memory, and still serve while their URL is down.
+//! Fetched keys stay in memory, and are still used while their URL is unreachable.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ pub(super) const MAX_KEYS: usize = 64;
 pub(super) const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Age at which keys are fetched again, so that a key which the issuer has withdrawn stops working.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(300);
-/// The cache is emptied beyond this number of URLs, which drops those of deleted auth methods.
+/// The cache is emptied when it has more sources than this. That is how the sources of deleted auth
+/// methods leave it.
 const MAX_CACHED_SOURCES: usize = 256;
 
 /// The keys of an auth method.
@@ -123,17 +124,19 @@ pub(super) enum SourceKind {
 #[derive(Debug, Default)]
 pub struct KeyCache(parking_lot::Mutex<HashMap<KeySource, CacheEntry>>);
 
-/// It is `None` until the first fetch has ended.
+/// The result of the last fetch from one source, or `None` until the first fetch has ended.
 type CacheEntry = Arc<Mutex<Option<Fetched>>>;
 
 #[derive(Debug)]
 struct Fetched {
-    /// The keys of the last successful fetch, or else the last error.
+    /// The keys of the last successful fetch, or the last error if no fetch has succeeded.
     keys: Result<Keys, KeySourceError>,
     attempted_at: Instant,
 }
 
 impl Fetched {
+    /// Returns whether to fetch again. Without any keys, `max_age` does not apply, and the fetch is
+    /// retried as early as allowed.
     fn is_due(&self, max_age: Duration) -> bool {
         let interval = if self.keys.is_ok() { max_age } else { MIN_FETCH_INTERVAL };
         clock::now() >= self.attempted_at + interval
@@ -299,6 +302,7 @@ pub(super) fn verify<'a>(
     algorithm: Algorithm,
 ) -> Option<&'a [u8]> {
     keys.iter()
+        // Skip a key only if it and the JWT both have an ID, and the IDs differ.
         .filter(|key| key.id.is_none() || jwt.key_id.is_none() || key.id == jwt.key_id)
         .find_map(|key| jwt.verify(algorithm, &key.public))
 }
@@ -317,7 +321,7 @@ fn jwks_url(issuer: &Url, metadata: &IssuerMetadata) -> Result<Url, FetchError> 
 fn redirect_target(url: &Url, location: &str) -> Result<Url, FetchError> {
     let target = url.join(location).map_err(|_| FetchError::InvalidRedirect)?;
     match (url.scheme(), target.scheme()) {
-        // Anyone on the path could then replace the keys.
+        // Over http, anyone on the network path could replace the keys.
         ("https", "http") => Err(FetchError::InsecureRedirect),
         (_, "http" | "https") => Ok(target),
         _ => Err(FetchError::InvalidRedirect),
@@ -373,7 +377,8 @@ mod tests {
         let client = async {
             let cache = KeyCache::default();
             let moved = source("/moved");
-            // A fetch takes two requests, because of the redirect.
+            // Columns: the maximum age of the keys, and the number of requests that follow. A fetch
+            // takes two requests, because of the redirect.
             for (max_age, expected) in [(MAX_AGE, 2), (MAX_AGE, 0), (Duration::ZERO, 2)] {
                 assert_eq!(cache.get(&moved, max_age).await.unwrap().len(), 1);
                 assert_eq!(requests.take(), expected);
@@ -448,6 +453,7 @@ mod tests {
     #[tokio::test]
     async fn key_set_is_cut_to_its_first_usable_keys() {
         let server = KeyServer::start().await;
+        // The first key is unusable, which leaves one usable key more than the limit.
         let mut published = vec![Issuer::generate().jwk(""); MAX_KEYS + 2];
         published[0]["kty"] = "oct".into();
         server.publish(&published);
@@ -461,6 +467,7 @@ mod tests {
         let server = KeyServer::start().await;
         let source = source_at(&server.url("/large?secret"));
         server.respond("/large?secret", "200 OK", &"x".repeat(1_048_576));
+        // This error shows that the whole body was received.
         assert_eq!(source.fetch_keys().await.unwrap_err(), FetchError::NotJson);
         server.respond("/large?secret", "200 OK", &"x".repeat(1_048_577));
         let error = source.fetch_keys().await.unwrap_err();
@@ -483,6 +490,7 @@ mod tests {
         server.respond("/keys", "503 Service Unavailable", "");
         tokio::time::advance(MAX_AGE).await;
         assert!(Arc::ptr_eq(&keys, &cache.get(&source, MAX_AGE).await.unwrap()));
+        // The second of the four calls returned the cached error, without a request.
         assert_eq!(server.request_count(), 3);
     }
 
@@ -506,6 +514,7 @@ mod tests {
         for number in 0..MAX_CACHED_SOURCES {
             cache.0.lock().insert(numbered(number), CacheEntry::default());
         }
+        // The first call exceeds the limit. The second notices that, and empties the cache.
         for expected in [MAX_CACHED_SOURCES + 1, 1] {
             assert!(cache.get(&numbered(MAX_CACHED_SOURCES), MAX_AGE).await.is_err());
             assert_eq!(cache.0.lock().len(), expected);

@@ -47,7 +47,7 @@ pub enum BindError {
     /// No rule matches.
     #[error("the login would get no permissions: no binding rule matches its claims")]
     NoRule,
-    /// The rules that match bind only these roles and policies.
+    /// Every matching rule binds a role or a policy that does not exist.
     #[error("the login would get no permissions: {}", .0.iter().join(", "))]
     MissingTargets(Vec<MissingTarget>),
     /// What the rules grant does not make a valid token.
@@ -79,7 +79,7 @@ pub enum BindNameError {
     /// The rule has an unknown type.
     #[error(transparent)]
     Type(#[from] UnknownBindType),
-    /// A variable in this field of the rule has no end.
+    /// A `${` in this field of the rule has no closing brace.
     #[error("{0} has an unclosed ${{")]
     Unclosed(&'static str),
     /// A variable names no claim that has a single value.
@@ -118,11 +118,12 @@ impl BindType {
     }
 }
 
-/// Returns the valid name that `rule` binds for the claims `values`. For a templated policy, that
-/// is the template's variable.
+/// Returns the name of the service, node, role or policy that `rule` grants for the claims
+/// `values`, and validates it. For a templated policy, returns the value of the template's
+/// variable.
 ///
-/// The name retains its case. Lowering it would give the token an identity under which the workload
-/// cannot register.
+/// The name retains its case. Converting it to lower case would give the token an identity that
+/// differs from the name under which the workload registers.
 pub(crate) fn bound_name(
     rule: &BindingRule,
     values: &BTreeMap<String, String>,
@@ -170,6 +171,7 @@ pub fn bind(
     let mut missing = Vec::new();
     for stored in stored_rules {
         let rule = BindingRule::from_row(acl, stored);
+        // A rule without a selector has no filter, and matches every login.
         if let Some(filter) = rule.filter()?
             && !filter.matches(&row)
         {
@@ -364,6 +366,7 @@ mod tests {
     #[test]
     fn one_invalid_name_refuses_the_whole_login() {
         let objects = with_rules(&[rule("service", "web"), rule("service", "${value.other}")]);
+        // The second rule has the ID 1.
         assert_error(bind(&objects.acl, &auth_method("m"), &claims(), "dc1"), "binding rule 1: ");
     }
 }

@@ -106,7 +106,8 @@ impl<'a> SignedJwt<'a> {
         let (header, payload) = message.split_once('.')?;
         let json: Value = serde_json::from_slice(&decode(header)?).ok()?;
         let Header { algorithm, key_id, critical } = tolerant::from_object(&json);
-        // An extension that is listed as critical must be understood (RFC 7515 §4.1.11).
+        // An extension that is listed as critical must be understood (RFC 7515 §4.1.11), and herald
+        // understands none.
         if critical.is_some() {
             return None;
         }
@@ -181,7 +182,8 @@ impl PublicKey {
         }
     }
 
-    /// Returns whether `signed` is this key's signature of `message`.
+    /// Returns whether `signed` is this key's signature of `message`. It is not if `algorithm` is
+    /// for another type of key.
     fn verifies(&self, algorithm: Algorithm, message: &[u8], signed: &[u8]) -> bool {
         let with_ring = |scheme: &'static dyn VerificationAlgorithm, key: &[u8]| {
             UnparsedPublicKey::new(scheme, key).verify(message, signed).is_ok()
@@ -245,6 +247,7 @@ mod tests {
 
     /// Asserts that the JWK of `point` verifies a JWT from `sign`, and no variation of it.
     fn assert_verifies(name: &str, point: &[u8], sign: impl Fn(&[u8]) -> Vec<u8>) {
+        // After the first byte, which says that the point is uncompressed, come X and Y.
         let (x, y) = point[1..].split_at(point.len() / 2);
         let jwk = json!({"kty": "EC", "x": encode(x), "y": encode(y)});
         let key = from_jwk(&jwk).unwrap();
@@ -279,10 +282,13 @@ mod tests {
 
     #[test]
     fn es512_is_verified() {
+        // A P-521 private key has 66 bytes. Only the last 16 are random here, which keeps the
+        // number below the order of the curve.
         let mut secret = [0; 66];
         secret[50..].copy_from_slice(uuid::Uuid::new_v4().as_bytes());
         let key = p521::ecdsa::SigningKey::from_slice(&secret).unwrap();
-        let point = key.verifying_key().to_sec1_point(false);
+        let is_compressed = false;
+        let point = key.verifying_key().to_sec1_point(is_compressed);
         assert_verifies("ES512", point.as_bytes(), |bytes| {
             let hash = digest(&SHA512, bytes);
             let signed: p521::ecdsa::Signature = key.sign_prehash(hash.as_ref()).unwrap();
@@ -318,12 +324,15 @@ mod tests {
         assert_eq!(jwt.verify(Algorithm::EdDsa, &other), None);
     }
 
-    /// ring cannot generate RSA keys, so this derives a public key from the signature s = 2^688: with
-    /// the exponent 3 and the modulus s^3 - m, it is valid for the padded hash m.
+    /// ring cannot generate RSA keys, so this test chooses the signature s = 2^688 and derives a
+    /// public key that fits it. Let m be the padded hash. With the exponent 3 and the modulus s^3 -
+    /// m, s^3 is congruent to m, so the signature is valid.
     #[test]
     fn rs256_is_verified_with_a_pem_or_a_jwk() {
+        // The DER that precedes a SHA-256 hash in a signature (RFC 8017 §9.2).
         const DIGEST_INFO: &[u8] =
             b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
+        // The DER of a `PUBLIC KEY`, up to the first byte of the modulus.
         const BEFORE_MODULUS: &[u8] = b"\x30\x82\x01\x22\x30\x0d\x06\x09\x2a\x86\x48\x86\xf7\x0d\
             \x01\x01\x01\x05\x00\x03\x82\x01\x0f\x00\x30\x82\x01\x0a\x02\x82\x01\x03\x00";
         // The SHA-256 of this message is odd, as the modulus must be.
@@ -333,10 +342,13 @@ mod tests {
         // s^3 is 2^2064, so the modulus is the two's complement of the 258 bytes of m.
         let mut modulus: Vec<u8> = padded.iter().map(|byte| !byte).collect();
         modulus[257] += 1;
+        // This is s in big-endian order: a one, followed by 86 zero bytes (688 bits).
         let mut signed = [0; 258];
         signed[171] = 1;
 
+        // The last three bytes are the exponent, as the DER integer 3.
         let pem = public_key_pem(&[BEFORE_MODULUS, &modulus[..], &[2, 1, 3]].concat());
+        // In the JWK, both numbers have a leading zero, as some issuers write them.
         let with_zero = [&[0][..], &modulus[..]].concat();
         let jwk = json!({"kty": "RSA", "n": encode(&with_zero), "e": encode(&[0, 3])});
         for key in [PublicKey::from_pem(&pem).unwrap(), from_jwk(&jwk).unwrap()] {
@@ -350,6 +362,7 @@ mod tests {
 
     #[test]
     fn type_of_a_pem_key_is_that_of_its_algorithm_identifier() {
+        // Both keys are DER with an algorithm identifier and a placeholder of one byte as the key.
         let elliptic = b"\x30\x0f\x30\x09\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x03\x02\x00\x04";
         let key = PublicKey::from_pem(&public_key_pem(elliptic));
         assert!(matches!(key, Some(PublicKey::Ecdsa(_))));

@@ -1,4 +1,5 @@
-//! Reads the values of an auth method's `Config`, whose types Consul converts where it can.
+//! Reads the values of an auth method's `Config`. They are weakly typed: Consul converts a value of
+//! the wrong type where it can, and so does this module.
 
 use herald_document::{Field, Value};
 

@@ -1,4 +1,5 @@
-//! Validates and stores auth methods and binding rules, with the checks that a login applies.
+//! Validates and stores auth methods and binding rules. A write is validated with the same code
+//! that a login later runs.
 
 use std::time::Duration;
 
@@ -114,6 +115,7 @@ impl Object for AuthMethod {
         if !matches!(&*self.locality, "" | "local" | "global") {
             return Err(AuthMethodError::Locality);
         }
+        // Parsing the configuration validates it.
         JwtConfig::new(&self.config)?;
         Ok(())
     }
@@ -176,7 +178,8 @@ impl Object for BindingRule {
         // Compiling the selector validates it.
         self.filter()?;
 
-        // Try the name with a valid value for each claim that the method maps.
+        // The real claims are known only at a login. So validate the bound name with a sample value
+        // for each claim that the method maps.
         let mappings = JwtConfig::new(&method.config)?.claim_mappings;
         let sample_values = mappings.into_iter().map(|(_, name)| (name, "x".to_owned())).collect();
         bound_name(self, &sample_values)?;
@@ -198,6 +201,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{Objects, assert_error, auth_method, read};
 
+    /// One minute in nanoseconds, the unit of a TTL.
     const MINUTE: i64 = 60_000_000_000;
 
     fn valid_rule() -> BindingRule {

@@ -105,10 +105,12 @@ fn noun(kind: Kind) -> String {
     <&str>::from(kind).to_lowercase()
 }
 
-/// A template with its variable, and the datacenters in which it applies.
+/// An instance of a template: the common form of an identity and a templated policy.
 pub(super) struct Instance<'a> {
     pub(super) template: &'static Template,
+    /// The value of the template's variable; empty if there is none.
     pub(super) name: &'a str,
+    /// The datacenters in which the rules apply; empty for all.
     pub(super) datacenters: &'a [String],
 }
 
@@ -129,7 +131,8 @@ pub(super) fn instances<'a>(
         datacenters: std::slice::from_ref(&node.datacenter),
     });
     let of_templated = templated.iter().filter_map(|policy| {
-        // A Consul primary may know more templates. They only ever grant, so skipping them is safe.
+        // Consul servers in the primary datacenter may know more templates than herald. A template
+        // has no `deny` rules, so skipping an unknown one is safe.
         let template = Template::find(&policy.template).ok()?;
         let name = policy.variables.as_ref().map_or("", |variables| variables.name.as_str());
         Some(Instance { template, name, datacenters: &policy.datacenters })
@@ -188,8 +191,8 @@ fn merge_templated(templated: &mut Vec<TemplatedPolicy>) {
     }
 }
 
-/// Adds `more` to `datacenters`. An empty list means all datacenters, so it wins: merging must not
-/// take permissions away.
+/// Adds `more` to `datacenters`. An empty list means all datacenters. If either list is empty, so
+/// is the result, because merging must not take permissions away.
 fn merge_datacenters(datacenters: &mut Vec<String>, more: &[String]) {
     if datacenters.is_empty() || more.is_empty() {
         datacenters.clear();

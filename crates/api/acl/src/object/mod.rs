@@ -1,7 +1,8 @@
 //! The objects of access control, with the fields of Consul's Go structs.
 //!
-//! Each is stored in the agent RPC encoding. Links to policies and roles are stored by ID. They are
-//! shown with the current name, and are dropped once their target is deleted.
+//! Each object is stored in the agent RPC encoding. A link to a policy or role is stored by ID.
+//! When an object is read, each link gets its target's current name, or is dropped if the target
+//! has been deleted.
 
 mod auth_method;
 mod auth_validation;
@@ -103,13 +104,15 @@ pub trait Object:
     /// The write is invalid.
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), Self::PrepareError>;
 
-    /// Returns what the store must know of the object, except for its ID and body.
+    /// Returns the fields by which the store finds, expires and deletes the object. The ID and the
+    /// body are left empty, for [`Object::to_operation`] to fill in.
     fn keys(&self) -> store::Object;
 
     /// Adds the current names to the object's links, and drops those whose target is gone.
     fn name_links(&mut self, _: &Acl) {}
 
-    /// Returns whether a token links to a policy or role that `acl` lacks.
+    /// Returns whether this is a token that links to a policy or role which `acl` lacks. Other
+    /// kinds of objects always return `false`.
     fn has_broken_link(&self, _: &Acl) -> bool {
         false
     }
@@ -119,7 +122,8 @@ pub trait Object:
 
     /// Decodes a stored object.
     fn from_row(acl: &Acl, row: &ObjectRow) -> Self {
-        // This release or an earlier one wrote the body. An empty object would grant nothing.
+        // The body should always decode, since this release or an earlier one wrote it. If it does
+        // not, the empty object is a safe substitute: it grants nothing.
         let mut object: Self = decode(&row.value.content.body).unwrap_or_default();
         let versions = object.versions();
         *versions.create_index = row.value.create_index.0;
@@ -173,7 +177,8 @@ pub fn is_uuid(text: &str) -> bool {
     text.parse::<uuid::fmt::Hyphenated>().is_ok()
 }
 
-/// Skips the fields that the server determines. Clients send back what they have read.
+/// Skips the fields that the server determines, since clients send back what they have read. Also
+/// rejects the fields of Consul's enterprise edition.
 fn skip_versions(fields: &mut Fields<'_>) {
     fields.skip(&["CreateIndex", "ModifyIndex", "Hash"]);
     fields.reject_unsupported(&["Namespace", "Partition"]);
@@ -271,6 +276,7 @@ mod tests {
     #[test]
     fn only_missing_builtins_are_created() {
         let mut objects = Objects::empty();
+        // The built-in objects are two policies and the anonymous token.
         for remaining in [3, 2, 1] {
             let mut missing = missing_builtins(&objects.acl);
             assert_eq!(missing.len(), remaining);
@@ -287,6 +293,7 @@ mod tests {
         objects.put(policy("Web", "# changed"));
         let found = Policy::find(&objects.acl, "WEB-ID").unwrap();
         assert_eq!(found.rules.as_deref(), Some("# changed"));
+        // The two writes had the indexes 1 and 2.
         assert_eq!([found.create_index, found.modify_index], [1, 2]);
         assert!(!found.has_broken_link(&objects.acl));
         assert!(Role::find(&objects.acl, "web-id").is_none());

@@ -147,6 +147,7 @@ impl Object for Policy {
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), PolicyError> {
         validate_name(&self.name, MAX_POLICY_NAME_BYTES, Slash::AllowedOnce)?;
+        // The built-in read-only policy has the reserved prefix, and may keep its name.
         let has_new_name = old.is_none_or(|old| old.name != self.name);
         if has_new_name && self.name.starts_with("builtin/") {
             return Err(PolicyError::ReservedName);

@@ -86,7 +86,7 @@ pub enum TokenError {
     /// A new token has both a TTL and an expiry.
     #[error("Token Expiration TTL and Expiration Time cannot both be set")]
     TtlAndExpiry,
-    /// A new token would expire after this time, which is too short.
+    /// A new token would have this lifetime, which is too short.
     #[error(
         "ExpirationTime cannot be less than {} in the future (was {})",
         duration::format(MIN_TTL),
@@ -128,7 +128,7 @@ pub enum EffectivePoliciesError {
 }
 
 impl Token {
-    /// Returns the anonymous token as it is at first.
+    /// Returns the anonymous token in its initial form, without permissions.
     pub fn anonymous() -> Self {
         Self {
             accessor: ANONYMOUS_ID.to_owned(),
@@ -224,15 +224,16 @@ impl Token {
         Ok(())
     }
 
-    /// Makes the token expire `ttl` nanoseconds after its creation, unless that is zero or the
-    /// token already has an expiry.
+    /// Makes the token expire `ttl` nanoseconds after its creation. Does nothing if `ttl` is zero
+    /// or the token already has an expiry.
     pub(crate) fn expire_after(&mut self, ttl: i64) {
         if ttl == 0 || self.expires.is_some() {
             return;
         }
         let created_millis = self.created.timestamp().0;
         let expiry_millis = created_millis.saturating_add_signed(ttl / NANOS_PER_MILLISECOND);
-        // A negative TTL can bring this down to zero, which would mean that it never expires.
+        // A negative TTL can bring the expiry down to zero, which would mean that the token never
+        // expires. So use at least 1.
         self.expires = Some(Time::from(Timestamp(expiry_millis.max(1))));
     }
 
@@ -271,7 +272,8 @@ impl Token {
         Ok(())
     }
 
-    /// Rejects an update of the fields that cannot change, and copies them from `old`.
+    /// Rejects a change to an immutable field. An update may omit the secret, the auth method and
+    /// the expiry, so these are copied from `old`, as is the creation time.
     fn prepare_update(&mut self, old: &Self) -> Result<(), TokenError> {
         let id = &self.accessor;
         let old_expiry = old.expires.unwrap_or_default();
@@ -386,7 +388,8 @@ fn validate_new_id(acl: &Acl, field: &'static str, id: &str) -> Result<(), Token
     if !is_uuid(id) || is_builtin(id) {
         return Err(TokenError::InvalidId(field));
     }
-    // An accessor ID is public, so it must never work as a secret.
+    // Check `id` against both fields of the other tokens. An accessor ID is public, so it must
+    // never be another token's secret.
     let is_accessor = acl.find(Kind::Token, &id.to_ascii_lowercase()).is_some();
     let is_secret = acl.find_by_name(Kind::Token, &Digest::of(id).to_string()).is_some();
     if is_accessor || is_secret {
@@ -402,6 +405,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{Objects, assert_error, links, policy, read, role};
 
+    /// One second in nanoseconds, the unit of a TTL.
     const SECOND: i64 = 1_000_000_000;
 
     fn blank() -> Token {

@@ -27,9 +27,11 @@ const SECONDS_START: usize = 1;
 const NANOS_START: usize = 9;
 const ZONE_START: usize = 13;
 
-/// A time: RFC 3339 in JSON, and the binary form of Go's `time.Time` in the agent RPC. Zero is
-/// Go's zero time. It retains nanoseconds, because Consul's servers require an update to repeat a
-/// token's expiry exactly, and the UTC offset, because Terraform compares the text.
+/// A time: RFC 3339 in JSON, and the binary form of Go's `time.Time` in the agent RPC. The default
+/// value stands for Go's zero time.
+///
+/// Nanoseconds are retained, because Consul's servers require an update to repeat a token's expiry
+/// exactly. The UTC offset is retained, because Terraform compares times as text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Time {
     since_epoch: Duration,
@@ -101,6 +103,7 @@ impl ContentHash {
 /// minutes (2), all big endian.
 impl Encode for Time {
     fn write(&self, writer: &mut Writer<'_>) {
+        // The default value stands for Go's zero time, which is the year 1 and not 1970.
         let seconds = if self.since_epoch.is_zero() {
             0
         } else {
@@ -248,6 +251,7 @@ mod tests {
     #[test]
     fn times_match_those_recorded_from_consul() {
         let recorded = |hex: &str| encode(&&HEXLOWER.decode(hex.as_bytes()).unwrap()[..]);
+        // The fields are the version (1 byte), seconds (8), nanoseconds (4) and the offset (2).
         assert_eq!(encode(&Time::default()), recorded("01000000000000000000000000ffff"));
         let time: Time = decode(&recorded("010000000ee294c033130c64bb0000")).unwrap();
         assert_eq!(time.since_epoch, Duration::new(0xe_e294_c033 - GO_EPOCH_OFFSET, 0x130c_64bb));
@@ -256,6 +260,7 @@ mod tests {
 
     #[test]
     fn time_keeps_its_offset_in_both_encodings() {
+        // The offsets are -1, which stands for UTC, and 120 and -210 minutes.
         for (text, offset_bytes) in [
             ("2040-01-01T00:00:00Z", [0xff, 0xff]),
             ("2040-01-01T00:00:10+02:00", [0, 120]),
