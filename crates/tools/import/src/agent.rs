@@ -97,8 +97,8 @@ struct ResultFile {
     expires: u64,
 }
 
-/// Reads an agent's files. A file that cannot be read at all is an error: with the wrong user,
-/// everything would be left out.
+/// Reads an agent's files. A file with unusable content is left out, but a file that cannot be read
+/// at all is an error. Otherwise, running herald as the wrong user would leave out everything.
 pub(crate) fn read(data_dir: &Path, is_server: bool) -> Result<AgentFiles, ImportError> {
     let mut skipped = Vec::new();
     let services = list(&data_dir.join("services"))?;
@@ -127,7 +127,8 @@ fn read_copies(
             continue;
         };
 
-        // Without its keyring, the agent would gossip unencrypted, or with a key that was retired.
+        // A damaged keyring is an error. Without its keyring, the agent would gossip unencrypted,
+        // or with a key that was retired.
         if name == LAN_KEYRING || (name == WAN_KEYRING && is_server) {
             Keyring::load(&path).in_file(&path)?;
         }
@@ -230,7 +231,7 @@ fn convert_file<F: DeserializeOwned + Default, T>(
     if bytes.is_empty() {
         return Err(FileError::Empty);
     }
-    // The parser's message for a wrong type could quote a token.
+    // Report only the line, because the parser's own message could quote a token.
     let file: Value =
         serde_json::from_slice(bytes).map_err(|error| FileError::Syntax { line: error.line() })?;
 
@@ -246,7 +247,7 @@ fn convert_file<F: DeserializeOwned + Default, T>(
 
 fn convert_service(file: ServiceFile) -> Result<ServiceDefinition, ContentError> {
     let mut service = file.service;
-    // A registration calls the same field `Name`.
+    // The file has the service's name in `Service`, but a registration has it in `Name`.
     let name = service.get("Service").cloned().ok_or(ContentError::NoService)?;
     service.insert("Name".to_owned(), name);
     let mut definition = parse(&service.into(), RawService::from_fields)?.validate()?;
@@ -264,9 +265,10 @@ fn convert_check(file: CheckFile) -> Result<(CheckId, CheckDefinition), ContentE
     let id: CheckId = row.id.parse()?;
     let mut definition = match file.settings {
         Some(mut settings) => {
-            // The saved status is the initial one of the registration, not the current one.
+            // Clear the saved status. It is the status with which the check was first registered,
+            // not the current one.
             settings.insert("Status".to_owned(), json!(""));
-            // This name is a placeholder. The row has the real one.
+            // This name is a placeholder, which the name in the catalog row replaces below.
             settings.insert("Name".to_owned(), json!("unnamed"));
             parse(&settings.into(), RawCheck::from_fields)?.validate()?
         }

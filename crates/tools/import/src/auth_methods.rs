@@ -1,9 +1,9 @@
-//! Finds in the log the auth methods that a snapshot lacks. Before 1.8.10 and 1.9.5, Consul writes only
-//! the first one into a snapshot, but the binding rules and tokens of all.
+//! Finds in the log the auth methods that a snapshot lacks. Before 1.8.10 and 1.9.5, Consul writes
+//! only the first auth method into a snapshot, but the binding rules and tokens of all methods.
 //!
 //! **Invariant**: a method that was deleted or changed never returns in an earlier form. So entries
-//! that precede the snapshot count only if they lead up to it without a gap. After a restore, or on a
-//! server that was sent the snapshot, they do not.
+//! that precede the snapshot count only if they lead up to it without a gap. The log has such a gap
+//! after a restore, and on a server that received the snapshot from the leader.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,12 @@ use crate::message_type;
 /// Auth methods by their names in lower case.
 pub(crate) type AuthMethods = BTreeMap<String, AuthMethod>;
 
-/// Returns the methods to load with the snapshot at `snapshot`, unless that has them itself.
+/// Returns the auth methods that the log has for the snapshot at `snapshot`. They are loaded with
+/// the snapshot, whose own methods take precedence.
 pub(crate) fn find(log: &Log, snapshot: LogPosition) -> AuthMethods {
     let mut search = Search::new(snapshot);
-    // The replay reports any damage that matters. What was found up to the damage is still valid.
+    // Read the whole log, from index 0. An error is ignored, because the replay reports any damage
+    // that matters. What was found up to the damage is still valid.
     drop(log.read(0, snapshot.index, |entry| {
         search.visit(entry);
         Ok(())
@@ -31,7 +33,8 @@ pub(crate) fn find(log: &Log, snapshot: LogPosition) -> AuthMethods {
 struct Search {
     snapshot: LogPosition,
     previous_index: u64,
-    /// The result of the entries since the last gap, until they have reached the snapshot.
+    /// The methods that the entries since the last gap have written. They move to `found` if those
+    /// entries reach the snapshot's position.
     unconfirmed: AuthMethods,
     found: AuthMethods,
 }
@@ -48,7 +51,8 @@ impl Search {
 
     fn visit(&mut self, entry: &LogEntry<'_>) {
         if entry.index > self.snapshot.index {
-            // This may be an update. The binding rules in the snapshot then need the method earlier.
+            // A write after the snapshot may be an update of a method that already existed. The
+            // snapshot's binding rules then need the method, so load its first such version early.
             for method in written(entry) {
                 let name = method.name.to_ascii_lowercase();
                 self.found.entry(name).or_insert(method);
@@ -99,7 +103,7 @@ fn command<'a>(entry: &'a LogEntry<'_>, type_byte: u8) -> Option<&'a [u8]> {
     entry.data.0.strip_prefix(&[type_byte])
 }
 
-/// Returns the methods that `entry` writes, with its index.
+/// Returns the methods that `entry` writes. Both indexes of each method are the entry's index.
 fn written(entry: &LogEntry<'_>) -> Vec<AuthMethod> {
     let Some(body) = command(entry, message_type::AUTH_METHOD) else {
         return Vec::new();
@@ -118,6 +122,7 @@ mod tests {
 
     use super::*;
 
+    // Each command is a type byte and a `MessagePack` map. `OTHER` is a write of a key.
     const SET_A: &[u8] = b"\x1b\x81\xabAuthMethods\x91\x81\xa4Name\xa1A";
     const SET_B: &[u8] = b"\x1b\x81\xabAuthMethods\x91\x81\xa4Name\xa1B";
     const DELETE_A: &[u8] = b"\x1c\x81\xafAuthMethodNames\x91\xa1a";
@@ -145,8 +150,11 @@ mod tests {
 
     #[test]
     fn entries_that_do_not_lead_to_the_snapshot_are_ignored() {
+        // Index 2 is missing.
         assert_eq!(names(2, &[(1, SET_A), (3, SET_B)]), ["b"]);
+        // The snapshot's own index is missing.
         assert_eq!(names(2, &[(2, SET_A), (4, SET_B)]), ["b"]);
+        // The entry at the snapshot's index is from another term.
         assert!(names(1, &[(2, SET_A), (3, OTHER)]).is_empty());
     }
 }

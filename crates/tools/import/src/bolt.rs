@@ -2,7 +2,8 @@
 //!
 //! A page starts with its number (8 bytes), flags (2), a count of elements (2) and a count of the
 //! following pages that it overflows into (4). Elements of 16 bytes follow, and then their data.
-//! Integers are little endian.
+//! Integers are little endian. The first two pages are meta pages, each of which describes the tree
+//! as one transaction left it.
 //!
 //! **Invariant**: a damaged file is an error, after at most one read of each page.
 
@@ -23,8 +24,8 @@ const CHECKSUM_BYTES: usize = 8;
 /// The size of the root and the sequence number with which the value of a bucket begins.
 const BUCKET_HEADER_BYTES: usize = 16;
 const MIN_PAGE_BYTES: u64 = 512;
-/// Where a meta page may start. The second one starts at the page size, which is unknown if the
-/// first one is damaged.
+/// Where a meta page may start. The second meta page starts at the page size, which is unknown if
+/// the first is damaged. So the usual page sizes are all tried.
 const META_OFFSETS: [u64; 5] = [0, 4 << 10, 8 << 10, 16 << 10, 64 << 10];
 /// The flags of a page whose elements point to other pages.
 const BRANCH: u64 = 1;
@@ -91,12 +92,14 @@ pub(crate) struct Bolt<'a> {
     page_bytes: u64,
     pages: u64,
     root: u64,
+    /// The pages read so far. Reading one twice is an error, which ends a cycle in a damaged tree.
     visited: HashSet<u64>,
     /// The pages that were read before the walk reaches them.
     read_ahead: HashMap<u64, Vec<u8>>,
 }
 
-/// The description of a complete transaction. A later transaction compares as greater.
+/// The description of a complete transaction. A later transaction compares as greater, because
+/// `transaction` is the first field.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Meta {
     transaction: u64,
@@ -155,6 +158,7 @@ impl<'a> Bolt<'a> {
         name: &str,
         visit: &mut Visitor<'_, E>,
     ) -> Result<(), E> {
+        // The keys of the root tree are the names of the top-level buckets.
         let mut bucket = None;
         self.walk::<BoltError>(self.root, 0, &mut |key, value| {
             if key == name.as_bytes() {
@@ -174,8 +178,9 @@ impl<'a> Bolt<'a> {
         self.walk(root, 0, visit)
     }
 
-    /// Reads the last page of each level from `page` down. A running Consul replaces these with each
-    /// entry that it appends, and would have reused them by the end of the walk.
+    /// Reads the last page of each level from `page` down into `read_ahead`. A running Consul
+    /// replaces these pages whenever it appends an entry, and then reuses the old ones. The walk
+    /// reaches them last, when they might already be overwritten.
     fn read_last_pages(&mut self, mut page: u64) -> Result<(), BoltError> {
         for _ in 0..MAX_DEPTH {
             let bytes = self.read_page(page)?;
@@ -265,7 +270,8 @@ impl<'a> Bolt<'a> {
     }
 }
 
-/// Returns the rest of `page` from the element at `position` on. It is empty if that is outside.
+/// Returns the rest of `page` from the element at `position` on. The result is empty if the element
+/// is outside the page.
 fn element_at(page: &[u8], position: usize) -> &[u8] {
     let start = HEADER_BYTES + position * ELEMENT_BYTES;
     page.get(start..).unwrap_or_default()

@@ -22,8 +22,9 @@ use crate::entry::{COMMAND_ENTRY, CONFIGURATION_ENTRY, LogEntry, VOTER, field, u
 use crate::left_out::type_name;
 use crate::message_type;
 
-/// Begins the extension of a checkpoint, with which Consul verifies a log in the format `wal` once a
-/// minute. No [`PartHeader`] begins like this.
+/// The first bytes of the `extensions` field in a checkpoint. A checkpoint is an entry that Consul
+/// writes once a minute to verify a log in the format `wal`. The parts of a large command also use
+/// `extensions`, but no [`PartHeader`] begins with these bytes.
 const CHECKPOINT_PREFIX: [u8; 8] = 0xafd1_f9d6_0392_a503_u64.to_le_bytes();
 
 record! {
@@ -53,13 +54,17 @@ pub(crate) enum EntryError {
     UnknownType(u8),
 }
 
-/// The extension of an entry that holds one part of a large command.
+/// The `extensions` field of an entry that holds one part of a large command. Consul splits such a
+/// command over several entries.
 #[derive(prost::Message)]
 struct PartHeader {
+    /// The number that all parts of the command share.
     #[prost(uint64, tag = "1")]
     command: u64,
+    /// The position of this part, from 0.
     #[prost(uint64, tag = "2")]
     position: u64,
+    /// The total number of parts.
     #[prost(uint64, tag = "3")]
     count: u64,
 }
@@ -113,7 +118,8 @@ impl Converter {
             return Ok(());
         }
 
-        // An unknown command may have changed rows that herald takes over.
+        // herald has no table for this type. Skipping the command is safe if the type is known or
+        // marked as ignorable. Any other command may have changed rows that herald takes over.
         if type_name(command_type).is_none() && !may_ignore {
             return Err(EntryError::UnknownType(command_type));
         }
@@ -121,14 +127,15 @@ impl Converter {
         Ok(())
     }
 
-    /// Returns the operations of the command at `index`, or `None` if herald has no table for its
-    /// type.
+    /// Returns the operations of the command at `index`, which may be none at all. Returns `None`
+    /// if herald has no table for the command's type.
     fn convert(
         &mut self,
         index: u64,
         command_type: u8,
         body: &[u8],
     ) -> Result<Option<Vec<Operation>>, DecodeError> {
+        // Here `None` means that the command has no effect, and becomes an empty list below.
         let operation = match command_type {
             message_type::REGISTER => return self.register_command(body).map(Some),
             message_type::DEREGISTER => deregister_command(body)?,
@@ -212,7 +219,8 @@ impl Converter {
         let catalog = &self.import.state().catalog;
         let mut operations = Vec::new();
 
-        // A renamed node loses its services and checks. herald would carry them over.
+        // In Consul, a renamed node loses its services and checks. herald would carry them over, so
+        // remove the old node first.
         if let Some(id) = node.id
             && let Some(old) = catalog.node_by_id(id)
             && old.node.name != node.name
@@ -221,7 +229,9 @@ impl Converter {
             operations.push(catalog::Operation::Deregister(removal));
         }
 
-        // Consul reserves a name only for a node that has an agent. Clearing the ID frees it.
+        // Consul reserves a name only for a node that has an agent, which the node's serf health
+        // check shows. Without that check, herald might still refuse the name to another ID. So
+        // first overwrite the name's holder with a node that has no ID, which frees the name.
         if let Some(holder) = catalog.node(&node.name)
             && !holder.node_checks().any(|row| row.check.is_serf_health())
             && catalog.is_name_taken(&node.name, node.id)
@@ -269,7 +279,8 @@ impl Converter {
     }
 
     fn transaction(&mut self, operations: Vec<TxnOperation<'_>>) -> Option<Operation> {
-        // Secondary datacenters replicate intentions in transactions. Those steps decode as empty.
+        // Secondary datacenters replicate intentions in transactions. herald has no intentions, so
+        // such a step decodes as the default value and is skipped.
         let known = operations.into_iter().filter(|step| *step != TxnOperation::default());
         let steps = known.map(TxnOperation::validate).collect();
         self.ok_or_leave_out("transactions", "", steps).map(Operation::Transaction)
@@ -284,9 +295,12 @@ impl Converter {
         Ok(Some(self.autopilot(&record)))
     }
 
-    /// Converts a write through the API from before Consul 1.4. Consul converts such a token later,
-    /// so it may have been taken over, and must not outlive its revocation or a change to its
-    /// rules.
+    /// Converts a write through the API from before Consul 1.4, by deleting the token with that
+    /// secret.
+    ///
+    /// Consul migrates a legacy token to the current format later, so the state so far may have the
+    /// token. That copy must not outlive a revocation or a change to its rules. herald cannot store
+    /// legacy rules, so a change deletes the token too.
     fn legacy_token_command(&mut self, body: &[u8]) -> Result<Vec<Operation>, DecodeError> {
         let verb = read_verb(body)?;
         let legacy: LegacyToken<'_> = field(body, "ACL")?;
@@ -315,18 +329,19 @@ impl Converter {
         Ok(operations)
     }
 
-    /// Returns the operations that write `objects`, without those that `convert` leaves out.
+    /// Returns the operations that write `objects`, without those that `to_operation` leaves out.
     fn put_all<T: Object>(
         &mut self,
         objects: Vec<T>,
-        convert: fn(&mut Self, T) -> Option<Operation>,
+        to_operation: fn(&mut Self, T) -> Option<Operation>,
     ) -> Vec<Operation> {
-        objects.into_iter().filter_map(|object| convert(self, object)).collect()
+        objects.into_iter().filter_map(|object| to_operation(self, object)).collect()
     }
 
     /// Returns the operations that delete auth methods and their tokens.
     fn delete_auth_methods(&self, names: Vec<String>) -> Vec<Operation> {
-        // The table itself deletes only the tokens of methods that it has, and some were left out.
+        // Deleting a stored method also deletes its tokens. But the import leaves out methods of
+        // unsupported types and keeps their tokens, so find the tokens here.
         let table = &self.import.state().acl;
         let mut token_deletions = Vec::new();
         for row in table.all(Kind::Token) {

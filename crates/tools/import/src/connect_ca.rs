@@ -1,5 +1,5 @@
-//! Collects Consul's Connect CA, which has signed the certificates of agents with `auto_encrypt`. It
-//! becomes herald's CA of client agents.
+//! Collects Consul's Connect CA, which has signed the certificates of agents with `auto_encrypt`.
+//! herald continues to use it as its CA for client agents.
 
 use herald_store::cluster::{AgentCa, AgentRoot};
 use herald_wire::{Decode as _, DecodeError, record};
@@ -49,7 +49,8 @@ impl ConnectCa {
                 // All roots are written together, so they have the same index.
                 let current_index = self.roots.first().map_or(0, |root| root.modify_index);
                 let active_count = change.roots.iter().filter(|root| root.is_active).count();
-                // The log also holds the commands that Consul refused.
+                // Repeat Consul's checks, because the log also holds the commands that Consul
+                // refused.
                 if change.expected_index == current_index && active_count == 1 {
                     self.roots = change.roots;
                     for root in &mut self.roots {
@@ -67,7 +68,8 @@ impl ConnectCa {
         Ok(())
     }
 
-    /// Returns the CA with the key of its active root, and without any other key.
+    /// Returns the CA with the key of its active root, and without any other key. Returns `None` if
+    /// no root is active. The key is empty if Consul's built-in provider does not have it.
     pub(crate) fn convert(&self) -> Option<AgentCa> {
         let active = self.roots.iter().find(|root| root.is_active)?;
         let mut authority = AgentCa::default();
@@ -80,6 +82,7 @@ impl ConnectCa {
             key: provider.map(|provider| provider.key.clone()).unwrap_or_default(),
             ..active.to_model()
         });
+        // `keep_trusting` adds only the roots that are missing, so the active one keeps its key.
         let all: Vec<AgentRoot> = self.roots.iter().map(Root::to_model).collect();
         authority.keep_trusting(&all);
         Some(authority)
@@ -142,6 +145,8 @@ mod tests {
 
     #[test]
     fn rotation_keeps_both_roots_and_only_the_active_key() {
+        // The changes get the indexes 1 to 6. The last one expects the roots of index 2, which
+        // those of index 4 have replaced.
         let changes = [
             set_key("old"),
             set_roots(0, vec![root("old", true)]),

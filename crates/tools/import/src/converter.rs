@@ -1,8 +1,9 @@
 //! Converts Consul's records to operations on herald's tables. Snapshots and commands have the same
 //! records, which are those of the agent RPC.
 //!
-//! A record is taken as it is, without the limits on new writes: Consul has accepted it, and someone
-//! depends on it. Only what herald cannot represent is left out.
+//! A record is taken as it is, without the limits on new writes: Consul has accepted it, and
+//! someone depends on it. Only what herald cannot represent is left out. A conversion that leaves
+//! its record out returns `None`.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -81,14 +82,15 @@ pub(crate) struct Converter {
     /// The auth methods in the log, for a snapshot that lacks them.
     pub(crate) logged_methods: AuthMethods,
     pub(crate) connect_ca: ConnectCa,
-    /// The parts of large commands that are not complete yet: by term and command, then by position.
+    /// Consul splits a large command into parts, one for each log entry. These are the parts of the
+    /// commands that are not complete yet: by term and command number, then by position.
     pub(crate) parts: BTreeMap<(u64, u64), BTreeMap<u64, Vec<u8>>>,
 }
 
 impl Converter {
     pub(crate) fn finish(mut self, position: LogPosition) -> Imported {
-        // An invalid auth method is only reported. It stays, with its binding rules and tokens, so
-        // that one update repairs it.
+        // An invalid auth method is reported but kept, with its binding rules and tokens. The
+        // operator can then repair it with one update.
         let table = &self.import.state().acl;
         for row in table.all(Kind::AuthMethod) {
             let mut method = AuthMethod::from_row(table, row);
@@ -106,7 +108,8 @@ impl Converter {
         }
     }
 
-    /// Returns the value in `result`. An error counts the object `name` as left out in `category`.
+    /// Returns the value in `result`. For an error, counts the object `name` as left out in
+    /// `category` and returns `None`.
     pub(crate) fn ok_or_leave_out<T>(
         &mut self,
         category: &str,
@@ -158,7 +161,8 @@ impl Converter {
     }
 
     fn check(&mut self, mut row: HealthCheck<'_>) -> Option<Check> {
-        // Consul stores any word as a status. Dropping such a check would make its service healthy.
+        // Consul stores any word as a status. Turn an unknown status into critical, because leaving
+        // the check out would make its service healthy.
         row.status = Status::as_str(row.status()).into();
         let id = row.id.clone();
         self.ok_or_leave_out("checks", &id, row.into_model())
@@ -184,6 +188,7 @@ impl Converter {
     }
 
     pub(crate) fn autopilot(&self, record: &AutopilotConfig) -> Operation {
+        // A negative duration becomes zero.
         let duration = |nanos: i64| Duration::from_nanos(nanos.try_into().unwrap_or(0));
         let settings = Autopilot {
             stabilization_time: duration(record.stabilization_time),
@@ -195,6 +200,7 @@ impl Converter {
             disable_upgrade_migration: record.disable_upgrade_migration,
             upgrade_version_tag: record.upgrade_version_tag.clone(),
         };
+        // The operation is a check-and-set. With the current index, it always succeeds.
         cluster::Operation::SetAutopilot(settings, self.autopilot_index()).into()
     }
 
@@ -211,9 +217,11 @@ impl Converter {
             return None;
         }
 
+        // The TTL belongs only in requests. A stored token has its expiry instead.
         token.ttl = 0;
         let mut operation = token.to_operation(Mode::Overwrite);
-        // A token outlives an auth method that was left out.
+        // Keep a token whose auth method was left out. The store rejects an object that refers to a
+        // missing method, so clear the store's reference. The token's body still names the method.
         if let acl::Operation::Put(_, object, _) = &mut operation
             && self.import.state().acl.find(Kind::AuthMethod, &object.auth_method).is_none()
         {
@@ -230,12 +238,13 @@ impl Converter {
         self.acl_object(method)
     }
 
-    /// Converts a policy, a role or a binding rule.
+    /// Converts a policy, a role, a binding rule or a supported auth method.
     #[expect(
         clippy::needless_pass_by_value,
         reason = "all conversions of ACL objects have one signature"
     )]
     pub(crate) fn acl_object<T: Object>(&mut self, object: T) -> Option<Operation> {
+        // Of these objects, only a binding rule refers to an auth method.
         let method = object.keys().auth_method;
         if !method.is_empty() && self.import.state().acl.find(Kind::AuthMethod, &method).is_none() {
             let reason = format!("its auth method {} is missing", quote_truncated(&method));
@@ -253,6 +262,7 @@ impl Converter {
         if authority.roots.iter().all(|root| root.key.is_empty()) {
             self.left_out.add("mesh CA keys in an external provider");
         }
+        // The operation is a check-and-set, and index 0 says that no CA is stored yet.
         let operation = cluster::Operation::SetAgentCa(Box::new(authority), Index::ZERO);
         let applied = self.import.apply(index, vec![operation.into()]);
         self.ok_or_leave_out("mesh CA", "roots", applied);

@@ -1,8 +1,8 @@
 //! Takes over a data directory of Consul.
 //!
-//! herald keeps all its own files in the subdirectory `herald`. That starts out with the agent's
-//! registrations, and with copies of the files that both programs use. It is prepared under another
-//! name and then renamed, so a takeover happens completely or not at all.
+//! herald keeps all its own files in the subdirectory `herald`. The subdirectory starts out with
+//! the agent's registrations, and with copies of the files that both programs use. It is prepared
+//! under another name and then renamed, so a takeover happens completely or not at all.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -23,11 +23,14 @@ const CONSUL_MARKERS: [&str; 5] = [LOG_FILE, WAL_DIRECTORY, MEMBERS_FILE, "servi
 const HERALD_MARKERS: [&str; 3] = ["local", "secure", "raft/segments"];
 /// An operator's request for a recovery, which means the same to both programs.
 const PEERS_FILE: &str = "raft/peers.json";
-/// Holds the checksum that Consul's `MEMBERS_FILE` had at the takeover.
+/// Holds the stamp: the checksum that Consul's `MEMBERS_FILE` had at the takeover. Consul appends
+/// to that file at every start, so a different checksum shows that Consul has run since.
 const STAMP_FILE: &str = "taken-over";
-/// Exists until the cluster has a state, so that a restart before that reads Consul's again.
+/// Exists until the herald cluster has a state. A server that restarts while this file exists reads
+/// Consul's state again.
 const PENDING_FILE: &str = "import-pending";
-/// How often a rehearsal reads files that a running Consul may change meanwhile.
+/// How many times [`Directory::rehearse`] tries to read the files. A running Consul may change them
+/// meanwhile, which can make an attempt fail.
 const REHEARSAL_ATTEMPTS: usize = 3;
 
 /// Why an intact directory must not be taken over.
@@ -49,7 +52,8 @@ enum Obstacle {
 
 /// Everything that a takeover reads.
 pub struct Takeover {
-    /// Consul's state, if this is a server that has one and still needs it.
+    /// Consul's state. It is `None` for a client agent, for a server without a state, and once the
+    /// import has finished.
     pub imported: Option<Imported>,
     /// The agent's own files, or `None` if herald already has its directory.
     pub agent: Option<AgentFiles>,
@@ -59,7 +63,8 @@ pub struct Takeover {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Directory(PathBuf);
 
-/// Returns where herald keeps its files if `data_dir` is configured: there, unless it is Consul's.
+/// Returns where herald keeps its files for the configured `data_dir`. That is `data_dir` itself,
+/// or its subdirectory `herald` if Consul has used `data_dir`.
 pub fn own_directory(data_dir: &Path) -> PathBuf {
     match Directory::detect(data_dir) {
         Some(directory) => directory.own(),
@@ -87,7 +92,8 @@ impl Directory {
         self.0.join(OWN_DIRECTORY)
     }
 
-    /// Returns the directory from which to read the file `node-id`, which may not exist.
+    /// Returns the directory from which to read the file `node-id`. Before the takeover, this is
+    /// Consul's directory, unless the ID there is unusable. The file may not exist.
     pub fn node_id_directory(&self) -> PathBuf {
         if self.own().exists() || agent::has_unusable_node_id(&self.0) {
             return self.own();
@@ -95,8 +101,8 @@ impl Directory {
         self.0.clone()
     }
 
-    /// Returns whether Consul was the last to run on this directory, and has done so in this boot of
-    /// the machine. The results that it has sent to the catalog then still apply.
+    /// Returns whether the check results that Consul has sent to the catalog still apply. They do
+    /// if Consul was the last to run on this directory, and has done so since the machine booted.
     pub fn has_current_results(&self) -> bool {
         !self.own().exists() && agent::is_from_this_boot(&self.0.join(MEMBERS_FILE))
     }
@@ -148,7 +154,8 @@ impl Directory {
 
         let takeover = self.read(log.as_ref(), is_server)?;
         if let Some(agent) = takeover.agent {
-            // A log without `is_server` may be a server that was started without `-server` by mistake.
+            // Mark the import as pending even without `is_server`. An agent that has a log may be a
+            // server that was started without `-server` by mistake.
             let is_import_pending = log.is_some();
             self.create(agent, is_import_pending)?;
         }
@@ -164,7 +171,7 @@ impl Directory {
         fs::remove_file(&path).in_file(&path)
     }
 
-    /// Returns the content for `STAMP_FILE`.
+    /// Returns the content for `STAMP_FILE`, or `None` if Consul's `MEMBERS_FILE` cannot be read.
     fn stamp(&self) -> Option<String> {
         let members = fs::read(self.0.join(MEMBERS_FILE)).ok()?;
         Some(format!("{:016x}\n", CRC.checksum(&members)))
@@ -220,6 +227,7 @@ impl Directory {
             if staging.exists() {
                 fs::remove_dir_all(&staging)?;
             }
+            // This also creates `staging` itself. Some of the copied files go into `serf`.
             DirBuilder::new().recursive(true).mode(0o700).create(staging.join("serf"))?;
             for (name, content) in files {
                 private_file::replace(&staging.join(name), &content)?;
@@ -248,8 +256,9 @@ impl Directory {
 fn opened_by(file: &Path) -> Option<u32> {
     let wanted = fs::metadata(file).ok()?;
     let name = file.canonicalize().ok()?.file_name()?.to_owned();
-    // In another container, the same path is another file, and this file has another path. The name
-    // only spares most open files a `stat`, which would hang on a network mount that is down.
+    // Identify the file by device and inode, because paths differ between containers. Compare the
+    // file name first only to avoid a `stat` of most open files, which would hang on a network
+    // mount that is down.
     let is_wanted = |descriptor: &PathBuf| {
         fs::read_link(descriptor).is_ok_and(|target| target.ends_with(&name))
             && fs::metadata(descriptor)

@@ -11,7 +11,7 @@ use herald_wire::{Blob, Decode, DecodeError, record, response_field};
 pub(crate) const COMMAND_ENTRY: u8 = 0;
 /// The type of an entry that changes the set of servers.
 pub(crate) const CONFIGURATION_ENTRY: u8 = 5;
-/// The suffrage of a server that votes.
+/// The value of `Suffrage` for a voting server in a Raft configuration.
 pub(crate) const VOTER: u8 = 0;
 
 /// Returns a reader without the limits that protect a server from large requests.
@@ -32,7 +32,7 @@ record! {
     }
 }
 
-/// Decodes one field of a command.
+/// Decodes one field of a command. A missing field is decoded from nil.
 pub(crate) fn field<'a, T: Decode<'a>>(body: &'a [u8], name: &str) -> Result<T, DecodeError> {
     let at_field = response_field(body, name)?;
     T::read(&mut unlimited(at_field.remaining()))

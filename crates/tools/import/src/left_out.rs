@@ -7,21 +7,21 @@ use itertools::Itertools as _;
 
 use herald_document::quote_truncated;
 
-/// Consul keeps these for itself, so no user misses them.
+/// The categories of records that only Consul itself uses, so no user misses them.
 const INTERNAL: [&str; 2] = [FEDERATION_STATES, SYSTEM_METADATA];
 const FEDERATION_STATES: &str = "federation states";
 const SYSTEM_METADATA: &str = "system metadata";
-/// Maximum number of things of one kind that are named.
+/// Maximum number of examples in one category.
 const MAX_EXAMPLES: usize = 20;
 
-/// The number of records or writes that were left out, by what they are.
+/// The number of records or writes that were left out, by category, such as `intentions`.
 #[derive(Clone, Debug, Default)]
 pub struct LeftOut(BTreeMap<String, Tally>);
 
 #[derive(Clone, Debug, Default)]
 struct Tally {
     count: u64,
-    /// Names, each with the reason.
+    /// Some of the objects, each as its name and the reason why it was left out.
     examples: BTreeSet<String>,
 }
 
@@ -59,7 +59,8 @@ impl LeftOut {
     pub(crate) fn reject(&mut self, category: &str, name: &str, reason: impl Display) {
         let tally = self.0.entry(category.to_owned()).or_default();
         let example = format!("{}: {reason}", quote_truncated(name));
-        // The log has an object once for each time that it was written.
+        // Count a named object only once, although the log repeats it for each write. Objects
+        // without a name cannot be told apart, so they all count.
         if !name.is_empty() && tally.examples.contains(&example) {
             return;
         }
@@ -69,7 +70,7 @@ impl LeftOut {
         }
     }
 
-    /// Describes each kind of thing that users may miss, such as `intentions (3)`.
+    /// Describes each category that users may miss, such as `intentions (3)`.
     pub fn losses(&self) -> impl Iterator<Item = String> {
         let lost = self.0.iter().filter(|(category, _)| !INTERNAL.contains(&category.as_str()));
         lost.map(|(category, tally)| tally.describe(category))

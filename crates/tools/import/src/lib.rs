@@ -3,18 +3,18 @@
 //!
 //! - `rows` loads a snapshot, and `commands` replays the Raft log after it. Both feed a
 //!   `Converter`, which builds herald's state and counts what is [`LeftOut`].
-//! - `log` reads that log through `bolt` or `wal`, and `auth_methods` searches it for what a
-//!   snapshot lacks.
+//! - `log` reads that log through `bolt` or `wal`. `auth_methods` searches the log for the auth
+//!   methods that a snapshot lacks.
 //! - `server` finds a server's snapshot and log, and `agent` reads an agent's own registrations.
 //! - [`Directory`] recognises Consul's data directory, and creates herald's inside it.
 //!
-//! Everything here blocks.
+//! Every function in this crate does blocking work.
 //!
 //! # Invariants
 //!
 //! - Consul's files are only ever read, so Consul can be started on them again.
 //! - Nothing is written before every file has been read. An unusable registration, node ID or
-//!   token file is named and left out. A damaged state or keyring is an error.
+//!   token file is reported and left out. A damaged state or keyring is an error.
 //! - Rows keep their create and modify indexes, so a check-and-set that began under Consul holds.
 //! - No error quotes a record, which may contain a secret.
 //!

@@ -45,7 +45,8 @@ enum BoltLogError {
 /// An open log.
 pub(crate) struct Log {
     format: Format,
-    /// The `BoltDB` file, which Consul locks in both formats.
+    /// The `BoltDB` file that Consul locks while it runs. It holds the log itself in the format
+    /// `boltdb`, and the list of segments in the format `wal`.
     file: File,
     path: PathBuf,
 }
@@ -67,7 +68,8 @@ impl Log {
         Ok(Some(Self { format, file, path }))
     }
 
-    /// Keeps Consul from starting on the log until this is dropped. Returns false if it is running.
+    /// Keeps Consul from starting on the log until this `Log` is dropped. Returns `false` if Consul
+    /// is already running.
     pub(crate) fn try_lock(&self) -> Result<bool, ImportError> {
         match self.file.try_lock_shared() {
             Ok(()) => Ok(true),
@@ -89,8 +91,9 @@ impl Log {
         ImportError::new(&self.path, reason)
     }
 
-    /// Passes the entries with an index above `after` to `visit`, in order. They may have gaps.
-    /// Segments that end at `snapshot_index` or before may be damaged or missing.
+    /// Passes the entries with an index above `after` to `visit`, in order. Their indexes may have
+    /// gaps. In the format `wal`, a damaged or missing segment is skipped if it ends at
+    /// `snapshot_index` or before, since the snapshot holds its writes.
     pub(crate) fn read(
         &self,
         after: u64,
@@ -124,6 +127,7 @@ impl Log {
             visit(&entry).map_err(BoltLogError::Visit)
         });
         match result {
+            // The caller's error already names its file.
             Err(BoltLogError::Visit(error)) => Err(error),
             other => other.in_file(&self.path),
         }

@@ -26,7 +26,7 @@ pub(crate) const TOKEN: u8 = 17;
 pub(crate) const DELETE_TOKEN: u8 = 18;
 pub(crate) const POLICY: u8 = 19;
 pub(crate) const DELETE_POLICY: u8 = 20;
-/// Only gives a leaf certificate an index.
+/// A command that changes nothing. Consul writes it only to obtain an index for a leaf certificate.
 pub(crate) const CA_LEAF: u8 = 21;
 pub(crate) const ROLE: u8 = 23;
 pub(crate) const DELETE_ROLE: u8 = 24;
@@ -37,6 +37,6 @@ pub(crate) const DELETE_AUTH_METHOD: u8 = 28;
 /// The parts of large commands that were incomplete when the snapshot was taken.
 pub(crate) const PARTS: u8 = 29;
 
-/// The bit of a type byte which says that a server may ignore the command if it does not know it.
-/// No record of a snapshot has it.
+/// If this bit of a type byte is set, a server that does not know the type may ignore the command.
+/// No record of a snapshot has this bit.
 pub(crate) const MAY_IGNORE: u8 = 0x80;

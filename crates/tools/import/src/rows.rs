@@ -24,7 +24,8 @@ record! {
         "Value" index: u64,
     }
 
-    /// A part of a large command, of which the rest follows in the log.
+    /// A part of a large command that was incomplete at the snapshot. The other parts follow in the
+    /// log.
     Part<'a> {
         "OpNum" command: u64,
         "SequenceNum" position: u64,
@@ -77,7 +78,8 @@ impl<'a> CatalogRow<'a> {
     }
 }
 
-/// The records that are loaded last, because they may refer to an auth method, and those methods.
+/// The records that are loaded last: auth methods, and then the tokens and binding rules, which may
+/// refer to them.
 #[derive(Default)]
 struct Deferred {
     methods: AuthMethods,
@@ -86,7 +88,7 @@ struct Deferred {
 }
 
 impl Deferred {
-    /// Adds a method of the snapshot, in place of what the log says about it.
+    /// Adds an auth method from the snapshot. It replaces a method of the same name from the log.
     fn add_method(&mut self, method: AuthMethod) {
         let name = method.name.to_ascii_lowercase();
         self.methods.insert(name, method);
@@ -104,6 +106,7 @@ impl Converter {
         let mut deferred =
             Deferred { methods: std::mem::take(&mut self.logged_methods), ..Deferred::default() };
         while let Ok(&[record_type]) = reader.take(1) {
+            // This is the offset of the type byte, which has just been read.
             let offset = bytes.len() - reader.remaining().len() - 1;
             if record_type >= message_type::MAY_IGNORE {
                 return Err(SnapshotError::RecordType { offset });
@@ -148,9 +151,9 @@ impl Converter {
                 let mut parts = response_field(reader.raw()?, "ChunkMap")?;
                 self.load_parts(&mut parts)?;
             }
-            // Deleted keys only raise indexes, as the import does anyway. Agents send their
-            // round-trip estimates again within a minute. The settings of the Connect CA are for
-            // its providers, which herald lacks.
+            // These are dropped without being counted. A tombstone only raises indexes, as the
+            // import does anyway. Agents send their round-trip estimates again within a minute. The
+            // settings of the Connect CA are for its providers, which herald lacks.
             message_type::TOMBSTONE | message_type::ROUND_TRIPS | message_type::CA_SETTINGS => {
                 reader.skip()?;
             }
@@ -174,9 +177,11 @@ impl Converter {
         let Some(mut registration) = self.registration(record) else {
             return;
         };
-        // Each record repeats its node, which must keep its own indexes.
+        // The record of a service or check repeats its node. Do not write the node again, or it
+        // would get that record's indexes.
         registration.skip_node_update = true;
-        // Early releases let two nodes share an ID. Here, the second would rename the first.
+        // Early releases of Consul let two nodes share an ID. In herald, the second node would
+        // rename the first, so the second loses its ID.
         if let Some(id) = registration.node.id
             && let Some(owner) = self.import.state().catalog.node_by_id(id)
             && owner.node.name != registration.node.name
@@ -244,7 +249,7 @@ impl Converter {
     fn load_object<T: Object>(
         &mut self,
         mut object: T,
-        convert: fn(&mut Self, T) -> Option<Operation>,
+        to_operation: fn(&mut Self, T) -> Option<Operation>,
     ) {
         let versions = object.versions();
         let indexes = RowIndexes {
@@ -252,12 +257,13 @@ impl Converter {
             modified: Index(*versions.modify_index),
         };
         let id = object.id().to_owned();
-        if let Some(operation) = convert(self, object) {
+        if let Some(operation) = to_operation(self, object) {
             self.load("ACL objects", &id, indexes, operation);
         }
     }
 
-    /// Reads a map from the number of a command to its parts, which are nil until they arrive.
+    /// Reads a map from the number of a large command to the list of its parts. A part that had not
+    /// arrived at the snapshot is nil.
     fn load_parts(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
         for _ in 0..reader.map()? {
             // Each part repeats the number of its command, so the key is not needed.

@@ -18,7 +18,7 @@ use crate::entry::{LogPosition, VOTER};
 use crate::error::{ImportError, InFile as _};
 use crate::log::Log;
 
-/// The checksum of snapshots, which Go calls ECMA.
+/// The checksum algorithm of snapshots. Go's `hash/crc64` calls its polynomial ECMA.
 pub(crate) static CRC: crc::Crc<u64, crc::Table<16>> =
     crc::Crc::<u64, crc::Table<16>>::new(&crc::CRC_64_XZ);
 
@@ -78,7 +78,7 @@ struct Snapshot {
 
 /// The result of looking for the newest intact snapshot.
 struct LoadedSnapshot {
-    /// Where that snapshot ends, which is 0 without one.
+    /// Where the loaded snapshot ends. The term and the index are 0 if none was loaded.
     position: LogPosition,
     /// The newest snapshot of all, if it could not be used.
     damaged: Option<DamagedSnapshot>,
@@ -109,9 +109,10 @@ pub(crate) fn read_state(data_dir: &Path, log: &Log) -> Result<Option<Imported>,
     let LoadedSnapshot { mut position, damaged } =
         load_newest_snapshot(&snapshots, log, &mut converter)?;
 
-    // The log keeps entries that the snapshot already holds.
+    // Start after the snapshot, since the log also keeps entries that the snapshot already holds.
     let snapshot_index = position.index;
-    let replayed = log.read(snapshot_index, snapshot_index, |entry| {
+    let after = snapshot_index;
+    let replayed = log.read(after, snapshot_index, |entry| {
         let index = entry.index;
         if index - 1 != position.index {
             return Err(log.error(ReplayError::Gap { after: position.index }));
@@ -121,7 +122,8 @@ pub(crate) fn read_state(data_dir: &Path, log: &Log) -> Result<Option<Imported>,
     });
 
     if let Some(DamagedSnapshot { index, error }) = damaged {
-        // If the log cannot make up for the damaged snapshot, the snapshot is the cause.
+        // An older snapshot, or none, was loaded instead. That is enough only if the replay has
+        // reached the damaged snapshot's index. Otherwise report the snapshot as the cause.
         if replayed.is_err() || position.index < index {
             return Err(error);
         }

@@ -1,14 +1,17 @@
 //! Reads a log in the format `wal`: segment files, and a `BoltDB` file that lists them.
 //!
 //! A segment has a header and then frames. A frame has a type (1 byte), three zeros, a length (4
-//! bytes), and a payload that is padded to a multiple of 8 bytes. Each write ends with a commit frame,
-//! which has no payload. In place of a length, that has the CRC-32C of all bytes since the previous
-//! one, or since the start of the file. Integers are little endian.
+//! bytes), and a payload that is padded to a multiple of 8 bytes. Each write ends with a commit
+//! frame, which has no payload. Its length field holds the CRC-32C of all bytes since the previous
+//! commit frame, or since the start of the file. Integers are little endian.
+//!
+//! A segment is sealed once Consul has stopped appending to it. Only the last segment may be
+//! unsealed.
 //!
 //! # Invariants
 //!
-//! - An entry counts only if its write is intact and the list has its index. Entries that Raft has
-//!   discarded stay in their file, with valid checksums.
+//! - An entry counts only if its write is intact and its index is in the range that the list gives
+//!   for its segment. Entries that Raft has discarded stay in their file, with valid checksums.
 //! - Only the last write of the last segment may be incomplete. It was never acknowledged.
 //! - Nothing is allocated for a length that a file announces.
 //!
@@ -42,7 +45,7 @@ const COMMIT_FRAME: u8 = 3;
 /// The value of the key `m` in the bucket `wal-meta`.
 #[derive(Deserialize)]
 struct SegmentList {
-    /// Null if there is none.
+    /// Null if the log has no segments.
     #[serde(rename = "Segments")]
     segments: Option<Vec<Segment>>,
 }
@@ -94,6 +97,7 @@ pub(crate) fn read(
 
         let name = format!("{:020}-{:016x}.wal", segment.base_index, segment.id);
         let path = list_path.with_file_name(name);
+        // The entries borrow from the file's content, which must therefore outlive the match.
         let content;
         let entries = match fs::read(&path) {
             Ok(bytes) => {
@@ -154,7 +158,8 @@ impl Segment {
         self.max_index != 0
     }
 
-    /// Returns whether no entry above `index` counts in this segment.
+    /// Returns whether this segment is known to have no entry above `index`. That is never known
+    /// for an unsealed segment.
     fn ends_by(&self, index: u64) -> bool {
         self.is_sealed() && self.max_index <= index
     }
@@ -165,7 +170,8 @@ impl Segment {
         [HEADER_PREFIX.as_slice(), fields.as_flattened()].concat()
     }
 
-    /// Returns the entries that count among those in `bytes`, the content of this segment's file.
+    /// Decodes `bytes`, the content of this segment's file. Returns the entries that were written
+    /// intact and that Raft has not discarded.
     fn entries<'a>(&self, bytes: &'a [u8]) -> Result<Vec<LogEntry<'a>>, SegmentError> {
         if self.codec != CODEC {
             return Err(SegmentError::Codec(self.codec));
@@ -198,6 +204,7 @@ impl Segment {
 /// Returns the payloads of the entry frames in a segment, up to the end of the last intact write.
 fn committed_payloads(bytes: &[u8]) -> Result<Vec<&[u8]>, SegmentError> {
     let mut committed = Vec::new();
+    // The payloads of the current write, which count only if its commit frame is intact.
     let mut pending = Vec::new();
     let mut first_damaged = None;
     let mut write_start = 0;
@@ -220,10 +227,12 @@ fn committed_payloads(bytes: &[u8]) -> Result<Vec<&[u8]>, SegmentError> {
             COMMIT_FRAME => {
                 let is_intact = crc32c::crc32c(&bytes[write_start..offset]) == length_or_checksum;
                 if !is_intact {
-                    // This is a torn write, unless an intact one follows.
+                    // A crash may have interrupted this write (a torn write). That is no error
+                    // unless an intact write follows.
                     first_damaged = first_damaged.or(Some(write_start));
                 } else if let Some(damaged) = first_damaged {
-                    // A write begins only after the one before is on disk, so that one was not torn.
+                    // A write begins only after the previous write is on disk. So the damaged write
+                    // was not torn, but was corrupted later.
                     return Err(SegmentError::Checksum(damaged));
                 } else {
                     committed.append(&mut pending);
@@ -250,7 +259,8 @@ fn decode_entry(mut payload: &[u8]) -> Option<LogEntry<'_>> {
     })
 }
 
-/// Removes a varint length and that many bytes from the start of `bytes`, and returns the latter.
+/// Removes a varint length and that many bytes from the start of `bytes`. Returns the bytes after
+/// the length.
 fn take_blob<'a>(bytes: &mut &'a [u8]) -> Option<Blob<'a>> {
     let length = usize::try_from(decode_varint(bytes).ok()?).ok()?;
     let (blob, rest) = bytes.split_at_checked(length)?;
@@ -262,9 +272,10 @@ fn take_blob<'a>(bytes: &mut &'a [u8]) -> Option<Blob<'a>> {
 mod tests {
     use super::*;
 
-    /// The size of a write of one entry.
+    /// The size of a write in `file`: a frame header, a padded payload and a commit frame.
     const WRITE_BYTES: usize = 24;
 
+    /// Describes a segment whose file begins at index 10. A `max_index` of 0 means unsealed.
     fn segment(min_index: u64, max_index: u64) -> Segment {
         Segment { id: 7, base_index: 10, min_index, max_index, codec: CODEC }
     }
@@ -274,6 +285,7 @@ mod tests {
         let mut bytes = segment(10, 0).header();
         let mut write_start = 0;
         for &index in indexes {
+            // The frame header announces a payload of 6 bytes.
             bytes.extend([ENTRY_FRAME, 0, 0, 0, 6, 0, 0, 0]);
             // The index, term 2, a command, one byte of data, no extensions, and padding.
             bytes.extend([index, 2, 0, 1, b'x', 0, 0, 0]);
@@ -314,11 +326,13 @@ mod tests {
     fn only_the_last_write_may_have_a_wrong_checksum() {
         let damage = |write: usize| {
             let mut bytes = file(&[10, 11, 12]);
+            // Byte 12 of a write is the entry's data.
             bytes[HEADER_BYTES + write * WRITE_BYTES + 12] ^= 1;
             indexes(&segment(10, 0), &bytes)
         };
+        // The error has the offset of the write. The first write includes the segment's header.
         assert_eq!(damage(0), Err(SegmentError::Checksum(0)));
-        assert_eq!(damage(1), Err(SegmentError::Checksum(56)));
+        assert_eq!(damage(1), Err(SegmentError::Checksum(HEADER_BYTES + WRITE_BYTES)));
         assert_eq!(damage(2), Ok(vec![10, 11]));
     }
 
@@ -349,6 +363,7 @@ mod tests {
 
     #[test]
     fn entry_cannot_announce_more_than_it_has() {
+        // The index, the term, the type, and then a length of 2^35 - 1 without any data.
         assert_eq!(decode_entry(&[10, 2, 0, 0xff, 0xff, 0xff, 0xff, 0x7f]), None);
     }
 }

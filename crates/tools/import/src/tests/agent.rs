@@ -26,7 +26,8 @@ fn agent_with(name: &str, content: &str) -> DataDir {
 }
 
 fn read(data: &DataDir) -> AgentFiles {
-    data.detected().rehearse(false).unwrap().agent.unwrap()
+    let is_server = false;
+    data.detected().rehearse(is_server).unwrap().agent.unwrap()
 }
 
 fn read_json(name: &str, content: &Value) -> AgentFiles {
@@ -133,8 +134,10 @@ fn temporary_files_and_directories_are_ignored() {
 
 #[test]
 fn file_that_cannot_be_read_is_an_error() {
+    // This makes `node-id` a directory.
     let data = agent_with("node-id/any", "");
-    let error = data.detected().rehearse(false).err().unwrap();
+    let is_server = false;
+    let error = data.detected().rehearse(is_server).err().unwrap();
     assert_eq!(error.path, data.path("node-id"));
 }
 
@@ -169,7 +172,8 @@ fn files_that_both_programs_use_are_copied() {
         data.write(name, content);
     }
 
-    data.detected().take_over(true).unwrap();
+    let is_server = true;
+    data.detected().take_over(is_server).unwrap();
 
     for (name, content) in files {
         assert_eq!(fs::read_to_string(data.path("herald").join(name)).unwrap(), content);
@@ -180,6 +184,7 @@ fn files_that_both_programs_use_are_copied() {
 #[test]
 fn unusable_node_id_is_not_copied() {
     let data = agent_with("node-id", "garbage");
-    data.detected().take_over(false).unwrap();
+    let is_server = false;
+    data.detected().take_over(is_server).unwrap();
     assert!(!data.path("herald/node-id").exists());
 }

@@ -35,10 +35,12 @@ fn snapshot_is_preferred_to_the_log() {
 fn only_whole_commands_write_a_method() {
     assert!(method(&[], &[set(3)]).is_some());
     assert!(method(&[], &[Entry { kind: NO_OP_ENTRY, ..set(3) }]).is_none());
+    // These extensions mark the entry as a part of the large command number 7.
     assert!(method(&[], &[Entry { extensions: vec![0x08, 7], ..set(3) }]).is_none());
 }
 
 #[test]
 fn unreadable_deletion_may_have_deleted_any_method() {
+    // `0x81` announces a map with one entry, which is missing.
     assert!(method(&[], &[set(2), Entry::command(3, &[DELETE_METHOD, 0x81])]).is_none());
 }

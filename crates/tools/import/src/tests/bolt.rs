@@ -45,6 +45,7 @@ fn file_with_two_roots() -> Vec<u8> {
 
 #[test]
 fn tree_is_read_in_the_order_of_its_keys() {
+    // These are the pages 2 to 8.
     let file = bolt_file(&[
         bucket("logs", 3),
         branch(&[8, 4]),
@@ -88,6 +89,7 @@ fn value_continues_on_overflow_pages() {
 
 #[test]
 fn later_transaction_wins_on_either_meta_page() {
+    // The first meta page has transaction 1, and leads to the key `a`.
     for (transaction, expected) in [(0, b"a"), (2, b"b")] {
         let mut file = file_with_two_roots();
         let second = Meta { root: 3, transaction, ..Meta::of(&file, PAGE_BYTES) };
@@ -152,6 +154,8 @@ fn page_beyond_the_transaction_is_refused() {
 
 #[test]
 fn page_is_read_at_most_once() {
+    // Page 2 is the root, page 3 the branch, and page 4 the leaf. Columns: the children of the
+    // branch, and the page that would be read twice.
     for (children, page) in [([4, 4], 4), ([4, 3], 3), ([2, 4], 2)] {
         let file = bolt_file(&[bucket("logs", 3), branch(&children), leaf(&pairs(b"a"))]);
         let reason = format!("page {page} is out of range, or is used twice");
@@ -162,13 +166,15 @@ fn page_is_read_at_most_once() {
 #[test]
 fn page_with_another_number_is_refused() {
     let mut file = small_file(PAGE_BYTES);
+    // A page begins with the low byte of its own number.
     file[3 * PAGE_BYTES] = 2;
     assert_contains(&read(&file).unwrap_err(), "page 3 is damaged");
 }
 
 #[test]
 fn freelist_page_in_the_tree_is_refused() {
-    let file = bolt_file(&[bucket("logs", 3), page_header(16, 1)]);
+    let freelist_flags = 16;
+    let file = bolt_file(&[bucket("logs", 3), page_header(freelist_flags, 1)]);
     assert_contains(&read(&file).unwrap_err(), "a page has the unknown type 16");
 }
 
@@ -187,6 +193,7 @@ fn value_may_fill_its_page_but_not_exceed_it() {
 fn tree_has_at_most_32_levels_of_branches() {
     let chain = |branches: u64| {
         let mut pages = vec![bucket("logs", 3)];
+        // The branches start at page 3, and each points to the next page.
         pages.extend((0..branches).map(|level| branch(&[4 + level])));
         pages.push(leaf(&pairs(b"a")));
         bolt_file_with(512, &pages)
@@ -210,6 +217,7 @@ fn last_pages_may_be_reused_during_the_walk() {
     let mut keys = Vec::new();
 
     let result = Bolt::open(&file).unwrap().read_bucket::<BoltError>("logs", &mut |key, _| {
+        // Overwrite the whole file, so that `b` can only come from pages that were read ahead.
         data.write("db", vec![0_u8; bytes.len()]);
         keys.push(key[0]);
         Ok(())

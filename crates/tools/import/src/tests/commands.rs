@@ -62,12 +62,14 @@ fn last_configuration_gives_the_number_of_voters() {
         let body = msgpack(&json!({"Servers": servers}));
         Entry { kind: CONFIGURATION_ENTRY, ..Entry::command(index, &body) }
     };
+    // A suffrage of 0 is a voter.
     let entries = [configuration(1, &[0]), configuration(2, &[0, 1, 0, 2, 0]), Entry::no_op(3)];
     assert_eq!(replay_entries(&entries).voters, 3);
 }
 
 #[test]
 fn checkpoint_is_not_a_command() {
+    // The first eight bytes mark a checkpoint. The rest is arbitrary.
     let extensions = vec![0x03, 0xa5, 0x92, 0x03, 0xd6, 0xf9, 0xd1, 0xaf, 1, 2, 3];
     let imported = replay_entries(&[Entry { extensions, ..Entry::command(1, &set_key("a")) }]);
     assert!(!has_key(&imported, "a"));
@@ -105,6 +107,7 @@ fn large_command_may_begin_in_the_snapshot() {
 fn unusable_command_stops_the_import() {
     for (command, reason) in [
         (Vec::new(), "entry 1: the command is empty"),
+        // `0x81` announces a map with one entry, which is missing.
         (vec![KEY, 0x81], "entry 1: the command of type 2 is damaged"),
         (typed(99, &json!({})), "entry 1: commands of type 99 are unknown"),
     ] {
@@ -190,6 +193,7 @@ fn deregistration_removes_its_target_unless_that_is_a_peers() {
 
 #[test]
 fn check_and_set_of_a_key_is_decided_as_in_consul() {
+    // The key is first written at index 1. The check-and-set is at index 2, if it succeeds.
     for (expected_index, modified) in [(1, 2), (9, 1)] {
         let write = json!({"Key": "a", "Value": "new", "ModifyIndex": expected_index});
         let imported = replay(&[set_key("a"), typed(KEY, &json!({"Op": "cas", "DirEnt": write}))]);
@@ -241,6 +245,8 @@ fn transaction_with_an_unknown_step_is_left_out_whole() {
 fn autopilot_ignores_only_a_check_and_set_with_another_index() {
     let settings = |quorum: u16, index: u64| json!({"MinQuorum": quorum, "ModifyIndex": index});
     let first = typed(AUTOPILOT, &json!({"CAS": false, "Config": settings(3, 0)}));
+    // The first command is at index 1. Columns: whether the second is a check-and-set, the index
+    // that it expects, and the resulting quorum.
     for (is_checked, index, quorum) in [(false, 9, 5), (true, 1, 5), (true, 9, 3)] {
         let second = typed(AUTOPILOT, &json!({"CAS": is_checked, "Config": settings(5, index)}));
         let imported = replay(&[first.clone(), second]);
@@ -256,6 +262,7 @@ fn second_bootstrap_needs_the_reset_index() {
     let refused = replay(&[command(ID_A, 0), command(ID_B, 0)]);
     assert_eq!(acl_ids(&refused, Kind::Token), [ID_A]);
 
+    // The reset index is that of the first bootstrap.
     let reset = replay(&[command(ID_A, 0), command(ID_B, 1)]);
     assert_eq!(acl_ids(&reset, Kind::Token), [ID_A, ID_B]);
     assert_eq!(reset.state.acl.bootstrap_index(), Some(Index(2)));

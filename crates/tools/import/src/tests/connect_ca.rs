@@ -39,6 +39,7 @@ fn roots_apply_only_if_exactly_one_is_active() {
 
 #[test]
 fn provider_is_replaced_or_deleted_by_its_id() {
+    // Columns: a change, and the key that the root `a` then has. The last provider for `a` wins.
     for (change, key) in [
         (provider("set-provider-state", "3", "b"), "key 2"),
         (provider("set-provider-state", "2", "b"), "key 1"),

@@ -8,6 +8,10 @@ use super::files::{BOLT_LOG, DataDir, MEMBERS, WAL_LIST};
 use super::records::{ID_A, has_key, server_with, set_key};
 use crate::{Directory, own_directory};
 
+// The values of the parameter `is_server`.
+const AS_SERVER: bool = true;
+const AS_CLIENT: bool = false;
+
 fn client() -> DataDir {
     let data = DataDir::new();
     data.write(MEMBERS, "members");
@@ -87,8 +91,8 @@ fn running_server_allows_a_rehearsal_but_no_takeover() {
     consul.lock().unwrap();
 
     assert!(directory.is_in_use().unwrap());
-    assert!(has_key(&directory.rehearse(true).unwrap().imported.unwrap(), "a"));
-    assert_contains(&directory.take_over(true).unwrap_err(), "Consul is running");
+    assert!(has_key(&directory.rehearse(AS_SERVER).unwrap().imported.unwrap(), "a"));
+    assert_contains(&directory.take_over(AS_SERVER).unwrap_err(), "Consul is running");
     assert!(!directory.own().exists());
 }
 
@@ -98,7 +102,7 @@ fn running_client_is_recognised_by_its_open_file() {
     let _consul = File::open(data.path(MEMBERS)).unwrap();
     assert!(data.detected().is_in_use().unwrap());
     let reason = format!("Consul is running on it, as process {}:", std::process::id());
-    assert_contains(&data.detected().take_over(false).unwrap_err(), &reason);
+    assert_contains(&data.detected().take_over(AS_CLIENT).unwrap_err(), &reason);
 }
 
 #[test]
@@ -112,19 +116,19 @@ fn open_file_of_another_agent_does_not_count() {
 fn takeover_creates_a_private_directory_once() {
     let data = client();
     let directory = data.detected();
-    assert!(directory.take_over(false).unwrap().is_none());
+    assert!(directory.take_over(AS_CLIENT).unwrap().is_none());
     let mode = fs::metadata(directory.own()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
     assert!(data.path("herald/local").exists());
     assert!(!data.path("herald/import-pending").exists());
-    assert!(directory.rehearse(false).unwrap().agent.is_none());
+    assert!(directory.rehearse(AS_CLIENT).unwrap().agent.is_none());
 }
 
 #[test]
 fn remains_of_an_interrupted_takeover_are_discarded() {
     let data = client();
     data.write("herald.new/stale", "");
-    data.detected().take_over(false).unwrap();
+    data.detected().take_over(AS_CLIENT).unwrap();
     assert!(!data.path("herald/stale").exists() && !data.path("herald.new").exists());
 }
 
@@ -132,18 +136,19 @@ fn remains_of_an_interrupted_takeover_are_discarded() {
 fn state_is_read_at_every_start_until_the_import_has_finished() {
     let data = server();
     let directory = data.detected();
+    // Each iteration is one start of the server.
     for _ in 0..2 {
-        assert!(has_key(&directory.take_over(true).unwrap().unwrap(), "a"));
+        assert!(has_key(&directory.take_over(AS_SERVER).unwrap().unwrap(), "a"));
     }
     directory.finish_import().unwrap();
-    assert!(directory.take_over(true).unwrap().is_none());
+    assert!(directory.take_over(AS_SERVER).unwrap().is_none());
 }
 
 #[test]
 fn server_that_first_started_as_a_client_still_imports_its_state() {
     let data = server();
-    assert!(data.detected().take_over(false).unwrap().is_none());
-    assert!(data.detected().take_over(true).unwrap().is_some());
+    assert!(data.detected().take_over(AS_CLIENT).unwrap().is_none());
+    assert!(data.detected().take_over(AS_SERVER).unwrap().is_some());
 }
 
 #[test]
@@ -151,8 +156,8 @@ fn damaged_log_fails_the_rehearsal_and_the_takeover_writes_nothing() {
     let data = server();
     data.write(BOLT_LOG, "garbage");
     let directory = data.detected();
-    assert_eq!(directory.rehearse(true).err().unwrap().path, data.path(BOLT_LOG));
-    assert_eq!(directory.take_over(true).unwrap_err().path, data.path(BOLT_LOG));
+    assert_eq!(directory.rehearse(AS_SERVER).err().unwrap().path, data.path(BOLT_LOG));
+    assert_eq!(directory.take_over(AS_SERVER).unwrap_err().path, data.path(BOLT_LOG));
     assert!(!data.path("herald").exists() && !data.path("herald.new").exists());
 }
 
@@ -160,14 +165,14 @@ fn damaged_log_fails_the_rehearsal_and_the_takeover_writes_nothing() {
 fn start_is_refused_after_consul_has_run_again_until_the_operator_decides() {
     let data = client();
     let directory = data.detected();
-    directory.take_over(false).unwrap();
+    directory.take_over(AS_CLIENT).unwrap();
     data.write(MEMBERS, "members and more");
 
-    let error = directory.take_over(false).unwrap_err();
+    let error = directory.take_over(AS_CLIENT).unwrap_err();
     assert_contains(&error, "Consul has run since herald took over");
 
     fs::remove_file(data.path("herald/taken-over")).unwrap();
-    directory.take_over(false).unwrap();
+    directory.take_over(AS_CLIENT).unwrap();
 }
 
 #[test]
@@ -175,7 +180,8 @@ fn request_for_a_recovery_stops_only_the_takeover_of_a_server() {
     let data = server();
     data.write("raft/peers.json", "[]");
     let directory = data.detected();
-    assert_eq!(directory.take_over(true).unwrap_err().path, data.path("raft/peers.json"));
-    directory.take_over(false).unwrap();
-    directory.take_over(true).unwrap();
+    assert_eq!(directory.take_over(AS_SERVER).unwrap_err().path, data.path("raft/peers.json"));
+    directory.take_over(AS_CLIENT).unwrap();
+    // Once herald's directory exists, the file no longer stops a server either.
+    directory.take_over(AS_SERVER).unwrap();
 }

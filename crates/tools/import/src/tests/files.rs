@@ -63,6 +63,7 @@ impl DataDir {
     pub(super) fn write_log(&self, entries: &[Entry]) {
         let to_pair = |entry: &Entry| (entry.index.to_be_bytes().to_vec(), entry.to_msgpack());
         let pairs: Vec<Pair> = entries.iter().map(to_pair).collect();
+        // The pages are numbered from 2, so the leaf is page 3.
         self.write(BOLT_LOG, bolt_file(&[bucket("logs", 3), leaf(&pairs)]));
     }
 
@@ -74,6 +75,7 @@ impl DataDir {
             "Term": TERM,
             "Index": index,
             "CRC": BASE64.encode(&checksum.to_be_bytes()),
+            // A suffrage of 0 is a voter.
             "Configuration": {"Servers": [{"Suffrage": 0}, {"Suffrage": 1}, {"Suffrage": 0}]},
         });
         self.write(&format!("{name}/meta.json"), meta.to_string());
@@ -170,6 +172,7 @@ pub(super) fn leaf(pairs: &[Pair]) -> Vec<u8> {
 pub(super) fn branch(children: &[u64]) -> Vec<u8> {
     let mut page = page_header(BRANCH_PAGE, children.len());
     for child in children {
+        // The position and the length of the element's key, which the reader does not use.
         page.extend([0; 8]);
         page.extend(child.to_le_bytes());
     }
@@ -183,6 +186,7 @@ pub(super) fn bucket(name: &str, root: u64) -> Vec<u8> {
 
 /// Returns the root page's element for a bucket that has `pairs` inside its value.
 pub(super) fn inline_bucket(name: &str, pairs: &[Pair]) -> Pair {
+    // The bucket's header has the root page 0, which marks it as inline, and a sequence number.
     (name.into(), [vec![0; 16], leaf(pairs)].concat())
 }
 
@@ -221,11 +225,13 @@ impl Meta {
             checksum = (checksum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
         fields.extend(checksum.to_le_bytes());
+        // The fields follow the page's header of 16 bytes.
         file[offset + 16..][..fields.len()].copy_from_slice(&fields);
     }
 }
 
-/// Returns a file with `pages` from page 2 on. The first is the root, and page 1 is blank.
+/// Returns a file with `pages` from page 2 on. Page 2 is the root. Page 0 is the meta page, and the
+/// second meta page is blank.
 pub(super) fn bolt_file(pages: &[Vec<u8>]) -> Vec<u8> {
     bolt_file_with(PAGE_BYTES, pages)
 }

@@ -28,6 +28,7 @@ fn types_have_the_names_of_consuls_features() {
 fn consuls_own_records_are_no_loss() {
     let mut left_out = LeftOut::default();
     assert!(left_out.is_empty());
+    // The types 30 and 31 are Consul's own: federation states and system metadata.
     for number in [30, 12, 31, 22] {
         left_out.add_type(number);
     }

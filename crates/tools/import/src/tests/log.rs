@@ -63,7 +63,8 @@ fn wal() -> DataDir {
     data
 }
 
-/// Returns the indexes of the entries that [`Log::read`] visits with these arguments.
+/// Returns the indexes of the entries above `after` that [`Log::read`] visits, given a snapshot at
+/// `snapshot_index`.
 fn indexes(data: &DataDir, after: u64, snapshot_index: u64) -> Result<Vec<u64>, ImportError> {
     let mut found = Vec::new();
     Log::open(data.root())?.unwrap().read(after, snapshot_index, |entry| {
@@ -123,6 +124,7 @@ fn damaged_element_of_raft_db_is_refused() {
     let key = 7_u64.to_be_bytes().to_vec();
     for (pair, reason) in [
         ((vec![7], Entry::no_op(7).to_msgpack()), "a key of the log is not an index"),
+        // `0x81` announces a map with one entry, which is missing.
         ((key.clone(), vec![0x81]), "entry 7 is damaged"),
         ((key, Entry::no_op(8).to_msgpack()), "entry 7 has the index 8"),
     ] {
@@ -170,6 +172,8 @@ fn unreadable_open_segment_is_refused_whatever_the_snapshot() {
 fn sealed_segment_may_be_missing_only_if_it_is_not_needed() {
     let data = wal();
     fs::remove_file(data.path(FIRST)).unwrap();
+    // The segment ends at index 3. It is not needed if the snapshot covers that index, or if the
+    // read starts after it.
     assert_eq!(indexes(&data, 2, 2).unwrap_err().path, data.path(FIRST));
     assert_eq!(indexes(&data, 0, 3).unwrap(), [4, 5]);
     assert_eq!(indexes(&data, 3, 0).unwrap(), [4, 5]);

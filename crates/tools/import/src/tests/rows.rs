@@ -38,6 +38,7 @@ fn type_of_a_record_is_at_most_127() {
     let state = snapshot(&[highest.clone(), typed(128, &json!({}))]);
     assert_eq!(load(&[highest]).left_out.to_string(), "records of type 127 (1)");
     let error = read_archive(&archive(state)).unwrap_err();
+    // The header has 12 bytes, and the first record 2.
     assert_contains(&error, "the byte at offset 14 is not a type of record");
 }
 
@@ -209,6 +210,7 @@ fn autopilot_keeps_every_setting() {
     let imported = load(&[typed(AUTOPILOT, &settings)]);
 
     let expected = Autopilot {
+        // The negative duration becomes zero.
         stabilization_time: Duration::ZERO,
         cleanup_dead_servers: true,
         min_quorum: 3,

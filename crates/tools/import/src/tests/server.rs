@@ -110,6 +110,7 @@ fn newest_damaged_snapshot_is_blamed_if_the_log_cannot_replace_it() {
     let data = DataDir::new();
     write_damaged_snapshot(&data, 2);
     let newest = write_damaged_snapshot(&data, 3);
+    // These logs end before the newest snapshot, lack their start, and have a later gap.
     for indexes in [vec![1, 2], vec![3, 4], vec![1, 2, 3, 5]] {
         let entries: Vec<Entry> = indexes.into_iter().map(Entry::no_op).collect();
         data.write_log(&entries);
