@@ -24,7 +24,8 @@ pub fn monotonic() -> std::time::Instant {
 }
 
 /// Returns the time since the machine booted. Unlike the monotonic clock, this includes the time
-/// for which the machine was suspended, so it can be compared with the clocks of other machines.
+/// for which the machine was suspended, so an interval measured here is as long as it is for other
+/// machines.
 ///
 /// # Panics
 /// The kernel has no such clock. Linux has had it since 2.6.39.
@@ -70,7 +71,8 @@ impl Utc {
         time.known().map(|timestamp| Self::new(Duration::from_millis(timestamp.0)))
     }
 
-    /// Parses an RFC 3339 time into a duration since the Unix epoch. An earlier time becomes zero.
+    /// Parses an RFC 3339 time into a duration since the Unix epoch. A time before the epoch
+    /// becomes zero.
     pub fn parse(text: &str) -> Option<Duration> {
         let time = DateTime::parse_from_rfc3339(text).ok()?;
         let since_epoch = time.signed_duration_since(DateTime::UNIX_EPOCH);
@@ -84,7 +86,7 @@ impl Utc {
     }
 
     /// Formats as RFC 3339, with as many decimals as the time has, in the zone that is
-    /// `offset_minutes` east of UTC. An offset of a day or more counts as none.
+    /// `offset_minutes` east of UTC. If the offset is a day or more, the time is shown in UTC.
     pub fn to_exact_string(self, offset_minutes: i16) -> String {
         let zone = FixedOffset::east_opt(i32::from(offset_minutes) * 60);
         let time = self.0.with_timezone(&zone.unwrap_or(chrono::Utc.fix()));

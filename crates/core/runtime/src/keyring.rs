@@ -282,6 +282,7 @@ mod tests {
             assert_eq!(key.to_base64().parse(), Ok(key));
         }
         let length = |bytes| Err(KeyError::Length { bytes });
+        // Four characters of base64 are three bytes.
         assert_eq!("AAAA".parse::<Key>(), length(3));
         assert_eq!("".parse::<Key>(), length(0));
         assert_eq!(Key::new(&[0; 33]), length(33));
@@ -321,6 +322,7 @@ mod tests {
     #[test]
     fn full_keyring_rejects_new_keys() {
         let mut keyring = Keyring::new(key(0));
+        // With key 0, this makes `MAX_KEYS` keys.
         for byte in 1..64 {
             keyring = keyring.install(key(byte)).unwrap();
         }
@@ -342,6 +344,7 @@ mod tests {
         assert_eq!(Keyring::load(&path).unwrap(), three_keys());
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
+        // The stale temporary file is gone.
         assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 1);
     }
 
@@ -379,6 +382,7 @@ mod tests {
         let twice = load(&format!(r#"["{good}", "{good}"]"#)).unwrap();
         assert_eq!(twice, Keyring::new(key(1)));
 
+        // These files exceed `MAX_FILE_BYTES` and `MAX_KEYS`.
         assert!(matches!(load(&" ".repeat(20_000)), Err(LoadError::TooLarge)));
         let too_many_keys: Vec<_> = (0..65).map(|byte| key(byte).to_base64()).collect();
         let text = serde_json::to_string(&too_many_keys).unwrap();

@@ -19,14 +19,14 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Creates the endpoint for the only address of a port.
+    /// Creates the endpoint for `address`, if no other address is configured for its port.
     pub fn new(address: SocketAddr) -> Self {
         Self::among(address, [])
     }
 
-    /// Creates the endpoint for one of the `listed` addresses of a port. If an address of the other
-    /// family is listed, a wildcard covers only its own family, since two sockets cannot cover the
-    /// same address.
+    /// Creates the endpoint for `address`. `listed` are all IP addresses that are configured for
+    /// its port. If an address of the other family is listed, a wildcard covers only its own
+    /// family, since two sockets cannot cover the same address.
     pub fn among(mut address: SocketAddr, listed: impl IntoIterator<Item = IpAddr>) -> Self {
         let is_same_family = |ip: IpAddr| ip.is_ipv4() == address.is_ipv4();
         let covers_both_families =
@@ -40,7 +40,8 @@ impl Endpoint {
         Self { address, is_dual_stack }
     }
 
-    /// Returns the address to bind. For a wildcard, it may be that of the other family.
+    /// Returns the address to bind. If a wildcard is configured, this may be the wildcard of the
+    /// other family.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -78,7 +79,8 @@ pub fn has_ipv6() -> bool {
     UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
 }
 
-/// Converts an IPv4-mapped address, as a socket of both families reports its IPv4 peers, to IPv4.
+/// Converts an IPv4-mapped IPv6 address to IPv4. A dual-stack socket reports its IPv4 peers with
+/// such addresses.
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

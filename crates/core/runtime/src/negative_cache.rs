@@ -12,8 +12,8 @@ use tokio::time::Instant;
 pub struct NegativeCache<K> {
     /// The expiry of each entry.
     expiries: HashMap<K, Instant>,
-    /// The entries in order of expiry. An entry whose time differs from the one in `expiries` is
-    /// obsolete.
+    /// The entries in order of expiry. An entry is obsolete if `expiries` has another time or none
+    /// for its name, because the name has since been added again or removed.
     order: VecDeque<(Instant, K)>,
     max_entries: usize,
     ttl: Duration,
@@ -64,6 +64,7 @@ impl<K: Clone + Eq + Hash> NegativeCache<K> {
         self.expiries.len()
     }
 
+    /// Removes the oldest entry of the queue, and forgets its name unless the entry is obsolete.
     fn pop(&mut self) {
         if let Some((expiry, key)) = self.order.pop_front()
             // If the name was added again later, this queue entry is obsolete and must not remove

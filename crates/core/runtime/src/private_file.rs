@@ -21,13 +21,14 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 /// file's path, so that it can read the content back.
 ///
 /// # Errors
-/// The I/O error, or that of `write`.
+/// An I/O error, or the error that `write` returns.
 pub fn replace_with<T, E: From<io::Error>>(
     path: &Path,
     write: impl FnOnce(&mut File, &Path) -> Result<T, E>,
 ) -> Result<T, E> {
     let temporary = temporary_path(path);
-    // A leftover could have other permissions or be a symlink, so it is never reused.
+    // A temporary file that an earlier attempt left behind could have other permissions or be a
+    // symlink, so it is never reused.
     drop(fs::remove_file(&temporary));
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(OWNER_ONLY);

@@ -112,7 +112,8 @@ impl Backoff {
         let doublings = failures.saturating_sub(1).min(MAX_DOUBLINGS);
         let delay = delays.nth(doublings as usize).unwrap_or(self.max);
         // backon multiplies in `f32`, where twice 100 ms is 200.000003 ms. A log line would show
-        // that, and a timer would round it up to 201 ms.
+        // that, and a timer would round it up to 201 ms. Rounding can take a delay of less than a
+        // millisecond out of its bounds, so they are applied again.
         round_to_millis(delay).max(self.first).min(self.max)
     }
 }
@@ -245,6 +246,7 @@ mod tests {
         retry.succeeded(|| lines.push("recovery"));
         retry.failed_with(&"refused", || lines.push("refused")).await;
         retry.failed_with(&"timeout", || lines.push("timeout")).await;
+        // The success has reset the backoff, so the delays were 100 and 200 ms again.
         assert_eq!(start.elapsed(), Duration::from_millis(600));
 
         retry.reset();

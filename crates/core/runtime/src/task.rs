@@ -56,8 +56,9 @@ impl Tasks {
         self.spawn_boxed(Box::pin(future), OnStop::Drain);
     }
 
-    /// Takes a boxed future, so that all tasks have one type. Otherwise Tokio's task code would be
-    /// monomorphised for each future type, and the copies would make up 2.5% of the binary.
+    /// Spawns `future` and tracks it. The future is boxed, so that all tasks have one type.
+    /// Otherwise Tokio's task code would be monomorphised for each future type, and the copies
+    /// would make up 2.5% of the binary.
     fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>, on_stop: OnStop) {
         let stop = self.stop.clone();
         #[expect(clippy::disallowed_methods, reason = "the one place that spawns")]
@@ -133,8 +134,8 @@ impl Tasks {
 pub fn named<F: Future>(name: &'static str, future: F) -> impl Future<Output = F::Output> {
     let mut future = Box::pin(future);
     poll_fn(move |context| {
-        // A span that is created while `DEBUG` is off stays disabled. Each poll gets a new one, so
-        // that the name also reaches a monitor that attaches later.
+        // A span that is created while `DEBUG` is off stays disabled. Each poll therefore gets a
+        // new span, so that a client which starts to stream the debug log later sees the name too.
         let span = tracing::debug_span!(parent: None, "task", task = name);
         span.in_scope(|| future.as_mut().poll(context))
     })
@@ -175,6 +176,7 @@ mod tests {
         assert!(early.is_err(), "stop returned while a thread was running");
 
         drop(release);
+        // `stop` reports the panic.
         assert!(!stop.await);
     }
 

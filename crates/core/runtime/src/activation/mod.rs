@@ -4,8 +4,8 @@
 //! The manager keeps the sockets open, so queries that arrive while no agent is running wait for
 //! the next agent. The sockets come from a socket unit, or from the previous agent, which handed a
 //! copy of each to systemd's file descriptor store (see the submodule `notify`). Before a component
-//! binds a socket, it looks here for an inherited one. After binding, it passes the new socket to
-//! `InheritedSockets::store`.
+//! binds a socket, it looks here for an inherited socket. If there is none, the component binds a
+//! new socket and passes that to `InheritedSockets::store`.
 
 pub mod notify;
 
@@ -76,8 +76,9 @@ impl InheritedSockets {
         tcp_addresses: &[SocketAddr],
         workers: usize,
     ) {
-        // Stored sockets can be reused only with the same layout, so their name includes a hash of
-        // it. Nothing is stored if a port is ephemeral, because it differs at each start.
+        // The layout is everything that decides which sockets the agent binds. Stored sockets can
+        // be reused only with the same layout, so their name includes a hash of the layout. Nothing
+        // is stored if a port is ephemeral (0), because such a port differs at each start.
         let layout = describe_layout(udp_addresses, tcp_addresses, workers, has_ipv6());
         let layout_hash = crc32c::crc32c(layout.as_bytes());
         let has_fixed_ports = tcp_addresses.iter().all(|address| address.port() != 0);
@@ -120,7 +121,8 @@ impl InheritedSockets {
     }
 
     /// Takes the inherited TCP listener for `address`, or else binds a new one and hands it to the
-    /// service manager. `listed` are all addresses of the port. The listener is non-blocking.
+    /// service manager. `listed` are all IP addresses that are configured for the same port, which
+    /// decide what a wildcard covers (see [`Endpoint::among`]). The listener is non-blocking.
     ///
     /// # Errors
     /// The address cannot be bound.
@@ -131,7 +133,8 @@ impl InheritedSockets {
     ) -> io::Result<TcpListener> {
         let endpoint = Endpoint::among(address, listed);
         // An inherited listener has kept its accept queue while the agent restarted, so no
-        // connection is refused.
+        // connection is refused. Look under both addresses, because a wildcard may have been bound
+        // as the wildcard of the other family.
         let inherited = self.take_tcp(address).or_else(|| self.take_tcp(endpoint.address()));
         if let Some(listener) = inherited {
             listener.set_nonblocking(true)?;
@@ -194,8 +197,8 @@ impl InheritedSockets {
     }
 }
 
-/// Describes what decides which sockets an agent binds: the addresses, the number of workers, and
-/// the families that a wildcard stands for.
+/// Describes the layout, which is everything that decides which sockets an agent binds: the
+/// addresses, the number of workers, and the families that a wildcard stands for.
 fn describe_layout(
     udp_addresses: &[SocketAddr],
     tcp_addresses: &[SocketAddr],
@@ -282,7 +285,9 @@ mod tests {
 
     #[test]
     fn families_are_part_of_the_layout_of_a_wildcard() {
-        let layout = |text, host_has_ipv6| describe_layout(&[], &[address(text)], 2, host_has_ipv6);
+        let workers = 2;
+        let layout =
+            |text, host_has_ipv6| describe_layout(&[], &[address(text)], workers, host_has_ipv6);
         assert_eq!(layout("0.0.0.0:53", true), "[] [0.0.0.0:53] 2 IPv4 IPv6");
         assert_eq!(layout("[::]:53", false), "[] [[::]:53] 2 IPv4");
         assert_eq!(layout("127.0.0.1:53", true), "[] [127.0.0.1:53] 2");

@@ -19,14 +19,15 @@ pub fn ready() {
 }
 
 /// Returns how long the manager waits for [`feed_watchdog`] before it kills this process, or `None`
-/// if it does not (`WatchdogSec` in systemd.service(5)).
+/// if the watchdog is off (`WatchdogSec` in systemd.service(5)).
 pub fn watchdog_timeout() -> Option<Duration> {
     sd_notify::watchdog_enabled()
 }
 
 /// Reports that the agent is not stuck.
 pub fn feed_watchdog() {
-    // A failure is not logged, since that would be repeated every second. The manager reports it.
+    // A failure is not logged, because the line would repeat every second. The manager reports the
+    // missing messages.
     drop(notify(&[Watchdog]));
 }
 

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 pub struct ConnectionLimiter {
     counts: Mutex<ConnectionCounts>,
     max_total: usize,
+    /// The limit for each address, which may change at run time.
     max_per_client: Arc<AtomicUsize>,
     /// The limit for a loopback address. It applies only if it is higher than `max_per_client`.
     max_per_loopback: AtomicUsize,
@@ -150,10 +151,12 @@ mod tests {
 
     #[test]
     fn only_loopback_has_the_higher_limit() {
-        let limiter = ConnectionLimiter::new(9, Arc::default());
+        let max_total = 9;
+        let limiter = ConnectionLimiter::new(max_total, Arc::default());
         limiter.set_limit(ClientLimit { remote: 1, loopback: 3 });
         for (ip, limit) in [("10.0.0.1", 1), ("::1", 3), ("::ffff:127.0.0.1", 3)] {
-            let permits = (0..9).map_while(|_| limiter.try_acquire(ip.parse().unwrap()).ok());
+            let permits =
+                (0..max_total).map_while(|_| limiter.try_acquire(ip.parse().unwrap()).ok());
             assert_eq!(permits.collect::<Vec<_>>().len(), limit, "{ip}");
         }
     }

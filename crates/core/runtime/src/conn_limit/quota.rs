@@ -1,5 +1,6 @@
 //! Limits a resource shared by all connections, with a quota per address so that one address cannot
-//! exhaust it.
+//! exhaust it. A *source* is a client address. The resource is counted in *units*, whose meaning
+//! the caller chooses.
 //!
 //! **Invariant**: a reservation takes the same amount from the address's quota and from the total.
 
@@ -48,8 +49,9 @@ pub struct Reservation {
     per_source: Option<OwnedSemaphorePermit>,
 }
 
-/// Bytes that several responses send. They occupy memory once, so they are charged once to the total,
-/// and once to each address to which they are being sent.
+/// A buffer that several responses (its *senders*) send at the same time. The buffer occupies
+/// memory only once, so it is charged once to the total, and once to each address to which it is
+/// being sent.
 #[derive(Clone, Debug, Default)]
 pub struct SharedBytes {
     /// The content.
@@ -60,7 +62,8 @@ pub struct SharedBytes {
 /// The permits that the senders of [`SharedBytes`] hold, by the memory address of their semaphore.
 type SharedPermits = HashMap<usize, Weak<OwnedSemaphorePermit>>;
 
-/// One sender's share of the capacity for [`SharedBytes`], which the last sender releases on drop.
+/// One sender's hold on the capacity that is reserved for [`SharedBytes`]. The capacity is released
+/// when the last sender drops its reservation.
 #[derive(Debug)]
 pub struct SharedReservation {
     _total: Arc<OwnedSemaphorePermit>,
@@ -73,8 +76,9 @@ impl SharedBytes {
         Self { bytes: bytes.into(), permits: Arc::default() }
     }
 
-    /// Reserves `units` of `quota` if they are available now. A reservation that another sender
-    /// holds, on the total or for the same address, is shared instead of made again.
+    /// Reserves `units` of `quota` if they are available now. If another sender already holds a
+    /// permit on the total, or on the quota of the same address, that permit is shared instead of
+    /// being acquired again.
     pub fn try_reserve(&self, quota: &Quota, units: usize) -> Option<SharedReservation> {
         let units = u32::try_from(units).ok()?;
         let mut permits = self.permits.lock();
@@ -224,6 +228,7 @@ mod tests {
 
     #[test]
     fn each_address_is_charged_for_shared_bytes_only_while_it_receives_them() {
+        // Twenty units in total, and ten per address.
         let pool = QuotaPool::new(20, 10);
         let shared = SharedBytes::new("body");
         let quick = pool.for_address(address(1));
@@ -251,6 +256,7 @@ mod tests {
 
         let second = pool.for_address(address(2));
         let other = second.try_reserve(4).unwrap();
+        // The second address is within its quota, but the total is exhausted.
         assert!(second.try_reserve(1).is_none());
         assert_eq!((held.units(), other.units()), (6, 4));
 
@@ -286,6 +292,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_address_does_not_block_others() {
+        // Four units in total, and two per address.
         let pool = QuotaPool::new(4, 2);
         let quota = pool.for_address(address(1));
         let mut held = quota.reserve_one().await;

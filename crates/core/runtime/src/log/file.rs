@@ -54,7 +54,8 @@ fn read_max_age(field: &mut Field<'_>) -> Option<Duration> {
     if age.is_zero() { None } else { Some(age) }
 }
 
-/// Reads `log_rotate_max_files` as the number of files to retain. `None` means no limit.
+/// Reads `log_rotate_max_files` as the number of files to retain. In the configuration, 0 means no
+/// limit and -1 means no files. In the result, `None` means no limit.
 fn read_max_rotated_files(field: &mut Field<'_>) -> Option<usize> {
     match field.integer::<i64>(-1..=1_000_000)? {
         0 => None,
@@ -238,6 +239,7 @@ fn prune_old_files(config: &FileConfig, current: &Path) {
         }
     }
 
+    // The timestamp is the first part of each pair, so the oldest files come first.
     rotated_files.sort();
     let excess = rotated_files.len().saturating_sub(max_rotated);
     for (_, path) in rotated_files.into_iter().take(excess) {

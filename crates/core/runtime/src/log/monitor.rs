@@ -38,8 +38,8 @@ pub struct Monitor {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The most verbose level that a listener wants, as a number from 1 (error) to 5 (trace). It is
-    /// 0 while there is no listener.
+    /// The `rank` of the most verbose level that a listener wants, from 1 (error) to 5 (trace). It
+    /// is 0 while there is no listener.
     max_rank: AtomicU8,
     listeners: Mutex<Vec<Arc<Queue>>>,
 }
@@ -90,7 +90,7 @@ impl Monitor {
         rank(level) <= self.shared.max_rank.load(Ordering::Relaxed)
     }
 
-    /// Returns the most verbose level that any listener wants.
+    /// Returns the most verbose level that any listener wants, or `None` without listeners.
     pub fn max_level(&self) -> Option<Level> {
         let max_rank = self.shared.max_rank.load(Ordering::Relaxed);
         LEVELS.into_iter().find(|level| rank(*level) == max_rank)
@@ -263,6 +263,7 @@ mod tests {
         emit(&monitor, Level::INFO, "short");
 
         let lines = read(&mut slow).unwrap();
+        // The notice of the gap is added to the queued lines, and has less than 200 bytes.
         assert!(lines.len() < MAX_QUEUED_BYTES + 200);
         let lines: Vec<_> = lines.lines().collect();
         assert_eq!(lines.len(), 3);

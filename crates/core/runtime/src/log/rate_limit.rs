@@ -25,6 +25,7 @@ pub type OncePerHour = OncePer<3_600>;
 /// Allows one log line every `SECONDS` for each name.
 #[derive(Debug, Default)]
 pub struct OncePer<const SECONDS: u64> {
+    /// When each name was last logged, on the clock that the caller passes as `now`.
     last_logged: HashMap<String, Duration>,
 }
 

@@ -1,4 +1,4 @@
-//! Spans, which tell what a line at `DEBUG` or `TRACE` belongs to.
+//! Spans, which show the request, call or task that a log line at `DEBUG` or `TRACE` belongs to.
 //!
 //! | Span | Covers | Fields |
 //! |---|---|---|
@@ -11,7 +11,7 @@
 //!
 //! **Invariant**: no field holds a secret.
 //!
-//! **Invariant**: all spans have the level `DEBUG`. While that is off, they allocate nothing.
+//! **Invariant**: all spans have the level `DEBUG`. While that level is off, they allocate nothing.
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Either};
@@ -20,9 +20,10 @@ use tracing::{Instrument as _, Span};
 
 /// Runs `future` in `span`, and then passes its output to `log_end`, which should log a line.
 ///
-/// If the span is disabled, this returns `future` as it is, so that the thousands of calls that wait
-/// on a server have no memory for a span. `log_end` is not called then, even if a monitor has attached
-/// in the meantime: its line would not say which call has ended.
+/// If the span is disabled, this returns `future` as it is, so that the thousands of calls that may
+/// be waiting on a server use no memory for spans. `log_end` is then never called, even if a client
+/// has started to stream the debug log in the meantime. Without the span, the line would not say
+/// which call has ended.
 pub fn in_span<'a, F: Future + Send + 'a>(
     span: Span,
     future: F,
@@ -35,9 +36,10 @@ pub fn in_span<'a, F: Future + Send + 'a>(
     Either::Right(traced)
 }
 
-/// Records the accessor ID of a token in the current span, if that has the field `accessor`.
+/// Records the accessor ID of a token in the current span, if the span has the field `accessor`.
 pub fn record_accessor(accessor: &str) {
     // This check is one atomic load, whereas finding the current span calls the subscriber.
+    // A more verbose level compares as greater.
     if LevelFilter::current() >= LevelFilter::DEBUG {
         Span::current().record("accessor", accessor);
     }

@@ -1,8 +1,9 @@
-//! Derives the metrics that Consul's documentation tells operators to watch from herald's own, so that
-//! existing dashboards and alerts go on working (`telemetry.consul_metric_names`).
+//! Exports metrics under Consul's names, so that existing dashboards and alerts go on working
+//! (`telemetry.consul_metric_names`). These are the metrics that Consul's documentation tells
+//! operators to watch. Each is derived from one of herald's own metrics, its *source*.
 //!
-//! The names have dots, which become `_` for Prometheus. Timers are in milliseconds, and Prometheus
-//! gets them as summaries, whose quantiles cover at least the last 10 s.
+//! Consul's names have dots, which become `_` for Prometheus. Timers are in milliseconds, and
+//! Prometheus gets them as summaries, whose quantiles cover at least the last 10 s.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -11,19 +12,19 @@ use std::time::{Duration, Instant};
 use super::text::{Family, Kind, Sample};
 use crate::clock;
 
-/// How one of Consul's metrics is computed from the samples of one of herald's, which are summed
-/// over their labels.
+/// How one of Consul's metrics is computed from the samples of its source. Samples that differ only
+/// in their labels are summed.
 #[derive(Clone, Copy)]
 enum Rule {
     Counter,
     Gauge,
     /// A gauge that only the leader exports.
     OnLeader,
-    /// On the leader, 1 if the value is 0, and otherwise 0.
+    /// A gauge that only the leader exports. It is 1 if the source is 0, and otherwise 0.
     IsZeroOnLeader,
-    /// The seconds until the Unix time that is the value.
+    /// The source is a Unix time, and the result is the number of seconds until then.
     SecondsUntil,
-    /// A histogram in seconds.
+    /// The source is a histogram in seconds, and the result is one in milliseconds.
     Timer,
 }
 
@@ -42,6 +43,7 @@ const METRICS: [(&str, &str, LabelFilter, Rule); 35] = [
         Some(("protocol", "rpc")),
         Rule::SecondsUntil,
     ),
+    // The filter leaves out blocking queries, whose duration says nothing about performance.
     ("api.http", "http_request_seconds", Some(("waits", "No")), Rule::Timer),
     ("autopilot.failure_tolerance", "autopilot_failure_tolerance", None, Rule::OnLeader),
     ("autopilot.healthy", "autopilot_unhealthy_servers", None, Rule::IsZeroOnLeader),
@@ -168,7 +170,8 @@ fn unlabelled_sample(suffix: &str, value: f64) -> Sample {
 fn in_milliseconds(samples: &[&Sample]) -> Vec<Sample> {
     let mut sum = 0.0;
     let mut count = 0.0;
-    // The key is the bit pattern of the upper bound. For positive floats, it sorts as they do.
+    // The key is the bit pattern of the upper bound. The bit patterns of positive floats have the
+    // same order as the floats.
     let mut bucket_counts = BTreeMap::<u64, f64>::new();
     for sample in samples {
         match sample.suffix.as_str() {
@@ -206,7 +209,8 @@ impl Bucket {
     }
 }
 
-/// The time windows over which quantiles are computed, by the name of the timer.
+/// The time windows over which quantiles are computed, by the name of the timer. A histogram counts
+/// all values since the start, so its recent values are found by subtracting earlier counts.
 #[derive(Debug, Default)]
 pub(super) struct Windows(HashMap<String, TimerWindows>);
 
@@ -222,8 +226,9 @@ struct TimerWindows {
 }
 
 impl Windows {
-    /// Appends `family` as Prometheus text. For `OpenMetrics`, a counter is untyped, because its name
-    /// does not end in `_total`.
+    /// Appends `family` as Prometheus text. A histogram is written as a summary. A counter gets the
+    /// type `unknown`, because `OpenMetrics` requires the suffix `_total` of counters, and Consul's
+    /// names lack it.
     pub(super) fn write(&mut self, family: &Family, out: &mut String) {
         let name = family.name.replace('.', "_");
         let kind = match family.kind {
@@ -270,7 +275,8 @@ impl Windows {
     }
 }
 
-/// Interpolates a quantile within its bucket. Without values it is NaN, as in Consul.
+/// Estimates the quantile `rank` (0.5 for the median) by linear interpolation within the bucket
+/// that contains it. Without values, the result is NaN, as in Consul.
 fn quantile(buckets: &[Bucket], rank: f64) -> f64 {
     let total = buckets.last().map_or(0.0, |bucket| bucket.count);
     // The number of values that are at most the quantile.
@@ -306,6 +312,8 @@ mod tests {
         let buckets =
             [bucket(1.0, 0.0), bucket(3.0, 8.0), bucket(9.0, 9.0), bucket(f64::INFINITY, 10.0)];
         let found = QUANTILES.map(|rank| quantile(&buckets, rank).to_string());
+        // The median is the fifth of the eight values from 1 to 3. The ninth value is the last that
+        // is at most 9. The 99th percentile is in the last bucket, which has no upper bound.
         assert_eq!(found, ["2.25", "9", "9"]);
         assert!(quantile(&[bucket(1.0, 0.0)], 0.5).is_nan());
     }

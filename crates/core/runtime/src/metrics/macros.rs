@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 macro_rules! metrics {
     ($(#[$doc:meta])* $vis:vis struct $set:ident {$(
         $field_vis:vis $field:ident: $kind:ty $([$($label:ident),+])?
-            = $name:literal, $help:literal $(, $first:expr)?;
+            = $name:literal, $help:literal $(, $initial:expr)?;
     )*}) => {
         $(#[$doc])*
         #[derive(Clone, Debug)]
@@ -25,20 +25,20 @@ macro_rules! metrics {
             /// Registers the metrics. Clones share the same values.
             $vis fn new(metrics: &$crate::metrics::Metrics) -> Self {
                 Self {$($field: {
-                    let metric = metrics.register($name, $help, $crate::metrics!(@first $($first)?));
+                    let metric = metrics.register($name, $help, $crate::metrics!(@initial $($initial)?));
                     $(let metric = $crate::metrics::Labelled::new(&[$(stringify!($label)),+], metric);)?
                     metric
                 },)*}
             }
         }
     };
-    // Internal rules: `@type` yields a field's type, and `@first` its initial value.
+    // Internal rules: `@type` yields a field's type, and `@initial` its initial value.
     (@type $kind:ty) => { $kind };
     (@type $kind:ty $(, $label:ident)+) => {
         $crate::metrics::Labelled<$kind, { [$(stringify!($label)),+].len() }>
     };
-    (@first) => { Default::default() };
-    (@first $first:expr) => { $first };
+    (@initial) => { Default::default() };
+    (@initial $initial:expr) => { $initial };
 }
 pub use metrics;
 

@@ -49,9 +49,11 @@ pub struct Description {
 #[debug("Shared")]
 struct Shared {
     naming: Naming,
+    /// The metrics that the filter exports.
     registry: Mutex<Registry>,
     /// The metrics that the filter excludes. Consul's names may still be derived from them.
     hidden: Mutex<Registry>,
+    /// The state for the quantiles of the timers that have Consul's names.
     windows: Mutex<consul::Windows>,
     /// The metric sets (structs of related metrics) that `get_or_register` has created, by type.
     sets: Mutex<HashMap<TypeId, Box<dyn Any + Send>>>,
@@ -177,7 +179,7 @@ impl Metrics {
         let mut text = encode(&self.shared.registry);
         if self.shared.naming.has_consul_names {
             let derived = self.consul_families(text::parse(&text));
-            // The derived metrics go before the last line.
+            // The line `# EOF` must stay last, so the derived metrics go before it.
             text.truncate(text.trim_end_matches(END).len());
             for family in derived {
                 self.shared.windows.lock().write(&family, &mut text);
@@ -187,17 +189,19 @@ impl Metrics {
         text
     }
 
-    /// Derives the metrics with Consul's names that the filter exports. `exported` are herald's own
-    /// metrics that it exports.
+    /// Derives the metrics with Consul's names, and returns those that pass the filter. `exported`
+    /// are those of herald's own metrics that pass the filter.
     fn consul_families(&self, exported: Vec<Family>) -> Vec<Family> {
         let naming = &self.shared.naming;
         let exported_count = exported.len();
+        // A metric that the filter hides can still be the source of one that it exports.
         let mut sources = exported;
         sources.extend(text::parse(&encode(&self.shared.hidden)));
 
         let mut derived = consul::derive(&sources, &naming.prefix);
         derived.retain(|family| {
-            // With the prefix `consul`, some of herald's own names are Consul's already.
+            // With the prefix `consul`, some of herald's own metrics already have Consul's names,
+            // and must not be exported twice.
             let name = family.name.replace('.', "_");
             let is_duplicate = sources[..exported_count].iter().any(|own| own.name == name);
             naming.allows(&name) && !is_duplicate

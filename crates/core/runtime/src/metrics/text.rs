@@ -73,6 +73,8 @@ pub(super) fn to_prometheus(text: &str) -> String {
             let help = name_and_help.strip_prefix(name).unwrap_or_default();
             output.extend(["# HELP ", name, suffix, help, "\n"]);
         } else if line.starts_with("# TYPE ") && line.ends_with(" summary") {
+            // The timers with Consul's names are summaries. `Kind` has no such type, so the next
+            // branch would declare them untyped.
             output.extend([line, "\n"]);
         } else if let Some((name, kind)) = parse_type_line(line) {
             let suffix = prometheus_suffix(kind);
@@ -197,6 +199,7 @@ h_time_bucket{le=\"+Inf\"} 2
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         assert_eq!(shed.labels, [pair("transport", "udp"), pair("why", "a \"b\"\\\n")]);
         assert_eq!((shed.suffix.as_str(), shed.value), ("_total", 12.0));
+        // The histogram has a sum, a count and one bucket.
         assert_eq!(families[3].samples.len(), 3);
     }
 
@@ -225,6 +228,7 @@ h_time_bucket{le=\"+Inf\"} 2
 
     #[test]
     fn malformed_line_is_skipped() {
+        // Of the three samples, the first lacks a closing quote and the last has another name.
         let families = parse("# TYPE a gauge\na{x=\"1} 2\na 1\nb 2\n");
         assert_eq!(families[0].samples.len(), 1);
     }

@@ -15,7 +15,8 @@ use super::table::{Rate, RateTable};
 use crate::log::OncePerAddress;
 use crate::metrics::{Metrics, metrics};
 
-/// After a pause, a client may send the requests of this many seconds at once, as in Consul.
+/// The size of a burst: after a pause, a client may send this many seconds' worth of requests at
+/// once, as in Consul.
 const BURST_SECONDS: u32 = 10;
 /// Number of budgets that can be partly used at the same time. They take 128 KiB.
 const CAPACITY: usize = 16_384;
@@ -140,7 +141,8 @@ impl RequestLimiter {
         }
     }
 
-    /// Replaces the limits. The share of its burst that a client has used stays used.
+    /// Replaces the limits. This does not refill the budgets: a client that has used half of its
+    /// burst has used half of the new burst too.
     pub fn set_limits(&self, limits: RequestLimits) {
         *self.limits.write() = limits;
         self.is_enabled.store(limits.mode != Mode::Disabled, Ordering::Relaxed);
@@ -174,6 +176,7 @@ impl RequestLimiter {
             RequestKind::Read => limits.read_rate,
             RequestKind::Write => limits.write_rate,
         };
+        // A rate of 0 means no limit.
         let Some(rate) = Rate::per_second(per_second, BURST_SECONDS) else {
             return Ok(());
         };

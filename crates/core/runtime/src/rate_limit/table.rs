@@ -1,8 +1,9 @@
 //! A fixed-size table of token buckets that any thread can use without locking or allocating.
 //!
-//! A bucket is a single number, the time at which it will be full again (the generic cell rate
-//! algorithm, ITU-T I.371). The time that remains until then is the key's *debt*. A key without
-//! debt needs no entry, so the table only has to hold the keys that are busy right now.
+//! Each key, such as a client's address, has a bucket. A bucket is a single number, the time at
+//! which it will be full again (the generic cell rate algorithm, ITU-T I.371). The time that
+//! remains until then is the key's *debt*. A key without debt needs no entry, so the table only has
+//! to hold the keys that are busy right now.
 //!
 //! **Invariant**: a new key replaces the entry with the least debt, so a flood of new keys does not
 //! make the table forget the keys that are over their limit.
@@ -15,9 +16,11 @@ use crate::clock;
 
 /// Number of entries in a set. A key hashes to one set, and can occupy any of its entries.
 const WAYS: usize = 4;
-/// The bits of an entry that hold its time, in nanoseconds. They wrap around every 78 hours.
+/// The bits of an entry that hold the time at which its bucket is full again, in nanoseconds since
+/// the table was created. They wrap around every 78 hours.
 const TIME_MASK: u64 = (1 << 48) - 1;
-/// The other 16 bits of an entry. They hold its tag, which is a part of the key's hash.
+/// The other 16 bits of an entry. They hold its tag, a part of the key's hash by which a key
+/// recognises its own entry.
 const TAG_MASK: u64 = !TIME_MASK;
 /// The lowest tag that a key can have. The tag 0 marks an unused entry.
 const MIN_TAG: u64 = TIME_MASK + 1;
@@ -29,6 +32,7 @@ const MAX_LAG_NANOS: u64 = 10_000_000_000;
 pub struct Rate {
     /// The debt that one event adds.
     interval_nanos: u64,
+    /// The debt of a whole burst. An event that would exceed it is rejected.
     max_debt_nanos: u64,
 }
 
@@ -40,8 +44,8 @@ impl Rate {
         Self { interval_nanos, max_debt_nanos: interval_nanos * burst as u64 }
     }
 
-    /// Allows `count` events per second on average, and those of `burst_seconds` at once. Returns
-    /// `None`, which stands for no limit, if `count` is 0.
+    /// Allows `count` events per second on average, and `count * burst_seconds` events at once.
+    /// Returns `None`, which stands for no limit, if `count` is 0.
     pub fn per_second(count: u32, burst_seconds: u32) -> Option<Self> {
         let interval = Duration::from_secs(1).checked_div(count)?;
         Some(Self::new(interval, count.saturating_mul(burst_seconds)))
@@ -49,8 +53,9 @@ impl Rate {
 
     /// Returns the debt of `entry` at `now`, both in nanoseconds.
     fn debt(self, entry: u64, now: u64) -> u64 {
-        // A time in the past wraps around to a debt that no entry can have. After a multiple of 78
-        // hours, an unused entry seems to be in debt again for a moment, which is harmless.
+        // If the entry's time is in the past, the subtraction wraps around. The result then exceeds
+        // any real debt, and counts as 0. After a multiple of 78 hours, an unused entry seems to be
+        // in debt again for a moment, which is harmless.
         let debt = entry.wrapping_sub(now) & TIME_MASK;
         let is_pending = debt <= self.max_debt_nanos + MAX_LAG_NANOS;
         if is_pending { debt } else { 0 }
@@ -99,10 +104,12 @@ impl RateTable {
             let entries = set.iter().map(|slot| (slot, slot.load(Ordering::Relaxed)));
             let own = entries.clone().find(|(_, entry)| is_own(*entry));
             let chosen = own.or_else(|| entries.min_by_key(|(_, entry)| rate.debt(*entry, now)));
+            // A set is never empty, so an entry is always chosen.
             let Some((slot, old)) = chosen else {
                 return true;
             };
 
+            // A key that takes over another key's entry starts without debt.
             let own_debt = if is_own(old) { rate.debt(old, now) } else { 0 };
             let debt = own_debt + rate.interval_nanos;
             // A rejection writes nothing, so the threads that serve a flood do not contend.
@@ -111,7 +118,7 @@ impl RateTable {
             }
 
             let new = tag | (now.wrapping_add(debt) & TIME_MASK);
-            // The exchange fails only if another thread has made progress.
+            // The exchange fails only if another thread has changed the entry. Start again then.
             let exchanged = slot.compare_exchange(old, new, Ordering::Relaxed, Ordering::Relaxed);
             if exchanged.is_ok() {
                 return true;
@@ -124,7 +131,8 @@ impl RateTable {
 mod tests {
     use super::*;
 
-    /// Returns how many of 1,000 simultaneous events pass a limit of 50 per second.
+    /// Returns how many of 1,000 events of `key`, all at the time `milliseconds`, pass a limit of
+    /// 50 per second with a burst of 50.
     fn passed(table: &RateTable, key: u32, milliseconds: u64) -> usize {
         let rate = Rate::per_second(50, 1).unwrap();
         let now = Duration::from_millis(milliseconds);
@@ -142,7 +150,7 @@ mod tests {
         let table = RateTable::new(1_024);
         assert_eq!(passed(&table, 1, 0), 50);
         assert_eq!(passed(&table, 2, 0), 50);
-        // Rejected events add no debt.
+        // Rejected events add no debt, so 100 ms later there is capacity for five more.
         assert_eq!(passed(&table, 1, 100), 5);
         // A pause saves up no more than the burst.
         assert_eq!(passed(&table, 1, 60_000), 50);
@@ -171,7 +179,8 @@ mod tests {
 
         let new_keys = 1..=20_000_u32;
         let rejected = new_keys.filter(|key| !table.try_acquire_at(key, rate, Duration::ZERO));
-        // One key in 16 million shares both the set and the tag of the limited key.
+        // A new key is rejected only if it has both the set and the tag of the limited key, as one
+        // key in 16 million does.
         assert!(rejected.count() <= 2);
         assert_eq!(passed(&table, 0, 0), 0);
     }
