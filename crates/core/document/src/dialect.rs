@@ -17,13 +17,13 @@ pub enum Dialect {
 
 /// Returns whether `key` is an accepted spelling of `name`.
 pub(super) fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
-    // Only a longer key can contain extra underscores.
+    // A key with extra underscores is longer than `name`. Any other key can differ only in case.
     if key.len() <= name.len() {
         return key.eq_ignore_ascii_case(name);
     }
 
     // Underscores are ignored only if `name` is an HTTP API name, which starts with a capital
-    // letter.
+    // letter, and never in a lenient body.
     let ignores_underscores =
         dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
     if !ignores_underscores {

@@ -27,7 +27,7 @@ pub trait FromField: Sized {
     fn from_field(field: &mut Field<'_>) -> Option<Self>;
 }
 
-/// What [`read`] has made of a document.
+/// The result of reading a document without errors.
 #[derive(Debug)]
 pub struct Decoded<T> {
     /// What the reader returned.
@@ -47,6 +47,7 @@ pub fn read<T>(
     reader: impl FnOnce(&mut Fields<'_>) -> T,
 ) -> Result<Decoded<T>, Vec<Problem>> {
     let report = Report::new(dialect);
+    // The root of the document has no parent and no key, so its path is empty.
     let mut fields = report.field("", PathSegment::Key("".into()), node).open(&report);
     let value = reader(&mut fields);
     fields.finish();
@@ -73,6 +74,7 @@ pub struct Field<'a> {
     /// The value and its source location.
     pub node: Node,
     report: &'a Report,
+    /// The path of the object or list that contains the value.
     parent: &'a str,
     segment: PathSegment<'a>,
 }
@@ -89,7 +91,7 @@ impl Field<'_> {
         self.report.dialect
     }
 
-    /// Returns the key under which the value is. It is empty for an item of a list.
+    /// Returns the value's key in its object. The key is empty for an item of a list.
     pub fn key(&self) -> &str {
         match &self.segment {
             PathSegment::Key(key) => key,
@@ -147,7 +149,8 @@ impl Field<'_> {
         })
     }
 
-    /// Reads an object with `reader`, which must take every field it knows.
+    /// Reads an object with `reader`, which must take every field it knows. Returns `None` if the
+    /// value is `null`, or if reading it has recorded an error.
     pub fn object<T>(&mut self, reader: impl FnOnce(&mut Fields<'_>) -> T) -> Option<T> {
         let errors_before = self.report.error_count.get();
         let is_null = self.node.value == Value::Null;
@@ -250,7 +253,8 @@ impl Field<'_> {
         }
     }
 
-    /// Takes the members out of an object, so that they can be read by name.
+    /// Takes the members out of an object, so that they can be read by name. `report` is this
+    /// field's own report. It is passed again so that the result can outlive the field.
     fn open<'r>(&mut self, report: &'r Report) -> Fields<'r> {
         Fields {
             report,
@@ -360,6 +364,8 @@ impl Fields<'_> {
         };
 
         let mut chosen_entry: Option<Entry> = None;
+        // Remove every spelling of the key, so that none is later reported as unknown. Outside a
+        // file, the last value that is not `null` wins.
         for entry in self.remaining.extract_if(.., is_named) {
             // In a file, two spellings of one key are an error rather than a silent override.
             if is_file && let Some(first) = &chosen_entry {
@@ -393,8 +399,8 @@ impl Fields<'_> {
         self.report.warnings.take()
     }
 
-    /// Discards a field that herald lacks. Unless it is null or an empty string, that is noted with
-    /// `reason`: see [`Field::note_ignored`].
+    /// Discards a field that herald lacks. Unless its value is `null` or an empty string, the field
+    /// is noted as ignored, with `reason`: see [`Field::note_ignored`].
     pub fn discard(&mut self, name: &'static str, reason: &str) {
         if let Some(field) = self.remove(name)
             && field.node.value != Value::Text(String::new())

@@ -78,7 +78,8 @@ fn syntax_problem(source: &str, error: &serde_json::Error) -> Problem {
     Problem::at(SourceLocation::new(source, Some(line)), format!("not valid JSON: {reason}"))
 }
 
-/// Yields one byte per read, so that the line of the last byte is the parser's current line.
+/// Yields one byte per read, so that `serde_json` cannot read ahead. The line of the last byte read
+/// is therefore the line that is being parsed.
 struct ByteReader<I>(I);
 
 impl<I: Iterator<Item = u8>> io::Read for ByteReader<I> {
@@ -92,6 +93,7 @@ impl<I: Iterator<Item = u8>> io::Read for ByteReader<I> {
 struct Parser {
     /// The name of the file. Without it, no source locations are recorded.
     source: Option<Arc<str>>,
+    /// The line that is being parsed, starting at 1.
     line: Cell<usize>,
     /// The key path to the current value. It is left in place after an error, for the message.
     keys: RefCell<Vec<String>>,

@@ -158,8 +158,8 @@ pub struct Description {
     pub reloads: bool,
 }
 
-/// Applies the values that were read to a settings struct. This is a separate step because defaults
-/// may depend on other keys.
+/// Applies the values that were read to a settings struct. This is separate from reading, because
+/// the struct's defaults may depend on other keys and so are built after all keys are read.
 pub type Setter<T> = Box<dyn FnOnce(&mut T)>;
 
 /// A configuration from which the components are taking their keys.
@@ -345,8 +345,8 @@ pub fn duration_within(name: &'static str, range: RangeInclusive<Duration>) -> K
     })
 }
 
-/// Declares a key that takes a duration which Consul does not limit. A value outside `range` is
-/// replaced by the nearest bound, with a warning. Zero selects the default.
+/// Declares a duration key. Consul accepts any value for it, so a value outside `range` is not
+/// rejected, but replaced by the nearest bound with a warning. Zero selects the default.
 pub fn duration_clamped(name: &'static str, range: RangeInclusive<Duration>) -> Key<Duration> {
     Key::new(name, move |source| {
         let mut field = source.take(name)?;
@@ -363,8 +363,8 @@ pub fn duration_clamped(name: &'static str, range: RangeInclusive<Duration>) -> 
     })
 }
 
-/// Declares a key that takes a positive size which Consul does not limit. A value above `max` is
-/// replaced by `max`, with a warning.
+/// Declares a key for a positive size. Consul has no upper limit for it, so a value above `max` is
+/// not rejected, but replaced by `max` with a warning.
 pub fn size_capped(name: &'static str, max: usize) -> Key<usize> {
     Key::new(name, move |source| {
         let mut field = source.take(name)?;
@@ -377,18 +377,18 @@ pub fn size_capped(name: &'static str, max: usize) -> Key<usize> {
 }
 
 /// Declares a per-client connection limit; see [`read_connection_limit`].
-pub fn connection_limit(name: &'static str, all: usize) -> Key<usize> {
-    Key::new(name, move |source| read_connection_limit(&mut source.take(name)?, all))
+pub fn connection_limit(name: &'static str, max_total: usize) -> Key<usize> {
+    Key::new(name, move |source| read_connection_limit(&mut source.take(name)?, max_total))
 }
 
-/// Reads a per-client connection limit. As in Consul, 0 or less disables it, so that only the total
-/// limit `all` applies.
-pub fn read_connection_limit(field: &mut Field<'_>, all: usize) -> Option<usize> {
-    /// More connections than any total limit allows.
+/// Reads a per-client connection limit. As in Consul, 0 or less disables it, so that only the limit
+/// for all clients, `max_total`, applies.
+pub fn read_connection_limit(field: &mut Field<'_>, max_total: usize) -> Option<usize> {
+    /// More connections than any total limit allows. A higher value also disables the limit.
     const UNREACHABLE: usize = 1_000_000;
     match usize::try_from(field.get::<i64>()?) {
         Ok(count @ 1..=UNREACHABLE) => Some(count),
-        _ => Some(all),
+        _ => Some(max_total),
     }
 }
 
@@ -475,7 +475,7 @@ pub fn is_no_op(key: &str, value: &Value) -> bool {
         Value::Boolean(value) => *value == is_disable_flag,
         Value::Text(text) => text.is_empty() || text == "0s" || is_listed(text),
         Value::List(items) => items.is_empty(),
-        // An empty block asks for a sidecar proxy with default settings.
+        // Even an empty block has an effect: it asks for a sidecar proxy with default settings.
         Value::Object(_) if key == "sidecar_service" => false,
         Value::Object(entries) => {
             let is_no_op_entry = |entry: &Entry| is_no_op(&entry.key, &entry.node.value);

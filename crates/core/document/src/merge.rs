@@ -69,11 +69,13 @@ impl Node {
             Value::Number(number) => *number = normalize_number(number.clone()),
             Value::List(items) => items.iter_mut().for_each(Self::normalize),
             Value::Object(entries) => {
-                for Entry { key, location, mut node, .. } in mem::take(entries) {
+                // Empty `entries`, and add the members back one by one.
+                let as_parsed = mem::take(entries);
+                for Entry { key, location, mut node, .. } in as_parsed {
                     node.normalize();
                     let mut entry = Entry::new(key, location, node);
-                    let earlier = entries.iter().position(|earlier| earlier.key == entry.key);
-                    if let Some(index) = earlier {
+                    let duplicate = entries.iter().position(|earlier| earlier.key == entry.key);
+                    if let Some(index) = duplicate {
                         // Remember where the overridden value was, for the duplicate-key warning.
                         entry.replaces = Some(entries.remove(index).location);
                     }
@@ -117,9 +119,9 @@ impl Node {
         }
     }
 
-    /// Moves the nested key `object.key` to the top level under the name `alias`, which is another
-    /// spelling of the same setting. When files are merged, the last file then wins whichever
-    /// spelling it uses.
+    /// Moves the member `key` of the top-level object `object` to the top level, under the name
+    /// `alias`. The two are spellings of the same setting. When files are merged, the last file
+    /// then wins whichever spelling it uses.
     pub fn rename_to_alias(&mut self, object: &str, key: &str, alias: &str) {
         let Value::Object(entries) = &mut self.value else {
             return;
@@ -172,9 +174,10 @@ impl Node {
                 }
             }
             (Value::List(items), Value::List(mut others)) => {
-                // If the setting expects a single value, a list of one item only wraps that value.
-                // Flag the item, so that it can override the earlier value when the setting is
-                // read.
+                // A file may write a single value as a list of one item. Such a value must override
+                // the earlier one, but whether the setting expects a list is unknown here. So
+                // append the item and flag it in its location. If the setting is later read as a
+                // single value, `Field::scalar` takes the flagged item.
                 if let [only] = &mut others[..] {
                     only.location.update(|origin| origin.was_singleton = true);
                 }
@@ -188,27 +191,28 @@ impl Node {
     }
 }
 
-/// Merges the member `other` of a later object into `entries`, whose keys are of `key_kind`.
-fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, key_kind: KeyKind) {
+/// Merges `later`, a member of an object in a later file, into `entries`, whose keys are of
+/// `key_kind`.
+fn merge_entry(entries: &mut Vec<Entry>, mut later: Entry, key_kind: KeyKind) {
     let has_same_key = |entry: &&mut Entry| match key_kind {
-        KeyKind::Settings => entry.key.eq_ignore_ascii_case(&other.key),
-        KeyKind::FreeForm => entry.key == other.key,
+        KeyKind::Settings => entry.key.eq_ignore_ascii_case(&later.key),
+        KeyKind::FreeForm => entry.key == later.key,
     };
     let Some(entry) = entries.iter_mut().find(has_same_key) else {
-        entries.push(other);
+        entries.push(later);
         return;
     };
 
     // Wrap both sides in lists, so that two `service` objects are concatenated instead of merged.
-    if key_kind == KeyKind::Settings && is_repeatable(&other.key) {
+    if key_kind == KeyKind::Settings && is_repeatable(&later.key) {
         entry.node.wrap_in_list();
-        other.node.wrap_in_list();
+        later.node.wrap_in_list();
     }
 
     let nested_kind =
-        if other.has_key_in(&FREE_FORM_OBJECTS) { KeyKind::FreeForm } else { KeyKind::Settings };
-    entry.node.merge_keyed(other.node, nested_kind);
-    entry.location = other.location;
+        if later.has_key_in(&FREE_FORM_OBJECTS) { KeyKind::FreeForm } else { KeyKind::Settings };
+    entry.node.merge_keyed(later.node, nested_kind);
+    entry.location = later.location;
 }
 
 /// Returns whether repeated occurrences of `key` accumulate into a list.
@@ -218,6 +222,7 @@ pub fn is_repeatable(key: &str) -> bool {
 
 /// Converts a number such as `8080.0` or `8e3` to an integer, and returns others unchanged.
 pub fn normalize_number(number: Number) -> Number {
+    // A float without a fraction is printed with the suffix `.0`.
     let text = number.to_string();
     if let Some(digits) = text.strip_suffix(".0")
         && let Ok(integer) = digits.parse::<i64>()

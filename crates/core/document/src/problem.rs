@@ -44,6 +44,7 @@ impl Problem {
     /// Orders problems by line. Within a line, the problems that concern an unknown key or a
     /// top-level key come first, since they may explain the other problems.
     pub(super) fn sort_key(&self) -> impl Ord + use<> {
+        // `false` sorts before `true`.
         let is_known = matches!(self.kind, ProblemKind::Other(_));
         let position = self.location.0.as_ref().map(|origin| origin.position);
         let is_nested = self.path.contains('.');
@@ -81,7 +82,7 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// Joins two path segments, either of which may be empty.
+/// Joins two path segments with a dot. Either segment may be empty.
 pub(super) fn join_path(outer: &str, inner: &str) -> String {
     let separator = if outer.is_empty() || inner.is_empty() { "" } else { "." };
     [outer, separator, inner].concat()

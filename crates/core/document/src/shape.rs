@@ -1,9 +1,9 @@
 //! Infers which fields and values a document reader (a function that parses a configuration file or
 //! request body) accepts, for the reference documentation.
 //!
-//! A reader names the expected type when it rejects a value. It also looks up every field that it
-//! knows in each object. Passing it one wrong value at a time therefore reveals the whole shape, by
-//! recursion into lists and objects.
+//! A reader names the expected type when it rejects a value. The reader also looks up every field
+//! that it knows in each object. Passing it a *probe document*, which has one wrong value,
+//! therefore reveals the whole shape, by recursion into lists and objects.
 
 use std::cell::RefCell;
 
@@ -57,6 +57,7 @@ impl Shape {
 
     fn infer_value(probe: Probe<'_>) -> Self {
         // A field rejects at least one of these two values, unless it accepts any value.
+        // The error message says what the field expects instead.
         let errors = [json!(0.5), json!(true)].map(probe).join("\n");
         if errors.contains(UNSUPPORTED) {
             return Self::Unsupported;

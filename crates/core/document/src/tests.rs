@@ -122,6 +122,7 @@ fn strict_body_ignores_underscores_in_keys() {
     let text = r#"{"script_args":["a",null]}"#;
     let script =
         |dialect| read(text, dialect, |fields| fields.get::<Option<Vec<String>>>("ScriptArgs"));
+    // In a body, `null` reads as an empty string.
     let found = Some(vec!["a".to_owned(), String::new()]);
     assert_eq!(script(StrictBody), Ok(found));
     assert_eq!(script(LenientBody), Ok(None));
@@ -147,6 +148,7 @@ fn maps_preserve_order() {
 
 #[test]
 fn invalid_dns_values_are_rejected_with_their_cause() {
+    // The trailing dot does not count, so these 130 bytes are a domain of 129.
     assert_eq!(parse_domain(&"a.".repeat(65)), Err(InvalidDomain::TooLong(129)));
     assert_eq!(parse_domain("a..b"), Err(InvalidDomain::Label("a..b".to_owned())));
 
@@ -155,5 +157,6 @@ fn invalid_dns_values_are_rejected_with_their_cause() {
     assert_eq!(parse_name_server("[fe80::1%1]:53", 53), Err(NameServerError::Scoped));
 
     assert_eq!(parse_tsig_secret("?"), Err(TsigSecretError::Base64));
+    // Four characters of base64 are three bytes.
     assert_eq!(parse_tsig_secret("AAAA"), Err(TsigSecretError::TooShort(3)));
 }

@@ -116,10 +116,10 @@ impl Node {
         }
     }
 
-    /// Finds the value at a path such as `ports.dns`, ignoring case. `null` counts as missing.
-    pub fn find(&self, key: &str) -> Option<&Self> {
+    /// Finds the value at `path`, such as `ports.dns`, ignoring case. `null` counts as missing.
+    pub fn find(&self, path: &str) -> Option<&Self> {
         let mut node = self;
-        for segment in key.split('.') {
+        for segment in path.split('.') {
             let entry =
                 node.entries().iter().find(|entry| entry.key.eq_ignore_ascii_case(segment))?;
             if entry.node.value == Value::Null {

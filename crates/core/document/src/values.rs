@@ -44,7 +44,8 @@ impl Field<'_> {
         self.ok_or_reject(parse(&text))
     }
 
-    /// Returns `None` for an empty string, which then counts as unset.
+    /// Returns this field for further reading, or `None` if it is an empty string, which then
+    /// counts as unset.
     pub fn non_empty(&mut self) -> Option<&mut Self> {
         let is_empty = matches!(self.scalar(), Value::Text(text) if text.is_empty());
         if is_empty { None } else { Some(self) }
@@ -77,6 +78,8 @@ impl Field<'_> {
         self.ok_or_reject(serde_json::from_value(self.node.to_json()))
     }
 
+    /// Takes the string out of the field. In a file, a type error names `expected` as the expected
+    /// type.
     fn string(&mut self, expected: &str) -> Option<String> {
         let is_file = self.dialect() == Dialect::File;
         match self.scalar() {
@@ -160,7 +163,7 @@ pub enum NameServerError {
     Scoped,
 }
 
-/// Parses the IP address of a name server, using `port` unless the string has one.
+/// Parses the IP address of a name server, using `port` unless `text` has a port.
 ///
 /// # Errors
 /// The text is not an IP address, is a wildcard address, has port 0 or names an interface.

@@ -4,12 +4,13 @@
 //!
 //! - Blocks are merged member by member.
 //! - Lists are concatenated.
-//! - `service`, `services`, `check` and `checks` blocks are collected into a list.
+//! - `service`, `services`, `check`, `checks` and `watches` blocks are collected into a list.
 //! - For any other value, the last one wins.
 //!
-//! The label of a service or check block is its name. Labels of other blocks become keys of nested
-//! objects. Items may share a line, with or without commas. `${…}` is left as it is. Input that
-//! starts with `{` is parsed as JSON.
+//! A label is a word or string between a block's key and its `{`, like `"web"` in
+//! `service "web" { … }`. The label of a service or check block is its name. Labels of other blocks
+//! become keys of nested objects. Items may share a line, with or without commas. `${…}` is left as
+//! it is. Input that starts with `{` is parsed as JSON.
 
 mod scan;
 
@@ -32,7 +33,7 @@ enum Mode {
     Unmerged,
 }
 
-/// Parses a whole document.
+/// Parses a whole document. `source` is its name in error messages, such as the path of the file.
 ///
 /// # Errors
 /// Returns the first syntax error, with its line.
@@ -40,8 +41,8 @@ pub fn parse(source: &str, text: &str) -> Result<Node, Problem> {
     parse_document(source, text, Mode::Merged)
 }
 
-/// Parses a document in which every member counts, as in the rules of an ACL policy. Repeated keys
-/// are all retained, and every label becomes the key of a nested object.
+/// Parses a document without merging its members, as the rules of an ACL policy require. Repeated
+/// keys are all retained, and every label becomes the key of a nested object.
 ///
 /// # Errors
 /// Returns the first syntax error, with its line.
@@ -62,6 +63,7 @@ fn parse_document(source: &str, text: &str, mode: Mode) -> Result<Node, Problem>
     let text = &text.replace("\r\n", "\n");
     let mut parser =
         Parser { source: source.into(), scanner: Scanner::new(text), peeked: None, mode };
+    // The document is an object without braces, at depth 0, that starts in line 1.
     let entries = parser.members(&Token::End, 0)?;
     Ok(parser.node(1, Value::Object(entries)))
 }
@@ -164,7 +166,7 @@ impl Parser<'_> {
             self.members(&Token::Close, body_depth).map_err(|error| error.with_parent(&key))?;
         let mut node = self.node(line, Value::Object(entries));
 
-        // The repeatable keys are `service`, `services`, `check` and `checks`.
+        // The repeatable keys are `service`, `services`, `check`, `checks` and `watches`.
         if let [name] = labels
             && self.mode == Mode::Merged
             && is_repeatable(&key)

@@ -4,6 +4,13 @@ use serde_json::Number;
 
 use herald_document::merge;
 
+const OCTAL: u32 = 8;
+const DECIMAL: u32 = 10;
+const HEXADECIMAL: u32 = 16;
+
+/// Number of digits in an octal escape such as `\101`.
+const OCTAL_ESCAPE_DIGITS: usize = 3;
+
 /// A token.
 #[derive(Clone, Debug, PartialEq, derive_more::Display)]
 pub(super) enum Token {
@@ -169,7 +176,8 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Scans a string up to its closing quote.
+    /// Scans a string from after its opening quote up to its closing quote. `line` is the line in
+    /// which the string starts, for errors.
     fn quoted(&mut self, line: usize) -> Result<String, ScanError> {
         let mut text = String::new();
         loop {
@@ -190,6 +198,7 @@ impl<'a> Scanner<'a> {
 
     /// Copies everything from `{` to its matching `}` verbatim, including quotes.
     fn interpolation(&mut self, text: &mut String, line: usize) -> Result<(), ScanError> {
+        // The first character is the opening brace, so the depth is at least 1 at each `}`.
         let mut depth = 0_usize;
         while let Some(ch) = self.next_char() {
             text.push(ch);
@@ -231,7 +240,7 @@ impl<'a> Scanner<'a> {
     /// Scans the digits of the escape `\x`, `\u` or `\U`, whose `letter` is already consumed.
     fn hex_escape(&mut self, letter: char, digit_count: usize) -> Result<char, ScanError> {
         let digits = self.digits(digit_count);
-        match decode_char(&digits, digit_count, 16) {
+        match decode_char(&digits, digit_count, HEXADECIMAL) {
             // A `\x` escape denotes a single byte, which is a character only if it is ASCII.
             Some(ch) if letter != 'x' || ch.is_ascii() => Ok(ch),
             _ => Err(bad_escape(self.line, &format!("{letter}{digits}"))),
@@ -240,15 +249,15 @@ impl<'a> Scanner<'a> {
 
     /// Scans the rest of an escape of three octal digits, whose first digit is already consumed.
     fn octal_escape(&mut self, first_digit: char) -> Result<char, ScanError> {
-        let digits = format!("{first_digit}{}", self.digits(2));
-        match decode_char(&digits, 3, 8) {
+        let digits = format!("{first_digit}{}", self.digits(OCTAL_ESCAPE_DIGITS - 1));
+        match decode_char(&digits, OCTAL_ESCAPE_DIGITS, OCTAL) {
             // An octal escape denotes a single byte too.
             Some(ch) if ch.is_ascii() => Ok(ch),
             _ => Err(bad_escape(self.line, &digits)),
         }
     }
 
-    /// Consumes up to `count` hex digits.
+    /// Consumes up to `count` hex digits. In an octal escape, `decode_char` rejects those above 7.
     fn digits(&mut self, count: usize) -> String {
         let digits: String =
             self.rest.chars().take(count).take_while(char::is_ascii_hexdigit).collect();
@@ -274,7 +283,8 @@ impl<'a> Scanner<'a> {
         let mut lines = Vec::new();
         while !self.rest.is_empty() {
             let current_line = self.take_while(|ch| ch != '\n');
-            // Leave the newline after the closing marker unconsumed: it may end the assignment.
+            // The newline after the closing marker is not part of the heredoc, so it stays in the
+            // input.
             if current_line.trim() == marker {
                 let indent = if strips_indent { indentation(current_line) } else { "" };
                 return Ok(join_lines(&lines, indent));
@@ -344,7 +354,7 @@ fn parse_integer(text: &str) -> Option<Number> {
     let is_negative = text.starts_with('-');
     let magnitude = text.strip_prefix('-').unwrap_or(text);
     let (digits, radix) = split_radix(magnitude);
-    // `from_str_radix` would accept a sign here.
+    // `from_str_radix` would accept a sign after the prefix, as in `0x+1`.
     if !digits.chars().all(|digit| digit.is_digit(radix)) {
         return None;
     }
@@ -359,18 +369,19 @@ fn parse_integer(text: &str) -> Option<Number> {
 /// Removes the prefix that gives the radix of an integer. Returns the digits and the radix.
 fn split_radix(text: &str) -> (&str, u32) {
     if let Some(digits) = text.strip_prefix("0x").or(text.strip_prefix("0X")) {
-        return (digits, 16);
+        return (digits, HEXADECIMAL);
     }
     match text.strip_prefix('0') {
         // As in Go, a leading zero means octal.
-        Some(digits) if !digits.is_empty() => (digits, 8),
-        _ => (text, 10),
+        Some(digits) if !digits.is_empty() => (digits, OCTAL),
+        _ => (text, DECIMAL),
     }
 }
 
 fn parse_float(text: &str) -> Option<Number> {
     let is_float_char = |ch: char| ch.is_ascii_digit() || ".eE+-".contains(ch);
-    // Reject `inf` and `NaN`, and integers that overflowed or are invalid octal.
+    // `f64` would also parse `inf` and `NaN`, and the integers that `parse_integer` has rejected
+    // because they overflow or are invalid octal.
     if !text.chars().all(is_float_char) || !text.contains(['.', 'e', 'E']) {
         return None;
     }
