@@ -10,6 +10,7 @@
 //!
 //! Source: the `MessagePack` specification, and observed agent traffic.
 
+mod marker;
 mod reader;
 mod scanner;
 mod writer;

@@ -1,7 +1,13 @@
 //! Decodes consecutive values from a byte slice.
 //!
-//! The first byte of a value, its marker, gives its type. The hexadecimal numbers in this file are
-//! the markers of the `MessagePack` specification; for example, `0xc0` is nil.
+//! The first byte of a value, its marker, gives its type. The module `marker` names these bytes.
+
+use super::marker::{
+    ARRAY16, ARRAY32, BIN8, BIN16, BIN32, EXT8, EXT16, EXT32, FALSE, FIXARRAY, FIXARRAY_MAX,
+    FIXEXT1, FIXEXT2, FIXEXT4, FIXEXT8, FIXEXT16, FIXMAP, FIXMAP_MAX, FIXSTR, FIXSTR_MAX, FLOAT32,
+    FLOAT64, INT8, INT16, INT32, INT64, MAP16, MAP32, NEGATIVE_FIXINT, NEVER_USED, NIL,
+    POSITIVE_FIXINT_MAX, STR8, STR16, STR32, TRUE, UINT8, UINT16, UINT32, UINT64,
+};
 
 /// Maximum nesting depth of a skipped value. Deeper input is rejected.
 pub(super) const MAX_DEPTH: usize = 16;
@@ -42,8 +48,9 @@ pub enum ReadError {
 /// `?`.
 ///
 /// A missing key leaves the variable at its default. Unknown keys are skipped, for compatibility
-/// with later releases. If the last line is `..part`, where `part` is a variable, each unknown key
-/// is first passed to `part.read`, which returns whether it consumed the value.
+/// with later releases. The last line may be `..part`, where `part` is a variable that decodes
+/// further keys of the same map. Each unknown key is then first passed to `part.read`, which
+/// returns whether it consumed the value.
 #[macro_export]
 macro_rules! read_map {
     ($reader:ident {
@@ -64,9 +71,9 @@ macro_rules! read_map {
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
-    /// How many more list and map entries may be decoded from this input. The reader only carries
-    /// this number; the code that decodes lists and maps enforces it. With `None`, that code
-    /// applies its own limit.
+    /// The remaining budget for the list and map entries that are decoded from this input. The
+    /// reader only carries this number. The caller that decodes lists and maps decides what an
+    /// entry costs, and enforces the budget. With `None`, the caller applies a limit of its own.
     pub entry_budget: Option<usize>,
 }
 
@@ -95,12 +102,13 @@ impl<'a> Reader<'a> {
     /// The value is not a map, or the input cannot hold that many pairs.
     pub fn map(&mut self) -> Result<usize, ReadError> {
         let count = match self.byte()? {
-            0xc0 => 0,
-            marker @ 0x80..=0x8f => usize::from(marker & 0x0f),
-            0xde => self.length(2)?,
-            0xdf => self.length(4)?,
+            NIL => 0,
+            marker @ FIXMAP..=FIXMAP_MAX => usize::from(marker & 0x0f),
+            MAP16 => self.length(2)?,
+            MAP32 => self.length(4)?,
             marker => return Err(unexpected(marker, "a map")),
         };
+        // A pair takes at least two bytes: one for the key and one for the value.
         self.check_count(count, 2)
     }
 
@@ -110,10 +118,10 @@ impl<'a> Reader<'a> {
     /// The value is not an array, or the input cannot hold that many values.
     pub fn array(&mut self) -> Result<usize, ReadError> {
         let count = match self.byte()? {
-            0xc0 => 0,
-            marker @ 0x90..=0x9f => usize::from(marker & 0x0f),
-            0xdc => self.length(2)?,
-            0xdd => self.length(4)?,
+            NIL => 0,
+            marker @ FIXARRAY..=FIXARRAY_MAX => usize::from(marker & 0x0f),
+            ARRAY16 => self.length(2)?,
+            ARRAY32 => self.length(4)?,
             marker => return Err(unexpected(marker, "an array")),
         };
         self.check_count(count, 1)
@@ -138,11 +146,11 @@ impl<'a> Reader<'a> {
     /// The value has another type, or is truncated.
     pub fn bytes(&mut self) -> Result<&'a [u8], ReadError> {
         let count = match self.byte()? {
-            0xc0 => 0,
-            marker @ 0xa0..=0xbf => usize::from(marker & 0x1f),
-            0xd9 | 0xc4 => self.length(1)?,
-            0xda | 0xc5 => self.length(2)?,
-            0xdb | 0xc6 => self.length(4)?,
+            NIL => 0,
+            marker @ FIXSTR..=FIXSTR_MAX => usize::from(marker & 0x1f),
+            STR8 | BIN8 => self.length(1)?,
+            STR16 | BIN16 => self.length(2)?,
+            STR32 | BIN32 => self.length(4)?,
             marker => return Err(unexpected(marker, "a string or binary value")),
         };
         self.take(count)
@@ -180,8 +188,8 @@ impl<'a> Reader<'a> {
     /// The value is not a boolean.
     pub fn boolean(&mut self) -> Result<bool, ReadError> {
         match self.byte()? {
-            0xc0 | 0xc2 | 0x00 => Ok(false),
-            0xc3 | 0x01 => Ok(true),
+            NIL | FALSE | 0x00 => Ok(false),
+            TRUE | 0x01 => Ok(true),
             marker => Err(unexpected(marker, "a boolean")),
         }
     }
@@ -192,11 +200,11 @@ impl<'a> Reader<'a> {
     /// The value is not a number.
     pub fn float(&mut self) -> Result<f64, ReadError> {
         match self.peek()? {
-            0xca => {
+            FLOAT32 => {
                 self.byte()?;
                 Ok(f32::from_be_bytes(self.take_array()?).into())
             }
-            0xcb => {
+            FLOAT64 => {
                 self.byte()?;
                 Ok(f64::from_be_bytes(self.take_array()?))
             }
@@ -207,7 +215,7 @@ impl<'a> Reader<'a> {
 
     /// Consumes the next value if it is nil, and returns whether it was.
     pub fn nil(&mut self) -> bool {
-        let Some(after_nil) = self.rest.strip_prefix(&[0xc0]) else {
+        let Some(after_nil) = self.rest.strip_prefix(&[NIL]) else {
             return false;
         };
         self.rest = after_nil;
@@ -237,9 +245,10 @@ impl<'a> Reader<'a> {
     fn skip_nested(&mut self, depth: usize) -> Result<(), ReadError> {
         let nested_count = match self.peek()? {
             // A map, in which each pair is two values.
-            0x80..=0x8f | 0xde | 0xdf => self.map()?.saturating_mul(2),
-            0x90..=0x9f | 0xdc | 0xdd => self.array()?,
-            0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6 => return self.bytes().map(drop),
+            FIXMAP..=FIXMAP_MAX | MAP16 | MAP32 => self.map()?.saturating_mul(2),
+            FIXARRAY..=FIXARRAY_MAX | ARRAY16 | ARRAY32 => self.array()?,
+            FIXSTR..=FIXSTR_MAX | STR8..=STR32 | BIN8..=BIN32 => return self.bytes().map(drop),
+            // Any other value contains no further values.
             _ => {
                 let size = measure(self.rest)?.ok_or(ReadError::Truncated)?;
                 return self.take(size.bytes).map(drop);
@@ -259,20 +268,21 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
+    /// Reads an integer of any width. `i128` holds the ranges of both `u64` and `i64`.
     fn integer(&mut self) -> Result<i128, ReadError> {
         Ok(match self.byte()? {
-            0xc0 => 0,
-            marker @ 0x00..=0x7f => marker.into(),
+            NIL => 0,
+            marker @ 0x00..=POSITIVE_FIXINT_MAX => marker.into(),
             // A negative fixint is the marker itself, in two's complement.
-            marker @ 0xe0..=0xff => i128::from(marker) - 0x100,
-            0xcc => u8::from_be_bytes(self.take_array()?).into(),
-            0xcd => u16::from_be_bytes(self.take_array()?).into(),
-            0xce => u32::from_be_bytes(self.take_array()?).into(),
-            0xcf => u64::from_be_bytes(self.take_array()?).into(),
-            0xd0 => i8::from_be_bytes(self.take_array()?).into(),
-            0xd1 => i16::from_be_bytes(self.take_array()?).into(),
-            0xd2 => i32::from_be_bytes(self.take_array()?).into(),
-            0xd3 => i64::from_be_bytes(self.take_array()?).into(),
+            marker @ NEGATIVE_FIXINT..=0xff => i128::from(marker) - 0x100,
+            UINT8 => u8::from_be_bytes(self.take_array()?).into(),
+            UINT16 => u16::from_be_bytes(self.take_array()?).into(),
+            UINT32 => u32::from_be_bytes(self.take_array()?).into(),
+            UINT64 => u64::from_be_bytes(self.take_array()?).into(),
+            INT8 => i8::from_be_bytes(self.take_array()?).into(),
+            INT16 => i16::from_be_bytes(self.take_array()?).into(),
+            INT32 => i32::from_be_bytes(self.take_array()?).into(),
+            INT64 => i64::from_be_bytes(self.take_array()?).into(),
             marker => return Err(unexpected(marker, "an integer")),
         })
     }
@@ -346,25 +356,26 @@ pub(super) fn measure(input: &[u8]) -> Result<Option<Size>, ReadError> {
     };
     let size = match marker {
         // A small integer, nil or a boolean, which is only a marker.
-        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => Size::scalar(1),
+        0x00..=POSITIVE_FIXINT_MAX | NIL | FALSE | TRUE | NEGATIVE_FIXINT..=0xff => Size::scalar(1),
         // A short map, array or string, whose length is in the low bits of the marker.
-        0x80..=0x8f => Size { bytes: 1, nested_values: 2 * usize::from(marker & 0x0f) },
-        0x90..=0x9f => Size { bytes: 1, nested_values: usize::from(marker & 0x0f) },
-        0xa0..=0xbf => Size::scalar(1 + usize::from(marker & 0x1f)),
-        // A number or an extension of fixed size.
-        0xcc | 0xd0 => Size::scalar(2),
-        0xcd | 0xd1 | 0xd4 => Size::scalar(3),
-        0xd5 => Size::scalar(4),
-        0xca | 0xce | 0xd2 => Size::scalar(5),
-        0xd6 => Size::scalar(6),
-        0xcb | 0xcf | 0xd3 => Size::scalar(9),
-        0xd7 => Size::scalar(10),
-        0xd8 => Size::scalar(18),
+        FIXMAP..=FIXMAP_MAX => Size { bytes: 1, nested_values: 2 * usize::from(marker & 0x0f) },
+        FIXARRAY..=FIXARRAY_MAX => Size { bytes: 1, nested_values: usize::from(marker & 0x0f) },
+        FIXSTR..=FIXSTR_MAX => Size::scalar(1 + usize::from(marker & 0x1f)),
+        // A number or an extension of fixed size. The size includes the marker, and the type byte
+        // of an extension.
+        UINT8 | INT8 => Size::scalar(2),
+        UINT16 | INT16 | FIXEXT1 => Size::scalar(3),
+        FIXEXT2 => Size::scalar(4),
+        FLOAT32 | UINT32 | INT32 => Size::scalar(5),
+        FIXEXT4 => Size::scalar(6),
+        FLOAT64 | UINT64 | INT64 => Size::scalar(9),
+        FIXEXT8 => Size::scalar(10),
+        FIXEXT16 => Size::scalar(18),
         // A value with a length field of 1, 2 or 4 bytes.
-        0xc4 | 0xc7 | 0xd9 => return Ok(measure_by_length(marker, rest, 1)),
-        0xc5 | 0xc8 | 0xda | 0xdc | 0xde => return Ok(measure_by_length(marker, rest, 2)),
-        0xc6 | 0xc9 | 0xdb | 0xdd | 0xdf => return Ok(measure_by_length(marker, rest, 4)),
-        0xc1 => return Err(unexpected(marker, "a value")),
+        BIN8 | EXT8 | STR8 => return Ok(measure_by_length(marker, rest, 1)),
+        BIN16 | EXT16 | STR16 | ARRAY16 | MAP16 => return Ok(measure_by_length(marker, rest, 2)),
+        BIN32 | EXT32 | STR32 | ARRAY32 | MAP32 => return Ok(measure_by_length(marker, rest, 4)),
+        NEVER_USED => return Err(unexpected(marker, "a value")),
     };
     Ok(Some(size))
 }
@@ -376,10 +387,10 @@ fn measure_by_length(marker: u8, after_marker: &[u8], width: usize) -> Option<Si
     let header_bytes = 1 + width;
     Some(match marker {
         // The length of an array counts values, and that of a map counts pairs.
-        0xdc | 0xdd => Size { bytes: header_bytes, nested_values: length },
-        0xde | 0xdf => Size { bytes: header_bytes, nested_values: length.saturating_mul(2) },
+        ARRAY16 | ARRAY32 => Size { bytes: header_bytes, nested_values: length },
+        MAP16 | MAP32 => Size { bytes: header_bytes, nested_values: length.saturating_mul(2) },
         // An extension has one more byte, for its type.
-        0xc7..=0xc9 => Size::scalar(length.saturating_add(header_bytes + 1)),
+        EXT8..=EXT32 => Size::scalar(length.saturating_add(header_bytes + 1)),
         // A string or binary data.
         _ => Size::scalar(length.saturating_add(header_bytes)),
     })

@@ -8,7 +8,8 @@ use super::reader::{MAX_DEPTH, ReadError, measure};
 /// scanner's state is one counter per nesting level.
 #[derive(Clone, Debug)]
 pub struct Scanner {
-    /// Offset of the end of the values scanned so far. May be beyond the input.
+    /// Offset of the end of the values scanned so far. It is beyond the input while the payload of
+    /// the last scanned value is still arriving.
     position: usize,
     /// Number of values still expected at each nesting level, innermost last.
     pending: Vec<usize>,
@@ -21,7 +22,8 @@ impl Scanner {
         Self { position: 0, pending: vec![values], max_bytes }
     }
 
-    /// Returns the total size of the values once all of them are in `input`.
+    /// Returns the total size of the values once all of them are in `input`, or `None` if more
+    /// input is needed.
     ///
     /// # Errors
     /// A value starts with an invalid type marker, the input is nested too deeply, or it declares
@@ -49,7 +51,8 @@ impl Scanner {
 
             *pending_values -= 1;
             self.position = self.position.saturating_add(size.bytes);
-            // Each nested value takes at least one byte.
+            // Each nested value takes at least one byte, so a container that cannot fit is rejected
+            // before its values arrive.
             if self.position.saturating_add(size.nested_values) > self.max_bytes {
                 return Err(ReadError::Limit { max_bytes: self.max_bytes });
             }

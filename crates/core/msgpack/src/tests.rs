@@ -206,6 +206,7 @@ fn length_beyond_input_is_rejected_immediately() {
 fn wrong_type_error_names_expected_type() {
     let error = Reader::new(&[0xc3]).map().unwrap_err();
     assert_eq!(error.to_string(), "byte 0xc3 does not begin a map");
+    // `01` and `02` are the integers 1 and 2, and `a0` is the empty string.
     assert!(Reader::new(&[0x01]).array().is_err());
     assert!(Reader::new(&[0x01]).bytes().is_err());
     assert!(Reader::new(&[0x02]).boolean().is_err());
@@ -248,13 +249,14 @@ fn extensions_are_skipped() {
 
 #[test]
 fn deep_nesting_is_rejected() {
-    // `depth` arrays of one item each, around a nil.
+    // `depth` arrays of one item each, around a nil. The limit is 16 levels.
     let nested = |depth| [vec![0x91; depth], vec![0xc0]].concat();
     assert_eq!(Reader::new(&nested(16)).skip(), Ok(()));
     assert_eq!(Reader::new(&nested(17)).skip(), Err(ReadError::Depth));
     assert_eq!(Reader::new(&nested(20_000)).skip(), Err(ReadError::Depth));
 
     let scan = |depth| Scanner::new(1, 99_999).advance(&nested(depth));
+    // The 17 bytes are the 16 array markers and the nil.
     assert_eq!(scan(16), Ok(Some(17)));
     assert_eq!(scan(17), Err(ReadError::Depth));
     assert_eq!(scan(20_000), Err(ReadError::Depth));
@@ -266,10 +268,12 @@ fn scanner_rejects_declared_size_over_limit() {
     let scan = |input: &[u8]| Scanner::new(1, 100).advance(input);
     // The three-byte header plus a string of 0x62 (98) bytes exceeds the limit by one.
     assert_eq!(scan(b"\xda\x00\x62"), limit);
+    // With one byte less, the string fits, and the scanner waits for its content.
     assert_eq!(scan(b"\xda\x00\x61"), Ok(None));
     assert_eq!(scan(b"\xdd\xff\xff\xff\xff"), limit);
     assert_eq!(scan(b"\xdf\xff\xff\xff\xff"), limit);
     assert_eq!(scan(b"\xdb\xff\xff\xff\xff"), limit);
+    // A scanner for no values is complete without any input.
     assert_eq!(Scanner::new(0, 0).advance(b""), Ok(Some(0)));
 }
 
@@ -285,6 +289,7 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(any::<u8>(), 0..300)
             .prop_map(|bytes| encode_new(|writer| writer.bytes(&bytes))),
     ];
+    // Up to 8 levels, about 64 values in all, and about 20 values in a container.
     leaf.prop_recursive(8, 64, 20, |inner| {
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..20).prop_map(|values| {
@@ -329,7 +334,7 @@ proptest! {
         let mut reader = Reader::new(&input);
         prop_assert_eq!(reader.raw(), Ok(value.as_slice()));
         prop_assert_eq!(reader.remaining(), &[rest]);
-        // No proper prefix of the value can be skipped.
+        // No proper prefix of the value can be skipped. Up to 32 prefixes are tried.
         for bytes in (0..value.len()).step_by(1 + value.len() / 32) {
             prop_assert!(Reader::new(&value[..bytes]).skip().is_err());
         }
@@ -340,6 +345,7 @@ proptest! {
         bytes in prop_oneof![value(), prop::collection::vec(any::<u8>(), 0..200)],
         chunk_bytes in 1..50_usize,
     ) {
+        // Scan for one value. The size limit is far above the size of any input here.
         let mut scanner = Scanner::new(1, 1 << 30);
         let mut scanned = Ok(None);
         for end in (chunk_bytes..bytes.len() + chunk_bytes).step_by(chunk_bytes) {

@@ -1,8 +1,13 @@
 //! Encodes consecutive values into a buffer.
 //!
-//! The hexadecimal numbers are the type markers of the `MessagePack` specification.
+//! The first byte of a value, its marker, gives its type. The module `marker` names these bytes.
 
 use std::net::IpAddr;
+
+use super::marker::{
+    ARRAY16, ARRAY32, BIN8, BIN16, BIN32, FALSE, FIXARRAY, FIXMAP, FIXSTR, FLOAT64, INT8, INT16,
+    INT32, INT64, MAP16, MAP32, NIL, STR8, STR16, STR32, TRUE, UINT8, UINT16, UINT32, UINT64,
+};
 
 /// The msgpack dialect, which determines how strings and binary data are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +41,9 @@ impl<'b> Writer<'b> {
     /// Writes the header of a map with `pairs` pairs.
     pub fn map(&mut self, pairs: usize) {
         match u16::try_from(pairs) {
-            Ok(pairs @ 0..=15) => self.out.push(0x80 | low_byte(pairs)),
-            Ok(pairs) => self.write_marked(0xde, &pairs.to_be_bytes()),
-            Err(_) => self.write_marked(0xdf, &length(pairs).to_be_bytes()),
+            Ok(pairs @ 0..=15) => self.out.push(FIXMAP | low_byte(pairs)),
+            Ok(pairs) => self.write_marked(MAP16, &pairs.to_be_bytes()),
+            Err(_) => self.write_marked(MAP32, &length(pairs).to_be_bytes()),
         }
     }
 
@@ -51,9 +56,9 @@ impl<'b> Writer<'b> {
     /// Writes the header of an array with `values` values.
     pub fn array(&mut self, values: usize) {
         match u16::try_from(values) {
-            Ok(values @ 0..=15) => self.out.push(0x90 | low_byte(values)),
-            Ok(values) => self.write_marked(0xdc, &values.to_be_bytes()),
-            Err(_) => self.write_marked(0xdd, &length(values).to_be_bytes()),
+            Ok(values @ 0..=15) => self.out.push(FIXARRAY | low_byte(values)),
+            Ok(values) => self.write_marked(ARRAY16, &values.to_be_bytes()),
+            Err(_) => self.write_marked(ARRAY32, &length(values).to_be_bytes()),
         }
     }
 
@@ -63,25 +68,25 @@ impl<'b> Writer<'b> {
         if self.dialect == Dialect::New
             && let Ok(count @ 32..) = u8::try_from(text.len())
         {
-            self.write_marked(0xd9, &[count]);
+            self.write_marked(STR8, &[count]);
             self.out.extend_from_slice(text.as_bytes());
         } else {
-            self.write_raw_type(text.as_bytes());
+            self.write_old_string(text.as_bytes());
         }
     }
 
     /// Writes binary data.
     pub fn bytes(&mut self, bytes: &[u8]) {
         if self.dialect == Dialect::Old {
-            return self.write_raw_type(bytes);
+            return self.write_old_string(bytes);
         }
 
         if let Ok(count) = u8::try_from(bytes.len()) {
-            self.write_marked(0xc4, &[count]);
+            self.write_marked(BIN8, &[count]);
         } else if let Ok(count) = u16::try_from(bytes.len()) {
-            self.write_marked(0xc5, &count.to_be_bytes());
+            self.write_marked(BIN16, &count.to_be_bytes());
         } else {
-            self.write_marked(0xc6, &length(bytes.len()).to_be_bytes());
+            self.write_marked(BIN32, &length(bytes.len()).to_be_bytes());
         }
         self.out.extend_from_slice(bytes);
     }
@@ -113,13 +118,14 @@ impl<'b> Writer<'b> {
     /// Writes an unsigned integer in its shortest form.
     pub fn unsigned(&mut self, number: impl Into<u64>) {
         let number: u64 = number.into();
+        // In big-endian order, a narrower integer is the last 1, 2 or 4 of these 8 bytes.
         let bytes = number.to_be_bytes();
         match number {
             0..=0x7f => self.out.push(bytes[7]),
-            0x80..=0xff => self.write_marked(0xcc, &bytes[7..]),
-            0x100..=0xffff => self.write_marked(0xcd, &bytes[6..]),
-            0x1_0000..=0xffff_ffff => self.write_marked(0xce, &bytes[4..]),
-            _ => self.write_marked(0xcf, &bytes),
+            0x80..=0xff => self.write_marked(UINT8, &bytes[7..]),
+            0x100..=0xffff => self.write_marked(UINT16, &bytes[6..]),
+            0x1_0000..=0xffff_ffff => self.write_marked(UINT32, &bytes[4..]),
+            _ => self.write_marked(UINT64, &bytes),
         }
     }
 
@@ -131,26 +137,26 @@ impl<'b> Writer<'b> {
             // A number from -32 to -1 is written as one byte, without a separate marker (negative
             // fixint).
             -0x20..=-1 => self.out.push(bytes[7]),
-            -0x80..=-0x21 => self.write_marked(0xd0, &bytes[7..]),
-            -0x8000..=-0x81 => self.write_marked(0xd1, &bytes[6..]),
-            -0x8000_0000..=-0x8001 => self.write_marked(0xd2, &bytes[4..]),
-            _ => self.write_marked(0xd3, &bytes),
+            -0x80..=-0x21 => self.write_marked(INT8, &bytes[7..]),
+            -0x8000..=-0x81 => self.write_marked(INT16, &bytes[6..]),
+            -0x8000_0000..=-0x8001 => self.write_marked(INT32, &bytes[4..]),
+            _ => self.write_marked(INT64, &bytes),
         }
     }
 
     /// Writes a boolean.
     pub fn boolean(&mut self, value: bool) {
-        self.out.push(if value { 0xc3 } else { 0xc2 });
+        self.out.push(if value { TRUE } else { FALSE });
     }
 
     /// Writes a 64-bit float.
     pub fn float(&mut self, number: f64) {
-        self.write_marked(0xcb, &number.to_be_bytes());
+        self.write_marked(FLOAT64, &number.to_be_bytes());
     }
 
     /// Writes nil.
     pub fn nil(&mut self) {
-        self.out.push(0xc0);
+        self.out.push(NIL);
     }
 
     /// Appends an already encoded value.
@@ -160,11 +166,11 @@ impl<'b> Writer<'b> {
     }
 
     /// Writes the old dialect's single type for strings and binary data.
-    fn write_raw_type(&mut self, bytes: &[u8]) {
+    fn write_old_string(&mut self, bytes: &[u8]) {
         match u16::try_from(bytes.len()) {
-            Ok(count @ 0..=31) => self.out.push(0xa0 | low_byte(count)),
-            Ok(count) => self.write_marked(0xda, &count.to_be_bytes()),
-            Err(_) => self.write_marked(0xdb, &length(bytes.len()).to_be_bytes()),
+            Ok(count @ 0..=31) => self.out.push(FIXSTR | low_byte(count)),
+            Ok(count) => self.write_marked(STR16, &count.to_be_bytes()),
+            Err(_) => self.write_marked(STR32, &length(bytes.len()).to_be_bytes()),
         }
         self.out.extend_from_slice(bytes);
     }
