@@ -51,6 +51,7 @@ fn write_header(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::R
     let id = header.id;
     writeln!(formatter, ";; ->>HEADER<<- opcode: {opcode}, status: {status}, id: {id}")?;
 
+    // Only responses are formatted, so the flag `qr` is always set.
     let mut flags = String::from("qr");
     for (name, is_set) in [
         (" aa", header.authoritative),
@@ -110,7 +111,8 @@ fn write_edns(formatter: &mut fmt::Formatter<'_>, edns: &Edns) -> fmt::Result {
 pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
     let mut errors = Vec::new();
     for (_, option) in edns.options().as_ref() {
-        // hickory passes extended errors through as an unknown option.
+        // hickory passes extended errors through as an unknown option, whose data is a code of two
+        // bytes and then the text.
         if let EdnsOption::Unknown(EXTENDED_ERROR, data) = option
             && let Some((code, text)) = data.split_first_chunk::<2>()
         {

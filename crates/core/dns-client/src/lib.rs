@@ -1,4 +1,5 @@
-//! A DNS client for the leader's polls of secondaries, the demo and the tests.
+//! A DNS client. The leader polls secondary name servers with it, and the demo and the tests use it
+//! too.
 //!
 //! [`send_query`] sends one [`Question`] over UDP or TCP, and [`send_pipelined`] sends many on one
 //! TCP connection. The [`Answer`] prints in the layout of `dig`. The module [`dig`] also formats

@@ -24,6 +24,7 @@ use super::dig;
 pub struct Question {
     name: Name,
     record_type: RecordType,
+    /// The UDP payload size to advertise. With `None`, the query has no OPT record.
     edns_size: Option<u16>,
 }
 
@@ -265,7 +266,7 @@ pub async fn send_pipelined(
     for response in &responses {
         answers.push(decode(server, Transport::Tcp, response, started.elapsed())?);
     }
-    // The server may answer out of order.
+    // The server may answer out of order. An ID minus `first_id` is the position of its question.
     answers.sort_by_key(|answer| answer.message.metadata.id.wrapping_sub(first_id));
     Ok(answers)
 }

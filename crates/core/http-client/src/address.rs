@@ -106,7 +106,8 @@ impl FromStr for HttpAddress {
         let without_scheme = text.strip_prefix(scheme).unwrap_or(text);
         let authority = without_scheme.strip_suffix('/').unwrap_or(without_scheme);
         let (host, port) = match authority.rsplit_once(':') {
-            // The last colon of an IPv6 address without brackets does not start a port.
+            // The last colon starts a port, unless it is part of an IPv6 address. That is the case
+            // if there is another colon before it, and the host does not end in a bracket.
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
                 (host, port.parse().map_err(|_| invalid())?)
             }

@@ -25,7 +25,7 @@ use super::exchange::{self, Body, ExchangeError, RequestLabel, format_io_error};
 use herald_runtime::stream::IoStream;
 use herald_tls::TlsClient;
 
-/// All ASCII characters but the unreserved ones.
+/// The characters that `encode` escapes: all but the unreserved ones (RFC 3986 §2.3).
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 /// Default for the maximum size of a response body.
 const MAX_BODY_BYTES: usize = 256 * 1024 * 1024;
@@ -95,6 +95,7 @@ pub enum RequestError {
 #[derive(Clone, derive_more::Debug)]
 pub struct HttpClient {
     address: HttpAddress,
+    /// The ACL token, which is sent as `X-Consul-Token`.
     #[debug(skip)]
     token: Option<String>,
     /// User and password (RFC 7617).
@@ -103,7 +104,8 @@ pub struct HttpClient {
     /// A bearer token for another API than herald's (RFC 6750).
     #[debug(skip)]
     pub bearer: Option<String>,
-    /// Headers for another API than herald's. They replace the client's own of the same name.
+    /// Headers for another API than herald's. Each replaces the header of the same name that the
+    /// client would otherwise send.
     #[debug(skip)]
     pub headers: HeaderMap,
     /// Maximum size of a response body that is not streamed. Default: 256 MiB.
@@ -219,7 +221,8 @@ impl HttpClient {
         path: &'a str,
         body: Bytes,
     ) -> BoxFuture<'a, Result<HttpResponse, RequestError>> {
-        // An `async fn` would be compiled again in each crate that calls it.
+        // The future is boxed, because an `async fn` would be compiled again in each crate that
+        // calls it.
         Box::pin(async move {
             let label = &RequestLabel(method, self.address.url(path));
             let request = self.build_request(label, path, body)?;
@@ -253,8 +256,8 @@ impl HttpClient {
         Ok(())
     }
 
-    /// Sends a GET for `path`, and returns once the response has started. The timeout applies only
-    /// until then.
+    /// Sends a GET for `path`, and returns the body as a stream of JSON lines once the response has
+    /// started. The timeout applies only until then.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
@@ -285,6 +288,7 @@ impl HttpClient {
         chunks: impl Iterator<Item = Vec<u8>> + Send + 'static,
     ) -> Result<(), RequestError> {
         let label = &RequestLabel(Method::PUT, self.address.url(path));
+        // Build the request with an empty body, and then replace that body by the stream of chunks.
         let frames = futures_util::stream::iter(chunks.map(|chunk| Ok(Frame::data(chunk.into()))));
         let request =
             self.build_request(label, path, Bytes::new())?.map(|_| StreamBody::new(frames));
@@ -295,7 +299,8 @@ impl HttpClient {
         require_ok(collect(label, response, MAX_ERROR_BODY_BYTES).await?).map(drop)
     }
 
-    /// Awaits one step of a request, subject to the request timeout.
+    /// Awaits one step of a request, subject to the request timeout. The only error is the timeout:
+    /// if the step can fail too, its own result is inside the `Ok`.
     async fn with_timeout<F: Future>(
         &self,
         label: &RequestLabel,
@@ -390,10 +395,11 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// Returns the next value, or `None` at the end of the body. Cancelling this loses nothing.
+    /// Returns the next value, or `None` at the end of the body. A last line without a newline is
+    /// discarded. Cancel-safe.
     ///
     /// # Errors
-    /// The connection failed, or a line is not such a value or is longer than 8 MiB.
+    /// The connection failed, or a line is not the JSON of a `T` or is longer than 8 MiB.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, RequestError> {
         loop {
             if let Some(end) = self.pending.iter().position(|byte| *byte == b'\n') {

@@ -56,8 +56,8 @@ pub async fn send(
         builder.max_buf_size(bytes);
     }
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
-    // The connection may finish while the head is read and is polled again for the body, so it must
-    // be fused.
+    // The connection is a future that may finish while the response head is read. Reading the body
+    // polls that future again, so it must be fused.
     let mut connection = connection.fuse();
 
     let request = request.map(BodyExt::boxed_unsync);
@@ -86,7 +86,7 @@ impl Body {
     pub async fn collect(mut self, max_bytes: usize) -> Result<Bytes, ExchangeError> {
         let read_body = Limited::new(self.frames, max_bytes).collect();
         let body = drive(read_body, &mut self.connection).await.map_err(|error| {
-            // `Limited` boxes both the errors of the body and its own.
+            // `Limited` returns one boxed type both for hyper's errors and for an exceeded limit.
             match error.downcast::<hyper::Error>() {
                 Ok(cause) => ExchangeError::Http(*cause),
                 Err(_) => ExchangeError::BodyTooLarge { max_bytes },
@@ -101,8 +101,8 @@ impl Body {
     }
 }
 
-/// Awaits `exchange` while driving `connection`. If the connection closes first, `exchange` can
-/// still read what was received.
+/// Awaits `exchange` while also polling `connection`, the future in which hyper does the I/O. If
+/// the connection closes first, `exchange` can still read what was received.
 pub async fn drive<T>(exchange: impl Future<Output = T>, connection: impl Future) -> T {
     let mut exchange = pin!(exchange);
     tokio::select! {
@@ -163,6 +163,7 @@ mod tests {
     async fn read_body(response: &str, max_bytes: usize) -> Result<Bytes, ExchangeError> {
         let (client_end, mut server_end) = tokio::io::duplex(1_024);
         let respond = async move {
+            // Wait until the request has begun to arrive.
             server_end.read_u8().await.unwrap();
             server_end.write_all(response.as_bytes()).await.unwrap();
         };
