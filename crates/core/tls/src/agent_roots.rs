@@ -1,9 +1,10 @@
-//! The roots of the CA that signs for client agents with Consul's `auto_encrypt` protocol. They come
-//! from the replicated state, not from files.
+//! The roots of the CA that signs for client agents with Consul's `auto_encrypt` protocol. With
+//! `auto_encrypt`, a client agent gets its certificate from the servers. The roots come from the
+//! replicated state, not from files.
 //!
 //! **Invariant**: these roots vouch only for certificates with an agent's SPIFFE ID, and such a
 //! certificate is never a server's. The services of Consul's mesh have certificates from the same
-//! roots, which are not accepted.
+//! roots, but those certificates are not accepted.
 
 use parking_lot::RwLock;
 use rustls::pki_types::pem::PemObject as _;
@@ -52,7 +53,7 @@ pub fn node_of_spiffe_id(uri: &str) -> Option<&str> {
 }
 
 /// Returns whether the only URI in `certificate` is an agent's SPIFFE ID. Does not check who signed
-/// it.
+/// the certificate.
 pub(super) fn is_agent_certificate(certificate: &[u8]) -> bool {
     let Ok(parsed) = leaf::parse(certificate) else {
         return false;

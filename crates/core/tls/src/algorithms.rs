@@ -10,7 +10,7 @@ use herald_document::{Field, FromField};
 
 use super::provider::crypto_provider;
 
-/// The allowed cipher suites of TLS 1.2. Without any, only TLS 1.3 works.
+/// The allowed cipher suites of TLS 1.2. If the list is empty, only TLS 1.3 works.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CipherSuites(pub(super) Vec<CipherSuite>);
 
@@ -19,7 +19,7 @@ pub struct CipherSuites(pub(super) Vec<CipherSuite>);
 pub struct Curves(pub(super) Vec<NamedGroup>);
 
 impl CipherSuites {
-    /// Removes the other suites of TLS 1.2 from `provider`.
+    /// Removes the suites of TLS 1.2 that are not allowed from `provider`.
     pub(super) fn restrict(&self, provider: &mut CryptoProvider) {
         let suites = &mut provider.cipher_suites;
         suites.retain(|suite| suite.tls13().is_some() || self.0.contains(&suite.suite()));
@@ -27,7 +27,8 @@ impl CipherSuites {
 }
 
 impl Curves {
-    /// Removes the other key exchanges from `provider`, and orders the rest by preference.
+    /// Removes the key exchanges that are not allowed from `provider`, and orders the rest by
+    /// preference.
     pub(super) fn restrict(&self, provider: &mut CryptoProvider) {
         let rank = |name: NamedGroup| self.0.iter().position(|curve| *curve == name);
         provider.kx_groups.retain(|group| rank(group.name()).is_some());
@@ -56,7 +57,8 @@ impl FromField for Curves {
 }
 
 /// Reads names that are separated by commas, and warns about those that `find` does not know.
-/// Without any name, the setting counts as unset.
+/// Returns `None` if the text has no names, so that the setting counts as unset. Returns an empty
+/// list if all its names are unknown.
 fn read_names<T>(field: &mut Field<'_>, find: fn(&str) -> Option<T>) -> Option<Vec<T>> {
     let text: String = field.get()?;
     let mut found = Vec::new();

@@ -15,7 +15,9 @@ pub struct Authorities {
     certificates: Vec<CertificateDer<'static>>,
     /// What webpki needs of each certificate, in the same order.
     anchors: Vec<TrustAnchor<'static>>,
-    /// Whether the only certificate is that of a server which signs for `auto_encrypt`, and so is no CA.
+    /// Whether the only trusted certificate is that of a server which signs its clients'
+    /// certificates (see `delegation`). That certificate is not a CA's, so it is not required to be
+    /// one.
     is_delegating_server: bool,
 }
 
@@ -29,7 +31,7 @@ impl Authorities {
         authorities
     }
 
-    /// Trusts what the server with this certificate has signed for `auto_encrypt`.
+    /// Trusts the certificates that the holder of `server` has signed for `auto_encrypt`.
     pub(super) fn from_delegating_server(
         server: CertificateDer<'static>,
     ) -> Result<Self, Rejection> {
@@ -44,6 +46,7 @@ impl Authorities {
     }
 
     pub(super) fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), Rejection> {
+        // `verify_issuers` uses another parser than webpki's, so both must accept the certificate.
         leaf::parse(&certificate)?;
         let anchor = webpki::anchor_from_trusted_cert(&certificate)?.to_owned();
         self.anchors.push(anchor);
@@ -71,6 +74,8 @@ impl Authorities {
     ) -> Result<(), Rejection> {
         let leaf = Leaf::new(certificate)?;
         let end_entity = leaf.end_entity()?;
+        // webpki is given a modified copy of the certificate (see `leaf`). These algorithms make it
+        // verify the issuer's signature over the original.
         let owned_algorithms = leaf.signature_algorithms();
         let mut algorithms: Vec<&dyn SignatureVerificationAlgorithm> = Vec::new();
         for algorithm in &owned_algorithms {
@@ -78,19 +83,21 @@ impl Authorities {
         }
 
         let verify_issuers = |path: &VerifiedPath<'_>| self.verify_issuers(certificate, path, now);
+        let revocation_lists = None;
         let verified = end_entity.verify_for_usage(
             &algorithms,
             &self.anchors,
             intermediates,
             now,
             purpose,
-            None,
+            revocation_lists,
             Some(&verify_issuers),
         );
 
         match verified {
             Ok(_) => Ok(()),
-            // webpki does not say which certificate has expired. If not the leaf, it is an issuer.
+            // webpki does not say which certificate has expired. If the leaf has not, an issuer
+            // has.
             Err(webpki::Error::CertExpired { not_after, .. }) if now <= leaf.not_after() => {
                 Err(Rejection::IssuerExpired(not_after))
             }
@@ -98,8 +105,9 @@ impl Authorities {
         }
     }
 
-    /// Checks the dates and the basic constraints of the root CA of `leaf`, and the key usage of all
-    /// its issuers. webpki omits these checks, but Consul's agents and most other peers make them.
+    /// Checks the issuers on `path`, which leads from the certificate `leaf` to a root CA: the
+    /// dates and the basic constraints of the root, and the key usage of every issuer. webpki omits
+    /// these checks, but Consul's agents and most other peers make them.
     fn verify_issuers(
         &self,
         leaf: &[u8],
@@ -110,11 +118,13 @@ impl Authorities {
             verify_may_issue(&parse_issuer(&intermediate.der())?)?;
         }
 
-        // Compare addresses, because a CA that was renewed with its old key has an equal anchor.
+        // Find the root's certificate by the memory address of its anchor. Comparing anchors by
+        // value would confuse a CA with its renewal, if that has the same name and key.
         let index = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
         let root_der = &self.certificates[index.ok_or(webpki::Error::UnknownIssuer)?];
         let root = parse_issuer(root_der)?;
-        // A self-signed certificate in `ca_file` stands for itself, even if it may issue no others.
+        // Two kinds of roots need not be allowed to issue certificates: a delegating server, and a
+        // self-signed leaf that is itself listed in `ca_file`.
         if !self.is_delegating_server && root_der.as_ref() != leaf {
             verify_may_issue(&root)?;
         }
@@ -137,7 +147,8 @@ fn parse_issuer(der: &[u8]) -> Result<X509Certificate<'_>, webpki::Error> {
 
 /// Verifies that the holder of `issuer` may sign certificates (RFC 5280 §6.1.4 (k) and (n)).
 fn verify_may_issue(issuer: &X509Certificate<'_>) -> Result<(), webpki::Error> {
-    // A certificate of version 1 has no extensions, so it cannot declare that it is a CA.
+    // A certificate of version 1 has no extensions, so it cannot declare that it is a CA, and is
+    // taken to be one.
     let is_ca = issuer.is_ca() || issuer.version() == X509Version::V1;
     let usage = issuer.key_usage().map_err(|_| webpki::Error::BadDer)?;
     if !is_ca || usage.is_some_and(|usage| !usage.value.key_cert_sign()) {

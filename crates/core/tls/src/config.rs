@@ -33,12 +33,14 @@ pub struct TlsConfig {
     pub verify_incoming: bool,
     /// Whether servers must present a certificate from a trusted CA.
     pub verify_outgoing: bool,
-    /// Whether a server's certificate must also have the name that servers have.
+    /// Whether a server's certificate must also be valid for `server.<datacenter>.<domain>`.
     pub verify_server_hostname: bool,
-    /// Whether the agent gets its certificate from the cluster, so that it may not exist yet. Until it
-    /// does, the agent accepts no connections, and opens only those of [`super::Tls::for_enrolment`].
+    /// Whether the cluster issues the agent's certificate, in which case `cert_file` may not exist
+    /// yet. Until the file exists, the agent accepts no connections, and opens only those on which
+    /// it asks for its certificate (see [`super::Tls::for_enrolment`]).
     pub is_issued: bool,
-    /// Whether the agent also gets `ca_file` from the cluster, so that it may not exist yet.
+    /// Whether the agent also gets `ca_file` from the cluster, in which case that file may not
+    /// exist yet.
     pub is_ca_issued: bool,
     /// Whether a client's certificate may also be signed by a server's own key, or by the CA of
     /// client agents (`auto_encrypt`).
@@ -56,17 +58,18 @@ pub enum Audience {
     /// A server presents it for RPC, to the agents that call it and to the servers that it calls.
     #[default]
     Agents,
-    /// A client agent presents it for RPC.
+    /// A client agent presents it for RPC, to the servers that it calls.
     Servers {
-        /// Whether the client agent's own settings have `verify_incoming`.
+        /// Whether the servers are assumed to verify the certificate. Their settings are unknown,
+        /// so this is the client agent's own `verify_incoming`.
         are_verifying: bool,
     },
     /// It is presented to the clients of HTTPS or DNS over TLS, which may trust other CAs.
     Programs,
 }
 
-/// Identifies the content of a set of files without reading them. Two values differ if a file has
-/// been written, replaced, added or removed in between.
+/// Identifies the content of a set of files without reading them. A missing file has the version
+/// `None`. Two values differ if a file has been written, replaced, added or removed in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileVersions(Vec<Option<FileVersion>>);
 

@@ -78,7 +78,8 @@ pub(super) fn read_identity(
         let path = certificate_file.to_owned();
         return Err(CredentialsError::Certificate { path });
     };
-    // rustls can compare the keys too, but not for a certificate of version 1.
+    // The private key must belong to the certificate. rustls can check that too, but not for a
+    // certificate of X.509 version 1.
     if key.public_key().as_deref() != Some(certificate.public_key().raw) {
         return Err(CredentialsError::Mismatch {
             certificate: certificate_file.to_owned(),

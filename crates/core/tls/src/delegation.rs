@@ -1,9 +1,9 @@
-//! Decides which certificates of clients a port accepts, including those that a server has signed
-//! with its own key, for `auto_encrypt`.
+//! Decides which certificates of clients a port accepts, including *delegated* ones. A delegated
+//! certificate is one that a server has signed with its own key, for `auto_encrypt`.
 //!
 //! Servers do not have the key of a configured CA. A server therefore signs with the key of its own
-//! certificate, and the client presents both certificates. Every server can verify such a chain
-//! with the CA alone, so the servers share no state.
+//! certificate, and the client presents its certificate together with the server's. Every server
+//! can verify such a chain with the CA alone, so the servers share no state.
 //!
 //! **Invariant**: only the holder of a server's certificate can delegate, and only one level deep.
 
@@ -27,7 +27,8 @@ pub(super) struct ClientVerifier {
     subjects: Vec<DistinguishedName>,
     /// If set, certificates that a server of this name has signed are accepted too.
     delegating_server: Option<ServerName<'static>>,
-    /// With `delegating_server`, the certificates of agents from these roots are accepted too.
+    /// If `delegating_server` is set, client agents' certificates from these roots are accepted
+    /// too.
     agent_roots: Arc<AgentRoots>,
 }
 
@@ -41,7 +42,8 @@ impl ClientVerifier {
     }
 }
 
-/// Returns whether a certificate that came with `intermediates` claims to be signed by a server.
+/// Returns whether a certificate that came with `intermediates` claims to be signed by a server:
+/// its first intermediate has the name `server`. Verifies no signature.
 pub(super) fn is_delegated(intermediates: &[CertificateDer<'_>], server: &ServerName<'_>) -> bool {
     let signer = intermediates.first();
     signer.is_some_and(|signer| verify_name(signer, server).is_ok())
@@ -77,7 +79,9 @@ impl ClientCertVerifier for ClientVerifier {
             && is_delegated(intermediates, name)
             && let Some((server, server_intermediates)) = intermediates.split_first()
         {
-            // The chain is verified in two steps, because the server's certificate is not a CA's.
+            // The chain is verified in two steps, because the server's certificate is not a CA's:
+            // first from the server to a CA, and then from the client to the server. The second
+            // step allows no intermediates, so a delegated certificate cannot delegate again.
             self.authorities.verify(server, server_intermediates, Purpose::Client, now)?;
             let anchor = Authorities::from_delegating_server(server.clone().into_owned())?;
             anchor.verify(certificate, &[], Purpose::Client, now)?;

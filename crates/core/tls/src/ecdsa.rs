@@ -14,6 +14,9 @@ use rustls::pki_types::{
 use rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use rustls::{Error, NamedGroup, PeerMisbehaved, SignatureAlgorithm, SignatureScheme};
 
+/// TLS sends the points of a curve uncompressed (RFC 8422 §5.1.2).
+const COMPRESS_POINTS: bool = false;
+
 pub(super) const P256_SHA512: &dyn SignatureVerificationAlgorithm =
     &Ecdsa { curve: Curve::P256, hash: Hash::Sha512 };
 pub(super) const P384_SHA512: &dyn SignatureVerificationAlgorithm =
@@ -57,6 +60,8 @@ struct Ecdsa {
 }
 
 impl Curve {
+    /// Verifies that the signature `der` over `hash` was made with `key`, a SEC 1 point on this
+    /// curve.
     fn verify(self, key: &[u8], hash: &[u8], der: &[u8]) -> Result<(), p521::ecdsa::Error> {
         match self {
             Self::P256 => p256::ecdsa::VerifyingKey::from_sec1_bytes(key)?
@@ -113,6 +118,7 @@ impl P521Key {
 impl SigningKey for P521Key {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         // In TLS 1.2 and in certificates, a scheme names only the hash function and not the curve.
+        // This key can therefore also sign with the scheme whose name has P-384.
         let usable = [
             (SignatureScheme::ECDSA_NISTP521_SHA512, Hash::Sha512),
             (SignatureScheme::ECDSA_NISTP384_SHA384, Hash::Sha384),
@@ -123,7 +129,7 @@ impl SigningKey for P521Key {
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
-        let point = self.0.verifying_key().to_sec1_point(false);
+        let point = self.0.verifying_key().to_sec1_point(COMPRESS_POINTS);
         Some(public_key_to_spki(&alg_id::ECDSA_P521, point))
     }
 
@@ -161,7 +167,7 @@ pub(super) struct P521Group;
 impl SupportedKxGroup for P521Group {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let secret = EphemeralSecret::generate_from_rng(&mut rand::rng());
-        let public = secret.public_key().to_sec1_point(false);
+        let public = secret.public_key().to_sec1_point(COMPRESS_POINTS);
         Ok(Box::new(P521Exchange { secret, public }))
     }
 

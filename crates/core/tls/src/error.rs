@@ -53,7 +53,8 @@ pub enum TlsError {
 #[error("{text}")]
 struct ExplainedError {
     text: String,
-    /// Not the error's source, because a report would then repeat the wording that `text` replaces.
+    /// The rustls error that `text` rewords, if any. It is not marked as the source, because a
+    /// printed chain of causes would then repeat the wording that `text` replaces.
     original: Option<Error>,
 }
 

@@ -13,17 +13,19 @@ use super::provider::signature_algorithms;
 pub(super) struct ChainExpiry {
     /// The earliest expiry of the certificate and its intermediates.
     pub(super) certificate: i64,
-    /// The expiry of its CA, or `None` if that is not among the trusted ones.
+    /// The expiry of the certificate's CA, or `None` if the chain leads to no trusted CA.
     pub(super) authority: Option<i64>,
 }
 
 impl ChainExpiry {
     /// Follows the first certificate of `chain` through the others to one of `authorities`, by the
-    /// path that lasts longest. Unlike a verification, this also works after the expiry.
+    /// path that lasts longest. Unlike a verification, this also works after the expiry. Returns
+    /// `None` if `chain` has no certificate that can be parsed.
     pub(super) fn of(chain: &[CertificateDer<'_>], authorities: &Authorities) -> Option<Self> {
         let chain = parse_all(chain);
         let (own, others) = chain.split_first()?;
-        // A peer has no use for a root that comes with the chain.
+        // Skip roots, whose subject is their own issuer. A peer has no use for a root that comes
+        // with the chain.
         let intermediates: Vec<_> = others
             .iter()
             .filter(|other| other.subject().as_raw() != other.issuer().as_raw())
@@ -32,7 +34,8 @@ impl ChainExpiry {
         Some(longest_path(own, &intermediates, &authorities))
     }
 
-    /// Orders paths: one to a trusted CA is best, and then the one that lasts longest.
+    /// Returns the key by which paths are compared. A path to a trusted CA beats any other path.
+    /// After that, the path that lasts longer wins.
     fn rank(&self) -> (bool, i64) {
         let end = self.certificate.min(self.authority.unwrap_or(i64::MAX));
         (self.authority.is_some(), end)
@@ -50,7 +53,7 @@ fn longest_path(
     intermediates: &[&X509Certificate<'_>],
     authorities: &[X509Certificate<'_>],
 ) -> ChainExpiry {
-    let alone = ChainExpiry { certificate: not_after(certificate), authority: None };
+    let without_issuer = ChainExpiry { certificate: not_after(certificate), authority: None };
     let mut paths = Vec::new();
     for (index, issuer) in intermediates.iter().enumerate() {
         if has_issued(issuer, certificate) {
@@ -58,23 +61,23 @@ fn longest_path(
             let mut unused = intermediates.to_vec();
             unused.remove(index);
             let mut path = longest_path(issuer, &unused, authorities);
-            path.certificate = path.certificate.min(alone.certificate);
+            path.certificate = path.certificate.min(without_issuer.certificate);
             paths.push(path);
         }
     }
     for issuer in authorities {
         if has_issued(issuer, certificate) {
             let authority = Some(not_after(issuer));
-            paths.push(ChainExpiry { authority, ..alone });
+            paths.push(ChainExpiry { authority, ..without_issuer });
         }
     }
 
     let longest = paths.into_iter().max_by_key(ChainExpiry::rank);
-    longest.unwrap_or(alone)
+    longest.unwrap_or(without_issuer)
 }
 
 fn has_issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
-    // The name does not suffice, because a new CA often has that of the old one.
+    // Check the signature as well as the name, because a new CA often has the name of the old one.
     issuer.subject().as_raw() == certificate.issuer().as_raw()
         && is_signed_by(
             &issuer.public_key().raw.into(),

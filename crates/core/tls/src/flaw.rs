@@ -1,7 +1,8 @@
 //! Verifies an agent's own certificate as its peers will, when the files are loaded.
 //!
-//! The peers' settings are unknown, so they are assumed to be the same as this agent's.
-//! [`Severity`] says how safe that assumption is.
+//! The peers' settings are unknown, so they are assumed to be the same as this agent's. A [`Flaw`]
+//! is a reason why they would reject the certificate, and its [`Severity`] says how serious that
+//! is.
 
 use std::path::PathBuf;
 
@@ -18,12 +19,13 @@ use super::rejection::{Purpose, Rejection};
 /// How serious a [`Flaw`] is, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// The certificate is from another CA than the configured ones, which its peers may well trust.
+    /// None of the configured CAs has issued the certificate, but the peers may well trust its CA.
     ForeignIssuer,
-    /// Peers reject it if they verify it, but the settings do not say that they do.
+    /// Peers would reject the certificate if they verified it, but the settings do not show that
+    /// they verify it.
     RejectedIfVerified,
-    /// It has expired or is not valid yet. A renewal or a corrected clock fixes that without a
-    /// restart.
+    /// The certificate has expired or is not valid yet. A renewal or a corrected clock fixes that
+    /// without a restart.
     OutOfDate,
     /// Every handshake with another agent would fail.
     Fatal,
@@ -40,7 +42,8 @@ pub struct Flaw {
 }
 
 impl Flaw {
-    /// Verifies the first certificate of `chain` at the current time.
+    /// Verifies the first certificate of `chain` at the current time. Returns `None` if peers would
+    /// accept it, or if there is nothing to verify.
     pub(super) fn find(
         chain: &[CertificateDer<'_>],
         authorities: &Authorities,
@@ -48,8 +51,9 @@ impl Flaw {
         server_name: &ServerName<'_>,
     ) -> Option<Self> {
         let is_client_agent = matches!(config.audience, Audience::Servers { .. });
-        // The cluster replaces a certificate that it has issued, and a client agent that calls
-        // without TLS presents none.
+        // Two cases need no check. If the cluster has issued the certificate, the cluster also
+        // replaces it. A client agent that calls servers without TLS never presents its
+        // certificate.
         if config.is_issued || (is_client_agent && !config.verifies_servers()) {
             return None;
         }
@@ -57,7 +61,8 @@ impl Flaw {
         let (own, mut intermediates) = chain.split_first()?;
         if !is_verified_by_peers(config) {
             let has_trusted_ca = ChainExpiry::of(chain, authorities)?.authority.is_some();
-            // Without the peers' CAs, it is unknown which of the intermediates they use.
+            // The chain leads to none of this agent's CAs, so it is unknown which intermediates the
+            // peers use. Leave them out, so that an unused one cannot count as a flaw.
             if !has_trusted_ca {
                 intermediates = &[];
             }
@@ -77,7 +82,8 @@ impl Flaw {
             return Some(flaw);
         }
 
-        // The dates are checked first, so they may hide a flaw that does not depend on the time.
+        // The dates are checked first, so they may hide a fatal flaw that does not depend on the
+        // time. To find such a flaw, verify again at both ends of the certificate's validity.
         let Ok(parsed) = leaf::parse(own) else {
             return Some(flaw);
         };
@@ -139,6 +145,8 @@ fn verify(
             if config.verify_server_hostname {
                 verify_name(certificate, server_name)?;
             }
+            // A server also presents its certificate as a client's: when it calls other servers
+            // with TLS, and as the signer in the chain of a delegated certificate.
             if config.verify_incoming && (config.verifies_servers() || config.accepts_delegated) {
                 verify_for(Purpose::Client)?;
             }

@@ -1,8 +1,9 @@
 //! The certificate that a peer presents as its own, and the checks that need no CA.
 //!
-//! webpki refuses two kinds of certificates that Go, and thus Consul, accepts: those of version 1,
-//! and those with `CA:TRUE`, which `openssl req -x509` creates. It has no option for either. So it
-//! is given a copy that differs in only this field, and all its other checks apply as usual.
+//! webpki refuses two kinds of certificates that Go, and thus Consul, accepts: those of X.509
+//! version 1, and those with `CA:TRUE`, which `openssl req -x509` creates. webpki has no option to
+//! accept either. It is therefore given a *copy* of the certificate, in which only the offending
+//! field is changed. All other checks of webpki apply to the copy as usual.
 //!
 //! **Invariant**: the issuer's signature is verified over the original, never over the copy.
 
@@ -48,8 +49,9 @@ impl<'a> Leaf<'a> {
         // §4.1). The copy has the original's last two fields.
         let fields = sequence_content(der).ok_or(Rejection::Malformed)?;
         let signed_bytes = original.tbs_certificate.as_ref().len();
-        let signature = fields.get(signed_bytes..).ok_or(Rejection::Malformed)?;
-        let copy = sequence(&copied_content, signature).ok_or(Rejection::Malformed)?;
+        let algorithm_and_signature = fields.get(signed_bytes..).ok_or(Rejection::Malformed)?;
+        let copy =
+            sequence(&copied_content, algorithm_and_signature).ok_or(Rejection::Malformed)?;
         Ok(Self { original, copied_content, copy: copy.into() })
     }
 
@@ -74,7 +76,9 @@ impl<'a> Leaf<'a> {
     }
 }
 
-/// Verifies a signature over `original` when it is asked for one over `copy`.
+/// A signature algorithm that substitutes `original` for `copy`. webpki asks it to verify the
+/// issuer's signature over the copy, but the issuer has signed the original. Any other message,
+/// such as an intermediate certificate, is verified as it is.
 #[derive(Debug)]
 pub(super) struct OverOriginal<'a> {
     inner: &'static dyn SignatureVerificationAlgorithm,
@@ -192,7 +196,7 @@ pub(super) fn is_signed_by(
 /// Returns the public key of `certificate`, unless it is too weak to verify a handshake.
 fn handshake_key(certificate: &[u8]) -> Result<SubjectPublicKeyInfoDer<'_>, Rejection> {
     let key = parse(certificate)?.tbs_certificate.subject_pki;
-    // ring would report this as a wrong signature.
+    // Check the size here, because ring would report a short key as a wrong signature.
     if matches!(key.parsed(), Ok(PublicKey::RSA(rsa)) if rsa.modulus.len() < MIN_RSA_BYTES) {
         return Err(Rejection::WeakKey);
     }
@@ -202,7 +206,7 @@ fn handshake_key(certificate: &[u8]) -> Result<SubjectPublicKeyInfoDer<'_>, Reje
 /// Returns the signed part of `certificate`, with version 3 in place of 1, or with `CA:FALSE` in
 /// place of `CA:TRUE`.
 fn copy_content(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
-    // In DER (RFC 5280 §4.1). Version 1 is the default, so that field is absent.
+    // The DER encodings of the version field (RFC 5280 §4.1) and of the boolean true.
     const VERSION_3: &[u8] = b"\xa0\x03\x02\x01\x02";
     const TRUE: &[u8] = b"\x01\x01\xff";
     // The tag and the length of a short sequence.
@@ -210,12 +214,14 @@ fn copy_content(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
 
     let content: &[u8] = certificate.tbs_certificate.as_ref();
     if certificate.version() == X509Version::V1 {
+        // Version 1 is the default, so the certificate has no version field. Insert one at the
+        // start.
         return sequence(VERSION_3, &sequence_content(content)?);
     }
 
     let mut copy = content.to_vec();
     let constraints = certificate.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS);
-    // The extension is a short sequence, which begins with the flag (RFC 5280 §4.2.1.9).
+    // The extension is a short sequence, which begins with the flag `CA` (RFC 5280 §4.2.1.9).
     if let Some(constraints) = constraints.ok()?
         && let Some(flag) = constraints.value.get(HEADER_BYTES..HEADER_BYTES + TRUE.len())
         && flag == TRUE

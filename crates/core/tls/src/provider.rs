@@ -18,7 +18,8 @@ pub const SUPPORTED_KEYS: &str =
     "RSA with 2048, 3072 or 4096 bits, ECDSA with P-256, P-384 or P-521, or Ed25519";
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
-/// A scheme of the handshake, and the algorithms that it stands for. TLS 1.3 allows only the first.
+/// A signature scheme of the handshake, and the algorithms that it stands for. TLS 1.2 allows all
+/// of these algorithms, and TLS 1.3 only the first.
 type Scheme = (SignatureScheme, &'static [Algorithm]);
 
 /// These replace ring's schemes for ECDSA. The slowest comes last, so that peers prefer the others.

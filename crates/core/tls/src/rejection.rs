@@ -94,7 +94,9 @@ impl From<webpki::Error> for Rejection {
             | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => Self::Algorithm,
             Error::UnsupportedCriticalExtension => Self::CriticalExtension,
             Error::NameConstraintViolation => Self::NameConstraint,
-            // Only an intermediate gets here with version 1, which cannot say that it is a CA.
+            // `Leaf` hides version 1 of a peer's own certificate from webpki, so an unsupported
+            // version is that of an intermediate. A certificate of version 1 cannot say that it is
+            // a CA.
             Error::EndEntityUsedAsCa | Error::UnsupportedCertVersion => Self::IssuerNotCa,
             Error::PathLenConstraintViolated => Self::PathLength,
             other => Self::Other(other),
@@ -104,7 +106,8 @@ impl From<webpki::Error> for Rejection {
 
 impl From<Rejection> for rustls::Error {
     fn from(rejection: Rejection) -> Self {
-        // For the most common reasons, rustls sends the peer an alert that names them.
+        // Use rustls's own variants for the most common reasons, so that it sends the peer an alert
+        // which names the reason.
         Self::InvalidCertificate(match rejection {
             Rejection::UnknownIssuer => CertificateError::UnknownIssuer,
             Rejection::Expired { time, not_after } => {
@@ -118,7 +121,8 @@ impl From<Rejection> for rustls::Error {
 impl ExtendedKeyUsageValidator for Purpose {
     /// Unlike webpki's own validator, this also accepts `anyExtendedKeyUsage`, as Consul does.
     fn validate(&self, listed: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
-        // Object identifiers in DER (RFC 5280 §4.2.1.12).
+        // The object identifiers of `anyExtendedKeyUsage`, `serverAuth` and `clientAuth`, in DER
+        // (RFC 5280 §4.2.1.12).
         const ANY: KeyPurposeId<'_> = KeyPurposeId::new(b"\x55\x1d\x25\x00");
         const SERVER: KeyPurposeId<'_> = KeyPurposeId::new(b"\x2b\x06\x01\x05\x05\x07\x03\x01");
         const CLIENT: KeyPurposeId<'_> = KeyPurposeId::new(b"\x2b\x06\x01\x05\x05\x07\x03\x02");

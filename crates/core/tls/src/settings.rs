@@ -1,9 +1,9 @@
 //! The agent's TLS settings, for RPC, HTTPS and DNS over TLS.
 //!
 //! A setting can be written in the section of one protocol (`tls.internal_rpc`, `tls.https` or
-//! `tls.dns`), in `tls.defaults`, or at the top level as in older Consul releases. The most specific
-//! one wins. For RPC, the top level and the `tls` block must agree if both have a value. That
-//! happens in files that are shared by agents of several releases.
+//! `tls.dns`), in `tls.defaults`, or at the top level as in older Consul releases. The most
+//! specific one wins. For RPC, the top level and the `tls` block must agree if both have a value.
+//! Both are often set in files that agents of several releases share.
 //!
 //! Source: Consul's documentation of these settings.
 
@@ -48,6 +48,7 @@ impl Protocol {
         let spellings = [
             format!("{}.{name}", self.section()),
             format!("{DEFAULTS}.{name}"),
+            // A top-level name for one protocol, such as `verify_incoming_https`.
             format!("{name}_{suffix}"),
         ];
         let written = spellings.into_iter().find(|key| tree.find(key).is_some());
@@ -154,8 +155,9 @@ impl AgentTlsConfig {
         }
     }
 
-    /// Makes RPC use mutual TLS 1.3 with files that the cluster issues. `identity` will hold the
-    /// certificate and its key, and `ca_file`, if given, the CA.
+    /// Makes RPC use mutual TLS 1.3 with files that the cluster issues. The one file `identity`
+    /// will hold both the certificate and its key. If `ca_file` is given, the cluster issues the CA
+    /// too. Otherwise the configured CAs stay in use.
     pub fn use_issued(&mut self, identity: PathBuf, ca_file: Option<PathBuf>) {
         const RPC: usize = Protocol::Rpc as usize;
         self.cert_file.0[RPC] = Some(identity.clone());
@@ -171,7 +173,7 @@ impl AgentTlsConfig {
     }
 
     /// Makes HTTPS use the certificate and key that the cluster will issue into `identity`, unless
-    /// others are configured.
+    /// a certificate or key is configured for HTTPS.
     pub fn use_issued_for_https(&mut self, identity: PathBuf) {
         const HTTPS: usize = Protocol::Https as usize;
         if self.cert_file.0[HTTPS].is_none() && self.key_file.0[HTTPS].is_none() {
@@ -239,7 +241,8 @@ fn outgoing_setting(name: &'static str) -> Key<bool> {
     })
 }
 
-/// Declares the setting `verify_incoming`, which has a top-level name for RPC and one for HTTPS.
+/// Declares the setting `verify_incoming`. At the top level, it can also be set for only one
+/// protocol, as `verify_incoming_rpc` or `verify_incoming_https`.
 fn verify_incoming() -> Key<PerProtocol<bool>> {
     const NAME: &str = "verify_incoming";
     let names = "verify_incoming|verify_incoming_rpc|verify_incoming_https";
@@ -301,7 +304,8 @@ fn read_in_section<T: FromField + PartialEq>(
     Some(value)
 }
 
-/// Converts the path for RPC to JSON for `/v1/agent/self`. An unset path becomes an empty string.
+/// Returns the path that applies to RPC, as JSON for `/v1/agent/self`. An unset path becomes an
+/// empty string.
 fn path(path: &PerProtocol<Option<PathBuf>>) -> Json {
     let path = path.get(Protocol::Rpc).unwrap_or_default();
     path.to_string_lossy().into()

@@ -44,7 +44,8 @@ impl Trust {
         config: &TlsConfig,
         identity: Option<Arc<CertifiedKey>>,
     ) -> Result<ClientConfig, TlsError> {
-        // rustls calls every custom verifier dangerous.
+        // rustls accepts a custom verifier only through `dangerous`, however strict the verifier
+        // is.
         let builder = ClientConfig::builder_with_provider(config.provider())
             .with_protocol_versions(&config.min_version.and_later())
             .map_err(TlsError::Versions)?

@@ -1,11 +1,14 @@
 //! TLS on one of an agent's ports, as server and, for RPC, as client: the agent's certificate and
 //! the peers it trusts.
 //!
-//! **Invariant**: a peer's certificate is verified only against the configured CAs and, for a
-//! client agent, those of [`Tls::trust_agent_roots`], never against the system's.
+//! **Invariant**: a peer's certificate is verified against the configured CAs, never against the
+//! system's. If the peer is a client agent, the roots of [`Tls::trust_agent_roots`] count too.
+//!
 //! **Invariant**: renewed files replace the old ones all at once or not at all. Connections that
 //! are already open are not affected.
-//! **Invariant**: a renewal never makes the certificate less acceptable to peers than it is.
+//!
+//! **Invariant**: a renewal (reading the files again) is rejected if peers would have a more
+//! serious reason to reject the certificate afterwards.
 
 mod stream;
 
@@ -43,7 +46,9 @@ pub struct Tls {
     config: Arc<TlsConfig>,
     #[debug(skip)]
     loaded: watch::Sender<Loaded>,
+    /// The name in the certificates of servers, such as `server.dc1.consul`.
     server_name: ServerName<'static>,
+    /// Whether this copy comes from `for_enrolment`.
     is_for_enrolment: bool,
     #[debug(skip)]
     agent_roots: Arc<AgentRoots>,
@@ -56,9 +61,11 @@ struct Loaded {
     /// Like `acceptor`, but asks for no client certificate.
     enrolment_acceptor: Option<TlsAcceptor>,
     connector: TlsConnector,
+    /// The agent's own certificate chain and private key.
     identity: Option<Arc<CertifiedKey>>,
     authorities: Arc<Authorities>,
     expiry: Option<ChainExpiry>,
+    /// What [`Tls::authority_expiry`] returns.
     authority_expiry: Option<i64>,
     /// Notified when a server has refused `identity`.
     refusal: Arc<Notify>,
@@ -84,6 +91,7 @@ impl Loaded {
             check_delegation(config, identity, &authorities)?;
             let verifier = client_verifier(config, &authorities, server_name, agent_roots);
             acceptor = Some(build_acceptor(config, identity, verifier)?);
+            // An agent that enrols has no certificate yet, so there is no verifier.
             enrolment_acceptor = Some(build_acceptor(config, identity, None)?);
             expiry = ChainExpiry::of(&identity.cert, &authorities);
         }
@@ -119,6 +127,7 @@ impl Loaded {
         self.identity.as_ref().map_or(&[], |identity| identity.cert.as_slice())
     }
 
+    /// Returns whether there is a certificate, and neither it nor its intermediates have expired.
     fn has_current_certificate(&self) -> bool {
         let now = clock::since_epoch().as_secs().cast_signed();
         self.expiry.is_some_and(|expiry| expiry.certificate > now)
@@ -182,7 +191,8 @@ impl Tls {
         let loaded = Loaded::read(&self.config, &self.server_name, &self.agent_roots)?;
         if let Some(flaw) = self.flaw_of(&loaded) {
             let is_worse = self.flaw().is_none_or(|old| flaw.severity > old.severity);
-            // Peers with CAs of their own do not notice a change of only this agent's CAs.
+            // If the certificate is unchanged and its issuer is now foreign, only this agent's list
+            // of CAs has changed. Peers verify against their own CAs, so they notice nothing.
             let is_unnoticed = flaw.severity == Severity::ForeignIssuer
                 && loaded.chain() == self.loaded.borrow().chain();
             if is_worse && !is_unnoticed {
@@ -192,8 +202,8 @@ impl Tls {
         Ok(Renewal { target: self.loaded.clone(), loaded })
     }
 
-    /// Returns the versions of the files on disk if they differ from those in use, with blocking
-    /// I/O.
+    /// Returns the versions of the files on disk, or `None` if these are the files in use. Does
+    /// blocking I/O.
     pub fn changed_files(&self) -> Option<FileVersions> {
         let on_disk = self.config.file_versions();
         (on_disk != self.loaded.borrow().versions).then_some(on_disk)
@@ -206,7 +216,8 @@ impl Tls {
     }
 
     /// Returns when the CA of the agent's certificate expires, in seconds since the Unix epoch. If
-    /// that is none of the configured CAs, returns when the last of those expires.
+    /// none of the configured CAs has issued the certificate, returns when the last configured CA
+    /// expires. Returns `None` without CAs.
     pub fn authority_expiry(&self) -> Option<i64> {
         self.loaded.borrow().authority_expiry
     }
@@ -239,7 +250,7 @@ impl Tls {
     }
 
     /// Makes a port with `accepts_delegated` accept client agents whose certificates lead to one of
-    /// the roots in `pem`, instead of the roots of the previous call.
+    /// the roots in `pem`, and no longer those of the roots from the previous call.
     pub fn trust_agent_roots(&self, pem: &str) {
         self.agent_roots.replace(pem);
     }
@@ -257,8 +268,9 @@ impl Tls {
         Self { server_name: name.unwrap_or_else(|_| self.server_name.clone()), ..self.clone() }
     }
 
-    /// Returns a copy for the connection on which an agent asks for its certificate. That agent
-    /// verifies the server as usual, but presents no certificate.
+    /// Returns a copy for enrolment, the connection on which an agent asks a server for its
+    /// certificate. Both sides use such a copy. The agent verifies the server as usual, and the
+    /// server requests no certificate from the agent.
     #[must_use]
     pub fn for_enrolment(&self) -> Self {
         Self { is_for_enrolment: true, ..self.clone() }
@@ -277,6 +289,7 @@ impl Tls {
         let mut loaded = self.loaded.subscribe();
         let authorities = Arc::clone(&loaded.borrow().authorities);
         while loaded.borrow_and_update().authorities == authorities {
+            // Each renewal creates a new `refusal`, so fetch the current one in each round.
             let refusal = Arc::clone(&loaded.borrow().refusal);
             tokio::select! {
                 () = refusal.notified() => return,
@@ -310,7 +323,8 @@ impl Tls {
 
     /// Verifies that the peer is a server, if `verify_incoming` is set. Without this check, the
     /// certificate of any client agent would grant access to server-only protocols. Without
-    /// `verify_server_hostname`, only a certificate from `auto_encrypt` is known to be a client's.
+    /// `verify_server_hostname`, the name is not checked, so the only certificates that can be
+    /// rejected as a client agent's are those from `auto_encrypt`.
     ///
     /// # Errors
     /// The peer presented no certificate, or one without the server name.
@@ -354,8 +368,9 @@ impl Tls {
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
-        // The server would reject the connection only after the handshake, when a caller can no
-        // longer tell that its request was not executed.
+        // Fail now if the certificate is missing or has expired. The server would reject the
+        // connection only after the handshake, and the caller could then not be sure that its
+        // request was not executed.
         let needs_certificate = self.config.is_issued && !self.is_for_enrolment;
         if needs_certificate && !self.loaded.borrow().has_current_certificate() {
             return Err(io::Error::other(NOT_ISSUED));
@@ -383,7 +398,8 @@ fn load_identity(config: &TlsConfig) -> Result<Option<Arc<CertifiedKey>>, Creden
     }
 }
 
-/// Rejects a server that signs for `auto_encrypt` with a certificate that is unfit for that.
+/// Rejects the settings of a server that signs for `auto_encrypt` if its own certificate acts as a
+/// CA's. `acts_as_ca` explains the danger.
 fn check_delegation(
     config: &TlsConfig,
     identity: &CertifiedKey,

@@ -17,7 +17,8 @@ use tokio_rustls::client::TlsStream;
 #[derive(Debug)]
 pub struct ClientStream<C> {
     inner: TlsStream<C>,
-    /// `None` once the server has sent data.
+    /// Notified if the connection fails. `None` once a read has succeeded, because a later failure
+    /// is not a refusal of the certificate.
     refusal: Option<Arc<Notify>>,
 }
 
@@ -26,9 +27,11 @@ impl<C> ClientStream<C> {
         Self { inner, refusal: Some(refusal) }
     }
 
-    fn observe<T>(&self, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        // A read gets the server's alert, but a write may fail first on the closed socket. An end
-        // without an alert is no refusal.
+    /// Notifies `refusal` if `poll` is an error that may be a refusal. Returns `poll` unchanged.
+    fn report_refusal<T>(&self, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        // A server refuses with an alert, which a read receives. But a write may fail first, on the
+        // closed socket, so other errors count too. The exception is `UnexpectedEof`: the server
+        // has closed the connection without sending an alert.
         if let Poll::Ready(Err(error)) = &poll
             && error.kind() != io::ErrorKind::UnexpectedEof
             && let Some(refusal) = &self.refusal
@@ -49,7 +52,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<C> {
         if matches!(poll, Poll::Ready(Ok(()))) {
             self.refusal = None;
         }
-        self.observe(poll)
+        self.report_refusal(poll)
     }
 }
 
@@ -60,7 +63,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<C> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.inner).poll_write(context, bytes);
-        self.observe(poll)
+        self.report_refusal(poll)
     }
 
     fn poll_write_vectored(
@@ -69,7 +72,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<C> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.inner).poll_write_vectored(context, slices);
-        self.observe(poll)
+        self.report_refusal(poll)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -78,7 +81,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<C> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let poll = Pin::new(&mut self.inner).poll_flush(context);
-        self.observe(poll)
+        self.report_refusal(poll)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

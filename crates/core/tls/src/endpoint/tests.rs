@@ -1,4 +1,6 @@
 //! Tests of TLS handshakes over in-memory connections with test CAs, and of loading TLS settings.
+//! The numbers from `2_000` to `4_000` are years: a certificate that ends in `2_001` has expired,
+//! and one that ends in `3_000` or later has not.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,6 +13,9 @@ use super::*;
 
 /// The name that a server's certificate must have with `verify_server_hostname`.
 const NAME: &str = "server.dc1.consul";
+
+/// Buffer size of an in-memory connection, per direction.
+const PIPE_BUFFER_BYTES: usize = 65_536;
 
 /// A temporary directory, removed on drop.
 struct Directory(PathBuf);
@@ -101,7 +106,7 @@ fn load_error(config: &TlsConfig) -> String {
 async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [io::Result<()>; 2] {
     let server = load(server);
     let client = load(client);
-    let (server_io, client_io) = tokio::io::duplex(65_536);
+    let (server_io, client_io) = tokio::io::duplex(PIPE_BUFFER_BYTES);
     let serve = async {
         let mut stream = server.accept(server_io).await?;
         let byte = stream.read_u8().await?;
@@ -110,9 +115,10 @@ async fn handshake(server: &TlsConfig, client: &TlsConfig) -> [io::Result<()>; 2
     };
     let request = async {
         let mut stream = client.connect(client_io).await?;
-        stream.write_u8(4).await?;
+        let any_byte = 4;
+        stream.write_u8(any_byte).await?;
         stream.flush().await?;
-        assert_eq!(stream.read_u8().await?, 4);
+        assert_eq!(stream.read_u8().await?, any_byte);
         Ok(())
     };
     let (at_server, at_client): (io::Result<()>, io::Result<()>) = tokio::join!(serve, request);
@@ -192,7 +198,7 @@ async fn client_is_verified_only_with_verify_incoming() {
     for (server_config, expected) in [(permissive, false), (strict, true)] {
         let server = load(&server_config);
         let client = load(&client_config);
-        let (server_io, client_io) = tokio::io::duplex(65_536);
+        let (server_io, client_io) = tokio::io::duplex(PIPE_BUFFER_BYTES);
         let (accepted, connected) =
             tokio::join!(server.accept(server_io), client.connect(client_io));
         connected.unwrap();
@@ -249,7 +255,8 @@ async fn certificate_of_a_ca_is_verified_like_any_other() {
     let valid = server(&authority, ca_parameters("own", 4_000));
     assert_both_ok(&handshake(&valid, &valid).await);
 
-    // Its clients could present their certificates as signed by an intermediate CA.
+    // A server whose certificate is a CA's must not delegate: its clients could present their
+    // certificates as signed by an intermediate CA.
     let delegating = TlsConfig { accepts_delegated: true, ..valid };
     assert!(load_error(&delegating).contains("neither a CA nor in ca_file"));
 
@@ -284,7 +291,8 @@ async fn only_the_certificates_that_a_peer_needs_can_expire() {
         strict_server(&directory, &chain, &key, &authorities.concat())
     };
 
-    // The last CA has the same name and lasts longer, but has another key.
+    // The chain and the CA file both have expired copies, which a peer would not use. The last CA
+    // has the root's name and lasts longer, but does not count because it has another key.
     let config = server(
         &[middle(2_001), root(2_001), middle(3_000)],
         &[root(2_001), middle(2_001), root(3_500), Authority::new("root").issuer.pem()],
@@ -311,6 +319,7 @@ async fn only_the_certificates_that_a_peer_needs_can_expire() {
 fn dates_do_not_hide_a_wrong_name_or_ca() {
     let own = Authority::new("own");
     let foreign = Authority::new("foreign");
+    // The certificate has expired, or is not valid yet.
     for years in [[2_000, 2_001], [3_000, 4_000]] {
         for (issuer, name, severity) in [
             (&own, NAME, Severity::OutOfDate),
@@ -364,7 +373,8 @@ fn listener_may_have_a_foreign_certificate_but_does_not_change_to_one() {
         assert_eq!(tls.read_again().is_ok(), is_accepted, "{old_expiry} {new_expiry}");
     }
 
-    // It can stop admitting the clients of the CA that has signed its own certificate.
+    // The listener may stop trusting the CA of its own certificate, if the certificate stays the
+    // same.
     install(&own, 4_000);
     let tls = load(&config);
     directory.write("trusted.pem", &foreign.issuer.pem());
@@ -389,6 +399,8 @@ fn delegate(signer: &TlsConfig, name: &str, directory: &Directory) -> TlsConfig 
 
 #[tokio::test]
 async fn only_a_valid_server_can_sign_for_a_client() {
+    // `past` is trusted too. It signs the expired certificate, which in the directory of `own`
+    // would overwrite the server's files.
     let [own, other, past] = ["own", "other", "own"].map(Authority::new);
     let roots = own.directory.write("roots.pem", &(own.issuer.pem() + &past.issuer.pem()));
     let server = TlsConfig {
@@ -420,10 +432,10 @@ async fn only_a_valid_server_can_sign_for_a_client() {
         assert!(handshake(&server, &client).await[0].is_err(), "{signer:?}");
     }
 
-    // Whatever its name, such a certificate is not a server's.
+    // A delegated certificate is not a server's, even if it has the servers' name.
     let client = load(&delegate(&server, NAME, &directory));
     let server = load(&server);
-    let (server_io, client_io) = tokio::io::duplex(65_536);
+    let (server_io, client_io) = tokio::io::duplex(PIPE_BUFFER_BYTES);
     let (accepted, _connected) = tokio::join!(server.accept(server_io), client.connect(client_io));
     let accepted = accepted.unwrap();
     assert!(!server.is_verified(&accepted));
@@ -432,6 +444,7 @@ async fn only_a_valid_server_can_sign_for_a_client() {
 
 #[tokio::test]
 async fn agent_roots_admit_only_client_agents_and_never_as_servers() {
+    // `connect` stands for the CA of Consul's mesh, which signs for client agents and for services.
     let [own, connect] = ["own", "connect"].map(Authority::new);
     // Consul signs any name that an agent asks for, even that of the servers.
     let client = |uri: &str| {
@@ -447,7 +460,7 @@ async fn agent_roots_admit_only_client_agents_and_never_as_servers() {
         })
     };
     let accept = async |server: &Tls, client: &Tls| {
-        let (server_io, client_io) = tokio::io::duplex(65_536);
+        let (server_io, client_io) = tokio::io::duplex(PIPE_BUFFER_BYTES);
         let (accepted, _connected) =
             tokio::join!(server.accept(server_io), client.connect(client_io));
         accepted
