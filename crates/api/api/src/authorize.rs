@@ -1,8 +1,9 @@
 //! Enforces access control. Every permission check starts at [`Api::authorize`].
 //!
 //! A server resolves tokens from its state. A client agent forwards calls with their tokens, so the
-//! servers decide those. It resolves a token itself (see `remote_tokens`) only for what it serves itself:
-//! its own endpoints, cached reads and DNS.
+//! servers authorize those calls. The client agent resolves a token (see `remote_tokens`) only for
+//! what it serves itself: its own endpoints, cached reads and DNS. In a secondary datacenter, a
+//! server holds *copies* of the primary datacenter's global tokens (see `replicas`).
 //!
 //! **Invariant**: a server does not refuse a token merely because it lags behind its leader.
 //! **Invariant**: a write is authorized against a state that is as new as the leader's, or refused.
@@ -30,17 +31,21 @@ use super::server::{Server, any_changed};
 
 /// How long a server tries to catch up with its leader before it refuses a call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a token is resolved again if no change of it would be reported.
+/// How often a token is resolved again if this agent is not notified of its changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a client agent that knows no server yet tries to resolve its DNS token.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often the DNS token is resolved again until that first succeeds, if servers are known.
+/// How often an agent that knows servers tries to resolve its DNS token, until the first answer.
 const FIRST_RESOLVE_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum time between two blocking queries for one token.
+const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often a dry run evaluates the permissions that an agent needs without using them.
+/// How often, during a dry run, an agent evaluates permissions that it needs but does not use at
+/// the moment. A dry run records each evaluated permission that only the default policy grants.
 pub const DRY_RUN_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The permissions of the DNS token, or why it has none. `None` until that is first known.
+/// The permissions of the DNS token, or why it has none. `None` until the first answer about the
+/// token.
 pub type DnsPermissions = Option<Result<Arc<Permissions>, MethodError>>;
 
 /// Set once this server has stored the built-in objects and its initial management token.
@@ -108,8 +113,8 @@ impl Api {
         self.authorize(context, needed).await
     }
 
-    /// Waits until the caller's permissions may differ from `permissions`, which
-    /// [`Api::authorize`] returned for it.
+    /// Waits until the caller's permissions may differ from `permissions`, which [`Api::authorize`]
+    /// returned for this caller.
     pub async fn permissions_changed(&self, context: &RequestContext, permissions: &Permissions) {
         if !self.access().config.enabled {
             pending::<()>().await;
@@ -136,6 +141,7 @@ impl Api {
         }
     }
 
+    /// Reads `token` with blocking queries, until the index of the response changes.
     async fn token_changed(&self, token: Option<TokenSecret>) -> Result<(), MethodError> {
         let request = ObjectRequest::for_secret(token.as_deref().unwrap_or(ANONYMOUS_SECRET));
         let mut context =
@@ -147,7 +153,7 @@ impl Api {
             }
             context.index = Some(index);
             // A query may end early without a change, which must not make this spin.
-            sleep(STARTUP_POLL_INTERVAL).await;
+            sleep(MIN_QUERY_INTERVAL).await;
         }
     }
 
@@ -216,8 +222,9 @@ impl Api {
                 () = changed => {}
                 _ = tokens.changed() => {}
                 () = sleep(DRY_RUN_REVIEW_INTERVAL), if self.access().is_dry_run() => {
-                    // A dry run records the permissions that are evaluated. DNS evaluates them only
-                    // once, so a reset of the findings would hide its needs.
+                    // A dry run records the permissions that are evaluated, and DNS evaluates its
+                    // own only once. Evaluate them again, so that they reappear after the findings
+                    // have been reset.
                     if let Ok(permissions) = &resolved {
                         _ = permissions.visibility();
                     }
@@ -245,8 +252,8 @@ impl Server {
         count_denial(&self.config.access, require(resolved, needed))
     }
 
-    /// The part of [`Server::authorize`] that does not wait. `None` is no refusal yet: the caller may
-    /// be allowed once this server has caught up.
+    /// The part of [`Server::authorize`] that does not wait. `None` does not mean that the caller
+    /// is refused: it may be allowed once this server has caught up.
     pub(super) fn try_authorize(
         &self,
         context: &RequestContext,
@@ -297,8 +304,8 @@ impl Server {
     /// No leader responds in time. The write must then be refused, since it could still be
     /// committed once there is one.
     pub(super) async fn catch_up_for_write(&self) -> Result<(), MethodError> {
-        // A server that believes itself the leader may have been deposed, so it is no exception.
-        // Within its lease, this does not wait.
+        // The leader makes this call too, because it may have been deposed without knowing. While
+        // the leader holds its lease, the call returns at once.
         if self.config.access.config.enabled {
             self.raft.wait_until_fresh(Consistency::Default).await?;
         }
@@ -317,7 +324,7 @@ impl Server {
         let Some(log) = &access.audit else { return };
 
         let mut accessor = context.author.clone();
-        // A refused write has no author yet.
+        // Only an authorized write has an author. For a refused one, look up the token's accessor.
         if let Ok(resolved) = self.resolve(context)
             && access.config.enabled
             && accessor.is_none()
@@ -350,13 +357,14 @@ impl Server {
         }
 
         // While replication fails, catching up would not bring a newer copy of a global token.
-        let is_stuck = access.remote_primary().is_some()
+        let is_copy_stuck = access.remote_primary().is_some()
             && self.replicas().outage_reason().is_some()
             && self.resolve(context).is_ok_and(|copy| !copy.is_local);
-        if !is_stuck {
+        if !is_copy_stuck {
             self.try_to_catch_up().await?;
         }
 
+        // If the token is a global one and its copy may be outdated, ask the primary datacenter.
         let resolved = self.resolve(context);
         if let Some(primary) = access.remote_primary()
             && self.replicas().are_outdated()
@@ -370,8 +378,8 @@ impl Server {
             };
         }
 
-        // The token may be in the primary datacenter, and not replicated yet. Only the leader there
-        // can tell that from a token whose deletion has been replicated.
+        // The token may be in the primary datacenter, and not replicated yet. Ask the leader there,
+        // because only the leader can tell a new token from a deleted one.
         if matches!(resolved, Err(AccessDenied::UnknownToken))
             && let Some(primary) = access.remote_primary()
             && let Ok(servers) = self.remote(primary)
@@ -384,13 +392,16 @@ impl Server {
         Ok(resolved)
     }
 
-    /// Gives this server a moment to catch up with its leader. If it does not, the state at hand decides.
+    /// Gives this server a moment to catch up with its leader. Running out of time is not an error:
+    /// the token is then resolved from the state that this server has.
     async fn try_to_catch_up(&self) -> Result<(), MethodError> {
-        // Without a state, fail as any read would. Clients take a refusal to be permanent.
+        // A server without a state fails here, as any read would. It must not refuse the token
+        // instead, because clients take a refusal to be permanent.
         let meta = self.ensure_consistency(Consistency::Stale).await?;
         if meta.known_leader {
             let initialized = self.unreplicated_state::<Initialized>();
             let caught_up = async {
+                // In a new cluster, the token may be the initial management token.
                 initialized.0.wait().await;
                 self.raft.wait_until_fresh(Consistency::Default).await
             };
@@ -406,7 +417,8 @@ impl Server {
         let scopes = [Acl::scope(Kind::Token, accessor), Acl::rules_scope()];
         let mut watchers = scopes.map(|scope| self.reader.watch(&scope.into()));
         let changed = async {
-            // Most changes of rules concern other tokens.
+            // Most changes of rules concern other tokens, so wait until this token's fingerprint
+            // differs or the token no longer resolves.
             while self
                 .resolve(context)
                 .is_ok_and(|current| current.fingerprint == permissions.fingerprint)

@@ -27,8 +27,9 @@ pub struct AutoEncrypt {
 }
 
 impl AutoEncrypt {
-    /// Creates the signer of a server whose server port has `tls`. New agents are sent its CAs, and
-    /// `verify_server_hostname`. `dns_domain` is the domain in the names of servers.
+    /// Creates the signer of a server whose server port has `tls`. The server sends the CAs of
+    /// `tls` and the setting `verify_server_hostname` to new agents. `dns_domain` is the domain in
+    /// the names of servers.
     pub fn new(tls: Tls, dns_domain: String, verify_server_hostname: bool) -> Self {
         Self {
             tls,
@@ -39,7 +40,8 @@ impl AutoEncrypt {
         }
     }
 
-    /// Returns when the caller may sign, or `None` if too many others are waiting.
+    /// Reserves and returns the time at which the caller may sign, or `None` if too many others are
+    /// waiting.
     pub(super) fn reserve_turn(&self, now: Instant) -> Option<Instant> {
         let mut next_turn = self.next_turn.lock();
         let turn = now.max(*next_turn);
@@ -60,8 +62,10 @@ mod tests {
     #[tokio::test]
     async fn burst_of_requests_is_paced_and_then_rejected() {
         let tls = Tls::load(&TlsConfig::default(), "server.dc1.consul").unwrap();
-        let settings = AutoEncrypt::new(tls, "consul.".to_owned(), true);
+        let verify_server_hostname = true;
+        let settings = AutoEncrypt::new(tls, "consul.".to_owned(), verify_server_hostname);
         let now = clock::now();
+        // `MAX_SIGNING_WAIT` is 25 intervals.
         for position in 0..=25_u32 {
             let expected = now + SIGNING_INTERVAL * position;
             assert_eq!(settings.reserve_turn(now), Some(expected));

@@ -1,4 +1,5 @@
-//! The methods of the API that concern the agent's cache: those that fill it, and the read from it.
+//! The methods of the API that concern the agent's cache: those that fill the cache, and the one
+//! that reads from it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ impl Api {
     /// Returns a client for filling a cache of the datacenter `remote`, or else of the local one.
     ///
     /// # Errors
-    /// Fails on a server that has no route to the datacenter, or that belongs to it.
+    /// Fails on a server that has no route to the datacenter, and on a server of that datacenter,
+    /// which needs no cache.
     pub fn cache_client(&self, remote: Option<&Datacenter>) -> Result<CacheClient, MethodError> {
         let context = RequestContext { datacenter: remote.cloned(), ..RequestContext::default() };
         match self.route(&context)? {
@@ -74,7 +76,7 @@ impl Api {
         Ok(Some(FailoverPolicies { by_name, index: response.meta.index }))
     }
 
-    /// Serves a read from the cache, unless the request bypasses it.
+    /// Serves a read from the cache. Returns `None` if the caller must forward the read instead.
     ///
     /// `is_polled` is for a method that does not support blocking queries. Its cached response is
     /// refreshed by repeating the read periodically.

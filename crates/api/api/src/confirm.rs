@@ -56,8 +56,8 @@ impl Api {
     /// Waits until the check `id` on `node` is present on every live server, or absent if
     /// `is_present` is false.
     ///
-    /// Returns the servers that confirmed by `deadline`, and those that did not. The caller has
-    /// just changed the check, so no further permission is required.
+    /// Returns two lists: the servers that confirmed by `deadline`, and those that did not. The
+    /// caller has just changed the check, so no further permission is required.
     pub async fn confirm_check(
         &self,
         context: &RequestContext,
@@ -68,6 +68,7 @@ impl Api {
     ) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         let confirm = async |replica: Replica<'_>| {
             let wait = replica.wait_for_check(context, node, id, is_present);
+            // `partition_map` below puts `Left` into the first list, and `Right` into the second.
             match timeout_at(deadline, wait).await {
                 Ok(()) => Either::Left(replica.address()),
                 Err(_) => Either::Right(replica.address()),

@@ -30,7 +30,8 @@ pub(super) struct WanRouter {
     pool: Pool,
     config: Arc<Config>,
     pool_config: PoolConfig,
-    /// This server's state, which tells local tokens from global ones.
+    /// This server's state. The forwarders use it to recognize local tokens, which they do not
+    /// send.
     reader: Reader,
     metrics: Metrics,
     tasks: Tasks,
@@ -81,7 +82,8 @@ impl WanRouter {
         });
         let router = Arc::clone(&wan);
         tasks.spawn_named("wan-routes", async move {
-            // Refresh eagerly, so that calls waiting on a failed server move to another one.
+            // `routes` refreshes the routes as a side effect. Do that at each change, so that calls
+            // waiting on a failed server move to another one.
             while member_changes.changed().await.is_ok() {
                 drop(router.routes());
             }
@@ -295,6 +297,7 @@ mod tests {
             server("a.unknown", "unknown", Alive),
             server("a.dc1", "dc1", Alive),
         ];
+        // The median of `far` is 80 ms, although one of its servers is the nearest of all.
         let distance = |name: &str| match name {
             "a.far" | "a.dc1" => Some(Duration::from_millis(1)),
             "b.far" => Some(Duration::from_millis(90)),
@@ -310,8 +313,11 @@ mod tests {
         let members = ["a", "b", "c"].map(|name| server(name, name, MemberStatus::Alive));
         // `millis` holds the distances of `a`, `b` and `c`.
         for (millis, expected) in [
+            // Within 20% of the nearest.
             ([44, 40, 38], ["dc1", "a", "b", "c"]),
+            // Within `DISTANCE_TOLERANCE` of the nearest.
             ([3, 1, 2], ["dc1", "a", "b", "c"]),
+            // Only `b` and `c` are close to each other.
             ([80, 41, 40], ["dc1", "b", "c", "a"]),
         ] {
             let distance = |name: &str| {

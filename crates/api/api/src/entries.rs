@@ -86,6 +86,7 @@ impl Api {
         self.fetch_unchecked(context, CatalogSubset::Node(node)).await
     }
 
+    /// Fetches `subset` without checking the caller's permissions on this agent.
     async fn fetch_unchecked(
         &self,
         context: &RequestContext,
@@ -175,6 +176,8 @@ impl Api {
         Ok(index)
     }
 
+    /// Sends one operation to the servers. `node_id` is the ID that the node must still have for a
+    /// deregistration to apply.
     async fn forward(
         &self,
         context: &RequestContext,

@@ -18,7 +18,8 @@ use crate::encoding::EncodeError;
 
 /// Consul's error for an ACL method while ACLs are disabled.
 pub(crate) const ACL_DISABLED: &str = "ACL support disabled";
-/// Consul's error for a service with both fields. Its RPC has no error codes.
+/// Consul's error for a service that has both `Port` and `Ports`. Only the text identifies the
+/// error, because Consul's RPC has no error codes.
 const PORT_WITH_PORTS: &str = "Cannot set both Port and Ports";
 
 /// The failure of a method. No state changed unless a variant says otherwise. The messages match
@@ -136,7 +137,8 @@ impl RemoteError {
         // Check for rejections first: they quote user-supplied names, which could contain the
         // phrases that identify the other errors.
         if is_rejection_message(bare_message) {
-            // A full table's message names the setting that limits it, `*_max_bytes`.
+            // A full table's message names the setting that limits it in parentheses, such as
+            // `(limits.catalog_max_bytes)`.
             if contains("_max_bytes)") || contains("_reserve_bytes)") {
                 Self::Full(text)
             } else if contains("is reserved by node") {
@@ -212,7 +214,8 @@ impl MethodError {
         matches!(self, Self::Denied(_) | Self::Remote(RemoteError::Denied(_)))
     }
 
-    /// Returns whether the call has failed because the cluster has no leader, for no further reason.
+    /// Returns whether the call has failed only because the cluster has no leader. An error that
+    /// adds a cause, such as a full disk, does not count.
     pub fn is_no_leader(&self) -> bool {
         match self {
             Self::Consistency(FreshnessError::NoLeader) | Self::Propose(ProposeError::NoLeader) => {
@@ -237,12 +240,13 @@ impl MethodError {
 
     /// Returns whether the caller's token does not exist.
     pub fn is_unknown_token(&self) -> bool {
-        // A missing permission ends in a quoted name or a full stop instead.
+        // A name from the request cannot fake this ending: the message for a missing permission
+        // ends in a quotation mark or a full stop.
         self.is_denied() && self.to_string().ends_with(&AccessDenied::UnknownToken.to_string())
     }
 
-    /// Restores a server's message about an invalid request, for the methods whose messages are
-    /// known to mean that.
+    /// Turns a server's rejection back into [`MethodError::Invalid`], without the prefixes of
+    /// forwarding hops. Use this only for a method whose rejections all mean an invalid request.
     #[must_use]
     pub fn restore_invalid(self) -> Self {
         match self {

@@ -27,8 +27,9 @@ pub(super) async fn fire(lan: &Pool, name: &str, payload: &[u8]) -> Result<(), E
     }
     // The prefix distinguishes user events from Consul's internal serf events.
     let name = format!("{EVENT_PREFIX}{name}");
-    // `false`: do not coalesce the event with others of the same name.
-    let fired = lan.fire_event(&name, payload, false).await;
+    // The event must not be merged with others of the same name.
+    let coalesce = false;
+    let fired = lan.fire_event(&name, payload, coalesce).await;
     fired.map(drop).map_err(EventError::Pool)
 }
 

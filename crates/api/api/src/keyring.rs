@@ -33,7 +33,8 @@ pub struct RelayFactorError;
 /// Options of a keyring query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyQueryOptions {
-    /// Number of members that relay each response: 0 to [`MAX_RELAY_FACTOR`].
+    /// Number of other members through which each member also sends its response: 0 to
+    /// [`MAX_RELAY_FACTOR`].
     relay_factor: u8,
     /// Whether to query only the LAN pool of the local datacenter.
     lan_only: bool,

@@ -43,13 +43,14 @@ pub trait Read: Sized + Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns the permissions needed to see every row that the response can have. Without them, it is
-    /// marked as filtered.
+    /// Returns the permissions needed to see every row that the response can have. If the caller
+    /// lacks one of them, the response is marked as filtered.
     fn row_permissions(&self) -> Vec<Permission<'_>> {
         Vec::new()
     }
 
-    /// Returns whether a server outside the primary datacenter should try that datacenter first.
+    /// Returns whether a server outside the primary datacenter should send the read to the primary
+    /// first, and use its own state only if that fails.
     fn needs_primary(&self, _: &State) -> bool {
         false
     }
@@ -58,15 +59,19 @@ pub trait Read: Sized + Send + Sync + 'static {
     /// response's Raft index, and a change to one of them wakes a blocking query.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
-    /// Returns scopes that replace [`Read::scopes`] if the request names something that the caller may
-    /// not read. The index of a named scope tells whether the name exists, so these must name nothing.
+    /// Returns the scopes to use instead of [`Read::scopes`] if the request is for an object that
+    /// the caller may not read, and `None` otherwise. The index of that object's own scope would
+    /// reveal whether the object exists. So the returned scopes must not be specific to it.
     fn scopes_if_hidden(&self, _: &Permissions) -> Option<Vec<Scope>> {
         None
     }
 
-    /// Returns `Some` if the response may be cached for other callers, with the types of resource
-    /// whose rules decide which rows a caller sees. That requires that every change of the rows
-    /// raises the index of [`Read::scopes`], and that the scopes do not depend on the state.
+    /// Returns the types of resource whose rules decide which rows a caller sees. Callers with
+    /// equal rules for these types share one cached response. `None` keeps the response out of the
+    /// cache.
+    ///
+    /// A method may return `Some` only if every change of its rows raises the index of
+    /// [`Read::scopes`], and if those scopes do not depend on the state.
     fn shared_by(&self) -> Option<&'static [Resource]> {
         None
     }
@@ -85,8 +90,8 @@ pub trait Read: Sized + Send + Sync + 'static {
         usize::MAX
     }
 
-    /// Selects and orders the rows. [`Row::redact`] removes the hidden ones afterwards, so `viewer` is
-    /// needed only where they would affect other rows, as in a count, a limit or an order.
+    /// Selects and orders the rows. [`Row::redact`] removes hidden rows afterwards. So `viewer` is
+    /// needed only if hidden rows would affect visible ones, as in a count, a limit or an order.
     fn rows<'a>(
         &'a self,
         state: &'a State,
@@ -108,17 +113,26 @@ pub trait Read: Sized + Send + Sync + 'static {
 }
 
 /// The part of [`Read`] that does not depend on the type of its rows. Code that uses only this is
-/// compiled once rather than for each method.
+/// compiled once rather than for each method. Each function passes on an item of `Read`. The names
+/// differ, so that a call is unambiguous where both traits are in scope.
 pub(super) trait AnyRead: Any + Send + Sync {
     fn name(&self) -> &'static str;
     fn field(&self) -> &'static str;
+    /// See [`Read::required_permissions`].
     fn permissions(&self) -> Vec<Permission<'_>>;
+    /// See [`Read::needs_primary`].
     fn is_for_primary(&self, state: &State) -> bool;
+    /// Returns whether to mark the response as filtered. See [`Read::row_permissions`].
     fn is_filtered_for(&self, permissions: &Permissions) -> bool;
+    /// Returns [`Read::scopes_if_hidden`], or else [`Read::scopes`].
     fn scopes_for(&self, state: &State, permissions: &Permissions) -> Vec<Scope>;
+    /// See [`Read::shared_by`].
     fn shared_resources(&self) -> Option<&'static [Resource]>;
+    /// See [`Read::check_state`].
     fn check(&mut self, state: &State, viewer: &Viewer) -> Result<(), MethodError>;
+    /// See [`Read::estimated_rows`].
     fn row_estimate(&self, state: &State) -> usize;
+    /// See [`Read::needs_full_catalog_from_consul`].
     fn needs_full_catalog(&self) -> bool;
 }
 
@@ -140,6 +154,7 @@ impl<M: Read> AnyRead for M {
     }
 
     fn is_filtered_for(&self, permissions: &Permissions) -> bool {
+        // Without an accessor, access is not controlled and no row is hidden.
         permissions.accessor.is_some() && permissions.marks_filtered(&self.row_permissions())
     }
 
@@ -168,7 +183,8 @@ impl<M: Read> AnyRead for M {
 /// One row of the response to a [`Read`].
 pub trait Row: Encode + Serialize {
     /// Removes the parts that the caller may not read. Returns whether the row is visible at all.
-    /// The default is for rows whose method's required permissions cover them.
+    /// The default removes nothing. It suits a row that any caller with the method's required
+    /// permissions may see, or one that [`Read::rows`] has already restricted.
     fn redact(&mut self, _: &Viewer) -> bool {
         true
     }
@@ -188,14 +204,16 @@ pub enum Enforcement {
     None,
 }
 
-/// A write to the replicated state. The implementing type is the validated request.
+/// A write to the replicated state, or another call that a server runs once and that returns one
+/// reply (see [`Write::CHANGES_STATE`]). The implementing type is the validated request.
 pub trait Write: Sized + Send + Sync + 'static {
     /// The agent RPC method name, such as `Catalog.Register`.
     const METHOD: &'static str;
     /// How the required permissions are enforced.
     const ENFORCEMENT: Enforcement = Enforcement::Call;
     /// Whether the call changes what users have stored. Only such a call is audited, and authorized
-    /// against the leader's state.
+    /// against the leader's state. This is false for `Session.Renew`, for example, which only
+    /// restarts a timer on the leader.
     const CHANGES_STATE: bool = true;
 
     /// The request on the wire.
@@ -212,7 +230,9 @@ pub trait Write: Sized + Send + Sync + 'static {
     /// Encodes the request that a client agent forwards.
     fn encode_request(&self) -> Vec<u8>;
 
-    /// Encodes the request in another form, if a Consul server has rejected only its form.
+    /// Returns an equivalent request to send after this error, or `None` if the error is final.
+    /// This is for fields on which Consul's releases disagree, such as `Port` together with
+    /// `Ports`.
     fn encode_alternative(&self, _: &MethodError) -> Option<Vec<u8>> {
         None
     }
@@ -225,7 +245,8 @@ pub trait Write: Sized + Send + Sync + 'static {
         false
     }
 
-    /// Describes the write for the audit log, where its permissions leave that open.
+    /// Returns what the write changes, for the audit log. The log also lists the required
+    /// permissions, so this is needed only if those do not name the object.
     fn subject(&self, _: &State) -> String {
         String::new()
     }
@@ -250,15 +271,21 @@ pub trait Write: Sized + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Reply, MethodError>> + Send;
 }
 
-/// The part of [`Write`] that does not depend on the type of its reply.
+/// The part of [`Write`] that does not depend on the type of its reply. As in [`AnyRead`], each
+/// function passes on an item of the typed trait under another name.
 pub(super) trait AnyWrite: Sync {
     fn name(&self) -> &'static str;
     fn enforcement(&self) -> Enforcement;
     fn changes_state(&self) -> bool;
+    /// See [`Write::encode_request`].
     fn request(&self) -> Vec<u8>;
+    /// See [`Write::encode_alternative`].
     fn alternative_request(&self, error: &MethodError) -> Option<Vec<u8>>;
+    /// See [`Write::required_permissions`].
     fn permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
+    /// See [`Write::needs_primary`].
     fn is_for_primary(&self, state: &State) -> bool;
+    /// See [`Write::subject`].
     fn audit_subject(&self, state: &State) -> String;
 }
 
@@ -300,14 +327,14 @@ impl<M: Write> AnyWrite for M {
 pub trait Lookup: 'static {
     /// The agent RPC method name, such as `Status.Leader`.
     const METHOD: &'static str;
-    /// Whether the call is routed to the datacenter named in the request. If not, it is always
-    /// answered locally.
+    /// Whether the call is routed to the datacenter named in the request. If not, a server of the
+    /// local datacenter always answers.
     const ROUTED_BY_DATACENTER: bool = true;
 
     /// The response.
     type Reply: for<'a> Decode<'a> + Encode + Serialize + Send;
 
-    /// Returns the permission that the caller needs. Without one, the token is ignored.
+    /// Returns the permission that the caller needs. If this returns `None`, the token is ignored.
     fn required_permission() -> Option<Permission<'static>> {
         None
     }

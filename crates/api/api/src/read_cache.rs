@@ -37,5 +37,5 @@ pub struct CacheRequest {
 }
 
 /// A response in MessagePack, or `None` if it cannot be cached and the read must be forwarded as
-/// usual. An error means that it was not cached and that the read from the servers failed.
+/// usual. An error means that the cache had no response and failed to fetch one from the servers.
 pub type CacheResult = Result<Option<(Bytes, ReadMeta)>, MethodError>;

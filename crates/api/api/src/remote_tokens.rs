@@ -1,10 +1,12 @@
-//! Resolves tokens through servers, with the three calls that Consul's client agents use.
+//! Resolves tokens through servers, with the three calls that Consul's client agents use: for the
+//! token, its roles and its policies.
 //!
 //! A client agent keeps a blocking query open for each token in use. herald's servers answer it as
-//! soon as the token or any policy changes. Consul's do not do that for policies, so the query also
-//! ends after `acl.token_ttl`.
+//! soon as the token or any policy changes. Consul's servers do not answer it when a policy
+//! changes, so the query also ends after `acl.token_ttl`.
 //!
-//! **Invariant**: an answer about a token never replaces a newer one, unless it is the leader's.
+//! **Invariant**: an answer about a token replaces one with a higher index only if it comes from
+//! the leader.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -66,7 +68,7 @@ pub(crate) struct TokenWatches {
 }
 
 struct Watched {
-    /// The sender is dropped when the token is gone.
+    /// Dropped when the token is gone, which wakes the subscribers.
     status: watch::Sender<Status>,
     last_used: Instant,
 }
@@ -112,6 +114,7 @@ impl TokenWatches {
         match self.try_resolve(servers, context).await {
             Ok(permissions) => Ok(permissions),
             Err(ResolveError::Denied(denied)) => Err(denied),
+            // A token that a server has reported as unknown stays refused, whatever the policy.
             Err(ResolveError::Down(_))
                 if token.is_some_and(|token| access.unknown_tokens.contains(token)) =>
             {
@@ -144,11 +147,13 @@ impl TokenWatches {
         match fetch(servers, &context).await {
             Ok((permissions, index)) => Ok(self.watch(servers, context, permissions, index)),
             Err(MethodError::Denied(denied)) => Err(denied.into()),
-            // No token exists yet, so every caller is anonymous, and the default policy decides.
+            // The servers run without ACLs, so no token exists yet. Every caller is then anonymous,
+            // and the default policy decides.
             Err(error) if error.is_acl_disabled() => {
                 Ok(Arc::new(access.compile(&Token::anonymous(), &[], &[])?))
             }
-            // The servers are up, and any caller can exhaust the limit.
+            // This is not an outage. Any caller can exhaust the limit, and must not be able to
+            // trigger `acl.down_policy` that way.
             Err(error) if error.is_rate_limited() => Err(unresolved(&error.to_string()).into()),
             Err(error) => Err(ResolveError::Down(Outage::Fetch(error))),
         }
@@ -192,15 +197,16 @@ impl TokenWatches {
         index: Index,
     ) -> Arc<Permissions> {
         let own_tokens = &servers.config.access.tokens;
-        let is_own =
+        let is_own_token =
             [TokenKind::Default, TokenKind::Agent, TokenKind::Registration, TokenKind::Dns]
                 .into_iter()
                 .any(|kind| own_tokens.get(kind) == context.token);
         let digest = digest(context.token.as_ref());
 
         let mut by_digest = self.by_digest.lock();
-        // Without a watch, DNS would learn of changes late, and fail while the servers are down.
-        let has_capacity = is_own || by_digest.len() < MAX_WATCHED;
+        // The agent's own tokens are exempt from the limit. Without a watch, DNS would learn of
+        // changes late, and fail while the servers are down.
+        let has_capacity = is_own_token || by_digest.len() < MAX_WATCHED;
         permissions.is_watched = has_capacity;
         let permissions = Arc::new(permissions);
         // A concurrent call may have started the watch.
@@ -241,8 +247,9 @@ async fn follow(
     context.index = Some(newest_index);
     context.wait = Some(ttl.max(RETRY_DELAY));
 
-    // `context.index` is `None` while the servers are down. The watch then continues, because a token
-    // that is dropped could not be resolved again.
+    // Continue while the token is in use, or a caller waits for it to change. Also continue while
+    // the servers are down (`context.index` is `None`), because a token that is no longer watched
+    // could not be resolved again.
     while is_used() || status.receiver_count() > 0 || context.index.is_none() {
         match fetch_newer(servers, &context, newest_index).await {
             Ok((mut permissions, index)) => {
@@ -292,6 +299,7 @@ async fn fetch_newer(
     fetch(servers, &context).await
 }
 
+/// Returns the refusal of a token whose permissions could not be determined.
 pub(super) fn unresolved(reason: &str) -> AccessDenied {
     AccessDenied::Refused(format!("the token cannot be resolved: {reason}"))
 }
@@ -315,7 +323,7 @@ pub(super) async fn fetch(
     let fetched = async {
         let request = encode(&ObjectRequest::for_secret(secret));
         let reply: TokenReply = decode(&servers.read(&context, Token::READ, &request).await?)?;
-        let server = servers.current_server();
+        let token_server = servers.current_server();
         let token = reply.token.ok_or(AccessDenied::UnknownToken)?;
         // A local token is valid only in its own datacenter.
         if token.is_local && reply.source_datacenter != servers.config.datacenter.as_str() {
@@ -325,13 +333,14 @@ pub(super) async fn fetch(
         // Only the read of the token blocks.
         context.index = None;
         let role_ids = token.roles.iter().map(|role| role.id.clone()).collect();
-        let roles = fetch_linked::<Role>(servers, server, &context, role_ids).await?;
+        let roles = fetch_linked::<Role>(servers, token_server, &context, role_ids).await?;
         let policy_ids = token.policy_ids(&roles);
-        let policies = fetch_linked::<Policy>(servers, server, &context, policy_ids).await?;
+        let policies = fetch_linked::<Policy>(servers, token_server, &context, policy_ids).await?;
         let permissions = servers.config.access.compile(&token, &roles, &policies)?;
         Ok::<_, MethodError>((permissions, Index(reply.index.max(1))))
     };
-    // Any other refusal means that the token's links changed between the calls; a retry succeeds.
+    // Only "unknown token" becomes `MethodError::Denied`. Any other refusal by the servers means
+    // that the token's roles or policies changed between the calls, and a retry succeeds.
     match fetched.await {
         Err(error) if error.is_unknown_token() => Err(AccessDenied::UnknownToken.into()),
         result => result,
@@ -350,7 +359,8 @@ async fn fetch_linked<T: Methods>(
     }
     let request = encode(&ObjectRequest::for_ids(T::KIND, ids));
     let mut reply = servers.read(context, T::RESOLVE, &request).await?;
-    // The objects of another server may be older than the token's index says.
+    // If the calls have moved to another server, its roles and policies may be older than the
+    // token. Read them again from the leader's state.
     if servers.current_server() != token_server {
         let context = RequestContext { consistency: Consistency::Default, ..context.clone() };
         reply = servers.read(&context, T::RESOLVE, &request).await?;

@@ -52,7 +52,7 @@ pub fn encoder<M: Read, T>(
 }
 
 impl<M: Read> ReadResponse<M> {
-    /// Wraps a response of `M`. Encoding panics if it is that of another method.
+    /// Wraps a response of `M`. Encoding panics if `response` belongs to another method.
     pub fn new(response: AnyResponse) -> Self {
         Self(response, PhantomData)
     }

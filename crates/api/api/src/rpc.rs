@@ -118,8 +118,9 @@ async fn serve_read(
     Ok(reply(call, meta, field, &rows))
 }
 
-/// Returns what identifies the rows of a read: its method and its request, without the fields that
-/// differ among callers.
+/// Returns the form of a read, which is its key in the response cache: the method and the request.
+/// An empty header overwrites the fields that differ among callers, such as the token and the
+/// index.
 fn response_form(call: Call<'_>, context: &RequestContext) -> Result<Vec<u8>, MethodError> {
     let mut header = Header::default();
     if let Some(datacenter) = &context.datacenter {
@@ -193,14 +194,15 @@ fn encode_rows<M: Read>(rows: RowIter<'_, M>) -> SharedBytes {
     } else if M::LIST {
         Writer::old_dialect(&mut length_prefix).array(row_count);
     }
-    // The copy has no spare capacity, which the cache would not count.
+    // `concat` allocates exactly the length. The cache would not count any spare capacity.
     SharedBytes::new([length_prefix, out].concat())
 }
 
 /// Builds the response to a read as one map with sorted keys: the fields of `meta`, and `rows` under
 /// the key `field`.
 fn reply(call: Call<'_>, meta: ReadMeta, field: &str, rows: &SharedBytes) -> Reply {
-    // With a filter, the flag of a Consul server could reveal whether a hidden row matches it.
+    // Do not report hidden rows if the request has a filter expression. If the flag comes from a
+    // Consul server, it could reveal whether a hidden row matches the expression.
     let is_filtered = meta.is_filtered
         && decode::<QueryOptions<'_>>(call).is_ok_and(|options| options.filter.is_empty());
     let meta = QueryMeta { is_filtered, ..meta.into() };

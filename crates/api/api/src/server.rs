@@ -40,7 +40,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a call waits for the state of a new cluster to be complete.
 const NOT_READY_WAIT: Duration = Duration::from_secs(5);
 
-/// How often such a call checks the state.
+/// How often a call checks the state during `NOT_READY_WAIT`.
 const NOT_READY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The server components that methods use.
@@ -138,12 +138,13 @@ impl Server {
             // Release the state while waiting, or the query would pin an old version in memory.
             drop(state);
 
+            // A read of an empty state reports the index 1, so that index is never ahead.
             let is_ahead = || seen_index > self.reader.peek(State::latest_index).max(Index(1));
             let was_ahead = is_ahead();
             let max_wait = if was_ahead { wait.min(FUTURE_INDEX_WAIT) } else { wait };
             // Measure from the original start, so that wake-ups do not extend the wait.
             let deadline = start + max_wait;
-            let is_done = tokio::select! {
+            let is_wait_over = tokio::select! {
                 biased;
                 changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)) => {
                     // If the caller's index was ahead, this server may merely have been lagging. If
@@ -154,7 +155,7 @@ impl Server {
                 // that their lock is gone, so it must end rather than wait.
                 () = self.raft.leader_lost(), if meta.known_leader => true,
             };
-            if is_done {
+            if is_wait_over {
                 // A response after a long wait must be as consistent as an immediate one.
                 meta = self.ensure_consistency(context.consistency).await?;
                 // Without a minimum index, the next iteration returns the current state.
@@ -171,11 +172,13 @@ impl Server {
         operations: Vec<impl Into<Operation>>,
     ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest_kind = self.newest_kind.load(Ordering::Relaxed);
-        let requested = Command::new(rand::rng().random(), operations);
+        let request_id = rand::rng().random();
+        let requested = Command::new(request_id, operations);
         // Add the operations that store the DNS failover policies declared in the registered
         // services' metadata. Then downgrade the command to what the oldest server version
-        // supports, because every server must be able to apply every log entry. The cluster's format
-        // is a further limit, which lets servers go back to the previous release.
+        // supports, because every server must be able to apply every log entry. The cluster's data
+        // format, also given as a kind of operation, is a further limit. It lets servers go back to
+        // the previous release.
         let format = self.reader.peek(|state| state.cluster.format_kind());
         let extended = failover::with_policies(requested).with_author(context.author.clone());
         let mut command = match extended.downgrade_to(newest_kind.min(format)) {
@@ -203,8 +206,8 @@ impl Server {
         self.commit(&context, operations).await
     }
 
-    /// Forwards a call that needs the leader's in-memory state. Returns `None` if this server is
-    /// the leader.
+    /// Forwards a call that needs the leader's in-memory state, and returns the reply. Returns
+    /// `None` if this server is the leader; the caller then executes the call itself.
     ///
     /// # Errors
     /// Fails if there is no leader or the leader returns an error. If the connection broke, the
@@ -248,8 +251,9 @@ impl Server {
         if let Some(meta) = self.freshness_now(consistency) {
             return Ok(meta);
         }
-        // Even a stale read must wait until this server has received the state, or it would return
-        // an empty state that the cluster never had.
+        // A stale read gets here only if this server has no state yet, or an import is pending. It
+        // must wait like a default read, or it would return an empty state that the cluster never
+        // had.
         let needed = match consistency {
             Consistency::Stale => Consistency::Default,
             other => other,
@@ -269,8 +273,8 @@ impl Server {
         Err(FreshnessError::NoLeader)
     }
 
-    /// Returns a state in which a read of `scopes` no longer misses services that are yet to be
-    /// registered.
+    /// Waits until the agents of a new cluster have registered what a read of `scopes` depends on,
+    /// and returns the state. Fails after [`NOT_READY_WAIT`].
     pub(super) async fn complete_state(&self, scopes: &[Scope]) -> Result<Arc<State>, MethodError> {
         let is_complete = || !self.reader.may_be_incomplete(&self.reader.state(), scopes);
         if !wait_until(is_complete).await {
@@ -285,7 +289,9 @@ impl Server {
             return None;
         }
         match consistency {
+            // A majority must first confirm the leader.
             Consistency::Consistent => None,
+            // Only a leader that holds its lease knows, without asking, that its state is current.
             Consistency::Default => self.raft.leased_read_index().map(|_| ReadMeta::FRESH),
             // A stale read does not wait. It reports how old the state may be instead.
             Consistency::Stale => {

@@ -124,11 +124,11 @@ async fn acknowledged_write_is_visible_in_state_and_dns() {
         let state = reader.state();
         let instance = state.catalog.service(&web).unwrap().instances().next().unwrap();
         assert_eq!((instance.service.port, instance.modify_index), (port, index));
-        // DNS reads its own precomputed copy of the service. `eligible(false)` returns the
-        // instances that DNS answers with, including those with a warning.
+        // DNS reads its own precomputed copy of the service.
         let slot = reader.dns().service(b"web").unwrap();
         let view = slot.load().clone().unwrap();
-        assert_eq!(view.all.eligible(false).instances()[0].port, port);
+        let only_passing = false;
+        assert_eq!(view.all.eligible(only_passing).instances()[0].port, port);
     }
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
@@ -167,6 +167,7 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
     let node = "n1".parse().unwrap();
     write(&api, vec![Operation::Deregister(Deregistration::Node(node))]).await;
     assert_eq!(api.reader().catalog().bytes(), 0);
+    // Even the empty catalog has no capacity for the node.
     let message = rejection_message(register("web", 1)).await;
     assert!(message.starts_with("failed inserting node \"n1\": "), "{message}");
 
@@ -208,6 +209,7 @@ async fn read_without_index_does_not_block() {
     for index in [None, Some(Index::ZERO)] {
         let context = RequestContext { index, ..RequestContext::default() };
         let response = read_web(&api, &context).await.unwrap();
+        // An empty state reports the index 1.
         assert_eq!(response.meta.index, Index(1));
     }
 }

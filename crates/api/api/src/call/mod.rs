@@ -104,8 +104,8 @@ impl Api {
         self
     }
 
-    /// Sets the other servers of this datacenter. A server calls them to reach the leader, and to
-    /// confirm that they have applied a change (see `Api::confirm_check`).
+    /// Sets the other servers of this datacenter. This server calls them to reach the leader, and
+    /// to confirm that they have applied a change (see `Api::confirm_check`).
     #[must_use]
     pub fn with_peers(mut self, servers: Servers) -> Self {
         if let Role::Server(server) = &mut self.role {

@@ -24,10 +24,11 @@ use crate::wire::{decode, encode};
 /// A validated read, ready for [`Api::execute`]. It does not borrow its request.
 pub struct PreparedRead<'a> {
     method: Box<dyn AnyRead>,
+    /// An error does not fail the read yet, because the cache may have a response.
     route: Result<Route<'a>, MethodError>,
-    /// A datacenter to try first.
+    /// The primary datacenter, if the read is tried there before it follows `route`.
     primary: Option<&'a Datacenter>,
-    /// The encoded request, if it may be forwarded.
+    /// The encoded request. It is empty if the read cannot be forwarded.
     request: Vec<u8>,
 }
 
@@ -81,6 +82,7 @@ impl Api {
         encode_request: &dyn Fn() -> Vec<u8>,
     ) -> PreparedRead<'_> {
         let route = self.route(context);
+        // A call crosses the WAN at most once, so one from another datacenter is answered here.
         let primary = if let Ok(Route::Local(server)) = &route
             && !context.crossed_wan
             && let Some(primary) = self.access().remote_primary()
@@ -97,8 +99,9 @@ impl Api {
         PreparedRead { method, route, primary, request }
     }
 
-    /// Answers a read of `form` from `cache` alone, before the request has been parsed. Returns `None`
-    /// unless this server can do so without waiting; the caller then executes the read.
+    /// Answers a read from `cache` alone, before the request has been parsed. `form` is the cache's
+    /// key for the request and its encoder. Returns `None` if this server cannot answer without
+    /// waiting; the caller then executes the read.
     pub fn read_cached<T: Cacheable>(
         &self,
         context: &RequestContext,
@@ -109,9 +112,10 @@ impl Api {
         if server.reader.phase() != Phase::Ready {
             return None;
         }
-        // Freshness comes first, so that the token too is resolved from a state that is as fresh.
+        // Check the freshness before resolving the token, so that it holds for the token too.
         let meta = server.freshness_now(context.consistency)?;
-        // What the read needs is stored with its response, and finding that takes the permissions.
+        // Require no permission here. The required ones are stored with the cached response, and
+        // `cache.get` checks them.
         let permissions = server.try_authorize(context, &[])?;
         cache.get(form, &permissions, &server.reader, context.index, meta)
     }
@@ -159,6 +163,7 @@ impl Api {
             if context.peer.is_some() {
                 // herald has no cluster peering, and must not return its own rows as those of a peer.
                 source = RowSource::State(Arc::default());
+                // Keep the empty response out of the response cache.
                 origin = None;
             }
             meta.is_filtered |= method.is_filtered_for(&permissions);
@@ -188,7 +193,7 @@ impl Api {
         }
     }
 
-    /// Authorizes a read on a server, and waits for the state to answer it from.
+    /// Authorizes a read on a server. Then waits until the state can answer the read.
     async fn read_local(
         &self,
         server: &Server,
@@ -202,12 +207,14 @@ impl Api {
         let scopes = method.scopes_for(&server.reader.state(), &permissions);
 
         let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+        // A change of the caller's permissions also ends a blocking query. Without an accessor,
+        // ACLs are disabled and the permissions never change.
         let (mut state, mut meta) = if is_blocking && permissions.accessor.is_some() {
             Box::pin(async {
                 tokio::select! {
                     biased;
                     result = server.blocking_query(context, &scopes) => result,
-                    // The caller now gets a refusal, or other rows.
+                    // The caller may now be refused or see other rows, so read without blocking.
                     () = self.permissions_changed(context, &permissions) => {
                         let context = RequestContext { index: None, ..context.clone() };
                         server.blocking_query(&context, &scopes).await
@@ -232,7 +239,8 @@ impl Api {
         let mut is_cacheable = true;
         if is_blocking || state.acl.last_change() != authorized_at {
             let current = server.authorize(context, &needed).await?;
-            // Callers with the new permissions must not get an index of the scopes for the old ones.
+            // `scopes` and the index were chosen for the old permissions, but the response would be
+            // cached for callers with the new ones. So cache it only if the scopes are the same.
             is_cacheable = current.fingerprint == permissions.fingerprint
                 || method.scopes_for(&state, &current) == scopes;
             permissions = current;
@@ -242,7 +250,8 @@ impl Api {
         Ok(AuthorizedRead { source: RowSource::State(state), meta, permissions, origin })
     }
 
-    /// Tries a read in the primary datacenter. After a failure, the caller reads the local state.
+    /// Tries a read in the primary datacenter. Returns `None` after a failure; the caller then
+    /// reads the local state.
     async fn read_primary(
         &self,
         primary: &Datacenter,
@@ -279,7 +288,7 @@ impl Api {
         // server responses, so such reads bypass it.
         let bypasses_cache = method.needs_full_catalog() && self.may_reach_consul(context);
         if !bypasses_cache {
-            // The cached response is kept up to date with blocking queries.
+            // Every `Read` can block, so the cache refreshes its response with blocking queries.
             let is_polled = false;
             let cached =
                 self.read_through_cache(context, method.name(), request, is_polled).await?;
@@ -322,7 +331,8 @@ impl Api {
         }
     }
 
-    /// Resolves the token of a `?cached` read, which may be answered without a server seeing it.
+    /// Rejects a `?cached` read whose token is invalid. This agent must check that itself, because
+    /// the cache may answer without any server seeing the token.
     pub(crate) async fn authorize_cached(
         &self,
         context: &RequestContext,
@@ -343,7 +353,7 @@ async fn forward_read(
     // Consul's servers cannot answer this read, so fetch their full catalog and compute the
     // response here.
     if method.needs_full_catalog() && forwarder.has_consul_servers() {
-        // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
+        // To avoid needless wake-ups, watch the checks only if the method's scopes include them.
         let checks_scope = Scope::from(WatchKey::Checks);
         let scopes = method.scopes_for(&State::default(), &Permissions::unrestricted());
         let watches_checks = scopes.contains(&checks_scope);

@@ -20,7 +20,8 @@ use crate::wire::decode;
 /// Where a write runs.
 #[expect(clippy::large_enum_variant, reason = "it is never stored")]
 enum Dispatched<'a> {
-    /// This server runs it, with this context, and then completes the audit entry.
+    /// This server is to run the write with this context. If the write is audited, the server then
+    /// records the entry with the outcome.
     Local(&'a Server, Cow<'a, RequestContext>, Option<AuditEntry>),
     /// Another server has run it, and sent this reply.
     Forwarded(Vec<u8>),
@@ -92,7 +93,8 @@ impl Api {
                 return Box::pin(forward_write(&forwarder, context, method)).await;
             }
         };
-        // The import would undo the write, or it would find no session to renew.
+        // Wait for a pending import of Consul's state. The import would undo an earlier write, and
+        // an earlier renewal would not find its session.
         server.wait_for_import().await?;
         let access = self.access();
         if !access.config.enabled && access.audit.is_none() {
@@ -115,6 +117,7 @@ impl Api {
         if let Some(primary) = self.access().remote_primary()
             && method.is_for_primary(&state)
         {
+            // A call crosses the WAN at most once, so this server cannot pass it on.
             if context.crossed_wan {
                 let text = format!(
                     "Invalid datacenter: send this request to the primary datacenter, {primary}"
@@ -146,7 +149,8 @@ impl Api {
             }
             Err(error) => {
                 if let Some(audit) = audit {
-                    audit.write(server, context, "", Some(error.to_string())).await;
+                    let created_id = "";
+                    audit.write(server, context, created_id, Some(error.to_string())).await;
                 }
                 Err(error)
             }
@@ -154,7 +158,7 @@ impl Api {
     }
 }
 
-/// Returns `context` with the accessor ID of its token, whose `permissions` these are.
+/// Returns `context` with the caller's accessor ID, taken from `permissions`, as its author.
 pub(crate) fn with_author(context: &RequestContext, permissions: &Permissions) -> RequestContext {
     RequestContext { author: permissions.accessor.clone(), ..context.clone() }
 }
@@ -171,6 +175,8 @@ fn describe_permission(permission: &Permission<'_>) -> String {
     format!("{resource}:{access} {name}{wildcard}").trim_end().to_owned()
 }
 
+/// Forwards a write. If it fails and the method has an alternative request for that error, sends
+/// the alternative too.
 async fn forward_write(
     forwarder: &Forwarder,
     context: &RequestContext,

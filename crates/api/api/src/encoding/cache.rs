@@ -38,8 +38,8 @@ use super::rows::{EncodeError, Encoding, Origin, RowSource, Rows};
 const MAX_BYTES: u64 = 64 * 1024 * 1024;
 /// The memory of an entry besides its key and its body. Most of it is HTTP headers.
 const ENTRY_OVERHEAD_BYTES: usize = 2_560;
-/// How many encodings of other versions a caller waits for before it encodes its own response,
-/// which is then not cached.
+/// How often a caller waits for another caller's encoding that turns out not to answer its read.
+/// After that it encodes its own response, which is not cached.
 const MAX_WAITS: usize = 3;
 
 /// An encoded response.
@@ -96,22 +96,25 @@ struct Entry<T> {
 pub struct Identity {
     key: Vec<u8>,
     version: Version,
-    /// The size of a forwarded response that only this caller keeps in memory.
+    /// The size of the forwarded response, if only this caller keeps it in memory. Otherwise 0.
     own_bytes: usize,
 }
 
+/// What identifies the rows that a response was encoded from.
 enum Version {
     /// Rows of this server's state, which change only with the index of their scopes.
     Local(LocalRead),
-    /// A server's response, whose rows start at the offset `rows_at`. Its index does not identify it,
-    /// because indexes start over when a cluster is replaced.
+    /// Another server's response, whose rows start at the offset `rows_at`. The bytes are kept for
+    /// comparison. The index does not identify the rows, because indexes start over when a cluster
+    /// is replaced.
     Forwarded { response: Bytes, rows_at: usize },
 }
 
 /// What is needed to decide whether a response answers a request, without parsing the request.
 struct LocalRead {
     scopes: Vec<Scope>,
-    /// The required permissions, with their names stored separately.
+    /// The required permissions. A `Permission` borrows its name, so each is stored with an empty
+    /// name, beside an owned copy of the real one.
     needed: Vec<(Permission<'static>, Box<str>)>,
     /// The types of resource whose rules decide which rows are visible.
     resources: &'static [Resource],
@@ -154,8 +157,9 @@ impl Audience<'_> {
 impl Identity {
     /// Identifies a response. Returns `None` if it cannot be cached.
     ///
-    /// `field` holds the rows of a forwarded response. For a local one, the rules for `resources`
-    /// decide which rows are visible, and `needed` are the permissions that the read requires.
+    /// `field` is the key of the rows in a forwarded response. For a local response, the rules for
+    /// `resources` decide which rows are visible, and `needed` are the permissions that the read
+    /// requires.
     pub fn new(
         form: &[u8],
         origin: Origin,
@@ -199,15 +203,17 @@ impl Identity {
 }
 
 impl<T> Entry<T> {
-    /// Returns the metadata with which this entry answers a read, or `None` if it does not. The read
-    /// saw `version`, with `meta`, at `read_at`.
+    /// Returns the metadata to report if this entry can answer a read, and `None` otherwise.
+    /// `version` and `meta` are what the read itself saw, at the time `read_at`.
     fn answer(&self, version: &Version, meta: ReadMeta, read_at: Instant) -> Option<ReadMeta> {
-        // When a change wakes thousands of readers, the next one often arrives before the last of
-        // them runs. A newer response serves them as well, and spares each an encoding of its own.
+        // When a change wakes thousands of readers, the next change often arrives before the last
+        // reader runs. A newer response serves those readers as well, and spares each an encoding
+        // of its own.
         let is_newer = self.index > meta.index;
         let is_usable = match (&self.version, version) {
             (Version::Local(cached), Version::Local(read)) => {
-                // The caller's permissions may have ended before a newer response.
+                // The caller was authorized for the state that it read. That also holds for a newer
+                // response only if no token or policy has changed in between.
                 let is_authorized = cached.acl_index == read.acl_index;
                 let is_current = self.index == meta.index || (is_newer && is_authorized);
                 is_current && cached.dry_run_period == read.dry_run_period
@@ -220,6 +226,8 @@ impl<T> Entry<T> {
                 if is_same_buffer || cached[*cached_start..] == read[*read_start..] {
                     return Some(meta);
                 }
+                // A higher index alone could be that of a cluster that has since been replaced, so
+                // the entry must also have been stored after the read.
                 is_newer && self.stored_at > read_at
             }
             _ => false,
@@ -258,8 +266,9 @@ impl<T: Cacheable> ResponseCache<T> {
         }
     }
 
-    /// Returns the response to a read of `form`, if it is current in the state of `reader`, is newer
-    /// than `seen`, and `permissions` allow it. Its metadata has the freshness of `meta`.
+    /// Returns the cached response to a read of `form`. The response must be current in the state
+    /// of `reader`, newer than the index `seen` of a blocking query, and allowed by `permissions`.
+    /// The returned metadata has the index of the response and the freshness of `meta`.
     pub fn get(
         &self,
         form: &[u8],
@@ -271,6 +280,7 @@ impl<T: Cacheable> ResponseCache<T> {
         let find = |audience| self.find_current(audience, form, permissions, reader, seen);
         let entry = match find(Audience::Unrestricted) {
             Some(entry) => entry,
+            // Without an accessor, ACLs are disabled and there is no restricted audience.
             None if permissions.accessor.is_some() => find(Audience::Restricted(permissions))?,
             None => return None,
         };
@@ -295,7 +305,8 @@ impl<T: Cacheable> ResponseCache<T> {
             return None;
         };
 
-        // The key of a restricted audience is made from the caller's own rules.
+        // The caller belongs to the restricted audience, whose key is made from the caller's own
+        // rules. Membership of the unrestricted audience must be checked.
         let is_in_audience =
             matches!(audience, Audience::Restricted(_)) || permissions.reads_all(read.resources);
         let is_allowed = |(unnamed, name): &(Permission<'_>, Box<str>)| {
@@ -310,6 +321,7 @@ impl<T: Cacheable> ResponseCache<T> {
     }
 
     /// Returns the cached response for `identity`, or else runs `encoding` and caches the result.
+    /// Without an `identity`, nothing is cached.
     ///
     /// # Errors
     /// [`EncodeError`].
@@ -347,6 +359,7 @@ impl<T: Cacheable> ResponseCache<T> {
                 return encode().await;
             }
             waits += 1;
+            // The caller's forwarded response stays in memory during the wait, so count it.
             let _reservation = limiter.reserve(own_bytes)?;
             ended.await;
         };
@@ -358,7 +371,8 @@ impl<T: Cacheable> ResponseCache<T> {
         let (response, meta) = encode().await?;
         let retained_bytes = match &version {
             Version::Forwarded { response: bytes, .. } => bytes.len(),
-            // The key holds the names of the scopes and permissions too.
+            // An estimate for the names in the scopes and the permissions, which occur in the key
+            // too.
             Version::Local(_) => 2 * key.len(),
         };
         let size = ENTRY_OVERHEAD_BYTES + key.len() + retained_bytes + response.size();
@@ -487,7 +501,8 @@ mod tests {
             *self.serve(identity, meta_at(index), body).await.unwrap().0
         }
 
-        /// Looks up the response in the cache, without encoding one.
+        /// Looks up the response in the cache, without encoding one. `seen` is the index of a
+        /// blocking query.
         fn get(&self, permissions: &Permissions, seen: Option<Index>) -> Option<Body> {
             let found = self.cache.get(FORM, permissions, &self.reader, seen, ReadMeta::FRESH);
             found.map(|(body, _)| *body)
@@ -519,12 +534,15 @@ mod tests {
         [b"\x82\xabLastContact".as_slice(), &[last_contact], b"\xa5Nodes", &[nodes]].concat().into()
     }
 
+    /// Identifies a forwarded `response` to a caller with the token `secret`. `is_shared` says
+    /// whether equal reads have received the same buffer.
     fn forwarded(response: Bytes, secret: &str, is_shared: bool) -> Option<Identity> {
         let rows = rows(RowSource::Forwarded(response), Permissions::unrestricted());
         let origin = Origin::Remote { token: Some(secret.into()), is_shared };
         Identity::new(FORM, origin, &rows, "Nodes", &[], &[])
     }
 
+    /// Returns the version of a local read that has no scopes and needs no permissions.
     fn local_version(acl_index: u64, dry_run_period: u64) -> Version {
         Version::Local(LocalRead {
             scopes: Vec::new(),
@@ -575,6 +593,7 @@ mod tests {
         assert_eq!(fixture.get(&token("a"), None), None);
         assert_eq!(fixture.body(fixture.local(token("a"), &[]), 1, "none").await, "none");
         assert_eq!(fixture.get(&token("b"), None), Some("none"));
+        // The anonymous token has the same rules, but its responses are never marked as filtered.
         assert_eq!(fixture.get(&token(ANONYMOUS_ID), None), None);
         assert_eq!(fixture.get(&Permissions::unrestricted(), None), Some("all"));
     }
@@ -604,6 +623,7 @@ mod tests {
         let fixture = Fixture::new();
         fixture.body(fixture.unrestricted(), 1, "all").await;
         let get = |seen| fixture.get(&Permissions::unrestricted(), Some(Index(seen)));
+        // The response is at index 1.
         assert_eq!([0, 1, 2].map(get), [Some("all"), None, None]);
     }
 
@@ -617,7 +637,10 @@ mod tests {
     #[tokio::test]
     async fn lookup_ignores_a_response_of_another_dry_run_period() {
         let fixture = Fixture::new();
-        let identity = Identity { version: local_version(0, 1), ..fixture.unrestricted() };
+        // The period of the unrestricted audience is always 0.
+        let other_period = 1;
+        let identity =
+            Identity { version: local_version(0, other_period), ..fixture.unrestricted() };
         fixture.body(identity, 1, "all").await;
         assert_eq!(fixture.get(&Permissions::unrestricted(), None), None);
     }
@@ -639,11 +662,15 @@ mod tests {
         let now = clock::monotonic();
         let cached = entry(local_version(2, 0), now);
         let answered = Some(ReadMeta { is_filtered: true, ..meta_at(5) });
+        // The entry has the index 5, the ACL index 2 and the period 0. Each case describes a read.
         for (index, acl_index, dry_run_period, expected) in [
+            // At the entry's own index, the ACL index does not matter.
             (5, 2, 0, answered),
             (5, 1, 0, answered),
+            // The entry is newer than the read.
             (4, 2, 0, answered),
             (4, 1, 0, None),
+            // The entry is older than the read, or from another period.
             (6, 2, 0, None),
             (5, 2, 1, None),
         ] {
@@ -660,6 +687,7 @@ mod tests {
         let cached = entry(Version::Forwarded { response: response(0, 1), rows_at: 0 }, stored_at);
         let read = Version::Forwarded { response: response(0, 2), rows_at: 0 };
         let answer = |index, read_at| cached.answer(&read, meta_at(index), read_at);
+        // The entry has the index 5.
         assert_eq!(answer(4, before), Some(ReadMeta { is_filtered: true, ..meta_at(5) }));
         assert_eq!(answer(4, stored_at), None);
         assert_eq!(answer(5, before), None);
@@ -696,6 +724,7 @@ mod tests {
 
     #[test]
     fn malformed_response_and_rows_of_another_origin_have_no_identity() {
+        // A map that declares one entry and then ends.
         assert!(forwarded(Bytes::from_static(b"\x81"), "a", false).is_none());
         let rows = rows(RowSource::Forwarded(response(0, 7)), Permissions::unrestricted());
         assert!(Identity::new(FORM, Origin::Local(Vec::new()), &rows, "Nodes", &[], &[]).is_none());
@@ -712,6 +741,7 @@ mod tests {
         let local = Fixture::new();
         let key_bytes = local.unrestricted().key.len();
         local.body(local.unrestricted(), 1, "body").await;
+        // The overhead, the key, twice the key for the names that the entry retains, and the body.
         assert_eq!(usize::try_from(local.cache.bytes.get()), Ok(2_560 + 3 * key_bytes + 4));
 
         let remote = Fixture::new();
@@ -773,6 +803,7 @@ mod tests {
     #[tokio::test]
     async fn caller_does_not_wait_with_a_response_that_exceeds_the_backlog() {
         let fixture = Fixture::new();
+        // One reservation counts for at most half of the backlog.
         let reserve_half = || fixture.limiter.reserve(usize::MAX).unwrap();
         let _full = [reserve_half(), reserve_half()];
         let identity = Identity { own_bytes: 1 << 20, ..fixture.unrestricted() };

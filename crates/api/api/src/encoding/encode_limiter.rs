@@ -33,6 +33,7 @@ pub enum EncodeLimitError {
 #[derive(Clone, Debug)]
 pub struct EncodeLimiter {
     permits: Arc<Semaphore>,
+    /// Bounds the bytes of the forwarded responses that are waiting to be encoded.
     backlog: Quota,
 }
 

@@ -81,6 +81,8 @@ impl ForwardedResponses {
             if silence <= HEARTBEAT_GRACE {
                 return Duration::ZERO;
             }
+            // The response was last known to be current at the contact or at its own time,
+            // whichever is later.
             return silence.min(time_since(response.current_at));
         }
         time_since(response.current_at)
@@ -145,6 +147,7 @@ mod tests {
         CachedRead { method: "Catalog.ListNodes", request, token: None, is_polled: false }
     }
 
+    /// Returns a response of `bytes` bytes at `index`, which is current now.
     fn response(index: u64, bytes: usize) -> CachedResponse {
         CachedResponse {
             body: vec![0; bytes].into(),
@@ -189,6 +192,7 @@ mod tests {
         let cached = response(5, 0);
         advance(60 * SECOND).await;
         assert_eq!(responses.age(&read(1), &cached), 60 * SECOND);
+        // The server heard from the leader a second ago, so two seconds of the grace are left.
         responses.record_contact(SECOND);
         advance(2 * SECOND).await;
         assert_eq!(responses.age(&read(1), &cached), Duration::ZERO);
@@ -250,6 +254,7 @@ mod tests {
             ((64 << 20) + 1, false, true),
         ] {
             let responses = ForwardedResponses::default();
+            // The two bytes of the request count too.
             responses.put(&Arc::new(read(1)), response(1, bytes - 2));
             assert_eq!(responses.has_capacity(), has_capacity, "{bytes}");
             assert_eq!(responses.is_full(), is_full, "{bytes}");

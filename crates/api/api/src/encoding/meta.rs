@@ -53,6 +53,7 @@ impl From<QueryMeta<'_>> for ReadMeta {
     }
 }
 
+/// Leaves out `is_filtered`, because whether that may be sent depends on the request.
 impl From<ReadMeta> for QueryMeta<'_> {
     fn from(meta: ReadMeta) -> Self {
         Self {

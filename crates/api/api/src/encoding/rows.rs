@@ -13,7 +13,7 @@ use super::encode_limiter::{EncodeLimitError, EncodeLimiter};
 
 /// What the rows of a response are made from.
 pub struct Rows {
-    /// The state or the bytes that hold them.
+    /// The state or the bytes that hold the rows.
     pub source: RowSource,
     /// `None` if the response must not be cached.
     pub origin: Option<Origin>,
@@ -33,11 +33,11 @@ pub enum RowSource {
 
 /// Which server authorized a read.
 pub enum Origin {
-    /// This one. The read depends on these scopes of its state.
+    /// This server. The read depends on these scopes of its state.
     Local(Vec<Scope>),
-    /// Another one.
+    /// Another server.
     Remote {
-        /// The token that it was sent.
+        /// The token that was sent to that server.
         token: Option<TokenSecret>,
         /// Whether equal reads have received the same buffer.
         is_shared: bool,
@@ -58,9 +58,10 @@ pub enum EncodeError {
 /// A response together with its encoder. The method's type is erased, so that the code that runs or
 /// caches the encoder is compiled once.
 pub struct Encoding<T> {
-    /// The number of typical rows that take as long to encode.
+    /// The cost of encoding the response, as a number of typical rows.
     pub estimated_rows: usize,
-    /// The size of the forwarded response that occupies memory until it is encoded.
+    /// The size of a forwarded response, which occupies memory until it is encoded. 0 for the rows
+    /// of a state.
     pub forwarded_bytes: usize,
     /// Encodes the response.
     pub encode: Box<dyn FnOnce() -> Result<T, DecodeError> + Send>,
@@ -84,6 +85,8 @@ mod tests {
     #[tokio::test]
     async fn forwarded_response_counts_towards_the_backlog_while_it_is_encoded() {
         let limiter = EncodeLimiter::default();
+        // One reservation counts for at most half of the backlog. The encoding takes the other
+        // half, so a third reservation fails while the encoder runs.
         let _first_half = limiter.reserve(usize::MAX).unwrap();
         let observer = limiter.clone();
         let has_space = move || Ok(observer.reserve(usize::MAX).is_ok());

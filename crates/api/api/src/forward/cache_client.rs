@@ -49,7 +49,7 @@ impl CacheClient {
         self.forwarder.config.access.dns_changes.subscribe()
     }
 
-    /// Returns whether calls have moved to another server since this was last called.
+    /// Returns whether calls have moved to another server since the previous call of this method.
     pub fn take_server_changed(&self) -> bool {
         let servers = &self.forwarder.servers;
         // Calls that are relayed to another datacenter use the same server list as local calls.
@@ -75,9 +75,9 @@ impl CacheClient {
         self.forwarder.send_hedged(caller, context, wait.unwrap_or_default(), method, request).await
     }
 
-    /// Waits up to `wait` until the Raft index of the `consul` service exceeds `index`, or the server
-    /// has no leader. Returns `None` if the call fails, takes `timeout` longer than that, or the servers
-    /// do not support heartbeats.
+    /// Waits up to `wait` until the Raft index of the `consul` service exceeds `index`, or the
+    /// server has no leader. Returns `None` if the call fails, if it takes longer than `wait` plus
+    /// `timeout`, or if the servers do not support heartbeats.
     pub async fn heartbeat(
         &self,
         index: Index,

@@ -4,9 +4,9 @@
 //! The first caller sends the query, and the others wait for its response. If that caller goes away,
 //! the next one takes over.
 //!
-//! **Invariant**: unless it allows stale reads, a caller gets a response only to a call that was sent
-//! after it arrived, since it may have seen a write that an earlier call has missed. Those who have
-//! joined later share a second call, which returns at once.
+//! **Invariant**: unless it allows stale reads, a caller gets a response only to a call that was
+//! sent after it arrived, since the caller may have seen a write that an earlier call has missed.
+//! Callers who joined after the call was sent share a second call, which returns at once.
 //!
 //! **Invariant**: each caller's own `wait` applies, however long the shared query waits.
 
@@ -40,6 +40,7 @@ impl Forwarder {
             let meta = ReadMeta::from(decode::<QueryMeta<'_>>(&bytes)?);
             Ok((Bytes::from(bytes), meta))
         };
+        // `Key` has neither the peer nor the timeout, so a read that sets one is not shared.
         let is_shareable = context.peer.is_none() && context.deadline.is_none();
         let index = match context.index {
             Some(index) if index > Index::ZERO && is_shareable => index,
@@ -55,6 +56,8 @@ impl Forwarder {
             index,
         });
         let arrived_at = clock::now();
+        // The sender asks the server to wait until `deadline`, and the server adds jitter. A caller
+        // that only waits for the sender adds its own jitter.
         let deadline = arrived_at + self.config.wait_time(context);
         let jittered_deadline = arrived_at + self.config.jittered_wait(context);
         loop {
@@ -82,6 +85,8 @@ impl Forwarder {
                 () = timed_out => break,
             };
 
+            // Join or send another query if only the sender's wait is over, or if the response is
+            // too old for this caller.
             let keeps_waiting = outcome.has_timed_out && clock::now() < deadline;
             if !keeps_waiting && outcome.is_fresh_for(context.consistency, arrived_at) {
                 return outcome.result.clone();

@@ -45,7 +45,7 @@ use herald_store::Reader;
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 /// The method that executes a prepared query. It is the only read whose success says nothing about
-/// the caller's token, because the query may have one of its own.
+/// the caller's token, because the query may have a token of its own.
 pub(crate) const EXECUTE_QUERY: &str = "PreparedQuery.Execute";
 
 /// Timeout of a non-blocking call, including the wait for a leader.
@@ -62,7 +62,8 @@ const LOST_LEADER_DELAY: Duration = Duration::from_millis(250);
 pub(super) struct Forwarder {
     pub(super) servers: Servers,
     pub(super) config: Arc<Config>,
-    /// The state of this server, if the servers are those of another datacenter.
+    /// This server's own state, if `servers` are in another datacenter. It shows which tokens are
+    /// local, and so must not be sent there.
     pub(super) home: Option<Reader>,
     shared_queries: Arc<SharedQueries>,
 }
@@ -114,7 +115,8 @@ impl Forwarder {
             let token = self.tracked_token(context);
             let was_unknown = token.is_some_and(|token| unknown_tokens.contains(token));
             let mut context = Cow::Borrowed(context);
-            // This server may be older than the one that did not know the token.
+            // The server that gets this read may lag behind the one that did not know the token,
+            // and still accept it. So let the leader decide.
             if was_unknown && context.consistency == Consistency::Stale {
                 context.to_mut().consistency = Consistency::Default;
             }
@@ -124,6 +126,7 @@ impl Forwarder {
             if let Some(token) = token {
                 match &response {
                     Ok(_) if method == EXECUTE_QUERY => {}
+                    // This read was not stale, so the leader has accepted the token.
                     Ok(_) if was_unknown => unknown_tokens.remove(token),
                     Ok(_) => unknown_tokens.note_accepted(token),
                     Err(error) if !was_unknown => self.note_refusal(&context, error),
@@ -134,7 +137,8 @@ impl Forwarder {
         })
     }
 
-    /// Returns the caller's token, if the servers that get the call decide whether it exists.
+    /// Returns the caller's token if the call can show whether the token exists. That is so for a
+    /// call to the local or the primary datacenter.
     fn tracked_token<'a>(&self, context: &'a RequestContext) -> Option<&'a TokenSecret> {
         let token = context.token.as_ref()?;
         let target = self.config.target_datacenter(context);
@@ -210,8 +214,8 @@ impl Forwarder {
         Ok(response.map_err(CallerError::Call)?)
     }
 
-    /// Opens a snapshot connection to `target`, or else to the first server that accepts one. Returns
-    /// it with `request`, to which the context has been added.
+    /// Opens a snapshot connection to `target`, or else to the first server that accepts one.
+    /// Returns the connection, and `request` with the header fields of `context` added.
     pub(super) async fn dial_snapshot(
         &self,
         target: Option<SocketAddr>,
@@ -334,6 +338,8 @@ impl Forwarder {
         };
 
         let mut retries = RetryBudget::default();
+        // Bounds the total delay for a lost leader. `deadline` would not, since it includes the
+        // wait of a blocking query.
         let mut leader_wait_left = times.time_limit;
         let server_count = self.server_count();
         loop {
@@ -373,7 +379,8 @@ impl Forwarder {
     }
 }
 
-/// Returns the timeout of a call, excluding the wait of a blocking query.
+/// Returns the timeout of a call, excluding the wait of a blocking query. Despite its name,
+/// `context.deadline` is the caller's timeout.
 fn timeout(context: &RequestContext, max: Duration) -> Duration {
     context.deadline.unwrap_or(max).min(max)
 }

@@ -40,7 +40,7 @@ pub struct Servers {
     pub(super) rotation: Arc<Rotation>,
     /// For the calls that this agent forwards.
     forwarded: Callers,
-    /// For the agent's own work, which must not wait for those.
+    /// For the agent's own work, which must not wait behind forwarded calls.
     pub(super) own: Callers,
     has_consul: Arc<AtomicBool>,
     /// The last read that failed on all servers.
@@ -55,8 +55,8 @@ struct FailedRead {
     consistency: Consistency,
 }
 
-/// The callers for one source of calls. Blocking queries last for minutes, so they have a limit of
-/// their own.
+/// The RPC clients for one source of calls: either forwarded calls or the agent's own. Blocking
+/// queries last for minutes, so they have a limit of their own.
 #[derive(Clone, Debug)]
 pub(super) struct Callers {
     /// For non-blocking calls.

@@ -29,6 +29,7 @@ pub(super) struct Key {
     pub(super) index: Index,
 }
 
+/// How a shared query has ended.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) result: ReadResult,
@@ -37,10 +38,11 @@ pub(super) struct Outcome {
     pub(super) has_timed_out: bool,
 }
 
-/// One caller's share of a query. The last one removes the query.
+/// One caller's share of a query. Dropping the last share removes the query from the table.
 pub(super) struct Share<'a> {
     queries: &'a SharedQueries,
     key: &'a Arc<Key>,
+    /// The caller that initializes this cell sends the query. The others wait for the value.
     pub(super) outcome: Arc<OnceCell<Outcome>>,
 }
 
@@ -61,6 +63,7 @@ impl Drop for Share<'_> {
         // Release the reference under the lock, so that exactly one caller finds itself the last.
         let mut queries = self.queries.0.lock();
         drop(std::mem::take(&mut self.outcome));
+        // A count of 1 is the table's own reference.
         if queries.get(self.key).is_some_and(|outcome| Arc::strong_count(outcome) == 1) {
             queries.remove(self.key);
         }
@@ -68,7 +71,8 @@ impl Drop for Share<'_> {
 }
 
 impl Outcome {
-    /// Returns whether the response is fresh enough for a caller who arrived at `arrived_at`.
+    /// Returns whether the response is fresh enough for a caller who arrived at `arrived_at`. An
+    /// error has no rows that could be outdated, so it counts as fresh.
     pub(super) fn is_fresh_for(&self, consistency: Consistency, arrived_at: Instant) -> bool {
         arrived_at <= self.sent_at || consistency == Consistency::Stale || self.result.is_err()
     }

@@ -98,8 +98,9 @@ impl Selection {
         rows: impl Iterator<Item = T> + 'a,
         node_of: impl Fn(&T) -> &NodeEntry,
     ) -> Box<dyn Iterator<Item = T> + 'a> {
-        // As in Consul, an origin without a coordinate leaves the order unchanged. So does a hidden one,
-        // since the order would show that it exists, and where.
+        // As in Consul, an origin without a coordinate leaves the order unchanged. So does an
+        // origin that the caller may not read, since the order would reveal that the node exists,
+        // and where it is.
         let origin = self.near.as_ref().and_then(|name| state.catalog.node(name));
         let round_trip = origin
             .map(|entry| &entry.node.name)
@@ -115,6 +116,7 @@ impl Selection {
             let distance = round_trip(name);
             // Put the origin first: by their coordinates, other nodes can appear even nearer.
             let is_origin = self.near.as_ref() == Some(name);
+            // `false` sorts before `true`.
             (!is_origin, distance.is_none(), distance)
         });
         Box::new(rows.into_iter())
@@ -122,7 +124,8 @@ impl Selection {
 
     /// Implements [`Read::shared_by`](crate::Read::shared_by) for a read of the catalog.
     pub(crate) fn shared_by(&self) -> Option<&'static [Resource]> {
-        // Coordinates change the order without raising the index of the read.
+        // A read that is sorted by distance is not cached, because coordinates change the order
+        // without raising the read's index.
         self.near.is_none().then_some(&[Resource::Node, Resource::Service])
     }
 

@@ -10,9 +10,10 @@ use herald_types::{Address, Check, CheckType, Coordinate, Meta, Service, Weights
 use super::*;
 use crate::filter::{RowKind, ServiceRow};
 
-/// Builds the registration of a node with a `web` instance tagged `tag`. `states` holds the status
-/// of the node check, then that of the service check.
-fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
+/// Builds the registration of a node with a `web` instance tagged `tag` and `All`. The node has the
+/// metadata `on=<node>`. `statuses` holds the status of the node check, then that of the service
+/// check.
+fn registration(node: &str, tag: &str, statuses: [Status; 2]) -> Operation {
     let check = |id: &str, status, service_id| Check {
         id: id.parse().unwrap(),
         name: id.into(),
@@ -36,7 +37,7 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
         tagged_addresses: None,
         passthrough: None,
     };
-    let service_check = check("own", states[1], Some(service.id.clone()));
+    let service_check = check("own", statuses[1], Some(service.id.clone()));
     Operation::Register(Box::new(Registration {
         node: Node {
             id: None,
@@ -48,7 +49,7 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
         },
         skip_node_update: false,
         service: Some(service),
-        checks: vec![check("node", states[0], None), service_check],
+        checks: vec![check("node", statuses[0], None), service_check],
     }))
 }
 
@@ -122,6 +123,7 @@ fn node_must_have_all_metadata() {
 
 #[test]
 fn passing_filter_excludes_warnings_and_failed_node_checks() {
+    // The instance on `a` has a warning, and the node `c` has a critical check.
     let selection = Selection { health: HealthFilter::Passing, ..Selection::default() };
     assert_eq!(selected(&selection), "b");
 }

@@ -17,6 +17,8 @@ use super::*;
 use crate::wire::{CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest, decode, encode};
 
 const WAIT: Duration = Duration::from_secs(60);
+/// The index of every response of `WaitRecorder`.
+const RESPONSE_INDEX: u64 = 9;
 
 /// A server that records the wait time of each read, in nanoseconds. It responds to a blocking query
 /// only once `responds` is set.
@@ -35,7 +37,7 @@ impl Service for WaitRecorder {
                 self.responds.clone().wait_for(|responds| *responds).await.unwrap();
             }
             Ok(encode(&CheckServiceNodesReply {
-                meta: QueryMeta { index: 9, ..QueryMeta::default() },
+                meta: QueryMeta { index: RESPONSE_INDEX, ..QueryMeta::default() },
                 ..CheckServiceNodesReply::default()
             })
             .into())
@@ -124,6 +126,7 @@ async fn only_equal_blocking_queries_share_a_call() {
         RequestContext { index: Some(Index(6)), ..blocking() },
     ];
     let leader_read = RequestContext { consistency: Consistency::Default, ..blocking() };
+    // 91 callers, with four different queries among them.
     let callers = contexts.iter().cycle().take(90).cloned().chain([leader_read]);
     let in_flight: FuturesUnordered<_> =
         callers.map(|context| read_shared(&forwarder, context)).collect();
@@ -132,7 +135,7 @@ async fn only_equal_blocking_queries_share_a_call() {
     server.expect_calls(4, &mut reads).await;
     server.responds.send_replace(true);
 
-    assert_eq!(reads.await, [Index(9); 91]);
+    assert_eq!(reads.await, [Index(RESPONSE_INDEX); 91]);
     assert_eq!(server.waits.borrow().len(), 4);
 }
 
@@ -147,9 +150,9 @@ async fn caller_that_joins_keeps_its_own_wait() {
     let impatient = RequestContext { wait: Some(Duration::from_millis(10)), ..blocking() };
     tokio::select! {
         _ = &mut patient => panic!("the first query has ended"),
-        index = read_shared(&forwarder, impatient) => assert_eq!(index, Index(9)),
+        index = read_shared(&forwarder, impatient) => assert_eq!(index, Index(RESPONSE_INDEX)),
     }
-    // The second caller has fetched the current rows without blocking.
+    // The second caller has fetched the current rows without blocking, that is with a wait of 0.
     assert_eq!(server.waits.borrow()[1..], [0]);
 }
 
@@ -167,7 +170,7 @@ async fn next_caller_takes_over_when_the_sender_goes_away() {
 
     server.expect_calls(2, &mut joiner).await;
     server.responds.send_replace(true);
-    assert_eq!(joiner.await, Index(9));
+    assert_eq!(joiner.await, Index(RESPONSE_INDEX));
 }
 
 #[tokio::test]
@@ -185,6 +188,7 @@ async fn default_caller_gets_no_response_to_a_call_from_before_it_arrived() {
     server.responds.send_replace(true);
     tokio::join!(early, late);
 
+    // One call for the early caller, and one that all late callers share.
     assert_eq!(server.waits.borrow().len(), 2);
 }
 
@@ -211,8 +215,7 @@ async fn retry_waits_only_for_the_remaining_time() {
     assert!(first.tasks.stop(WAIT).await);
     let response = reading.await.unwrap();
 
-    // 9 is the index with which `WaitRecorder` responds.
-    assert_eq!(decode::<QueryMeta<'_>>(&response).unwrap().index, 9);
+    assert_eq!(decode::<QueryMeta<'_>>(&response).unwrap().index, RESPONSE_INDEX);
     let first_wait = first.waits.borrow()[0];
     let second_wait = second.waits.borrow()[0];
     assert!(second_wait < first_wait);

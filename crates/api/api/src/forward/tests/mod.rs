@@ -275,6 +275,7 @@ fn server_errors_are_classified() {
     }
     let text = "No cluster leader";
     assert_eq!(classify(text), remote(RemoteError::Unavailable(hop(text))));
+    // A message that matches no known wording.
     let text = "EOF";
     assert_eq!(classify(text), remote(RemoteError::Failed(hop(text))));
 }

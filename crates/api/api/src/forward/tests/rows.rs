@@ -106,6 +106,7 @@ fn client_drops_failing_rows_if_the_server_ignores_the_passing_filter() {
         assert_eq!(dumped.unwrap(), passing);
         dropped += failing.len();
     }
+    // The test would be vacuous if no recording had a failing row.
     assert!(dropped > 0);
 }
 
