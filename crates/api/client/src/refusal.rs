@@ -16,7 +16,8 @@ pub enum Refusal {
     Stopping,
     /// The server that the request was forwarded to does not have the method.
     UnknownMethod,
-    /// The token that the request names, not the one that it was sent with, does not exist.
+    /// The request is about a token that does not exist. This does not concern the caller's own
+    /// token.
     NoSuchToken,
     /// The agent has no service instance with the ID in the request.
     NoSuchInstance,

@@ -41,7 +41,8 @@ pub enum SessionLoss {
     /// The servers have invalidated it.
     #[error("the session has ended")]
     Ended,
-    /// No renewal succeeded within its TTL, so the servers may invalidate it at any time.
+    /// No renewal succeeded within its TTL, so the servers may invalidate it at any time. Holds the
+    /// TTL, and the error of the last renewal if that failed.
     #[error("the session could not be renewed within its TTL of {0:?}")]
     Expired(Duration, #[source] Option<RequestError>),
 }
@@ -122,7 +123,7 @@ impl SessionClient {
     pub async fn keep_alive(&self, session: &Session) -> Result<Infallible, SessionLoss> {
         let ttl = session.ttl;
         // When the last successful renewal was sent. The servers cannot have restarted the TTL
-        // before then, so the deadline counts from it.
+        // before then, so the deadline counts from that time.
         let mut renewed_at = session.created;
         let mut next_attempt = renewed_at + ttl / 2;
         let mut last_error = None;
