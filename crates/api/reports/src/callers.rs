@@ -1,5 +1,7 @@
-//! Who calls whom: the leader's table of all agents' callers, and the RPC methods that write and read
-//! it. The table is not replicated. An agent that meets a new leader reports everything again.
+//! Who calls whom. A *caller* is a client that queries DNS for a name; each agent counts its
+//! callers and reports them to the leader. This module has the leader's table, and the RPC methods
+//! that write and read it. The table is not replicated. An agent that meets a new leader reports
+//! everything again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +27,8 @@ const MAX_LISTED: usize = 1_000;
 
 /// Maximum time for which an agent counts as reporting after its last report.
 const MAX_LIFETIME_MILLIS: u64 = 3_600_000;
-/// Maximum size of a name, each byte of which may be escaped as four.
+/// Maximum size of a reported name. A DNS name has up to 255 bytes, and escaping may turn each into
+/// four.
 const MAX_NAME_BYTES: usize = 1_024;
 
 /// Maximum number of services that are named for one caller.
@@ -84,7 +87,8 @@ struct CallerKey {
 struct SumKey<'a> {
     name: &'a str,
     client: IpAddr,
-    /// Set for a client on this agent's own machine.
+    /// The reporting agent, if the client runs on that agent's own machine. Such clients have the
+    /// same loopback address at every agent, and must not be added up.
     local_agent: Option<&'a NodeName>,
 }
 
@@ -98,8 +102,11 @@ struct QueryCount {
 /// An agent that reports its callers. Times are milliseconds since the Unix epoch.
 #[derive(Debug)]
 struct Reporter {
+    /// When the agent began to count.
     since: u64,
+    /// When the agent no longer counts as reporting, unless it reports again.
     expires: u64,
+    /// Whether the agent may have missed callers, for example because its own table was full.
     is_incomplete: bool,
 }
 
@@ -189,6 +196,8 @@ impl Write for Submit {
     }
 }
 
+/// This changes nothing. It is a `Write` because it runs on the leader's in-memory table, whereas a
+/// `Read` sees only the replicated state.
 impl Write for List {
     const METHOD: &'static str = "Callers.List";
     const CHANGES_STATE: bool = false;
@@ -205,6 +214,7 @@ impl Write for List {
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        // Any token may list. `list` leaves out what the token may not read.
         Vec::new()
     }
 
@@ -229,7 +239,7 @@ impl Write for List {
 }
 
 impl List {
-    /// Adds up the counts of those agents whose log the caller may read.
+    /// Adds up the counts of the agents for which `permissions` include `agent:read`.
     fn list(
         &self,
         totals: &mut Totals,
@@ -285,8 +295,9 @@ impl List {
             if !is_requested || !can_read_agent(permissions, &key.agent) {
                 continue;
             }
-            // A client on loopback is a different one at each agent, unless the catalog has an owner
-            // for its address.
+            // A loopback address stands for a different client at each agent, unless it belongs to
+            // a node or a service in the catalog. `127.0.0.1` and `::1` never identify such an
+            // owner.
             let client = key.client;
             let is_local = client.is_loopback()
                 && (is_localhost(client) || owner_of(catalog, client, permissions).is_none());

@@ -30,7 +30,7 @@ pub(super) struct Fault<'a> {
     pub(super) node: Option<&'a NodeName>,
     /// The description of the fault, which is the same for all instances that share it.
     pub(super) text: Rc<str>,
-    /// The failing check, if it is one of an instance.
+    /// The failing check, if it belongs to an instance rather than to the node.
     check: Option<&'a Check>,
 }
 
@@ -39,6 +39,7 @@ impl<'a> Fault<'a> {
     pub(super) fn for_node(entry: &'a NodeEntry) -> Option<Self> {
         let name = &entry.node.name;
         let fault = match entry.worst_check() {
+            // Gossip has declared the node dead.
             Some(worst) if entry.has_failed() => {
                 Self::new(worst, &format!("Node {name} does not answer"))
             }
@@ -73,8 +74,8 @@ impl<'a> Fault<'a> {
                 Some(worst) if worst.check.service_id.is_some() => {
                     Self::new(worst, &describe(&worst.check, mask_addresses))
                 }
-                // If the instance has no failing check of its own, it inherits the node's fault. If
-                // the node has no fault either, the instance is healthy.
+                // Unless the worst check is one of its own, the instance inherits the node's fault.
+                // If the node has no fault either, the instance is healthy.
                 _ => node_fault.clone()?,
             };
             let checks = node.node_checks().chain(&instance.checks);
@@ -89,8 +90,8 @@ impl<'a> Fault<'a> {
         catalog.nodes().flat_map(|node| Self::for_instances_on(catalog, node)).collect()
     }
 
-    /// Returns the text of identical faults. If there is only one, and it belongs to an instance, its
-    /// addresses are not masked.
+    /// Returns the text of identical faults. If there is only one fault, and it belongs to an
+    /// instance, the addresses in the text are not masked.
     pub(super) fn common_text<'b>(mut faults: impl Iterator<Item = &'b Self>) -> String
     where
         'a: 'b,

@@ -89,7 +89,7 @@ impl<'a> ServiceHealth<'a> {
 
         let status_times = || faults.iter().filter_map(|fault| fault.status_since);
         // A service has been down since its last instance failed, and degraded since its first one
-        // did. An unknown time sorts before all others.
+        // did. An unknown time is 0, and so sorts before all others.
         let (status, since) = match up {
             0 => (Status::Critical, status_times().max()),
             _ if faults.is_empty() => (Status::Passing, None),
@@ -217,6 +217,7 @@ impl Read for ListServices {
             let meta = if self.meta.is_empty() {
                 String::new()
             } else {
+                // Leave out a service whose metadata does not match.
                 self.find_meta(catalog, service)?
             };
             let faults = faults.get(&service.name).map_or(&[][..], Vec::as_slice);

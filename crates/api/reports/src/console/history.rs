@@ -106,6 +106,8 @@ impl Read for ListChanges {
         _: &'a Datacenter,
         viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
+        // The nodes on which the requested service has a visible instance. Empty if the request
+        // names no service.
         let instances = self.service.iter().flat_map(|service| instances_of(state, service));
         let service_nodes: HashSet<_> = instances
             .filter(|(_, instance)| can_read_instance(viewer, instance))
@@ -151,15 +153,16 @@ impl<'a> Change<'a> {
             author: (&*entry.author).into(),
         };
 
-        // In such an entry, `from` is the name of the previous leader.
+        // In a change of leadership, `from` is the name of the previous leader.
         if entry.kind == Kind::Leadership && !viewer.would_allow(Resource::Node.read(&entry.from)) {
             change.from = Text::default();
         }
-        // The output of such an entry has the former name of a renamed node.
+        // In the registration of a renamed node, the output has the node's former name.
         let is_node_registration = entry.kind == Kind::Registration && instance.is_none();
         if is_node_registration && !viewer.would_allow(Resource::Node.read_all()) {
             change.output = Text::default();
         }
+        // The author is an accessor ID. Only that token itself, or one that may read ACLs, sees it.
         let is_own = viewer.accessor.as_ref() == Some(&entry.author);
         if !is_own && !viewer.would_allow(Resource::Acl.read("")) {
             change.author = Text::default();
@@ -202,6 +205,7 @@ fn describe(entry: &Entry) -> String {
         (Kind::Membership, _, states::ALIVE) => format!("{subject} is back"),
         (Kind::Membership, _, states::UNREACHABLE) => format!("{subject} cannot be reached"),
         (Kind::Membership, _, states::REACHABLE) => format!("{subject} can be reached again"),
+        // `to` is `failed` or `left`.
         (Kind::Membership, ..) => format!("{subject} {to}"),
         (Kind::Leadership, ..) => format!("Server {node} became the leader"),
     }

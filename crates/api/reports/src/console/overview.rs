@@ -25,6 +25,7 @@ use super::quorum::Voter;
 use super::visible::VisibleCatalog;
 
 const MAX_CAUSES: usize = 20;
+const MAX_FAILING_OVER: usize = 20;
 const MAX_UNHEALTHY_SERVICES: usize = 200;
 /// Maximum number of services named in a [`Cause`] or in the headline.
 const MAX_NAMED_SERVICES: usize = 3;
@@ -235,8 +236,8 @@ impl<'a> Overview<'a> {
         };
         self.servers = servers;
         if self.leader.is_empty() && !self.is_filtered {
-            // Without a leader, failures are not written to the catalog, so use gossip's count. That
-            // includes hidden nodes.
+            // Without a leader, failures are not written to the catalog, so use gossip's count.
+            // That count includes hidden nodes, so it is only for a caller who may read all.
             self.nodes.down = self.nodes.down.max(failed).min(self.nodes.all);
         }
 
@@ -373,7 +374,7 @@ fn services_failing_over<'a>(
         .filter(|(name, _)| !is_registered(name) || is_down(name))
         .filter(|(name, _)| can_read_service(viewer, name))
         .map(|(name, failover)| FailoverRecord::new(name, failover))
-        .take(MAX_CAUSES)
+        .take(MAX_FAILING_OVER)
         .collect()
 }
 
@@ -423,7 +424,8 @@ fn group_causes<'a>(
 }
 
 impl<'a> Cause<'a> {
-    /// Describes identical faults, which have this `status` and belong to `node`, if to any.
+    /// Describes identical faults, which have this `status`. `node` is set if they are the fault of
+    /// a node.
     fn from_group(status: Status, node: Option<&'a NodeName>, group: &FaultGroup<'a, '_>) -> Self {
         let instances_by_service = group.services.iter().copied().counts();
         let more = instances_by_service.len().saturating_sub(MAX_NAMED_SERVICES) as u64;

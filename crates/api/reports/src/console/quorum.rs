@@ -33,7 +33,8 @@ pub async fn voters(
     members: &[Member],
 ) -> Result<Vec<Voter>, MethodError> {
     let leader = api.lookup::<Leader>(context).await?;
-    // A client agent cannot tell whether a remote datacenter's servers run herald or Consul.
+    // A client agent cannot tell whether a remote datacenter's servers run herald or Consul, so
+    // treat them as Consul's.
     let is_remote = api.is_remote(context);
     // Servers that run Consul implement only the `Peers` lookup. `Voters` is herald's own.
     let addresses = if is_remote || api.may_reach_consul(context) {
@@ -60,6 +61,7 @@ pub async fn voters(
                 name: address.clone(),
                 address,
                 is_leader,
+                // The servers of a remote datacenter need not be among `members`.
                 is_alive: is_remote,
                 raft_stopped: false,
             }

@@ -110,7 +110,8 @@ impl<'a> CatalogSummary<'a> {
             let status_of =
                 |id: &str| worst_by_instance.get(id).copied().unwrap_or(Status::Passing);
             // All nodes share one unnamed summary.
-            nodes.entry(Text::default()).or_default().add(status_of(""));
+            let node_status = status_of("");
+            nodes.entry(Text::default()).or_default().add(node_status);
             for instance in row.services.into_iter().flatten() {
                 let summary = services.entry(instance.service).or_default();
                 summary.add(status_of(&instance.id));

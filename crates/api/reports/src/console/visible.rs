@@ -49,6 +49,7 @@ impl<'a> VisibleCatalog<'a> {
     }
 
     pub(super) fn instance_count(self, service: &'a ServiceEntry) -> u64 {
+        // Avoid the scan if no instance can be hidden.
         if self.viewer.reads_all(&[Resource::Node, Resource::Service]) {
             return service.len() as u64;
         }
