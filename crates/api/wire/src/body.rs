@@ -20,8 +20,9 @@ use super::{
 /// Why a field or an endpoint of the service mesh has no effect.
 pub const NO_MESH: &str = "herald has no service mesh";
 
-/// Discards the fields that any object may have, but that no request can set. A value that the client
-/// must have chosen itself, such as a namespace, is noted as ignored.
+/// Discards the fields that any object may have, but that no request can set. The indexes and the
+/// default namespace or partition are discarded silently. Any other value is noted as ignored,
+/// because the client must have chosen it.
 pub fn discard_common_fields(fields: &mut Fields<'_>) {
     fields.skip(&["CreateIndex", "ModifyIndex"]);
     fields.discard("PeerName", "herald has no cluster peering");
@@ -80,11 +81,11 @@ impl DeregisterRequest<'_> {
 
 impl NodeService<'_> {
     /// Parses a service from a request body, a configuration file, or the journal in which an agent
-    /// persists its registrations. `name` is the key that holds the service's name.
-    pub fn from_fields(fields: &mut Fields<'_>, name: &'static str) -> Self {
+    /// persists its registrations. `name_key` is the key that holds the service's name.
+    pub fn from_fields(fields: &mut Fields<'_>, name_key: &'static str) -> Self {
         Self {
             id: fields.get("ID"),
-            service: fields.get(name),
+            service: fields.get(name_key),
             tags: fields.get("Tags"),
             address: fields.get_with("Address", address),
             port: fields.get::<u16>("Port").into(),
@@ -190,7 +191,7 @@ fn named_port(field: &mut Field<'_>) -> Option<ServicePort<'static>> {
 }
 
 /// Parses `ModifyIndex`, which a check-and-set in a transaction compares. Call this before
-/// [`discard_common_fields`], which includes that field.
+/// [`discard_common_fields`], which would discard the field.
 fn modify_index(fields: &mut Fields<'_>) -> u64 {
     fields.get("ModifyIndex")
 }
@@ -260,11 +261,12 @@ fn parse_duration(field: &mut Field<'_>) -> Option<i64> {
     duration.as_nanos().try_into().ok()
 }
 
-/// Reads a duration of a check's definition. Older Go clients send it as `copy`, or under both names.
-fn duration_or_copy(fields: &mut Fields<'_>, name: &'static str, copy: &'static str) -> i64 {
+/// Reads a duration of a check's definition from the key `name`. Older Go clients send it under the
+/// key `alias`, or under both keys.
+fn duration_or_alias(fields: &mut Fields<'_>, name: &'static str, alias: &'static str) -> i64 {
     let nanoseconds = fields.get_with(name, parse_duration);
-    let copied = fields.get_with(copy, parse_duration);
-    if nanoseconds == 0 { copied } else { nanoseconds }
+    let from_alias = fields.get_with(alias, parse_duration);
+    if nanoseconds == 0 { from_alias } else { nanoseconds }
 }
 
 fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
@@ -272,9 +274,9 @@ fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
     let header = fields.get_with("Header", headers);
     HealthCheckDefinition {
         header: (!header.is_empty()).then(|| header.into()),
-        interval: duration_or_copy(fields, "Interval", "IntervalDuration"),
-        timeout: duration_or_copy(fields, "Timeout", "TimeoutDuration"),
-        deregister_critical_service_after: duration_or_copy(
+        interval: duration_or_alias(fields, "Interval", "IntervalDuration"),
+        timeout: duration_or_alias(fields, "Timeout", "TimeoutDuration"),
+        deregister_critical_service_after: duration_or_alias(
             fields,
             "DeregisterCriticalServiceAfter",
             "DeregisterCriticalServiceAfterDuration",
@@ -342,8 +344,9 @@ fn address(field: &mut Field<'_>) -> Option<Text<'static>> {
     Some(field.get::<Address>()?.to_string().into())
 }
 
-/// Returns the function that parses the tagged address with this label. Clients store their own
-/// strings under labels that herald does not use, such as `grpc://10.1.5.1:9000` under `grpc`.
+/// Returns the function that parses the tagged address with this label. Only an address that herald
+/// serves is validated. Clients store their own strings under other labels, such as
+/// `grpc://10.1.5.1:9000` under `grpc`.
 fn tagged_address_reader(label: &str) -> fn(&mut Field<'_>) -> Option<Text<'static>> {
     if is_served_label(label) {
         return address;
@@ -355,6 +358,7 @@ fn tagged_address_reader(label: &str) -> fn(&mut Field<'_>) -> Option<Text<'stat
 fn raw(field: &Field<'_>, value: &Value) -> Option<Raw<'static>> {
     let mut bytes = Vec::new();
     json::write(value, &mut Writer::old_dialect(&mut bytes));
+    // Skipping the value checks its depth.
     field.ok_or_reject(Reader::new(&bytes).skip())?;
     Some(Raw(bytes.into()))
 }
@@ -401,6 +405,7 @@ mod tests {
 
         assert_eq!(arrived.service, sent.service);
         let shown = json!(NodeService::from_model(&sent.service.unwrap()));
+        // Zero fields are left out, except in `Config`. The last three keys are always written.
         let expected = json!({"Config": {"a": 0}, "LocalServicePort": 1, "Mode": "", "MeshGateway": {}, "Expose": {}});
         assert_eq!(shown["Proxy"], expected);
     }

@@ -1,5 +1,6 @@
-//! What an agent and the leader share to count the callers of services: the agent's report, and the
-//! table in which each of them keeps its totals.
+//! The types with which agents and the leader count the callers of services, that is the clients
+//! that query DNS for them. An agent sends a `Report`, and both sides keep their totals in a
+//! `Table`.
 
 use std::hash::Hash;
 

@@ -45,7 +45,8 @@ impl<'a> HealthCheckDefinition<'a> {
     pub(crate) fn into_passthrough(self) -> Self {
         Self {
             deregister_critical_service_after: 0,
-            // An empty header map stays here, because the catalog cannot tell it from nil.
+            // An empty header map is kept as a passthrough field, because `CheckDefinition` cannot
+            // tell it from nil.
             header: self.header.filter(|header| header.0.is_empty()),
             http: Text::default(),
             interval: 0,

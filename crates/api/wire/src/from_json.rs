@@ -15,6 +15,7 @@ use herald_runtime::clock::Utc;
 use herald_types::MemberStatus;
 use herald_types::duration::SignedDuration;
 
+// These rules need no function of their own. `record!` finds them by name.
 pub use self::duration as duration_or_zero;
 pub use self::value as hidden;
 pub use self::value as omit_zero;

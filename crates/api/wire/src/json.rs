@@ -18,8 +18,8 @@ use herald_types::Timestamp;
 use super::HealthCheck;
 use super::value::{Blob, Encode, Map, Raw, RawStruct};
 
-/// A record whose JSON keys are quoted at compile time. Serde checks each key for characters to
-/// escape, which takes half of the time for a row of small values.
+/// A record whose JSON keys are quoted at compile time. This is faster than serde, which checks
+/// each key for characters to escape. That check takes half of the time for a row of small values.
 pub trait JsonRecord {
     /// Passes the fields that are not omitted to `out`.
     ///
@@ -60,8 +60,9 @@ pub fn list<T>(list: &Option<Vec<T>>) -> Option<&[T]> {
     Some(list.as_deref().unwrap_or_default())
 }
 
-/// Omits a missing check, and leaves nil `ServiceTags` as `null`. Consul fills in the empty list
-/// only in the responses of the catalog and health endpoints.
+/// Serializes the check in the result of a transaction. Omits a missing check, and writes nil
+/// `ServiceTags` as `null` rather than `[]`. Consul fills in the empty list only in the responses
+/// of the catalog and health endpoints.
 pub fn stored_check(check: &Option<Box<HealthCheck<'_>>>) -> Option<Value> {
     let check = check.as_deref()?;
     let mut json = serde_json::to_value(check).ok()?;
@@ -212,7 +213,9 @@ pub fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
             reader.skip()?;
             Value::Null
         }
+        // False and true.
         Some(0xc2 | 0xc3) => reader.boolean()?.into(),
+        // Floats.
         Some(0xca | 0xcb) => reader.float()?.into(),
         // Only uint64 can exceed `i64`; all other integers take the last arm.
         Some(0xcf) => reader.unsigned::<u64>()?.into(),

@@ -76,6 +76,7 @@ impl Node<'_> {
             .locality
             .and_then(|locality| types::Locality::new(&locality.region, &locality.zone));
         Ok(types::Node {
+            // An invalid ID counts as none.
             id: parse_non_empty(&self.id).unwrap_or_default(),
             name: self.node.parse()?,
             address: Address::from_text(&self.address),
@@ -99,6 +100,7 @@ impl HealthCheck<'_> {
             exposed_port: self.exposed_port,
             interval: self.interval,
             timeout: self.timeout,
+            // Keep the type as text only if `CheckType` cannot represent it.
             check_type: match known_type {
                 Some(_) => Text::default(),
                 None => self.check_type,

@@ -61,8 +61,9 @@ pub fn mesh_role(service: &Service) -> Text<'_> {
     fields.kind
 }
 
-/// Returns `service` without those fields that `stored` lacks and that Consul's servers drop if they
-/// are too old for them: `SocketPath`, `Locality` and `Ports`.
+/// Prepares an agent's `service` for comparison with the copy that Consul's servers have `stored`.
+/// Older releases of Consul drop `SocketPath`, `Locality` and `Ports`, so the result lacks each of
+/// these fields that `stored` lacks.
 pub fn without_dropped_fields(service: &Service, stored: &Service) -> Service {
     let on_server = ServicePassthrough::from_stored(stored.passthrough.as_ref());
     let mut fields = ServicePassthrough::from_stored(service.passthrough.as_ref());

@@ -111,6 +111,7 @@ mod tests {
 
     #[test]
     fn returned_service_has_the_default_port_and_can_be_registered_again() {
+        // A `Port` of 0 is unset.
         let sent = service(0, &[("grpc", 9090, false), ("http", 8080, true)]);
         assert_eq!(sent.validate_ports(), Ok(()));
         let stored = sent.clone().into_model().unwrap();
@@ -134,6 +135,7 @@ mod tests {
         assert_eq!(error(&[http, ("HTTP", 81, false)]), PortsError::Duplicate("HTTP".into()));
         assert_eq!(error(&[("http", 80, false)]), PortsError::Defaults(0));
         assert_eq!(error(&[http, ("grpc", 81, true)]), PortsError::Defaults(2));
+        // One more than `MAX_PORTS`.
         assert_eq!(error(&[http].repeat(257)), PortsError::TooMany(257));
         let conflict = PortsError::Conflict { port: 81, default: 80 };
         assert_eq!(service(81, &[http]).validate_ports(), Err(conflict));

@@ -111,7 +111,7 @@ macro_rules! record {
                 $(let $field = record!(@is_sent self.$field, $($marker)?);)*
                 writer.map(0 $(+ usize::from($field))*);
                 // Key order is computed at compile time, because this is the hot path of large
-                // responses.
+                // responses. Each pass of the loop writes the one field whose key has that rank.
                 for position in 0..KEYS.len() {
                     $(if position == const { record::rank(KEYS, $key) } && $field {
                         writer.raw(const { &record::key::<{ $key.len() + 1 }>($key) });
@@ -163,6 +163,8 @@ macro_rules! record {
             }
         }
     };
+    // Internal arms for one field, each without and with a rule or marker: how to read its JSON
+    // value, whether to send it in msgpack, and what to show in JSON.
     (@next_value $map:expr,) => { $crate::from_json::value($map) };
     (@next_value $map:expr, $rule:ident) => { $crate::from_json::$rule($map) };
     (@is_sent $value:expr,) => { true };

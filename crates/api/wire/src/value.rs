@@ -7,8 +7,9 @@ use itertools::Itertools as _;
 use herald_msgpack::{ReadError, Reader, Writer};
 use herald_store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, MAX_WEIGHT};
 
-/// Maximum number of entries in a list or map of a request. Some records are a hundred times larger
-/// in memory than their shortest encoding.
+/// Maximum number of entries in a list or map of a request. The size of a request alone does not
+/// bound its memory, because some records are a hundred times larger in memory than their shortest
+/// encoding.
 const MAX_ENTRIES: usize = 4_096;
 
 /// A Go string. Invalid UTF-8 is replaced when it is decoded.
@@ -397,8 +398,9 @@ impl Encode for RawStruct<'_> {
 
 /// Returns whether the next value is a Go zero value. A struct is zero if all of its fields are.
 pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
-    // An empty map or list is neither a struct nor nil, so it is not zero.
+    // An empty map or list is neither a struct nor nil, so it takes the last arm and is not zero.
     Ok(match reader.remaining().first() {
+        // `Raw` stores nil as no bytes.
         None => true,
         // The encodings of 0, the empty string, nil and false.
         Some(0x00 | 0xa0 | 0xc0 | 0xc2) => {
@@ -409,6 +411,7 @@ pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError
         Some(0x81..=0x8f | 0xde | 0xdf) => {
             let mut is_zero = true;
             for _ in 0..reader.map()? {
+                // Skip the field's name.
                 reader.skip()?;
                 // Do not stop early: the reader must consume the whole map.
                 is_zero &= is_zero_value(reader)?;

@@ -107,6 +107,7 @@ impl<'a> NodeService<'a> {
         // The passthrough fields are those that herald does not use, and stores only to return
         // them.
         let passthrough = ServicePassthrough::from_stored(service.passthrough.as_ref());
+        // Without tags, the passthrough fields say whether the agent sent nil or an empty list.
         let tags = if service.tags.is_empty() && !service.enable_tag_override {
             passthrough.tags
         } else {

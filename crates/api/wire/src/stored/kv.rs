@@ -76,7 +76,7 @@ impl<'a> KeyRecord<'a> {
             value,
             flags: self.flags,
             index: Index(self.modify_index),
-            // An overlong ID stays invalid when truncated, and cannot bloat the Raft log.
+            // Truncate an overlong ID, so that it cannot bloat the Raft log. It stays invalid.
             session: self.session.chars().take(MAX_SESSION_ID_CHARS).collect(),
         })
     }

@@ -186,7 +186,7 @@ fn parse_lock_delay(nanoseconds: i64) -> Result<Duration, InvalidSession> {
     Err(InvalidSession::LockDelay)
 }
 
-/// Parses a TTL. An empty one is zero.
+/// Parses a TTL. An empty one is zero, which means that the session never expires.
 fn parse_ttl(text: &str) -> Result<Duration, InvalidSession> {
     if text.is_empty() {
         return Ok(Duration::ZERO);

@@ -139,7 +139,7 @@ pub enum InvalidOperation {
         /// The verb in the request.
         verb: String,
     },
-    /// The `service` or the `check` has neither an ID nor a name.
+    /// The service or check has neither an ID nor a name. The field says which of the two it is.
     #[error("Must provide {0} ID")]
     MissingId(&'static str),
     /// The key is invalid.
@@ -250,8 +250,9 @@ fn parse_catalog_verb(kind: &'static str, text: &str) -> Result<Verb, InvalidOpe
     }
 }
 
-/// Builds a step with the validation of the catalog's requests. `target` names the entry that the
-/// step applies to, and `content` is what the step writes.
+/// Builds a step, validated in the same way as the catalog's own requests. `target` only names the
+/// entry that the step applies to, whatever the verb. `content` is what the step writes, and
+/// `index` is the modify index that a check-and-set compares.
 fn catalog_step(
     verb: Verb,
     index: Index,

@@ -129,7 +129,8 @@ fn validate_check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, Re
     row.into_model()
 }
 
-/// Returns the type of a check that states none. If it has several targets, the precedence is Consul's.
+/// Returns the type of a check that states none. If the definition fits several types, the first of
+/// the candidates wins, which is Consul's precedence.
 fn implied_type(definition: &HealthCheckDefinition<'_>) -> CheckType {
     let has_alias = !definition.alias_node.is_empty() || !definition.alias_service.is_empty();
     let has_program = definition.script_args.as_ref().is_some_and(|args| !args.is_empty());

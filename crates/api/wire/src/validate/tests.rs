@@ -78,6 +78,7 @@ fn weights_default_to_one_and_invalid_ones_are_rejected() {
     }
     let expected = Weights { passing: 10, warning: 0 };
     assert_eq!(validate_weights(Some((10, 0))).unwrap(), expected);
+    // `Passing` must be from 1 to 65,535, and `Warning` from 0 to 65,535.
     for invalid in [(0, 1), (-1, 1), (1, -1), (65_536, 1), (1, 65_536)] {
         let error = validate_weights(Some(invalid)).unwrap_err();
         assert!(matches!(error, RegisterError::Weights(_)), "{invalid:?}");

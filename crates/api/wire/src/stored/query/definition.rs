@@ -184,6 +184,7 @@ impl<'a> PreparedQuery<'a> {
             name: self.name.into(),
             session,
             definition: definition.into(),
+            // The API fills in the address of the client.
             creator: "".into(),
         })
     }

@@ -130,7 +130,8 @@ impl Variables<'_> {
         let mut output = String::new();
         while let Some((before, after)) = text.split_once("${") {
             output.push_str(before);
-            // The first `$` of the escape is already in the output.
+            // In the escape `$${`, the first `$` is the end of `before` and already in the output,
+            // so only the brace is missing.
             let (value, rest) = if before.ends_with('$') {
                 ("{", after)
             } else {
@@ -188,6 +189,7 @@ mod tests {
         for (text, name, expected) in [
             ("${name.prefix}|${ name.full }", "geo-db", "geo-|geo-db"),
             ("${match(0)} ${match(1)} ${match(3)}", "geo-db-a", "geo-db-a db a"),
+            // A group that has not matched or does not exist is empty, and so is the segment.
             ("<${match(3)}${match(9)}${match(-1)}${agent.segment}>", "geo-db", "<>"),
             // The name does not match the regular expression.
             ("<${match(0)}>", "geo-1", "<>"),
