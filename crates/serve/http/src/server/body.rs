@@ -128,6 +128,7 @@ fn try_reserve(
     body_bytes: usize,
 ) -> bool {
     let charged_bytes = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+    // Only the growth since the previous call has to be acquired.
     let uncharged_bytes = body_bytes.saturating_sub(budget.exempt_bytes + charged_bytes);
     let Ok(count) = u32::try_from(uncharged_bytes) else {
         return false;
@@ -161,6 +162,7 @@ mod tests {
         let max_bytes = 100 * MAX_CONNECTIONS;
         let budget = BodyBudget::new(max_bytes);
         let mut large = None;
+        // The large body grows in two steps, until it has the whole budget and its exempt bytes.
         assert!(try_reserve(&mut large, &budget, max_bytes / 2));
         assert!(try_reserve(&mut large, &budget, max_bytes + 100));
 

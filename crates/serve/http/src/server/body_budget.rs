@@ -21,9 +21,11 @@ pub(crate) struct BodyLimits {
 /// Memory budget shared by all request bodies, from their first byte until their handlers return.
 #[derive(Debug)]
 pub(crate) struct BodyBudget {
+    /// One permit for each byte of the budget.
     pub(super) permits: Arc<Semaphore>,
-    /// How much of each body is not charged. A body is read before its token is checked, so anyone
-    /// can exhaust the budget, and that must not stop check updates and registrations.
+    /// The number of bytes at the start of each body that are not charged to the budget. A body is
+    /// read before its token is checked, so anyone can exhaust the budget. The exemption keeps
+    /// small requests, such as check updates and registrations, working even then.
     pub(super) exempt_bytes: usize,
 }
 
@@ -40,8 +42,8 @@ impl BodyBudget {
     }
 }
 
-/// Request extension in which `read` stores the body's share of the [`BodyBudget`]. The share is
-/// released when the last clone is dropped.
+/// Request extension in which `body::read` stores the body's share of the [`BodyBudget`]. The share
+/// is released when the last clone of the extension is dropped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BodyPermit(pub(super) Arc<OnceLock<OwnedSemaphorePermit>>);
 

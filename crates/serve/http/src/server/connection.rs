@@ -34,9 +34,13 @@ const HEADER_TIMEOUT_RESPONSE: &[u8] =
 #[derive(Debug)]
 pub(crate) struct Phase(AtomicU8);
 
+/// Between two requests.
 const IDLE: u8 = 0;
+/// Waiting for a request's header to be complete.
 const HEADER: u8 = 1;
+/// The header is complete, and the body may still be arriving.
 const RECEIVING: u8 = 2;
+/// The whole request has arrived, and its response has not been sent yet.
 const SERVING: u8 = 3;
 
 impl Phase {
@@ -47,11 +51,12 @@ impl Phase {
 
     /// Returns a phase without a read timeout, for HTTP/2, whose requests overlap.
     pub(crate) fn multiplexed() -> Self {
+        // In this phase, reads have no timeout and EOF is reported at once.
         Self(AtomicU8::new(RECEIVING))
     }
 
-    /// Marks a request as in flight until the guard, which is moved into its response, is dropped.
-    /// The body may still be arriving; see [`RequestBody`].
+    /// Marks a request as in flight until the returned guard is dropped. The server moves the guard
+    /// into the response body. The request body may still be arriving; see [`RequestBody`].
     pub(crate) fn start_request(self: &Arc<Self>) -> RequestGuard {
         self.set(RECEIVING);
         RequestGuard(Arc::clone(self))
@@ -89,8 +94,8 @@ impl Drop for RequestGuard {
 /// aborted; EOF after it may be just a half-close.
 #[derive(Debug)]
 pub(crate) struct RequestBody<B> {
-    /// The lock is never contended: the handler reads the body first, and the connection reads the
-    /// rest afterwards.
+    /// The two handles of [`RequestBody::share`] own the body together. The lock is never
+    /// contended: the handler reads the body first, and the connection reads the rest afterwards.
     body: Arc<Mutex<B>>,
     phase: Arc<Phase>,
 }
@@ -166,7 +171,8 @@ impl<G: Unpin> HttpBody for ResponseBody<G> {
     }
 }
 
-/// A timer for hyper that never fires.
+/// A timer for hyper that never fires. hyper needs a timer for its header timeout, but
+/// [`TimeoutStream`] enforces the timeouts instead.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NeverTimer;
 
@@ -209,8 +215,9 @@ pub(crate) struct TimeoutStream<S> {
     metrics: HttpMetrics,
     /// The deadline of a pending read, with the phase in which it was set.
     read_deadline: Option<(u8, Instant)>,
-    /// Fires at or before `read_deadline`. It is moved later only once it has fired, because moving
-    /// it for each request would lock the runtime's timers twice.
+    /// Fires at or before `read_deadline`. When the deadline moves later, the timer is not reset
+    /// until it has fired, because resetting it for each request would lock the runtime's timers
+    /// twice per request.
     read_timer: Option<Pin<Box<Sleep>>>,
     /// The timer of a pending write.
     write_timer: Option<Pin<Box<Sleep>>>,
@@ -345,7 +352,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
         let filled_before = buffer.filled().len();
         match Pin::new(&mut self.stream).poll_read(context, buffer) {
             Poll::Pending => self.check_read(context),
-            // EOF after a complete request may be a half-close, so hold it back.
+            // A read that adds no bytes although the buffer has room is EOF. After a complete
+            // request, EOF may be a half-close, so hold it back.
             Poll::Ready(Ok(()))
                 if self.phase.get() == SERVING
                     && buffer.filled().len() == filled_before
@@ -396,8 +404,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
 }
 
 /// Closes a connection so that the client can still read the last response. Closing with unread
-/// input would make the kernel reset the connection, so input is discarded for a bounded time and
-/// size.
+/// input would make the kernel reset the connection, so input is first read and discarded, up to
+/// `LINGER_TIMEOUT` and `MAX_LINGER_BYTES`.
 pub(crate) async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drain_input = async {
         // Send FIN first, so that the client sees the end of the response and closes its side.
@@ -456,7 +464,7 @@ mod tests {
         let result = tokio::select! { result = read => result, () = trickle => Ok(0) };
 
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(start.elapsed().as_secs(), 10);
+        assert_eq!(start.elapsed().as_secs(), TIMEOUTS.header.as_secs());
     }
 
     #[tokio::test(start_paused = true)]
@@ -473,7 +481,7 @@ mod tests {
         let start = clock::now();
         let error = server.read(&mut byte).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert_eq!(start.elapsed().as_secs(), 100);
+        assert_eq!(start.elapsed().as_secs(), TIMEOUTS.idle.as_secs());
     }
 
     #[tokio::test(start_paused = true)]
@@ -491,6 +499,7 @@ mod tests {
         let guard = phase.start_request();
         phase.mark_received();
         client.shutdown().await.unwrap();
+        // Four seconds are within `HALF_CLOSE_TIMEOUT`.
         let early = tokio::time::timeout(Duration::from_secs(4), server.read(&mut byte)).await;
         assert!(early.is_err(), "EOF is held back while a request is being served");
         server.write_all(b"answer").await.unwrap();
@@ -510,6 +519,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn header_timeout_sends_408() {
         let Connection { mut server, mut client, .. } = connect();
+        // The client sends nothing, so this read ends with the header timeout.
         assert!(server.read(&mut [0]).await.is_err());
 
         let mut text = String::new();
@@ -529,6 +539,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn write_times_out_when_client_does_not_read() {
         let Connection { mut server, client: _client, .. } = connect();
+        // This is more than the connection's buffer holds.
         let error = server.write_all(&[0; 1000]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }

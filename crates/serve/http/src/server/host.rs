@@ -101,7 +101,8 @@ impl HostPolicy {
     /// Rejects cross-site writes. Reads are allowed, because browsers hide the response from the
     /// page. Clients other than browsers send no origin headers and always pass.
     fn validate_origin<B>(&self, request: &Request<B>, host: Option<&Authority>) -> ApiResult<()> {
-        // A browser sends OPTIONS before a cross-site read that has a token.
+        // OPTIONS counts as a read, because a browser sends it (as a preflight request) before a
+        // cross-site read that has a token.
         if matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) {
             return Ok(());
         }
@@ -117,7 +118,7 @@ impl HostPolicy {
             return Err(ApiError::new(StatusCode::FORBIDDEN, text));
         }
 
-        // Without Fetch Metadata, fall back to the `Origin` header.
+        // Without `Sec-Fetch-Site`, fall back to the `Origin` header.
         let mut origins = headers.get_all(ORIGIN).iter();
         let Some(origin) = origins.find(|origin| !self.may_write(origin, host)) else {
             return Ok(());
@@ -129,7 +130,8 @@ impl HostPolicy {
         Err(ApiError::new(StatusCode::FORBIDDEN, text))
     }
 
-    /// Returns whether a page from `origin` may write: it must match `host` or be an allowed host.
+    /// Returns whether a page from `origin` may write. The origin must equal `host`, which the
+    /// request is addressed to, or its host name must be in `http_config.allowed_hosts`.
     fn may_write(&self, origin: &HeaderValue, host: Option<&Authority>) -> bool {
         let Ok(page) = Uri::try_from(origin.as_bytes()) else {
             return false;
@@ -188,6 +190,7 @@ mod tests {
     use super::*;
 
     const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
+    const NOT_LOOPBACK: [u8; 4] = [10, 0, 0, 1];
 
     fn policy() -> HostPolicy {
         HostPolicy::new(vec!["consul.example.com".to_owned()])
@@ -216,7 +219,7 @@ mod tests {
         for (name, value) in [("Host", "10.0.0.1:8500")].iter().chain(fields) {
             request = request.header(*name, *value);
         }
-        check_status(&request.body(()).unwrap(), [10, 0, 0, 1])
+        check_status(&request.body(()).unwrap(), NOT_LOOPBACK)
     }
 
     #[test]
@@ -235,7 +238,7 @@ mod tests {
             "sub.consul.example.com",
         ] {
             assert_eq!(status(LOOPBACK, "/", &[host]), 403, "{host}");
-            assert_eq!(status([10, 0, 0, 1], "/", &[host]), 200, "{host}");
+            assert_eq!(status(NOT_LOOPBACK, "/", &[host]), 200, "{host}");
         }
 
         let request = Request::get("/").header(HOST, "evil.example").body(()).unwrap();
@@ -272,6 +275,7 @@ mod tests {
             &[("Sec-Fetch-Site", "same-site"), ("Origin", "http://10.0.0.1:8500")],
             &[evil],
             &[("Origin", "null")],
+            // The agent's own address, but another port.
             &[("Origin", "http://10.0.0.1:3000")],
             &[("Origin", "http://10.0.0.1:8500"), evil],
         ] {
@@ -290,6 +294,7 @@ mod tests {
             &[("Sec-Fetch-Site", "same-origin"), ("Origin", "https://proxy.example")],
             &[("Sec-Fetch-Site", "none")],
             &[("Origin", "http://10.0.0.1:8500")],
+            // This host is allowed by `policy`.
             &[("Origin", "https://consul.example.com")],
         ] {
             assert_eq!(status_with_headers(Method::PUT, fields), 200, "{fields:?}");
@@ -304,7 +309,7 @@ mod tests {
             assert_eq!(status(LOOPBACK, "/", &[]), 400);
             assert_eq!(status(LOOPBACK, "/", &["a", "a"]), 400);
             assert_eq!(status(LOOPBACK, "/", &["a b"]), 400);
-            assert_eq!(status([10, 0, 0, 1], "/", &["<a>"]), 400);
+            assert_eq!(status(NOT_LOOPBACK, "/", &["<a>"]), 400);
             let mut old = Request::new(());
             *old.version_mut() = Version::HTTP_10;
             assert_eq!(check_status(&old, LOOPBACK), 200);

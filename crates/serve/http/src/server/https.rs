@@ -58,6 +58,7 @@ pub(super) async fn serve(
     client: SocketAddr,
     local: IpAddr,
 ) {
+    // This yields the TLS stream, or `None` if the client closed without sending anything.
     let handshake = async {
         let mut first_byte = [0];
         // TCP health checks and port scanners close without sending anything. That is no error.
@@ -108,7 +109,8 @@ async fn serve_http2(
     let phase = Arc::new(Phase::multiplexed());
     let stream = TokioIo::new(server.with_timeouts(stream, &phase));
 
-    // Each request in flight holds a receiver of this channel, and sends on it when it starts.
+    // This channel lets `wait_until_idle` observe the requests. Each request sends on the channel
+    // when it starts, and holds a receiver while it is in flight.
     let activity = watch::Sender::new(());
     let service = service_fn(|request: Request<Incoming>| {
         activity.send_replace(());
@@ -118,7 +120,7 @@ async fn serve_http2(
             let permit = server.http2_requests.try_acquire(client.ip()).ok();
             let response = if permit.is_some() {
                 // The progress of one request must not change the timeouts of the connection, so
-                // the body reports to a phase of its own.
+                // the body reports to a separate `Phase` that no timeout uses.
                 let request = request.map(|body| RequestBody::new(body, Arc::new(Phase::new())));
                 handle_request(&server, request, client, local).await
             } else {
@@ -127,6 +129,7 @@ async fn serve_http2(
                     ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too many requests at once");
                 error.with_retry_after().into_response()
             };
+            // The response body owns the guards, so the request is in flight until that is sent.
             let guards = (permit, in_flight);
             Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, guards)))
         }
@@ -156,7 +159,8 @@ async fn serve_http2(
     // GOAWAY tells the client which of its requests it can safely send again.
     connection.as_mut().graceful_shutdown();
     let closed = timeout(grace_period, connection);
-    // The grace period of an idle connection is too long for an agent that stops meanwhile.
+    // An idle connection has a long grace period. If the agent stops during that period, wait only
+    // for the drain timeout.
     let stopped = async {
         server.stopping.cancelled().await;
         tokio::time::sleep(config.drain_timeout).await;

@@ -29,6 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves `router` until the tasks stop, and returns a client for it.
 pub(crate) fn serve(router: Router, tasks: &Tasks) -> HttpClient {
+    // To connect, the client creates an in-memory pipe and sends one end through this channel.
     let (pipes, mut incoming) = mpsc::channel(BACKLOG);
     let connection_tasks = tasks.clone();
     tasks.spawn(async move {

@@ -148,6 +148,7 @@ fn may_block(query: &str) -> bool {
 
 /// Returns the endpoint group that `path` belongs to.
 fn group_label(path: &str, console_path: &str) -> &'static str {
+    // For `/v1/kv/a`, the version is `v1` and the name is `kv`.
     let (version, rest) =
         path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
     let name = rest.split('/').next().unwrap_or_default();

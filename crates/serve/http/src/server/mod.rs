@@ -99,11 +99,12 @@ fn listen(
     let mut listeners = Vec::with_capacity(addresses.len());
     for &address in addresses {
         let listen_error = |source| StartError::Listen { address, source };
+        // The other addresses decide whether a wildcard address covers both IPv4 and IPv6.
         let listener = sockets
             .listen(address, addresses.iter().map(SocketAddr::ip))
             .and_then(TcpListener::from_std)
             .map_err(listen_error)?;
-        // The bound port differs from that of `address` if that is 0.
+        // If the configured port is 0, the operating system has picked another.
         let port = listener.local_addr().map_err(listen_error)?.port();
         listeners.push(BoundListener { address: SocketAddr::new(address.ip(), port), listener });
     }
@@ -180,6 +181,7 @@ impl Server {
             let permit = match self.clients.try_acquire(client.ip()) {
                 Ok(permit) => permit,
                 Err(reached) => {
+                    // The connection is closed without a response.
                     self.reject(None, client.ip(), reached);
                     continue;
                 }
@@ -188,8 +190,9 @@ impl Server {
             let server = Arc::clone(&self);
             let guards = (GaugeGuard::new(&self.metrics.open_connections), permit);
             self.tasks.spawn_draining(async move {
-                // No web page can reach the socket, so `Host` need not be restricted. The restriction
-                // applies only on loopback, so pass the unspecified address as the local one.
+                // No web page can reach the socket, so `Host` need not be restricted. `Host` is
+                // restricted only if the local address is a loopback address, so pass the
+                // unspecified address.
                 serve_http1(&server, stream, client, Ipv4Addr::UNSPECIFIED.into()).await;
                 drop(guards);
             });
@@ -220,8 +223,9 @@ impl Server {
         let guards = (GaugeGuard::new(&self.metrics.open_connections), permit);
         let server = Arc::clone(self);
         let local = local_address.ip().to_canonical();
-        // The connection handles shutdown itself, so that a response in flight is still sent. There
-        // are two kinds of task, so that a plain connection does not pay for the size of TLS state.
+        // `spawn_draining` leaves shutdown to the connection, so that a response in flight is still
+        // sent. Each arm spawns its own future, so that the task of a plain connection does not
+        // reserve memory for TLS state.
         match tls.cloned() {
             None => self.tasks.spawn_draining(async move {
                 serve_http1(&server, stream, client, local).await;
@@ -295,6 +299,7 @@ impl Rejection {
                 text: "too many connections from this address",
                 hint: "raise limits.http_max_conns_per_client, and ulimit -n if that is low",
             },
+            // The only other limit on connections is `Limit::Connections`.
             _ => Self {
                 status: "503 Service Unavailable",
                 text: "too many connections",

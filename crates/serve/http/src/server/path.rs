@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 pub(crate) const KV_PREFIX: &str = "/v1/kv/";
 
 /// Resolves empty, `.` and `..` segments, including percent-encoded dots (RFC 3986 §6.2.2.2). A
-/// trailing slash is preserved, and so are encoded slashes, which are data. Borrows the path if it
-/// is already clean.
+/// trailing slash is preserved. So is an encoded slash (`%2F`), which is part of a segment rather
+/// than a separator. Returns `Borrowed` if and only if the path is already clean.
 pub(crate) fn clean(path: &str) -> Cow<'_, str> {
     let inner = path.strip_prefix('/').unwrap_or(path);
     let (segments, has_trailing_slash) = match inner.strip_suffix('/') {

@@ -53,8 +53,10 @@ pub(super) struct Server {
     pub(super) router: Router,
     pub(super) app: SharedApp,
     pub(super) metrics: HttpMetrics,
+    /// Limits the connections, in total and per client address.
     pub(super) clients: Arc<ConnectionLimiter>,
-    /// Limits the HTTP/2 requests in flight, as `clients` does for HTTP/1.1.
+    /// Limits the HTTP/2 requests in flight. HTTP/1.1 needs no such limiter, because it has only
+    /// one request in flight on each connection.
     pub(super) http2_requests: Arc<ConnectionLimiter>,
     /// Limits how many rejected connections stay open to receive their error.
     pub(super) rejection_permits: Arc<Semaphore>,
@@ -80,19 +82,22 @@ impl Server {
             return Ok(());
         }
 
-        // A web page that rebinds its name has no token, so a request with one may use any name.
+        // The check failed, but a request with a valid token may use any host name, because a web
+        // page that uses DNS rebinding has no token. So look for a token and check again.
         let has_token = has_valid_token(&self.app.api, request.uri(), request.headers()).await;
         let accepted = if has_token { AcceptedHosts::Any } else { AcceptedHosts::Trusted };
         self.host_policy.check(request, local, accepted)
     }
 
-    /// Counts a request against the rate limit of `client`, and returns 429 if it exceeds that.
+    /// Counts a request against the rate limit of `client`, and returns 429 if the limit is
+    /// exceeded.
     fn check_rate(&self, client: IpAddr, is_read: bool) -> ApiResult<()> {
         let Some(limiter) = &self.config.request_limiter else {
             return Ok(());
         };
         let kind = if is_read { RequestKind::Read } else { RequestKind::Write };
-        let checked = limiter.check(client, RequestPort::Http, kind, || false);
+        let is_exempt = || false;
+        let checked = limiter.check(client, RequestPort::Http, kind, is_exempt);
         checked.map_err(|exceeded| {
             let text = format!("rate limit exceeded: {exceeded}");
             let error = ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after();
@@ -109,6 +114,7 @@ impl Server {
         TimeoutStream::new(stream, Arc::clone(phase), timeouts, self.metrics.clone())
     }
 
+    /// Returns hyper's settings for an HTTP/1.1 connection.
     pub(super) fn builder(&self) -> http1::Builder {
         let mut builder = http1::Builder::new();
         builder
@@ -121,7 +127,8 @@ impl Server {
             .max_buf_size(self.config.max_header_bytes.max(MIN_BUFFER_BYTES))
             // Like Go, send `X-Consul-Index` rather than `x-consul-index`.
             .title_case_headers(true);
-        // With any explicit limit, hyper allocates and clears that many fields for each request.
+        // Set the limit only if it differs from hyper's default. With any explicit limit, hyper
+        // allocates and clears that many fields for each request.
         if self.config.max_header_fields != HYPER_MAX_HEADER_FIELDS {
             builder.max_headers(self.config.max_header_fields);
         }
@@ -151,7 +158,8 @@ pub(super) async fn serve_http1(
     });
     let mut connection = server.builder().serve_connection(TokioIo::new(timed_stream), service);
 
-    // Each poll locks the cancellation token, so every connection gets a token of its own.
+    // Each poll locks the cancellation token. A child token for each connection keeps the
+    // connections from contending for one lock.
     let stopping = server.stopping.child_token();
     // Poll the connection without letting hyper shut down the stream, so that the stream can be
     // taken back to send a 408 or to close it with `linger`.
@@ -179,6 +187,7 @@ pub(super) async fn serve_http1(
             timed_stream.send_timeout_response().await;
             return;
         }
+        // The connection ended normally, or the request was malformed.
         _ => {}
     }
     linger(connection.into_parts().io.into_inner()).await;
@@ -242,6 +251,7 @@ async fn respond(
     server.metrics.record_response(timer, status);
 
     // An HTTP/1.1 connection can be reused only if the rest of the request body is consumed.
+    // The server sets `Connection` only to close the connection.
     let is_reused = version < Version::HTTP_2 && !response.headers().contains_key(CONNECTION);
     if is_reused && !body::discard(unread_body).await {
         let close = HeaderValue::from_static("close");
@@ -251,18 +261,20 @@ async fn respond(
 }
 
 /// Returns a 301 to the normalised path if the path has empty, `.` or `..` segments. Returns a 400
-/// instead for a KV write to such a path, or if the request target has no path.
+/// instead for a KV write to such a path, or if the request target has no path. Returns `None` if
+/// the request can be routed as it is.
 fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
     let path = uri.path();
     if !path.starts_with('/') {
         let text = "request target has no path";
         return Some(ApiError::bad_request(text).into_response());
     }
+    // `clean` returns `Owned` only if it had to change the path.
     let mut target = match clean(path) {
         // `/v1/kv` redirects to `/v1/kv/`.
         _ if Some(path) == KV_PREFIX.strip_suffix('/') => KV_PREFIX.to_owned(),
-        // A client that followed the redirect would overwrite a different key, or turn its write
-        // into a GET.
+        // A KV write is not redirected. A client that followed the redirect would overwrite a
+        // different key, or turn its write into a GET.
         Cow::Owned(_) if path.starts_with(KV_PREFIX) && !method.is_safe() => {
             let text = "Invalid key: its path has an empty segment, . or ..; to use such a key, \
                         write its slashes as %2F";

@@ -13,8 +13,8 @@ use crate::error::{ApiError, ApiResult};
 
 /// Responses up to this size are exempt, because they fit in the socket buffer.
 const MAX_EXEMPT_BYTES: usize = 64 * 1024;
-/// The same for HTTP/2. It is lower because flow control can keep even a small response in memory,
-/// for each of a connection's many streams.
+/// HTTP/2 responses up to this size are exempt. The limit is lower than for HTTP/1.1, because flow
+/// control can keep even a small response in memory, for each of a connection's many streams.
 pub(crate) const MAX_EXEMPT_HTTP2_BYTES: usize = 4 * 1024;
 
 /// The memory budget shared by the responses of all connections.
@@ -24,8 +24,9 @@ pub(crate) struct ResponseBudget {
     max_client_bytes: usize,
 }
 
-/// Responses to writes are normally not charged to the budget, because an applied write must not
-/// appear to have failed. A response with this extension is charged anyway.
+/// A response extension that makes the server charge the response to a write to the budget.
+/// Normally such a response is not charged, because an applied write must not appear to have
+/// failed.
 ///
 /// The wrapped function builds the error for an exhausted budget from the reason that it is given.
 /// That error must say whether anything was written.
@@ -64,7 +65,7 @@ impl ResponseBudget {
         client: IpAddr,
         version: Version,
     ) -> ApiResult<Response> {
-        // A stream has no known length and bounds its own buffer.
+        // A stream has no known length. It counts as empty here, because it bounds its own buffer.
         let known_length = response.body().size_hint().exact().unwrap_or(0);
         let length = usize::try_from(known_length).unwrap_or(usize::MAX);
         let max_exempt = match version {
@@ -75,6 +76,7 @@ impl ResponseBudget {
             return Ok(response);
         }
 
+        // Without this cap, a response that is larger than the quota could never be sent.
         let charged = length.min(self.max_client_bytes);
         let quota = self.quotas.for_address(client);
         // A body that is not shared gets a new `SharedBytes`, so it is always charged.

@@ -9,12 +9,14 @@ use tracing::field::Empty;
 
 use super::path::clean;
 
-/// The paths whose IDs may be secrets. Legacy clients send a token's secret in the path, others do so
-/// by mistake, and a session's ID releases its locks.
+/// The prefixes of the paths in which an ID may be a secret. Legacy clients send a token's secret
+/// in the path, and other clients do so by mistake. Whoever knows a session's ID can release the
+/// session's locks.
 const PREFIXES_WITH_SECRETS: [&str; 2] = ["/v1/acl/", "/v1/session/"];
-/// The position of the first ID in such a path. The empty segment before the first slash has position 0.
+/// The position of the first ID in such a path, as in `/v1/acl/token/ID`. The empty segment before
+/// the first slash has position 0.
 const FIRST_ID_SEGMENT: usize = 4;
-/// The segments from that position on that are part of a route.
+/// The segments that are not IDs, although they can appear at or after that position.
 const ROUTE_SEGMENTS: [&str; 5] = ["", "clone", "name", "preview", "self"];
 /// The length of a UUID as text.
 const UUID_BYTES: usize = 36;
@@ -26,6 +28,7 @@ pub(super) fn request_span<B>(request: &Request<B>, peer: impl Display) -> Span 
         method = request.method().as_str(),
         path = %without_secrets(request.uri().path()),
         %peer,
+        // This field is filled in once the request's token has been resolved.
         accessor = Empty,
     )
 }
@@ -36,15 +39,15 @@ pub(super) fn log_response(response: &Response<Body>) {
 
 /// Normalises `path`, and replaces each segment that may be a secret with `{id}`.
 fn without_secrets(path: &str) -> String {
-    // Otherwise `//v1/acl/` would not match its prefix.
+    // Normalise first, or a path such as `//v1/acl/` would not match its prefix.
     let path = clean(path);
     let may_have_secrets = PREFIXES_WITH_SECRETS.iter().any(|prefix| path.starts_with(prefix));
 
     let mut segments: Vec<_> = path.split('/').collect();
     for (position, segment) in segments.iter_mut().enumerate() {
         let is_id = position >= FIRST_ID_SEGMENT && !ROUTE_SEGMENTS.contains(segment);
-        // Other paths have such IDs too: a prepared query's grants the use of its token, and the keys
-        // of semaphores contain a session's.
+        // A UUID is hidden in any path. The ID of a prepared query lets anyone use the query's
+        // token, and the KV keys of a semaphore contain session IDs.
         if (may_have_secrets && is_id) || is_uuid(segment) {
             *segment = "{id}";
         }

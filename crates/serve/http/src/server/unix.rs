@@ -40,12 +40,13 @@ fn parse_mode(text: &str) -> Result<u32, InvalidMode> {
     }
 }
 
-/// Listens at `path`, in place of a socket that a stopped agent has left behind.
+/// Listens at `path`. If a stopped agent has left a socket there, that socket is replaced.
 pub(crate) async fn listen(path: &Path, config: &Config) -> io::Result<UnixListener> {
     let user = resolve(&config.user, user_id)?;
     let group = resolve(&config.group, group_id)?;
 
-    // Any other file, or a socket that is in use, makes the bind fail.
+    // Remove only an abandoned socket. Any other file, or a socket that is in use, stays and makes
+    // the bind fail.
     if is_abandoned_socket(path).await {
         fs::remove_file(path)?;
     }
@@ -71,7 +72,8 @@ async fn is_abandoned_socket(path: &Path) -> bool {
     connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Returns the ID of a user or group, or `None` for an empty name.
+/// Returns the ID of a user or group, given its name or its ID in digits. Returns `None` for an
+/// empty `name`, with which `chown` leaves the user or group unchanged.
 fn resolve(name: &str, look_up: fn(&str) -> io::Result<Option<u32>>) -> io::Result<Option<u32>> {
     if name.is_empty() {
         return Ok(None);
@@ -104,6 +106,7 @@ mod tests {
     #[test]
     fn numeric_id_must_be_in_range() {
         assert_eq!(resolve("4294967294", user_id).unwrap(), Some(u32::MAX - 1));
+        // These are `u32::MAX` and the number after it.
         for id in ["4294967295", "4294967296"] {
             let error = resolve(id, user_id).unwrap_err();
             assert_eq!(error.to_string(), format!("the user or group ID {id} is out of range"));
