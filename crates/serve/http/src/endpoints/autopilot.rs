@@ -50,6 +50,7 @@ async fn configuration(call: Call) -> ApiResult<Json<AutopilotConfig>> {
 /// 400: a field is unknown or invalid. 500: there is no leader.
 async fn set_configuration(call: Call, RawBody(body): RawBody) -> ApiResult<Json<bool>> {
     let mut change: AutopilotChange = decode_body(&body).map_err(|error| {
+        // Replace the usual prefix of a decoding error with this endpoint's own.
         let reason = error.text().trim_start_matches("Request decode failed: ");
         ApiError::bad_request(format!("Bad request: Error parsing autopilot config: {reason}"))
     })?;
@@ -96,12 +97,14 @@ impl ApiBody for AutopilotChange {
             redundancy_zone_tag: fields.get("RedundancyZoneTag"),
             disable_upgrade_migration: fields.get("DisableUpgradeMigration"),
             upgrade_version_tag: fields.get("UpgradeVersionTag"),
+            // The handler sets this from `?cas`.
             modify_index: 0,
         }
     };
 }
 
-/// Reads the duration in the field `name` as a number of nanoseconds.
+/// Reads the duration in the field `name`, and returns it in nanoseconds. Returns `None` if the
+/// field is missing or invalid.
 fn nanoseconds(fields: &mut Fields<'_>, name: &'static str) -> Option<u64> {
     let duration = fields.take(name)?.get::<Duration>()?;
     duration.as_nanos().try_into().ok()

@@ -21,8 +21,8 @@ use crate::read::{Get, lookup_local};
 use crate::request_body::{ApiBody, RawBody};
 use crate::routes::Routes;
 
-/// Response header of a deregistration. It names the node that had the removed entry, if that
-/// node's agent is alive and will register the entry again.
+/// Response header of a deregistration. It names the owner: the node that had the removed entry. It
+/// is sent only if that node's agent is alive, because the agent will register the entry again.
 const OWNER: HeaderName = HeaderName::from_static("x-herald-owner");
 
 /// Adds this group's routes.
@@ -99,7 +99,9 @@ async fn deregister(
 
     // Look up the owner first, while the entry still exists.
     let owner = live_owner(&call, &deregistration).await;
-    let method = Deregister::with_owner(None, deregistration);
+    // Without a node ID, the removal applies whichever ID the node has.
+    let required_node_id = None;
+    let method = Deregister::with_owner(required_node_id, deregistration);
     call.write(method).await?;
 
     let mut response = Json(true).into_response();
@@ -127,10 +129,12 @@ async fn remove(call: Call) -> ApiResult<Json<String>> {
         id: call.required_tail("instance ID")?.to_owned(),
     };
     let removed = call.app.api.write(&call.context, request).await;
+    // `restore_invalid` makes invalid input get 400 even if a client agent has forwarded the write.
     Ok(Json(removed.map_err(herald_api::MethodError::restore_invalid)?))
 }
 
-/// Returns the node that has the entry to be removed, if its agent is alive.
+/// Returns the node that has the entry to be removed, if the node's agent is alive. Returns `None`
+/// otherwise, and also if the entry does not exist or cannot be read.
 async fn live_owner(call: &Call, deregistration: &Deregistration) -> Option<NodeName> {
     let name = deregistration.node();
     // The result only fills the `X-Herald-Owner` header, which is a hint, so a stale read is good
@@ -169,6 +173,7 @@ async fn nodes(get: Get) -> ApiResult<Response> {
 async fn services(get: Get) -> ApiResult<Response> {
     let get = get.cacheable()?;
     get.serve_with::<ListServices>(&get.datacenter_request()?, |mut rows| {
+        // The result has a single row, which maps each service name to its tags.
         json::to_vec(&rows.next().unwrap_or_default())
     })
     .await

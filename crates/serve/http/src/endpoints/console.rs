@@ -99,7 +99,8 @@ async fn overview(get: Get) -> ApiResult<Response> {
 
     // Before bootstrap there is no state, not even a stale one, and a read would wait for a leader.
     if context.consistency == Consistency::Stale && !has_bootstrapped(&get).await? {
-        // No token can exist yet, so only the default policy can allow this.
+        // No token can exist yet, so the default policy decides. If it is `deny`, `authorize` is
+        // called to produce the refusal.
         let acl = &app.api.access().config;
         if acl.enabled && acl.default_policy == herald_acl::DefaultPolicy::Deny {
             get.authorize(&[herald_acl::Resource::Operator.read("")]).await?;

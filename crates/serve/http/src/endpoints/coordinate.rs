@@ -76,7 +76,7 @@ async fn node(get: Get) -> ApiResult<Response> {
     };
     let response = get.respond(result, encode).await?;
 
-    // As in Consul, this 404 has no index.
+    // As in Consul, this 404 has no index. Building a new response drops the read headers.
     if names_segment || response.status() == StatusCode::NOT_FOUND {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }

@@ -1,4 +1,5 @@
-//! Reports about DNS: the live query log, the callers of services, and the guarded services.
+//! Reports about DNS: the live query log, the callers of services, and the guarded services (those
+//! whose critical instances stay in DNS answers).
 
 use std::collections::BTreeMap;
 
@@ -77,7 +78,8 @@ async fn guarded(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let viewer = call.viewer().await?;
     let mut reasons = BTreeMap::new();
     for (service, reason) in explainer(&call.app)?.guarded() {
-        // The reason counts the instances on all nodes, so the caller must be able to read those.
+        // The reason counts the instances on all nodes, so the caller must be able to read all
+        // nodes.
         if viewer.allows(Resource::Service.read(service.as_str()))
             && viewer.allows(Resource::Node.read_all())
         {
@@ -102,10 +104,11 @@ async fn callers(call: Call) -> ApiResult<Response> {
     let list = List { service, is_missing: call.query.flag("missing")? };
 
     if let Some(explainer) = &call.app.explainer {
-        // Report first, so that this agent's own counts are current. A failure is ignored here,
-        // because the periodic report logs it.
+        // Send this agent's counts to the servers first, so that the list includes the latest. A
+        // failure is ignored here, because the periodic report logs it.
         drop(Box::pin(explainer.tap().report_callers()).await);
     }
+    // The method is sent like a write, but it changes nothing.
     let callers = Box::pin(call.app.api.write(&call.context, list)).await?;
     Ok(Json(callers).into_response())
 }

@@ -111,11 +111,13 @@ async fn list(call: Call) -> ApiResult<Response> {
     // The deadline is computed only once, so that events with other names do not extend the wait.
     let deadline = clock::now() + app.api.wait_time(context);
     let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+    // The guard counts this request in the gauge of blocking queries until the function returns.
     let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
 
     let mut recent = app.events.recent();
     let mut timed_out = false;
     loop {
+        // Resolve the token in each round, because its permissions may change during the wait.
         let viewer = call.viewer().await?;
         // Clone the list, so that the channel's lock is not held across the wait.
         let events = recent.borrow_and_update().clone();

@@ -41,7 +41,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: the name, the type or the client is invalid. 404: DNS is disabled on this agent.
 async fn explain(call: Call) -> ApiResult<Response> {
-    // An explanation may name any instance, node or similar name.
+    // An explanation may mention any instance or node, or suggest a similar name that exists. So
+    // the caller must be able to read all of them.
     call.authorize(&[Resource::Service.read_all(), Resource::Node.read_all()]).await?;
     let Call { app, context, query, .. } = call;
     // The explanation is about this agent's own DNS server, so it cannot be forwarded.
@@ -63,6 +64,7 @@ async fn explain(call: Call) -> ApiResult<Response> {
     // Ignore the caller's `?index` and consistency: the remaining reads must neither block nor need
     // a leader.
     let context = RequestContext { consistency: Consistency::Stale, index: None, ..context };
+    // The notes are optional, so a timeout is ignored.
     let skipped = add_skipped_notes(&app, &context, &mut explanation);
     drop(tokio::time::timeout(OPTIONAL_READ_TIMEOUT, skipped).await);
     // `known_servers` is `Some` only on a client agent. On a server, the explanation already has
@@ -88,8 +90,12 @@ fn parse_question(query: &Query) -> ApiResult<Question> {
     Ok(question)
 }
 
-/// Adds a note for each container or Kubernetes Service that was skipped, and whose service would
-/// have been a label of the explained name. Adds nothing if the read fails.
+/// Adds notes about containers and Kubernetes Services that could not be registered (were skipped),
+/// if the intended service name is a label of the explained DNS name. Adds nothing if the read
+/// fails.
+///
+/// Each skipped item is an instance of `SKIPPED_SERVICE`. The instance's tag is the intended
+/// service name, and the output of its check is the reason.
 async fn add_skipped_notes(app: &App, context: &RequestContext, explanation: &mut Explanation) {
     let request =
         ServiceRequest { service_name: SKIPPED_SERVICE.into(), ..ServiceRequest::default() };

@@ -155,6 +155,7 @@ async fn list(LocalCall(call): LocalCall) -> ApiResult<Response> {
     // Only failures in the local datacenter, whose pools come first in `results`, fail the request.
     // Failures in remote datacenters are reported in `Error`.
     let local_dc = call.app.api.datacenter();
+    // `partition_point` counts the leading pools that belong to the local datacenter.
     let local_count = results.partition_point(|pool| pool.datacenter == *local_dc);
     if let Some(message) = failure_message(&results[..local_count]) {
         return Err(ApiError::internal(message));

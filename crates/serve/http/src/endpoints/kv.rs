@@ -25,7 +25,8 @@ use crate::read::Get;
 use crate::request_body::RawBody;
 use crate::routes::Routes;
 
-/// Response header with the remaining lock-delay of a rejected lock attempt.
+/// Response header with the remaining lock-delay of a rejected lock attempt. The lock-delay is the
+/// time for which a key cannot be locked again after the session that held it was invalidated.
 const LOCK_DELAY: &str = "x-herald-lock-delay";
 
 /// Adds this group's routes.
@@ -60,7 +61,7 @@ async fn read(get: Get) -> ApiResult<Response> {
     }
 }
 
-/// Responds with the names of the keys whose prefix is in the path.
+/// Responds with the names of the keys that start with the prefix in the request's path.
 async fn list_key_names(get: &Get) -> ApiResult<Response> {
     let prefix = get.tail.as_str();
     // Consul also accepts this misspelling.
@@ -84,7 +85,7 @@ async fn list_key_names(get: &Get) -> ApiResult<Response> {
     get.respond(result, encode).await
 }
 
-/// Responds with the entries whose prefix is in the path.
+/// Responds with the entries whose keys start with the prefix in the request's path.
 async fn list_entries(get: &Get) -> ApiResult<Response> {
     let request = KeyRequest { key: get.tail.as_str().into(), ..KeyRequest::default() };
     let result = get.read::<kv::List>(&request).await?;
@@ -107,6 +108,7 @@ async fn read_entry(get: &Get) -> ApiResult<Response> {
         if is_raw {
             Ok(raw_response(rows))
         } else {
+            // A single entry must not use or overwrite the size hint of the large lists.
             let no_size_hint = AtomicUsize::new(0);
             list_or_not_found(rows, |rows| json::record_list(rows, &no_size_hint))
         }
@@ -175,6 +177,7 @@ async fn write(call: Call, RawBody(value): RawBody) -> ApiResult<Response> {
     if verb == Verb::Lock && !succeeded {
         let api = &call.app.api;
         let delays = api.remaining_lock_delay_or_session_ttls(&call.context, key);
+        // For a key, the map has at most one entry: that key's delay.
         if let Some(remaining) = delays.await.into_values().next() {
             return Ok(([(LOCK_DELAY, duration::format(remaining))], Json(false)).into_response());
         }
@@ -224,12 +227,13 @@ async fn apply(call: &Call, verb: Verb, entry: KeyRecord<'_>) -> ApiResult<bool>
     let verb_name: &str = verb.into();
     let method = Apply::new(ApplyRequest { entry, verb: verb_name.into() })?;
     let condition_held = call.write(method).await?;
-    // A write without a condition always reports `true`.
+    // The server replies `false` to a write that has no condition, but HTTP clients must get
+    // `true`.
     Ok(condition_held || !verb.has_condition())
 }
 
-/// Returns the verb whose parameter is in the query. Fails if the query has more than one of the
-/// parameters.
+/// Returns the verb whose parameter is in the query, or `None` if the query has none of the
+/// parameters in `choices`. Fails if the query has more than one of them.
 fn select_verb(query: &Query, choices: &[(&str, Verb)]) -> ApiResult<Option<Verb>> {
     let present = choices.iter().filter(|(name, _)| query.has(name));
     let choice = present.at_most_one().map_err(|present| {

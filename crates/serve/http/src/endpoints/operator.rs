@@ -156,6 +156,7 @@ async fn usage(call: Call) -> ApiResult<Json<UsageResponse>> {
         }
     }
 
+    // The leader's address is empty if there is no leader.
     let has_leader = !leader.is_empty();
     Ok(Json(UsageResponse { index, has_leader, by_datacenter }))
 }

@@ -139,6 +139,7 @@ async fn execute(get: Get, headers: HeaderMap) -> ApiResult<Response> {
 /// Builds the request to execute the query that the path names.
 fn execute_request<'a>(get: &'a Get, headers: &HeaderMap) -> ApiResult<ExecuteRequest<'a>> {
     let name = get.required_tail("query name")?;
+    // A limit of 0 means no limit.
     let limit_text = get.query.get_non_empty("limit").unwrap_or("0");
     let limit = limit_text.parse().map_err(|_| {
         let quoted = quote_truncated(limit_text);
@@ -152,6 +153,8 @@ fn execute_request<'a>(get: &'a Get, headers: &HeaderMap) -> ApiResult<ExecuteRe
         None => Text::default(),
     };
     let datacenter = get.app.api.datacenter().as_str();
+    // `source` is the node or address to sort by. `agent` is this agent's node, which
+    // `?near=_agent` refers to.
     let source = QuerySource {
         datacenter: datacenter.into(),
         node: get.query.get("near").unwrap_or_default().into(),

@@ -85,8 +85,8 @@ impl<'a> TargetGroup<'a> {
             ("service_port", service.port.to_string().into()),
             ("tags", tags.into()),
         ];
-        // Keys such as `a-b` and `a_b` map to the same label, which may appear only once in the
-        // JSON.
+        // Collect the labels in a map, which removes duplicates. Keys such as `a-b` and `a_b`
+        // become the same label, and a label may appear only once in the JSON.
         let mut labels = BTreeMap::from(fixed_labels.map(|(name, value)| (label(name, ""), value)));
         for (prefix, pairs) in [
             ("metadata_", node.meta),

@@ -24,7 +24,8 @@ use crate::read::Get;
 use crate::request_body::{ApiBody, RawBody, read_body};
 use crate::routes::Routes;
 
-/// The default lock-delay of a session.
+/// The default lock-delay of a session: the time for which its keys cannot be locked again after
+/// the session has been invalidated.
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
 /// A numeric lock-delay below this value is in seconds; otherwise it is in nanoseconds.
 const SECONDS_THRESHOLD: u64 = 1_000;
@@ -94,10 +95,12 @@ fn service_check(field: &mut Field<'_>) -> Option<ServiceCheck<'static>> {
     })
 }
 
+/// Reads `LockDelay`. The outer `None` means that the value is invalid. The inner `Option` lets
+/// `get_with` return `None` for a missing field, rather than a delay of zero.
 #[expect(clippy::option_option, reason = "every field reader returns the outer Option")]
 fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
-    // As in Consul, a small number means seconds, because a lock-delay of less than a microsecond
-    // would be useless.
+    // As in Consul, a small number means seconds. As nanoseconds, it would be less than a
+    // microsecond, which is useless as a lock-delay.
     if let Value::Number(number) = &field.node.value
         && let Some(seconds) = number.as_u64()
         && seconds < SECONDS_THRESHOLD
@@ -113,8 +116,8 @@ fn read_session(call: &Call, bytes: &[u8]) -> ApiResult<SessionBody> {
     let is_empty = bytes.trim_ascii().is_empty();
     let mut body = document::json::parse_body(if is_empty { b"{}" } else { bytes })?;
 
-    // `SessionBody::READER` treats `null` as a missing field, which would bring back the default
-    // `serfHealth` check.
+    // Replace `null` with `[]` before decoding. `SessionBody::READER` treats `null` as a missing
+    // field, which would bring back the default `serfHealth` check.
     if let Value::Object(entries) = &mut body.value {
         for entry in entries.iter_mut().filter(|entry| entry.node.value == Value::Null) {
             if matches!(&*entry.key.to_ascii_lowercase(), "checks" | "nodechecks") {
@@ -158,7 +161,8 @@ async fn create(call: Call, RawBody(body): RawBody) -> ApiResult<Json<serde_json
     Ok(Json(json!({"ID": id})))
 }
 
-/// Returns the name of a healthy server in a remote datacenter, where this agent's node is unknown.
+/// Returns the name of a healthy server in a remote datacenter. That server is the default node for
+/// a session there, because the remote catalog does not have this agent's node.
 async fn healthy_server(app: &SharedApp, context: &RequestContext) -> ApiResult<String> {
     let request = ServiceRequest {
         service_name: SERVERS_SERVICE.into(),

@@ -91,6 +91,7 @@ async fn transact(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
     };
 
     // The reply is still encoded, so estimate its row count from its size.
+    // The limiter uses the row count to decide whether the response is large.
     let rows = reply.0.len().div_ceil(TYPICAL_ROW_BYTES);
     // The transaction has already run. The encode limiter may reject the response if too many large
     // responses are being encoded. The error must then say that the transaction ran, or the client
@@ -149,6 +150,7 @@ fn read_only_response(reply: &TxnReply<'_>) -> ApiResult<Response> {
         consistency_level: "",
     })?;
     let mut response = json::body_response(body);
+    // The reply has a Go duration, which is a signed number of nanoseconds.
     let last_contact = Duration::from_nanos(reply.last_contact.unsigned_abs());
     reply::set_freshness_headers(response.headers_mut(), reply.known_leader, last_contact);
     Ok(response)

@@ -30,7 +30,7 @@ use crate::json::Json;
 use crate::request_body::{ApiBody, RawBody};
 use crate::routes::Routes;
 
-const POST: &str = "OPTIONS,POST";
+const POST_METHODS: &str = "OPTIONS,POST";
 /// Maximum number of items in a request to `/v1/internal/acl/authorize`.
 const MAX_AUTHORIZE_ITEMS: usize = 64;
 
@@ -38,15 +38,15 @@ const MAX_AUTHORIZE_ITEMS: usize = 64;
 pub(crate) fn routes(routes: Routes) -> Routes {
     objects::routes(routes)
         .write("/v1/acl/bootstrap", bootstrap)
-        .methods("/v1/acl/login", post(login), POST)
-        .methods("/v1/acl/logout", post(logout), POST)
+        .methods("/v1/acl/login", post(login), POST_METHODS)
+        .methods("/v1/acl/logout", post(logout), POST_METHODS)
         .read("/v1/acl/replication", replication)
         .read("/v1/acl/explain", explain)
         .methods("/v1/acl/dry-run", get(findings).delete(reset_findings), "OPTIONS,GET,DELETE")
         .read("/v1/acl/templated-policies", templates)
         .read_prefix("/v1/acl/templated-policy/name/", template)
-        .methods_prefix("/v1/acl/templated-policy/preview/", post(preview), POST)
-        .methods("/v1/internal/acl/authorize", post(authorize), POST)
+        .methods_prefix("/v1/acl/templated-policy/preview/", post(preview), POST_METHODS)
+        .methods("/v1/internal/acl/authorize", post(authorize), POST_METHODS)
         .write_prefix("/v1/agent/token/", set_agent_token)
 }
 

@@ -125,7 +125,8 @@ async fn token(mut get: Get) -> ApiResult<Response> {
     }
 
     let (token, meta) = read_one::<Token>(&get, &request).await?;
-    // Only the first read may block.
+    // Only the read of the token may block. Clear the index, so that the reads of its roles and
+    // policies return at once.
     get.context.index = None;
     let role_ids = token.roles.iter().map(|link| link.id.clone()).collect();
     let roles = read_batch::<Role>(&get, role_ids).await?;
@@ -144,7 +145,8 @@ async fn token(mut get: Get) -> ApiResult<Response> {
         down_policy: api.access().config.down_policy.to_string(),
         agent: get.app.local.node_name().as_str().to_owned(),
     };
-    // This response has its keys sorted at every level, which the conversion does.
+    // The keys of this response must be sorted at every level. Converting it to a `Value` sorts
+    // them.
     let sorted = serde_json::to_value(expanded)?;
     Ok(get.with_read_headers(Json(sorted).into_response(), meta))
 }
@@ -263,6 +265,9 @@ async fn binding_rule(get: Get) -> ApiResult<Response> {
     serve_by_id::<BindingRule>(&get).await
 }
 
+// The generic handlers `set` and `delete` serve several operations each. The comments above them
+// describe those operations for the generated API reference.
+
 // `PUT /v1/acl/token?dc`: Creates a token.
 // Body: `TokenBody`.
 // Answer: `Token`.
@@ -307,7 +312,8 @@ async fn set<T: Methods>(
     let kind = T::KIND;
     let is_creation = call.tail.is_empty();
     if is_creation {
-        // A token may bring its own accessor ID, and an auth method's ID is its name.
+        // The server normally generates the ID. But a client may choose a token's accessor ID, and
+        // an auth method's ID is its name.
         let may_have_id = matches!(kind, Kind::Token | Kind::AuthMethod);
         if !object.id().is_empty() && !may_have_id {
             return Err(ApiError::bad_request(format!(
@@ -322,6 +328,8 @@ async fn set<T: Methods>(
         )));
     }
 
+    // A new token may already have an accessor ID, so the server needs this flag to tell its
+    // creation from an update.
     let is_new = is_creation && kind == Kind::Token;
     write(&call, Set { object, is_new }).await.map(Json)
 }
@@ -392,6 +400,8 @@ fn missing_object_error(kind: Kind) -> ApiError {
     }
 }
 
+/// Reads the objects with these IDs, and omits those that do not exist. The `false` in `ReadBatch`
+/// selects the method for any objects, rather than for those of the caller's own token.
 async fn read_batch<T: Methods>(get: &Get, ids: Vec<String>) -> ApiResult<Vec<T>> {
     let result = get.read::<ReadBatch<T, false>>(&ObjectRequest::for_ids(T::KIND, ids)).await?;
     let collect = |rows: RowIter<'_, ReadBatch<T, false>>| rows.collect();

@@ -31,7 +31,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// Answer: list of object.
 async fn diagnosis(LocalCall(call): LocalCall) -> ApiResult<Json<serde_json::Value>> {
-    // The findings name members.
+    // The findings mention other members by name, so the caller must be able to read all nodes.
     call.authorize(&[Resource::Operator.read(""), Resource::Node.read_all()]).await?;
     Ok(Json(call.app.control.diagnose(call.context).await))
 }

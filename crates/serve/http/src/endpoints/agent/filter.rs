@@ -16,16 +16,16 @@ pub(crate) fn parse_filter(query: &Query, rows: RowKind) -> Result<Option<Filter
     Ok(Some(Filter::parse(text, rows)?))
 }
 
-/// Builds a response by calling `write`, which runs on a separate thread if the filter is expensive
-/// to evaluate.
+/// Calls `build_response` with the filter. The call runs on a separate thread if the filter is
+/// expensive to evaluate.
 pub(crate) async fn respond_filtered(
     app: &SharedApp,
     filter: Option<Filter>,
-    write: impl FnOnce(Option<&Filter>) -> Response + Send + 'static,
+    build_response: impl FnOnce(Option<&Filter>) -> Response + Send + 'static,
 ) -> ApiResult<Response> {
     if filter.as_ref().is_some_and(Filter::is_expensive) {
-        let respond = move || write(filter.as_ref());
+        let respond = move || build_response(filter.as_ref());
         return Ok(app.encode_limiter.run(respond).await?);
     }
-    Ok(write(filter.as_ref()))
+    Ok(build_response(filter.as_ref()))
 }

@@ -35,6 +35,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 #[serde(rename_all = "PascalCase")]
 struct ServiceHealth<'a> {
     aggregated_status: &'static str,
+    /// `None`, like `checks`, if the instance was not found.
     service: Option<AgentService<'a>>,
     checks: Option<Vec<AgentCheck<'a>>>,
 }
@@ -42,8 +43,8 @@ struct ServiceHealth<'a> {
 impl<'a> ServiceHealth<'a> {
     fn new(app: &'a App, state: &'a LocalState, service: &'a Service, viewer: &Viewer) -> Self {
         let node = app.local.node_name().as_str();
-        // The node's checks count towards the status, but permission to read the service does not
-        // cover their output.
+        // The node's checks count towards the status. But they are listed only if the caller may
+        // read the node, because permission to read the service does not cover their output.
         let checks = state
             .checks_affecting(&service.id)
             .into_iter()
@@ -79,6 +80,7 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
 
     let state = app.local.state();
     let registered = id.parse().ok().and_then(|id| state.service(&id).cloned());
+    // A service that the caller may not read gets the same 404 as a missing one.
     let needed = registered.as_ref().map(|service| Resource::Service.read(service.name.as_str()));
     let permissions = call.authorize_entry(needed, Access::Read).await?;
     if let Some(service) = &registered
@@ -118,7 +120,8 @@ async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
 
     let viewer = Viewer::new(call.authorize(&[Resource::Service.read(name)]).await?);
     let state = app.local.state();
-    // The instances may spell the name differently from the request.
+    // Names match regardless of case, so an instance may spell the name differently from the
+    // request. The caller must also be allowed to read that spelling.
     let instances: Vec<_> = state
         .services()
         .filter(|service| service.name.as_str().eq_ignore_ascii_case(name))

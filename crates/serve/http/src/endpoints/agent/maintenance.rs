@@ -46,6 +46,8 @@ async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
         Ok(()) => {}
         Err(ChangeError::Persist(error)) => return Err(error.into()),
     }
+    // Repeating a request changes nothing locally and so causes no sync. If the servers have
+    // refused the change, send it again, and report an error if they still refuse it.
     let check = NODE_MAINTENANCE.parse().expect("it is a valid check ID");
     Ok(local.resend_check_if_refused(&check).await?)
 }
@@ -91,7 +93,8 @@ async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
 
     let reason = enable.then_some(DRAIN_REASON);
     let check = set_maintenance(&call, id, ServiceMaintenance::Drain, reason).await?;
-    // Maintenance that an operator has enabled outlasts the drain.
+    // Decide whether the servers must confirm that the check is present or that it is absent. The
+    // check remains after a drain has ended if an operator has also enabled maintenance.
     let is_present = enable || app.local.state().check(&check).is_some();
 
     // The caller may lack the permission to read the node, which the agent's own token has.
@@ -133,6 +136,8 @@ async fn set_maintenance(
         ChangeError::Persist(error) => error.into(),
     })?;
 
+    // In the catalog, a drain has the same check ID as manual maintenance, so `kind` does not
+    // matter.
     let check =
         ServiceMaintenance::Manual.check_id(&service).expect("the check ID was just validated");
     local.resend_check_if_refused(&check).await?;

@@ -85,8 +85,9 @@ async fn join(LocalCall(call): LocalCall) -> ApiResult<()> {
     } else {
         &membership.lan
     };
-    // With `true`, the pool ignores user events that were broadcast before this agent joined.
-    match pool.join(&[address], true).await {
+    // The pool must ignore the user events that were broadcast before this agent joined.
+    let ignore_old_events = true;
+    match pool.join(&[address], ignore_old_events).await {
         JoinOutcome { reached: 0, failed } => Err(join_error(&failed)),
         // A name may resolve to several addresses. Reaching one of them is enough.
         JoinOutcome { .. } => Ok(()),
@@ -145,12 +146,14 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
     };
 
     if is_responding(pool, node).await {
-        // Consul succeeds here too: the member refutes that it has left, and stays in the pool.
+        // This is not an error. In Consul the request succeeds too, but the member then refutes
+        // that it has left, and stays in the pool.
         let text = format!(
             "{node} is alive, so nothing was changed: run `herald leave` there, or stop it first"
         );
         return Ok(text.into_response());
     }
+    // The catalog may still have a member that failed before this agent joined the LAN pool.
     let is_known = knows_member(pool, node) || (!targets_wan && has_agent_in_catalog(&call).await);
     if !is_known {
         return Err(unknown_member(node));
@@ -159,7 +162,7 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let to_api_error = |error: PoolError| ApiError::internal(error.to_string());
     pool.force_leave(node, prune).await.map_err(to_api_error)?;
 
-    // Members of the WAN pool are named `node.datacenter`.
+    // A server also marks the member in the WAN pool, whose members are named `node.datacenter`.
     let wan_name = format!("{node}.{}", app.control.description().datacenter);
     if let Some(wan) = &membership.wan
         && !targets_wan
@@ -182,26 +185,29 @@ async fn is_responding(pool: &Pool, name: &str) -> bool {
     pool.responds_to_ping(member).await
 }
 
-/// Returns whether `name` is a member, or was one. An agent does not list the members that failed
-/// before it joined.
+/// Returns whether `name` is a member of `pool`, or was one. The pool may not know a member that
+/// failed before this agent joined.
 fn knows_member(pool: &Pool, name: &str) -> bool {
     pool.members().iter().any(|member| member.name == name) || pool.was_member(name)
 }
 
-/// Returns whether the catalog has an agent's node with the name in the request's path.
+/// Returns whether the catalog has a node with the name in the request's path, and that node runs
+/// an agent (unlike an external node).
 async fn has_agent_in_catalog(call: &Call) -> bool {
     let Ok(name) = call.tail.parse() else {
         return false;
     };
     let api = &call.app.api;
-    // The token of either the caller or the agent may allow it to read the node.
+    // Try the caller's token and then the agent's, since either may be allowed to read the node.
     for token in [call.context.token.clone(), api.access().tokens.get(TokenKind::Agent)] {
-        // The cluster may have no leader, or this agent no server, when members are removed.
+        // Members are often removed during an outage. So the read is stale, in case there is no
+        // leader, and has a timeout, in case this agent reaches no server.
         let context =
             RequestContext { consistency: Consistency::Stale, ..RequestContext::with_token(token) };
         if let Ok(Ok(state)) = timeout(CATALOG_TIMEOUT, api.fetch_own_node(&context, &name)).await
             && let Some(entry) = state.catalog.node(&name)
         {
+            // Only the node of an agent has a `serfHealth` check.
             let has_agent = entry.node_checks().any(|stored| stored.check.is_serf_health());
             // Names are case-sensitive in gossip, unlike in the catalog.
             return has_agent && entry.node.name.as_str() == call.tail;

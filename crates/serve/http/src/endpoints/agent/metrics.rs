@@ -170,10 +170,10 @@ impl Summary {
 }
 
 impl SampleSum {
-    /// Summarises a counter over `seconds` of uptime. Each increment is treated as one observation
+    /// Summarises a counter over `uptime_seconds`. Each increment is treated as one observation
     /// with the value 1. For a counter whose name ends in `_seconds`, the number of observations is
     /// unknown.
-    fn from_counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
+    fn from_counter(family: &Family, sample: &Sample, uptime_seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");
         let events = if counts_events { sample.value } else { 0.0 };
         // Once there is an observation, the minimum, maximum and mean are all 1.
@@ -181,7 +181,7 @@ impl SampleSum {
         Self {
             name: family.name.clone(),
             count: to_count(events),
-            rate: sample.value / seconds,
+            rate: sample.value / uptime_seconds,
             sum: sample.value,
             min: event_value,
             max: event_value,
@@ -192,7 +192,7 @@ impl SampleSum {
     }
 
     /// Summarises a histogram, with one entry per label set.
-    fn from_histogram(family: &Family, seconds: f64) -> Vec<Self> {
+    fn from_histogram(family: &Family, uptime_seconds: f64) -> Vec<Self> {
         let mut summaries = Vec::new();
         // Each label set has one `_sum`, one `_count` and several `_bucket` samples.
         for sum in samples_with_suffix(family, "_sum") {
@@ -205,7 +205,7 @@ impl SampleSum {
             summaries.push(Self {
                 name: family.name.clone(),
                 count: to_count(count),
-                rate: sum.value / seconds,
+                rate: sum.value / uptime_seconds,
                 sum: sum.value,
                 min,
                 max,
@@ -225,8 +225,8 @@ fn samples_with_suffix<'a>(
     family.samples.iter().filter(move |sample| sample.suffix == suffix)
 }
 
-/// Returns whether `bucket` belongs to the histogram with these labels, ignoring its extra `le`
-/// label.
+/// Returns whether `bucket` belongs to the histogram with these labels. A bucket has one more
+/// label, `le` (less than or equal), which is its upper bound and is ignored here.
 fn is_bucket_of(bucket: &Sample, labels: &[(String, String)]) -> bool {
     let other_labels = bucket.labels.iter().filter(|(name, _)| name != "le");
     other_labels.eq(labels)
@@ -239,7 +239,7 @@ struct Bounds {
 }
 
 /// Returns lower and upper bounds for `count` non-negative values that add up to `sum`. The buckets
-/// are cumulative.
+/// are in ascending order and cumulative: each has the number of values at or below its bound.
 fn value_bounds<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> Bounds {
     // With at most one value, the sum is both the minimum and the maximum.
     if count <= 1.0 {

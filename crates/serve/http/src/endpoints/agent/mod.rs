@@ -228,6 +228,7 @@ async fn service(call: Call) -> ApiResult<Response> {
     let known_hash = call.query.get_non_empty("hash");
     // The deadline is computed only once, so that changes to other services do not extend the wait.
     let deadline = clock::now() + app.api.wait_time(&call.context);
+    // The guard counts this request in the gauge of blocking queries until the function returns.
     let _blocked =
         known_hash.is_some().then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
 
@@ -250,6 +251,7 @@ async fn service(call: Call) -> ApiResult<Response> {
         let mut response = AgentService::new(service, &app.control.description().datacenter);
         // Local services have no Raft index, so blocking queries compare a hash of the content.
         let hash = content_hash(&response)?;
+        // The caller already has this content, so wait for a change of any local service.
         if known_hash == Some(&hash) {
             let stopped = app.stopping.cancelled();
             let next = tokio::time::timeout_at(deadline, changed.changed());
@@ -300,13 +302,14 @@ async fn apply_service_registration(call: &Call, body: ServiceBody) -> ApiResult
 
     call.catch_up_for_change().await?;
     call.authorize(&[Resource::Service.write(definition.service.name.as_str())]).await?;
-    // The registration may replace another service, or take over the ID of another's check.
-    // The registration itself rejects an invalid ID.
+    // The registration may replace another service, or take over the ID of another service's check.
+    // An invalid check ID is ignored here, because `register_service` rejects it below.
     let checks = definition.check_ids().unwrap_or_default();
     call.authorize_replacing(Some(&definition.service.id), &checks).await?;
 
     // Existing checks are replaced only if the parameter is true or has no value.
     let replace_checks = call.query.flag("replace-existing-checks").unwrap_or(false);
+    // Store only a token that the request itself carries, never the agent's default token.
     definition.token = call.own_token.clone();
     call.app.local.register_service(definition, replace_checks).await?;
     Ok(())
@@ -367,11 +370,13 @@ async fn apply_check_registration(call: &Call, body: CheckBody) -> ApiResult<()>
     } else {
         call.authorize_node().await?;
     }
-    // The registration may replace a check that has another owner. The ID defaults to the name.
+    // The registration may replace a check that belongs to another service or to the node. The
+    // check's ID defaults to its name.
     if let Some(id) = definition.id.clone().or_else(|| definition.name.parse().ok()) {
         call.authorize_replacing(None, &[id]).await?;
     }
 
+    // Store only a token that the request itself carries, never the agent's default token.
     definition.token = call.own_token.clone();
     let local = call.local_as_caller();
     local.register_check(definition).await?;
@@ -401,7 +406,8 @@ async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
 
 impl From<SyncRefused> for ApiError {
     fn from(error: SyncRefused) -> Self {
-        // The agent has applied the change, whereas a 403 would mean that nothing has changed.
+        // The servers have refused the change, but this agent has applied it. So the status is 500,
+        // because a 403 would mean that nothing has changed.
         Self::internal(error.to_string())
     }
 }

@@ -27,7 +27,7 @@ const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=ut
 
 /// Maximum concurrent log subscribers per client address.
 pub(crate) const MAX_SUBSCRIBERS_PER_ADDRESS: usize = 8;
-/// The same for all addresses together. It includes the streams of DNS answers.
+/// Maximum concurrent log subscribers in total. Both limits also count the streams of DNS answers.
 pub(crate) const MAX_SUBSCRIBERS: usize = 32;
 
 /// Adds this group's routes.
@@ -144,7 +144,8 @@ impl HttpBody for LogStream {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        // Poll this first, or a reader who always has lines waiting would outlast its token.
+        // Poll `end` before the lines. Otherwise a reader that always has lines waiting would keep
+        // receiving them after its token was revoked.
         let Some(end) = &mut self.end else {
             return Poll::Ready(None);
         };
@@ -160,6 +161,7 @@ impl HttpBody for LogStream {
         match (self.lines)(context) {
             Poll::Ready(Some(lines)) => Poll::Ready(Some(Ok(Frame::data(lines)))),
             Poll::Pending if ended.is_pending() => Poll::Pending,
+            // The log has ended, or the agent is stopping and no lines are waiting.
             Poll::Ready(None) | Poll::Pending => Poll::Ready(None),
         }
     }

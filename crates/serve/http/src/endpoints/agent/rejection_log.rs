@@ -18,7 +18,7 @@ use crate::request_body::{ApiBody, RawBody, decode_body_with_unknown};
 /// Maximum number of characters logged from a rejection reason.
 const MAX_REASON_CHARS: usize = 300;
 
-/// The client's address, for logging.
+/// The client's address, for logging. It is `None` for a request from within this process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caller(pub(crate) Option<ClientAddr>);
 
@@ -35,6 +35,7 @@ impl fmt::Display for Caller {
 /// the requests are about.
 #[derive(Debug)]
 pub(crate) struct RejectionLog {
+    /// The origin of the times that are passed to the two throttles below.
     created_at: Instant,
     rejections: Mutex<OncePerMinute>,
     /// Warnings about unknown fields are throttled more strictly than rejections, because a client
@@ -161,6 +162,7 @@ mod tests {
         assert!(log.should_log_unknown_field("web", "Bogus"));
         assert!(log.should_log_rejection("web"));
 
+        // One second short of an hour.
         tokio::time::advance(Duration::from_secs(3_599)).await;
         assert!(!log.should_log_unknown_field("web", "Bogus"));
         assert!(log.should_log_unknown_field("web", "Other"));

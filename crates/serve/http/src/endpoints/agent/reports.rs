@@ -74,7 +74,8 @@ async fn report(call: &Call, report: CheckResult) -> ApiResult<()> {
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
-    // A TTL must not run out merely because there is no leader.
+    // Catching up fails without a leader. A passing report skips that step, because a TTL must not
+    // run out merely because there is no leader.
     if report.status != Status::Passing {
         call.catch_up_for_change().await?;
     }

@@ -26,6 +26,7 @@ pub(crate) struct AgentCheck<'a> {
     #[serde(rename = "Type")]
     check_type: &'static str,
     #[serde(flatten)]
+    /// `None` omits both fields, as `/v1/agent/health` does.
     schedule: Option<Schedule>,
     exposed_port: u16,
     definition: Definition,
@@ -41,7 +42,8 @@ struct Schedule {
     timeout: String,
 }
 
-/// A check's `Definition` field, which never reveals the real definition.
+/// A check's `Definition` field. It is always one of two placeholders, and never reveals the real
+/// definition.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 enum Definition {
@@ -59,6 +61,7 @@ struct ZeroDefinition {
     deregister_critical_service_after: ZeroDuration,
     #[serde(rename = "HTTP")]
     http: &'static str,
+    /// Always `null`.
     header: Option<()>,
     method: &'static str,
     body: &'static str,
@@ -74,6 +77,7 @@ struct ZeroDefinition {
     grpc_use_tls: bool,
 }
 
+/// A duration that is always serialized as `"0s"`.
 #[derive(Debug, Default, Serialize)]
 enum ZeroDuration {
     #[default]

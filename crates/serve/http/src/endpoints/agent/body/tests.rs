@@ -74,6 +74,7 @@ fn python_consul_sends_lowercase_keys() {
     )
     .unwrap();
     assert!(definition.service.enable_tag_override);
+    // The arguments are the passing and the warning weight.
     assert_eq!(definition.service.weights, Weights::validated(3, 1).unwrap());
     // Checks from the `checks` list come before the single `check`.
     let [ttl, http] = &definition.checks[..] else {
@@ -142,6 +143,7 @@ fn service_accepts_fields_of_newer_consul_versions() {
 
     let other_fields =
         r#""Namespace":"default","Partition":"","SocketPath":"/x","Locality":{"Region":"r"}"#;
+    // These fields are accepted. The body has no `Port`, which defaults to 0.
     assert_eq!(port(other_fields), 0);
     let error = rejection(register(r#""Partition":"other""#));
     assert!(error.starts_with("400 ") && error.contains("Partition"), "{error}");
@@ -262,6 +264,7 @@ fn undecodable_bodies_are_rejected() {
 
 #[test]
 fn invalid_services_are_rejected() {
+    // One byte more than a DNS label may have.
     let label = "x".repeat(64);
     assert_rejected(&[
         ("{}", "Missing service name"),
@@ -350,6 +353,7 @@ fn http_check_without_scheme_is_rejected_with_suggestion() {
         let text = "Invalid check: HTTP must begin with http:// or https://, as in";
         assert_rejected(&[(&body(url), &format!("{text} \"{suggestion}\""))]);
     }
+    // A bare path refers to the service's own address and port, and leading spaces are ignored.
     for url in ["http://a", "HTTPS://a/b", "/health", " http://a/"] {
         assert!(service(&body(url)).is_ok(), "{url}");
     }
