@@ -31,9 +31,9 @@ pub(crate) struct App {
     pub(crate) local: Local,
     /// Control of the running agent.
     pub(crate) control: Arc<dyn Control>,
-    /// Explains DNS answers.
+    /// Explains DNS answers. `None` if DNS is disabled.
     pub(crate) explainer: Option<Explainer>,
-    /// This agent's gossip pools.
+    /// This agent's gossip pools. `None` if the API runs without gossip.
     pub(crate) membership: Option<Membership>,
     /// User events received by this agent.
     pub(crate) events: Events,
@@ -47,14 +47,16 @@ pub(crate) struct App {
     pub(crate) body_limits: BodyLimits,
     /// Memory budget shared by all request bodies.
     pub(crate) body_budget: BodyBudget,
-    /// Limits the number of `/v1/agent/monitor` streams per client address.
+    /// Limits the number of log streams (`/v1/agent/monitor` and `/v1/agent/dns/queries`), in total
+    /// and per client address.
     pub(crate) log_subscribers: Arc<ConnectionLimiter>,
     /// Limits how many large responses are encoded at once, since each takes a thread and much
     /// memory.
     pub(crate) encode_limiter: EncodeLimiter,
     /// The encoded responses that callers share.
     pub(crate) responses: ResponseCache<EncodedResponse>,
-    /// The size of the last large list of keys, as a hint for the next.
+    /// The size of the last large JSON list of KV entries. It is used to size the buffer for the
+    /// next such list.
     pub(crate) key_list_bytes: AtomicUsize,
     /// Rate-limited log of rejected registrations and check updates.
     pub(crate) rejection_log: rejection_log::RejectionLog,
@@ -70,7 +72,8 @@ impl App {
     pub(crate) fn body_limits_for(&self, uri: &Uri) -> BodyLimits {
         let limits = self.api.limits();
         let max_bytes = match uri.path() {
-            // This body is streamed, and the leader limits what it may expand to.
+            // A snapshot is streamed rather than held in memory, so it needs no limit here. The
+            // leader limits its uncompressed size.
             "/v1/snapshot" => usize::MAX,
             "/v1/txn" => limits.max_txn_bytes,
             path if path.starts_with(KV_PREFIX) => limits.max_value_bytes,

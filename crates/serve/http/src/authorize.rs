@@ -18,7 +18,8 @@ use crate::extract::{Call, own_token, token_context};
 use crate::query::Query;
 
 impl Call {
-    /// Returns the caller's permissions, provided that they include all of `needed`.
+    /// Returns the caller's permissions, provided that they include all of `needed`. With an empty
+    /// `needed`, this only resolves the caller's token.
     ///
     /// # Errors
     /// 403: the token does not exist, or lacks a permission.
@@ -26,7 +27,8 @@ impl Call {
         Ok(self.app.api.authorize(&self.context, needed).await?)
     }
 
-    /// Returns the handle through which to change this agent's services and checks for the caller.
+    /// Returns a handle to this agent's services and checks. Changes that are made through the
+    /// handle are synced to the catalog with the caller's token.
     pub(crate) fn local_as_caller(&self) -> Local {
         self.app.local.on_behalf_of(self.context.token.clone())
     }
@@ -42,8 +44,10 @@ impl Call {
         self.authorize(&[Resource::Agent.access(access, node)]).await.map(drop)
     }
 
-    /// Makes a server catch up with its leader, so that a deleted token cannot change its services.
-    /// The agent would go on to sync such a change with other tokens.
+    /// On a server, waits until the state has caught up with the leader's. Call this before
+    /// authorizing a change to a local service or check. Otherwise a server that lags could accept
+    /// a token that has been deleted, and would then sync the change to the catalog with another
+    /// token.
     ///
     /// # Errors
     /// 403: the token does not exist. 500: this server has ACLs and reaches no leader.
@@ -73,8 +77,10 @@ impl Call {
         Ok(self.authorize_entry(needed, Access::Write).await?.is_some())
     }
 
-    /// Requires write permission on the local service and checks that a registration would replace.
-    /// A hidden entry cannot be treated as missing here, but the error does not name its owner.
+    /// Requires write permission on the existing entries (a local `service` and local `checks`)
+    /// that a registration would replace. An entry that is hidden from the caller cannot be treated
+    /// as missing here, because the registration would overwrite it. The caller gets a 403, which
+    /// does not name the service that the entry belongs to.
     pub(crate) async fn authorize_replacing(
         &self,
         service: Option<&ServiceId>,
@@ -91,10 +97,11 @@ impl Call {
         self.authorize(&needed).await.map(drop)
     }
 
-    /// Authorizes `access` to a local service or check that the request names by its ID.
+    /// Authorizes `access` to an entry: a local service or check that the request names by its ID.
     /// `needed` is the required permission, or `None` if there is no such entry.
     ///
-    /// Returns `None` both for a missing entry and for one that the caller may not read.
+    /// Returns the caller's permissions if the access is allowed. Returns `None` both for a missing
+    /// entry and for an entry that the caller may not read.
     ///
     /// # Errors
     /// 403: the caller lacks `needed` for an entry that it may read, or may read no entry at all.
@@ -108,7 +115,8 @@ impl Call {
                 Ok(permissions) => return Ok(Some(permissions)),
                 Err(refusal) => refusal,
             };
-            // The denial reveals that the entry exists, so only a caller that may read it gets it.
+            // The refusal reveals that the entry exists, so it is returned only to a caller that
+            // may read the entry.
             let permissions = self.authorize(&[]).await?;
             if permissions.would_allow(needed.resource.read(needed.name)) {
                 return Err(refusal);
@@ -120,6 +128,8 @@ impl Call {
         let permissions = self.authorize(&[]).await?;
         let read_node = Resource::Node.read(self.app.local.node_name().as_str());
         if !permissions.reads_any(Resource::Service) && !permissions.would_allow(read_node) {
+            // This call is made for its 403. `stored` keeps the placeholder name out of the
+            // message.
             self.authorize(&[Resource::Service.access(access, "").stored()]).await?;
         }
         Ok(None)
@@ -129,7 +139,8 @@ impl Call {
         Resource::Node.write(self.app.local.node_name().as_str())
     }
 
-    /// Returns the permission to change the local check `id`, if there is one.
+    /// Returns the permission that is needed to change the local check `id`, or `None` if there is
+    /// no such check.
     fn check_permission<'a>(
         &'a self,
         state: &'a LocalState,
@@ -147,9 +158,11 @@ impl Call {
     }
 }
 
-/// Returns the permission to change the local service `id`, if there is one.
+/// Returns the permission that is needed to change the local service `id`, or `None` if there is no
+/// such service.
 fn service_permission<'a>(state: &'a LocalState, id: &ServiceId) -> Option<Permission<'a>> {
     let service = state.service(id)?;
+    // `stored` keeps the service's name out of a refusal, unless the caller may read the service.
     Some(Resource::Service.write(service.name.as_str()).stored())
 }
 
@@ -175,11 +188,14 @@ pub(crate) async fn has_valid_token(api: &Api, uri: &Uri, headers: &HeaderMap) -
     let Ok(permissions) = api.authorize(&context, &[]).await else {
         return false;
     };
+    // Without ACLs, any token is accepted and has no accessor ID. Such a token proves nothing.
     permissions.accessor.is_some() && !permissions.is_anonymous()
 }
 
-/// What the audit log records of a request before it is handled.
+/// The parts of an audit log entry that are collected before the request is handled.
 pub(crate) struct AuditedRequest {
+    /// The accessor ID of the caller's token. `None` if ACLs are disabled, or if the token could
+    /// not be resolved.
     accessor: Option<Arc<str>>,
     client: Option<ClientAddr>,
     method: String,
@@ -187,7 +203,8 @@ pub(crate) struct AuditedRequest {
 }
 
 impl AuditedRequest {
-    /// Starts the entry of a request, unless there is no audit log or the request only reads.
+    /// Starts the audit log entry for a request. Returns `None` if there is no audit log, or if the
+    /// request only reads.
     pub(crate) fn start<'a>(
         app: &'a App,
         request: &Request,
@@ -202,7 +219,7 @@ impl AuditedRequest {
         let path = without_token_id(request.uri().path());
         let client = request.extensions().get().copied();
         Some(async move {
-            // Resolve the token now, because the request may delete it.
+            // Resolve the token before the handler runs, because the request may delete that token.
             let accessor = match app.api.authorize(&context, &[]).await {
                 Ok(permissions) => permissions.accessor.clone(),
                 Err(_) => None,

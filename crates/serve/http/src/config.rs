@@ -102,7 +102,9 @@ keys! {
     }
 }
 
+/// The default of `max_connections`.
 pub(crate) const MAX_CONNECTIONS: usize = 16_384;
+/// The range to which a configured timeout is clamped: from one millisecond to one day.
 const TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(1)..=Duration::from_secs(86_400);
 

@@ -57,7 +57,7 @@ pub struct LeaveError {
 /// received its response.
 pub type LeaveFuture = Pin<Box<dyn Future<Output = Result<(), LeaveError>> + Send>>;
 
-/// The findings of a diagnosis in progress, as JSON.
+/// A diagnosis in progress. It resolves to the list of findings, as JSON.
 pub type DiagnosisFuture = Pin<Box<dyn Future<Output = serde_json::Value> + Send>>;
 
 /// Queries and controls the running agent.
@@ -87,8 +87,8 @@ pub trait Control: Send + Sync + 'static {
     /// Returns the statistics for `herald info`, keyed by group and then by name.
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>>;
 
-    /// Checks this agent, its host and its connections. `context` has the token with which to query the
-    /// servers.
+    /// Checks this agent, its host and its connections. The request context carries the token with
+    /// which the servers are queried.
     fn diagnose(&self, _context: RequestContext) -> DiagnosisFuture {
         Box::pin(std::future::ready(serde_json::json!([])))
     }

@@ -15,7 +15,8 @@ use herald_types::Consistency;
 use crate::presentation::Presentation;
 use crate::query::Query;
 
-/// The parameters that decide when and for whom a read is answered, but not with which rows.
+/// The query parameters that are left out of a cache key. They decide when a read is answered and
+/// on whose behalf, but they do not select rows.
 const CALLER_PARAMETERS: [&str; 5] = ["index", "wait", "token", "stale", "consistent"];
 /// The capacity that a cache key reserves for the query parameters.
 const TYPICAL_QUERY_BYTES: usize = 64;
@@ -26,6 +27,7 @@ const KEY_PART_END: u8 = 0xff;
 #[derive(Debug)]
 pub(crate) struct EncodedResponse {
     pub(crate) status: StatusCode,
+    /// The headers that are the same for every caller.
     pub(crate) headers: HeaderMap,
     /// All headers of the first caller's response. Most callers get the same headers, and copying a
     /// whole map takes a third of the time of building one.
@@ -45,9 +47,9 @@ pub(crate) struct CallerHeaders {
 /// Which of the optional headers of a read are sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeaderOptions {
-    /// `X-Consul-Effective-Consistency`.
+    /// Whether `X-Consul-Effective-Consistency` is sent.
     pub(crate) consistency: bool,
-    /// `X-Consul-Results-Filtered-By-ACLs`.
+    /// Whether `X-Consul-Results-Filtered-By-ACLs` may be sent.
     pub(crate) filtering: bool,
 }
 
@@ -59,13 +61,14 @@ impl EncodedResponse {
         options: HeaderOptions,
     ) -> Self {
         let (mut parts, body) = response.into_parts();
+        // A body that is in memory is ready at the first poll, so there is nothing to await.
         let collected = body.collect().now_or_never().and_then(Result::ok);
         let original = collected.expect("the body is in memory").to_bytes();
 
         let transformed = presentation.transform(&mut parts.headers, original);
         presentation.set_common_headers(&mut parts.headers);
 
-        // Release the spare capacity, which the cache would not count.
+        // Release the buffer's spare capacity, because the cache counts only the length of a body.
         let bytes = Bytes::from(Vec::from(transformed).into_boxed_slice());
         Self {
             status: parts.status,
@@ -86,6 +89,8 @@ impl Cacheable for EncodedResponse {
 /// Returns the cache key that identifies the body of the response to a read.
 pub(crate) fn response_key(path: &str, query: &Query, presentation: Presentation) -> Vec<u8> {
     let mut key = Vec::with_capacity(path.len() + TYPICAL_QUERY_BYTES);
+    // Indentation needs no byte of its own: `?pretty` is among the parameters below, and
+    // development mode is the same for every request.
     key.push(u8::from(presentation.accepts_gzip));
     push_key_part(&mut key, path);
     for (name, value) in query.pairs() {

@@ -20,8 +20,8 @@ pub(crate) type ApiResult<T> = Result<T, ApiError>;
 /// The `Retry-After` value, in seconds.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
-/// A failed request. Each place that creates one documents whether state changed; a rejected
-/// request changes nothing.
+/// A failed request. A request that is rejected with a 4xx status has changed nothing. For other
+/// statuses, the code that creates the error documents whether state changed.
 #[derive(Debug)]
 pub(crate) struct ApiError {
     status: StatusCode,
@@ -69,7 +69,7 @@ impl ApiError {
     }
 
     /// Closes the connection after the response. This is necessary if part of the request is
-    /// unread, because it would be mistaken for the next request.
+    /// unread, because the unread bytes would be mistaken for the next request.
     pub(crate) fn with_connection_close(mut self) -> Self {
         self.close = true;
         self
@@ -150,8 +150,8 @@ impl From<RemoteError> for ApiError {
             RemoteError::RateLimited(_) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after()
             }
-            // Consul agents also return 500 here, since they cannot distinguish client errors from
-            // server errors.
+            // Some of these are the client's fault. They get 500 as in Consul, whose agents cannot
+            // tell from a server's error who is at fault.
             RemoteError::Rejected(_)
             | RemoteError::Full(_)
             | RemoteError::NameTaken(_)
@@ -243,6 +243,7 @@ mod tests {
         let response = error.into_response();
         assert_eq!(response.status().as_u16(), 500);
         let index = response.headers().get("X-Consul-Index");
+        // A failed read reports index 1, because clients treat 0 as "no index".
         assert_eq!(index.unwrap(), "1");
         assert_eq!(status_of(MethodError::NoServers), (500, true));
     }

@@ -32,7 +32,8 @@ pub(crate) struct Call {
     pub(crate) app: SharedApp,
     /// The token, datacenter, consistency and blocking query parameters.
     pub(crate) context: RequestContext,
-    /// The token that the request carries. Without one, `context` has the agent's default token.
+    /// The token that the request itself carries. If this is `None`, `context` has the agent's
+    /// default token instead.
     pub(crate) own_token: Option<TokenSecret>,
     pub(crate) uri: Uri,
     pub(crate) query: Query,
@@ -195,7 +196,8 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 
 /// Returns the value of a header that carries a token.
 fn token_header(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
-    // A header that is not ASCII is a token that does not exist, not the absence of a token.
+    // A value that is not ASCII becomes `?`, which stands for a token that does not exist.
+    // Returning `None` would treat the request as if it had no token.
     Some(headers.get(name)?.to_str().unwrap_or("?"))
 }
 

@@ -26,7 +26,8 @@ pub(crate) const EMPTY_LIST: &[u8] = b"[]";
 const INDENT: &[u8] = b"    ";
 /// Number of three-byte groups that are base64-encoded at a time.
 const BASE64_GROUPS: usize = 64;
-/// Size from which the buffer of a list is grown in one step.
+/// A list counts as large beyond this size. Its buffer is then grown to the expected size in one
+/// step.
 const LARGE_LIST_BYTES: usize = 64 * 1024;
 /// Initial capacity of the buffer for a response.
 const INITIAL_BUFFER_BYTES: usize = 128;
@@ -76,10 +77,11 @@ pub(crate) fn list(items: impl Iterator<Item: Serialize>) -> serde_json::Result<
     Ok(text)
 }
 
-/// Like [`list`], but faster for small records. Each must have a field that is never omitted.
+/// Like [`list`], but faster for small records. Each record must write at least one field.
 ///
-/// `size_hint` holds the size in bytes of the last large list. A watched list is encoded again after
-/// each change, at nearly the same size.
+/// `size_hint` holds the size in bytes of the last large list, and this function updates it. That
+/// size predicts the next, because a list that clients watch is encoded again after each change, at
+/// nearly the same size.
 ///
 /// # Errors
 /// As [`to_vec`].
@@ -98,7 +100,8 @@ pub(crate) fn record_list(
         }
 
         record.write_fields(&mut writer)?;
-        // Each field starts with a comma. That of the first field becomes the opening brace.
+        // Each field is written with a leading comma. Overwrite the first field's comma with the
+        // opening brace.
         writer.text[record_start] = b'{';
         writer.text.extend_from_slice(b"},");
     }
@@ -197,8 +200,8 @@ impl Formatter for HtmlSafeFormatter {
         writer: &mut W,
         fragment: &str,
     ) -> io::Result<()> {
-        // Almost no string needs escaping. The compiler does not vectorise a scan of its own in a crate
-        // that is optimised for size.
+        // Fast path: almost no string needs escaping, and `memchr3` examines many bytes at a time.
+        // An ASCII string cannot contain U+2028 or U+2029.
         if fragment.is_ascii() && memchr::memchr3(b'<', b'>', b'&', fragment.as_bytes()).is_none() {
             return writer.write_all(fragment.as_bytes());
         }
@@ -222,6 +225,7 @@ impl Formatter for HtmlSafeFormatter {
         writer: &mut W,
         bytes: &[u8],
     ) -> io::Result<()> {
+        // Base64 turns each group of three bytes into four characters.
         let mut buffer = [0; 4 * BASE64_GROUPS];
         writer.write_all(b"\"")?;
         // Chunks are a multiple of three bytes, so only the last one gets padding.
@@ -335,11 +339,13 @@ mod tests {
     #[test]
     fn size_hint_follows_large_lists_and_does_not_affect_the_output() {
         let records = |count| std::iter::repeat_with(KeyRecord::default).take(count);
+        // 2,000 records exceed `LARGE_LIST_BYTES`.
         let large = list(records(2_000)).unwrap();
         for start in [0, large.len() / 2, large.len() * 2] {
             let hint = AtomicUsize::new(start);
             assert_eq!(record_list(records(2_000), &hint).unwrap(), large);
             assert_eq!(record_list(records(2), &hint).unwrap(), list(records(2)).unwrap());
+            // The large list has set the hint, and the small list has left it alone.
             assert_eq!(hint.into_inner(), large.len());
         }
     }

@@ -17,12 +17,12 @@
 //! 3. The middleware in `routes` checks the declared body size, parses the query, and rejects
 //!    namespaces and partitions. It also writes the audit log.
 //! 4. A handler in `endpoints` takes validated values from the extractors in `extract`.
-//! 5. A read handler takes a `Get`, which runs the query (possibly blocking), encodes the rows
-//!    unless another caller has, and adds the `X-Consul-*` headers. A write handler takes a `Call` or
-//!    a `LocalCall`, and calls `Api` or `Local`.
-//!    Errors become an `ApiError`.
-//! 6. On the way out, the middleware indents and compresses the body. A large read response is
-//!    charged to `ResponseBudget` until it has been sent.
+//! 5. A read handler takes a `Get`, which runs the query (possibly blocking), encodes the rows as
+//!    JSON, and adds the `X-Consul-*` headers. If another caller has already encoded the same rows,
+//!    that JSON is reused. A write handler takes a `Call` or a `LocalCall`, and calls `Api` or
+//!    `Local`. Errors become an `ApiError`.
+//! 6. On the way out, the middleware indents and compresses the body. A large read response counts
+//!    against a memory limit, the `ResponseBudget`, until it has been sent.
 //!
 //! # Adding an endpoint
 //!
@@ -36,8 +36,8 @@
 //!
 //! - Bodies, headers, connections and all waits are bounded on every path.
 //! - A request that gets a 4xx response has changed nothing.
-//! - Every handler either calls an API method, which authorizes its caller, or does that itself (see
-//!   `authorize`). Handlers cannot read the store directly.
+//! - The caller's permissions are checked either by the API method that the handler calls, or by
+//!   the handler itself (see `authorize`). Handlers cannot read the store directly.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -17,7 +17,7 @@ use crate::error::ApiError;
 use crate::json;
 
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
-/// Reports the default ACL policy. Without ACLs, everything is allowed.
+/// The header that reports the default ACL policy. Without ACLs, its value is `allow`.
 const DEFAULT_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
 /// Response bodies larger than this are indented and compressed on a blocking thread.
 const MAX_INLINE_BYTES: usize = 64 * 1024;
@@ -30,6 +30,7 @@ const MIN_GZIP_BYTES: usize = 1_400;
 pub(crate) struct Presentation {
     pub(crate) is_pretty: bool,
     pub(crate) accepts_gzip: bool,
+    /// The value of `X-Consul-Default-Acl-Policy`: `allow` or `deny`.
     pub(crate) default_policy: &'static str,
 }
 
@@ -43,7 +44,7 @@ impl Presentation {
 
     /// Indents a JSON body and compresses it, as requested, and updates its `headers`.
     pub(crate) fn transform(self, headers: &mut HeaderMap, mut body: Bytes) -> Bytes {
-        // Any declared length is that of the original body.
+        // Remove `Content-Length`, because the steps below may change the length of the body.
         headers.remove(CONTENT_LENGTH);
         if self.is_pretty && headers.get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE) {
             body = json::indent(&body).into();
@@ -78,7 +79,8 @@ impl Presentation {
             let body = self.transform(&mut parts.headers, collected.to_bytes());
             Response::from_parts(parts, Body::from(body))
         };
-        // A large body would stall the other requests on this runtime thread.
+        // Only a small body is transformed here. A large body would stall the other requests on
+        // this runtime thread.
         if length <= MAX_INLINE_BYTES as u64 {
             return transform();
         }
@@ -88,6 +90,7 @@ impl Presentation {
 
 /// Compresses bytes in memory.
 pub(crate) fn gzip(bytes: &[u8], level: Compression) -> Bytes {
+    // The capacity is only a guess at the compressed size.
     let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), level);
     encoder
         .write_all(bytes)

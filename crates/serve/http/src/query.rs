@@ -7,8 +7,8 @@ use percent_encoding::percent_decode_str;
 use super::error::{ApiError, ApiResult};
 pub(crate) use herald_document::{escape_truncated, quote_truncated};
 
-/// Query parameters in request order. Names are case-sensitive. The first occurrence wins, unless
-/// the parameter is repeatable.
+/// Query parameters in request order. Names are case-sensitive. If a name is repeated,
+/// [`Query::get`] returns its first value and [`Query::get_all`] returns all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Query(Vec<(String, String)>);
 
@@ -147,11 +147,14 @@ mod tests {
 
     #[test]
     fn escapes_are_decoded_once() {
+        // `%25` is `%`, and the resulting `%41` is not decoded again. `+` is a space only in a
+        // query.
         assert_eq!(decode_percent("%2541%2f+").unwrap(), "%41/+");
     }
 
     #[test]
     fn malformed_escapes_are_rejected() {
+        // The escape in the last case is well-formed, but the byte 0xff is not UTF-8.
         for text in ["a=%", "a=%4", "a=%zz", "a=%%41", "a=%41%4g", "a=%é", "%ff=1"] {
             assert_eq!(Query::parse(text).unwrap_err().status().as_u16(), 400, "{text}");
         }

@@ -139,8 +139,11 @@ impl Get {
         self.read_any(read).map_ok(ReadResponse::new)
     }
 
-    /// Encodes the rows with `encoder`, unless an equal read has done so, and adds the read headers.
-    /// What `encoder` returns must depend only on the rows and the request's path and query.
+    /// Encodes the rows with `encoder`, and adds the read headers.
+    ///
+    /// If the method allows sharing (`Read::shared_by`), the response is cached, and an equal read
+    /// reuses it without calling its own `encoder`. For such a method, what `encoder` returns must
+    /// depend only on the rows and on the request's path and query.
     pub(crate) fn respond<M: Read, E>(
         &self,
         result: ReadResponse<M>,
@@ -173,6 +176,7 @@ impl Get {
 
         // Index 0 never blocks, so it does not count as a blocking query.
         let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+        // The guard counts this read in the gauge of blocking queries until the function returns.
         let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
 
         // Stop waiting when the agent stops. Otherwise a blocking query would hold up shutdown
@@ -200,11 +204,15 @@ impl Get {
         let has_filter = ["filter", "node-meta", "tag"].iter().any(|name| self.query.has(name));
         let options = HeaderOptions {
             consistency: self.reports_consistency,
-            // With a filter, the flag of a Consul server could reveal whether a hidden row matches.
+            // Omit `X-Consul-Results-Filtered-By-ACLs` if the request has a filter. If a Consul
+            // server answers the read, the header could reveal that a hidden row matches the
+            // filter.
             filtering: !has_filter,
         };
 
         let encode = Box::new(move |result: &AnyResponse| {
+            // `?` returns the failure to decode the rows. The match handles a failure to encode
+            // them as JSON.
             let response = match encoder(result)? {
                 Ok(response) => response,
                 Err(error) => ApiError::from(error).into_response(),
@@ -217,6 +225,7 @@ impl Get {
         async move {
             let (cached, meta) = shared.await.map_err(ApiError::from_read)?;
             let mut response = cached.to_response(app, meta, self.reported_consistency());
+            // The body is already indented and compressed, so the middleware must leave it alone.
             response.extensions_mut().insert(Finished);
             Ok(self.with_cache_headers(response, meta))
         }
@@ -229,6 +238,7 @@ impl Get {
         self.with_cache_headers(response, meta)
     }
 
+    /// Adds `X-Cache` and `Age` if the request has `?cached`.
     fn with_cache_headers(&self, mut response: Response, meta: ReadMeta) -> Response {
         if self.context.cache.is_some() {
             // A server reads its own state, which counts as a cache hit. (`known_servers` is `None`
@@ -320,8 +330,9 @@ fn parse_selectors<'a>(
     })
 }
 
-/// Responds with `rows`, which the caller has already filtered for `viewer`. `needed` are the
-/// permissions that are required to see all rows.
+/// Responds with `rows`, which the handler has already filtered for `viewer`. `needed` are the
+/// permissions that are required to see all rows. If `viewer` lacks one of them, the response gets
+/// `X-Consul-Results-Filtered-By-ACLs`, unless the viewer is anonymous.
 pub(crate) fn visible_rows(
     rows: impl Serialize,
     viewer: &Viewer,
@@ -339,6 +350,7 @@ mod tests {
 
     /// Parses the query string `text` as an agent named `own` in `dc1` would.
     fn request(text: &str) -> ApiResult<ServiceRequest<'static>> {
+        // The request borrows from the query, so leak the query to be able to return the request.
         parse_selectors(Box::leak(Box::new(Query::parse(text)?)), "own", "dc1")
     }
 

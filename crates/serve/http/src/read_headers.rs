@@ -15,6 +15,7 @@ const CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-cons
 const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 
 /// Adds the headers of a successful read: index, freshness, consistency and address translation.
+/// The consistency header is omitted if `consistency` is `None`.
 pub(crate) fn set_read_headers(
     headers: &mut HeaderMap,
     app: &App,

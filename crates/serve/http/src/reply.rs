@@ -60,5 +60,6 @@ pub(crate) fn set_freshness_headers(
 pub(crate) fn set_failed_read_headers(headers: &mut HeaderMap) {
     // Index 1 rather than 0, which clients treat as "no index".
     set_index_header(headers, Index(1));
-    set_freshness_headers(headers, false, Duration::ZERO);
+    let known_leader = false;
+    set_freshness_headers(headers, known_leader, Duration::ZERO);
 }

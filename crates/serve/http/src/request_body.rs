@@ -17,7 +17,8 @@ pub(crate) trait ApiBody: Sized {
 #[derive(Debug)]
 pub(crate) struct RawBody(pub(crate) Vec<u8>);
 
-/// Decodes a body, and also returns the path of an ignored unknown field, if any.
+/// Decodes a body. If an unknown field was ignored, the result also has that field's path, such as
+/// `Service.Prot`.
 ///
 /// # Errors
 /// As `decode_body`.

@@ -24,7 +24,8 @@ const NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
 const READ_METHODS: &str = "OPTIONS,GET";
 const WRITE_METHODS: &str = "OPTIONS,PUT";
 
-/// Marks a response that already has its [`Presentation`].
+/// Marks a response that is already indented and compressed and has the common headers, so that the
+/// middleware does not apply the [`Presentation`] again.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Finished;
 
@@ -38,7 +39,7 @@ type Methods = MethodRouter<SharedApp>;
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     router: Router<SharedApp>,
-    /// Each path with its methods, for generating the API reference.
+    /// Each path with the value of its `Allow` header, for generating the API reference.
     #[cfg(test)]
     pub(super) listed: Vec<(String, &'static str)>,
 }
@@ -102,7 +103,7 @@ impl Routes {
         for add_routes in groups {
             self = add_routes(self);
         }
-        // A route layer runs only for matched paths.
+        // A route layer runs only for matched paths, so the fallback bypasses the middleware.
         self.router
             .route_layer(from_fn_with_state(app.clone(), common_middleware))
             .fallback(unsupported::fallback)
@@ -124,7 +125,8 @@ async fn common_middleware(
     mut request: Request,
     next: Next,
 ) -> Response {
-    // Decide this now, because the handler consumes the request.
+    // Choose the presentation now, because the handler consumes the request. The query is not
+    // parsed yet, so `?pretty` is applied below.
     let mut presentation = Presentation::new(&app, request.headers(), &Query::default());
     let audited = match AuditedRequest::start(&app, &request) {
         Some(audited) => Some(Box::pin(audited).await),
@@ -177,7 +179,7 @@ fn validate_head(
     body::validate_length(request, app)?;
     let query = Query::parse(request.uri().query().unwrap_or_default())?;
     validate_namespace(&query, request.headers())?;
-    // Clients recognise this status and text.
+    // Clients recognise this status and text as meaning that ACLs are disabled.
     if !app.api.access().config.enabled && is_acl_path(request.uri().path()) {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "ACL support disabled"));
     }

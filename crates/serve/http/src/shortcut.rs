@@ -17,7 +17,7 @@ use crate::read_headers::set_read_headers;
 use crate::routes::validate_namespace;
 use crate::server::response_budget::MAX_EXEMPT_HTTP2_BYTES;
 
-/// The paths whose responses are cached.
+/// The prefixes of the paths whose responses are cached.
 const CACHED_PATHS: [&str; 3] = ["/v1/kv/", "/v1/health/", "/v1/catalog/"];
 
 impl EncodedResponse {
@@ -32,7 +32,9 @@ impl EncodedResponse {
         *response.status_mut() = self.status;
         *response.headers_mut() = self.headers_for_caller(app, meta, consistency);
 
-        // The budget charges all senders of these bytes once. Small responses are exempt from it.
+        // This extension identifies the body, so that the `ResponseBudget` charges it only once
+        // however many responses share it. Small bodies are exempt from the budget and need no
+        // extension. Of the two limits for that exemption, HTTP/2's is the lower.
         if self.size() > MAX_EXEMPT_HTTP2_BYTES {
             response.extensions_mut().insert(self.body.clone());
         }
@@ -65,7 +67,10 @@ impl EncodedResponse {
 }
 
 /// Answers a read whose response is cached and still current. This takes half the CPU time of a
-/// pass through the router, which handles everything else, including every error.
+/// pass through the router.
+///
+/// Returns `None` for any other request, including an invalid one. The router then handles the
+/// request and reports any error.
 pub(crate) fn cached_response(app: &App, request: &Request<impl HttpBody>) -> Option<Response> {
     let path = request.uri().path();
     let headers = request.headers();
@@ -77,7 +82,7 @@ pub(crate) fn cached_response(app: &App, request: &Request<impl HttpBody>) -> Op
     }
 
     let query = Query::parse(request.uri().query().unwrap_or_default()).ok()?;
-    // `?cached` has headers of its own, both in the request and in the response.
+    // Leave `?cached` to the router, which evaluates `Cache-Control` and adds `X-Cache` and `Age`.
     if query.has("cached") || validate_namespace(&query, headers).is_err() {
         return None;
     }

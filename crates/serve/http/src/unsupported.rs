@@ -115,6 +115,7 @@ mod tests {
         for path in CONSUL_PATHS.split_whitespace() {
             let path = format!("/v1/{path}");
             let has_route = paths.contains(&path) || paths.contains(&format!("{path}{{tail}}"));
+            // Each path has a route or is listed as unsupported, but never both.
             assert_ne!(has_route, reason(&path).is_some(), "{path}");
         }
     }

@@ -60,7 +60,7 @@ fn documented_operations_match_routes() {
     let routes = GROUPS.iter().flat_map(|add| add(Routes::default()).listed);
     let mut served = BTreeSet::new();
     // A path that ends in a variable, such as `/v1/kv/{*tail}`, has a second route without the
-    // variable (`/v1/kv/`). Skip that second route.
+    // variable (`/v1/kv/`). Skip that second route, because it has no description of its own.
     for (path, allowed) in routes.filter(|(path, _)| !path.ends_with('/')) {
         let methods = allowed.split(',').filter(|method| *method != "OPTIONS");
         let path = path.replace("{*", "{");
@@ -130,6 +130,7 @@ fn http_reference_is_current() {
 fn limits(config: &Config) -> String {
     let count = |count: usize| count.to_string();
     let time = duration::format;
+    // Each entry has a description, the limit, and the status of a request that exceeds it.
     let limits = [
         ("request body size, in bytes", count(config.max_body_bytes), 413),
         (

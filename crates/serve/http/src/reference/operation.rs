@@ -52,11 +52,13 @@ pub(super) struct Operation {
 impl Operation {
     /// Returns all operations documented in the sources, sorted by path.
     pub(super) fn all() -> Vec<Self> {
+        // These are the folders below `src` that contain handlers.
         let code = ["", "endpoints", "endpoints/acl", "endpoints/agent"]
             .map(|folder| sources(&format!("crates/serve/http/src/{folder}")).concat())
             .concat();
         let mut lines = code.lines().map(str::trim).peekable();
         let mut all = Vec::new();
+        // Each round consumes one comment, which may be empty, and the line after it.
         while lines.peek().is_some() {
             let comment = lines
                 .peeking_take_while(|line| line.starts_with("//"))

@@ -45,6 +45,7 @@ pub(super) fn named_schemas() -> NamedSchemas {
         ("RegisterRequest", body::<RegisterRequest<'_>>()),
         ("ServiceBody", body::<ServiceBody>()),
         ("SessionBody", body::<SessionBody>()),
+        // `TxnBody` wraps the list of operations in the field `Ops`. Take the schema of one item.
         ("TxnOperationBody", body::<TxnBody>()["properties"]["Ops"]["items"].clone()),
         ("UpdateBody", body::<UpdateBody>()),
     ]);

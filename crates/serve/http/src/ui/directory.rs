@@ -1,7 +1,7 @@
 //! Serves an operator's own web UI from a directory (`ui_dir`), to callers without a token.
 //!
-//! **Invariant**: only regular files within the directory are served, also if a name is a symbolic
-//! link. A path with a segment that starts with a dot is never served.
+//! **Invariant**: only regular files within the directory are served, even if a name is a symbolic
+//! link that leads elsewhere. A path with a segment that starts with a dot is never served.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -72,7 +72,8 @@ fn read(root: &Path, name: &str) -> ApiResult<Response> {
 
 /// Returns the real path of the file for `name`, or `None` if it is hidden or outside `root`.
 fn resolve(root: &Path, name: &str) -> Option<PathBuf> {
-    // This is resolved for each request, because a deployment may replace a link to the directory.
+    // Resolve the root for each request, because it may be a symbolic link that a deployment points
+    // to a new directory.
     let root = root.canonicalize().ok()?;
     let mut path = root.clone();
     for segment in name.split('/').filter(|segment| !segment.is_empty()) {
@@ -85,7 +86,8 @@ fn resolve(root: &Path, name: &str) -> Option<PathBuf> {
     if path.is_dir() {
         path.push(INDEX);
     }
-    // As in Consul, a path without a file is a page that the application routes in the browser.
+    // As in Consul, serve the top-level `index.html` if the file does not exist. The path is then
+    // taken to be a page that the application routes in the browser.
     if !path.exists() {
         path = root.join(INDEX);
     }

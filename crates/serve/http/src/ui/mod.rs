@@ -56,7 +56,8 @@ const FILES: &[(&str, &str)] = embed!(
 /// as in `dc1/services`.
 const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
 
-/// Adds the route for `/`, and the console's routes if it is `enabled` or replaced by a directory.
+/// Adds the routes for `/` and for the console's path. That path serves the configured directory if
+/// there is one, and otherwise the built-in console if it is `enabled`.
 pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
     let path = config.path.as_str();
     let without_slash = path.trim_end_matches('/');
@@ -118,11 +119,13 @@ impl Console {
         moved_permanently(&Method::GET, &format!("./{path_to_root}#/{route}"))
     }
 
+    /// Compresses the embedded files, after filling the console's settings into `index.html`.
     fn load(&self, datacenter: &str) -> Vec<Asset> {
         // The content security policy forbids inline scripts, so the settings are embedded in the
         // HTML as data.
         let settings = json!({
-            // `root` is the relative path from the console to the agent's root, where `/v1` is.
+            // `root` is the relative path from the console to the agent's root, where `/v1` is. The
+            // console's path has one more slash than it has segments.
             "root": "../".repeat(self.config.path.matches('/').count() - 1),
             "datacenter": datacenter,
             "readOnly": self.config.read_only,
@@ -179,7 +182,7 @@ impl Asset {
 }
 
 /// Translates a path of Consul's UI, such as `dc1/services/web/instances`, into this console's
-/// client-side route (the URL fragment) for the same page.
+/// client-side route (the URL fragment) for the same page. Returns `None` if there is no such page.
 fn translate_consul_path(path: &str, local_datacenter: &str) -> Option<String> {
     let segments: Vec<_> = path.split('/').collect();
     // The number of leading segments to retain. The rest name tabs of Consul's UI.
@@ -187,6 +190,7 @@ fn translate_consul_path(path: &str, local_datacenter: &str) -> Option<String> {
         // A single segment could also be a missing file, so only the local datacenter is accepted.
         [datacenter] | [datacenter, ""] if *datacenter == local_datacenter => 1,
         [_, page, ..] if !CONSUL_PAGES.contains(page) => return None,
+        // This console shows the overview at the bare datacenter.
         [_, "overview", ..] => 1,
         // Consul's UI shows a key at `kv/<key>/edit`. Drop the `edit`.
         [_, "kv", _, .., "edit"] => segments.len() - 1,
@@ -211,6 +215,7 @@ mod tests {
             ("dc1/services/a%2Fb/instances", Some("dc1/services/a%2Fb")),
             ("dc1/nodes/n1/health-checks", Some("dc1/nodes/n1")),
             ("dc1/kv/app/", Some("dc1/kv/app/")),
+            // The key is `app/edit`.
             ("dc1/kv/app/edit/edit", Some("dc1/kv/app/edit")),
             ("dc1/intentions", None),
             ("missing.js", None),
