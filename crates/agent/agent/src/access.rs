@@ -36,7 +36,8 @@ pub(super) fn start(
     )
 }
 
-/// Logs a warning each time that a server appears whose `acl.enabled` differs from this agent's.
+/// Warns if an alive server's `acl.enabled` differs from this agent's. The warning is repeated only
+/// if all mismatches have disappeared in between.
 pub(super) fn warn_about_mismatch(config: &Config, lan: &Pool, tasks: &Tasks) {
     let is_enabled = config.acl.enabled;
     let lan = lan.clone();
@@ -79,7 +80,8 @@ pub(super) fn restrict_dns(
     freshness: &Arc<Freshness>,
     tasks: &Tasks,
 ) {
-    // The watch is needed even without ACLs: the servers may have them, and then filter by token.
+    // Start the watch even if ACLs are disabled on this agent. The servers may have ACLs enabled,
+    // and then they filter their responses by the DNS token.
     let mut permissions = api.watch_dns_permissions(tasks);
     if !api.access().config.enabled {
         return;
@@ -92,12 +94,14 @@ pub(super) fn restrict_dns(
         while permissions.changed().await.is_ok() {
             let resolved = permissions.borrow_and_update().clone();
             let access = match resolved {
+                // The token has not been resolved yet.
                 None => continue,
                 Some(Ok(granted)) => {
                     let visibility = granted.visibility();
                     if visibility.as_ref().is_some_and(hides_all_instances) {
                         warn_about_empty_dns(&api);
                     }
+                    // A `visibility` of `None` means that the token may read everything.
                     Access::new(visibility)
                 }
                 Some(Err(error)) => {
@@ -106,6 +110,7 @@ pub(super) fn restrict_dns(
                 }
             };
             reloader.set_dns_access(access).await;
+            // This releases the queries that have waited for the token's permissions.
             freshness.set_access_known();
         }
     });

@@ -16,8 +16,8 @@ pub const GREETING: &str = "==> Starting herald agent...";
 /// The port that `-join` assumes.
 const DEFAULT_LAN_PORT: u16 = 8301;
 
-/// Formats the identity and addresses of a running agent, followed by an empty line. For the server
-/// that has just created a closed cluster, adds how to join it.
+/// Formats the identity and addresses of a running agent, followed by an empty line. If this server
+/// has just created a closed cluster, the banner ends with instructions for joining that cluster.
 pub fn banner(config: &Config, agent: &Agent) -> String {
     let identity = &config.identity;
     let segment = if identity.server { "<all>" } else { "" };
@@ -55,7 +55,8 @@ fn client_addresses(config: &Config, agent: &Agent) -> String {
     let http = port(agent.http_addresses().first());
     let https = port(agent.https_addresses().first());
     let dns = port(agent.dns_addresses().first());
-    // Consul's banner has no such field, so it appears only if the listener is enabled.
+    // Consul's banner has no field for DNS over TLS, so the field appears only if that listener is
+    // enabled.
     let dns_tls = match agent.dns_tls_addresses().first() {
         Some(address) => format!(", DNS-TLS: {}", address.port()),
         None => String::new(),

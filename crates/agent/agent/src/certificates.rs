@@ -61,9 +61,9 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
     let label: &str = protocol.into();
     // Export the counter from 0, so that an alert on its increase sees the first failure.
     let failures = metrics.failures.with([label]).clone();
-    // The changed files that the previous poll has seen.
+    // The versions of the files at the previous poll, or `None` if the files were unchanged then.
     let mut previous: Option<FileVersions> = None;
-    // The last files that could not be loaded.
+    // The versions that last failed to load. The same failure is logged and counted only once.
     let mut failed = None;
     loop {
         // A reload can replace the certificate too, so set this on every poll.
@@ -89,7 +89,7 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
                 renewal.apply();
                 tracing::info!("loaded the changed TLS files for {label}");
             }
-            // Files that failed are tried again, because a certificate may not be valid yet.
+            // Every poll tries these files again, because a certificate may not be valid yet.
             Some(Err(error)) if previous != failed => {
                 failed.clone_from(&previous);
                 failures.inc();
@@ -108,8 +108,8 @@ async fn with_blocking_io<T: Send + 'static>(tls: &Tls, call: fn(&Tls) -> T) -> 
     spawn_blocking(move || call(&tls)).await.ok()
 }
 
-/// Logs each server that this agent cannot call because of its TLS settings. A server that rejects
-/// a connection can only close it, so the calls themselves fail without a reason.
+/// Logs each server that this agent cannot call because their TLS settings do not match. A server
+/// that rejects a connection can only close it, so the errors of the calls do not show the cause.
 async fn log_mismatches(own: TlsMode, lan: Pool) {
     let mut changed = lan.members_changed();
     let mut logged = Vec::new();

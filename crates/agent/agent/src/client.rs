@@ -1,6 +1,6 @@
 //! How a client agent reaches the replicated state. It tracks the servers of its datacenter through
-//! gossip. For each name that is queried over DNS it keeps a cache entry: a local copy of the catalog data
-//! for that name.
+//! gossip. For each name that is queried over DNS it keeps a cache entry: a local copy of the
+//! catalog data for that name.
 //!
 //! A server tracks the other servers in the same way, so that it can ask them to confirm that they
 //! have applied a drain (the removal of an instance from lookups).
@@ -22,7 +22,8 @@ use herald_runtime::task::Tasks;
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Member, MemberStatus};
 
-/// How long a restarted client agent delays its checks and HTTP while it does not know of any server.
+/// How long a restarted client agent delays its checks and HTTP while it does not know of any
+/// server.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -31,6 +32,7 @@ pub(super) struct ClientState {
     pub(super) api: Api,
     /// Reads the part of the catalog that `cache` has fetched.
     pub(super) reader: Reader,
+    /// Always set here, since only a server's API cannot start this cache.
     pub(super) cache: Option<AgentCache>,
 }
 
@@ -49,8 +51,9 @@ pub(super) fn open_api(
     let api = Api::for_client(config.api.clone(), servers.clone());
 
     let freshness = Arc::clone(freshness);
-    // `ago` is the time since the last contact with a server. Once any server has responded,
-    // `set_loaded` lets DNS answer that a name does not exist.
+    // The cache calls this whenever a server responds. `ago` is the time since that server last
+    // heard from the leader. Once any server has responded, `set_loaded` lets DNS answer that a
+    // name does not exist.
     let on_contact = move |ago| {
         freshness.set_last_contact(ago);
         freshness.set_loaded();
@@ -79,6 +82,7 @@ pub(super) fn open_api(
 /// So would the alias checks that mirror another node.
 pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
     let rejoined = async {
+        // `known_servers` is `None` on a server, so a server never waits here.
         while lan.rejoins() && api.known_servers() == Some(0) {
             tokio::time::sleep(REJOIN_POLL_INTERVAL).await;
         }
@@ -122,7 +126,7 @@ struct ServerAddresses {
     alive: Vec<SocketAddr>,
     /// Addresses of failed servers, except those that an alive server now uses.
     failed: Vec<SocketAddr>,
-    /// Whether the set of alive servers has changed.
+    /// Whether `alive` differs from the previous call of `on_change` (see `watch_servers`).
     alive_changed: bool,
     /// Whether a Consul server is alive.
     has_consul: bool,
@@ -139,7 +143,8 @@ fn watch_servers(
     let datacenter = config.identity.datacenter.clone();
     let tls = config.rpc_pool.tls.clone();
     tasks.spawn_named("server-list", async move {
-        // No call can succeed without the certificate, and those that failed would back off.
+        // Report no server until the cluster has issued this agent's certificate. Calls would fail
+        // without the certificate, and their callers would then back off.
         if let Some(tls) = tls {
             tls.wait_until_issued().await;
         }

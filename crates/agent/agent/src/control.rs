@@ -30,8 +30,9 @@ use super::{REVISION, VERSION};
 /// The agent's implementation of `Control`.
 pub(super) struct AgentControl {
     pub(super) description: AgentDescription,
+    /// Whether this server is configured to bootstrap a cluster on its own.
     pub(super) bootstrap: bool,
-    /// Whether this agent's own settings leave the cluster open.
+    /// Whether this agent's own settings leave the cluster open, so that any machine can join it.
     pub(super) is_open: bool,
     pub(super) data_dir: Option<PathBuf>,
     pub(super) api: Api,

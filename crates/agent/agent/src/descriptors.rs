@@ -10,8 +10,8 @@ use herald_http as http;
 use herald_local as local;
 use herald_rpc as rpc;
 
-/// If a component's total connection limit is below this, it counts as low: a single client address
-/// could use up all connections without exceeding the default per-address limit.
+/// A component's total connection limit counts as low if it is below this. A single client address
+/// could then use up all connections without exceeding the default per-address limit.
 const LOW_CONNECTION_LIMIT: usize = 2_048;
 
 /// Raises the soft descriptor limit to the hard limit. Returns the resulting limit, or `None` if
@@ -26,7 +26,7 @@ pub(super) fn raise_limit() -> Option<usize> {
 /// Caps each component at its share of `limit` descriptors:
 ///
 /// - HTTP connections get half, or three eighths on a server.
-/// - RPC connections get a quarter on a server. Each agent needs one.
+/// - RPC connections get a quarter on a server. Each agent of the cluster needs one connection.
 /// - DNS connections get an eighth.
 /// - Running health checks get an eighth. Most runs use one descriptor, and scripts use two.
 ///
@@ -39,7 +39,8 @@ pub(super) fn apportion(
     checks: &mut local::Limits,
 ) {
     let eighth = limit / 8;
-    let max_http = if rpc.is_some() { 3 * eighth } else { 4 * eighth };
+    let is_server = rpc.is_some();
+    let max_http = if is_server { 3 * eighth } else { 4 * eighth };
     http.max_connections = http.max_connections.min(max_http);
     if let Some(rpc) = rpc {
         rpc.max_connections = rpc.max_connections.min(2 * eighth);
@@ -128,6 +129,7 @@ mod tests {
         let mut dns = dns::Config::default();
         let mut checks = local::Limits::default();
         apportion(1_024, &mut http, Some(&mut dns), None, &mut checks);
+        // Of 1,024 descriptors, HTTP gets half, and DNS and the checks an eighth each.
         assert_eq!(http.max_connections, 512);
         assert_eq!(dns.tcp.max_connections, 128);
         assert_eq!(checks.max_runs, 128);

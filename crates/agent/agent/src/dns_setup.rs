@@ -44,8 +44,8 @@ impl PendingDnsSettings {
         let has_access = !matches!(options.access, dns::Access::Unavailable);
         let settings = dns::Settings::new(options)?;
 
-        // Without access the zone would be empty. Publishing that would wipe the secondaries, so they
-        // keep the last one.
+        // Publish no zone while the permissions of the DNS token are unavailable. The zone would be
+        // empty, and would wipe the records of the secondaries. This way they keep the last zone.
         let zone = match settings.transfer_settings() {
             Some(transfer) if has_access => {
                 Some(leader::ZoneConfig { domain, settings: Arc::clone(transfer), secondaries })
@@ -88,7 +88,9 @@ impl ActiveDnsSettings {
     pub(super) fn apply(&self, pending: PendingDnsSettings) {
         let PendingDnsSettings { settings, zone } = pending;
         let activate = || self.settings.store(Arc::new(settings));
-        // The answers that the kernel holds were computed with the old settings.
+        // `copies` are the answers that are cached in the kernel. They were computed with the old
+        // settings, so remove all of them (`None`). `invalidate` calls `activate` before it caches
+        // any new answer.
         match self.catalog.dns().copies.get() {
             Some(copies) => copies.invalidate(None, Box::new(activate)),
             None => activate(),
@@ -129,6 +131,7 @@ pub(super) async fn start(
         return Ok(None);
     };
     if config.acl.enabled {
+        // Queries also wait until `access::restrict_dns` has applied the DNS token's permissions.
         freshness.require_access();
     }
 
@@ -142,6 +145,7 @@ pub(super) async fn start(
     let active = ActiveDnsSettings::new(options, recursors.clone(), catalog.clone())?;
     let settings = Arc::clone(&active.settings);
 
+    // The tap observes queries for the query log, dnstap and the counting of callers.
     let tap = herald_dns_tap::Tap::new(catalog.clone(), metrics, tasks);
     let primary = dns::Primary::new(catalog.clone(), metrics);
     // Only a server is a primary for zone transfers.
@@ -183,6 +187,8 @@ pub(super) async fn start(
     Ok(Some(DnsHandles { handle, settings: active, explainer }))
 }
 
+/// Exports the number of services whose answers include critical instances, because too few of
+/// their instances are healthy.
 fn register_guarded_services(explainer: dns::Explainer, metrics: &Metrics) {
     let help = "Services to whose answers the guard (dns-min-healthy) adds critical instances";
     metrics.register_gauge_fn("dns_guarded_services", help, move || {

@@ -14,7 +14,7 @@ use herald_raft::Raft;
 use herald_runtime::task::Tasks;
 use herald_store::{Phase, Reader};
 
-/// How often the announcement is repeated. An agent of Consul syncs within 3 s of each.
+/// How often the announcement is repeated. A Consul agent syncs within 3 s of each announcement.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Announces each election that this server wins to the LAN pool.
@@ -40,8 +40,8 @@ pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
 
 /// Repeats the leader's announcement while a new cluster waits for its agents to register.
 ///
-/// An agent of Consul retries a failed sync only after 15 to 30 s. By then the servers would have
-/// stopped waiting, and would deny its services.
+/// A Consul agent retries a failed sync only after 15 to 30 s. By then the servers would have
+/// stopped waiting, and would answer that the agent's services do not exist.
 pub(super) fn repeat_while_registering(lan: &Pool, raft: &Raft, reader: &Reader, tasks: &Tasks) {
     let lan = lan.clone();
     let raft = raft.clone();

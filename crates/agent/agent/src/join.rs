@@ -63,12 +63,14 @@ async fn join_targets(pool: &Pool, targets: &[JoinTarget]) -> JoinOutcome {
     pool.join(targets, ignore_old).await
 }
 
-/// Replaces each configured program or provider with the addresses that it finds. This is not part
-/// of `Pool::join`, whose targets may come from an HTTP request.
+/// Replaces each `exec=…` or `provider=…` entry with the addresses that it finds. `Pool::join` does
+/// not do this itself, because its targets may come from an HTTP request, which must not be able to
+/// run a program.
 async fn discover(configured: &[JoinTarget]) -> Vec<JoinTarget> {
     let mut targets = Vec::new();
     for target in configured {
-        // The configuration has rejected the entries that do not parse.
+        // Any other entry is a plain address. `parse` does not fail here, because loading the
+        // configuration has rejected invalid entries.
         let Ok(Some(source)) = Source::parse(target) else {
             targets.push(target.clone());
             continue;
@@ -110,8 +112,9 @@ pub(super) async fn start_join(config: &Config, membership: &Membership) -> Resu
 /// may now resolve to new servers.
 ///
 /// A server joins the WAN pool only once it is in a Raft cluster. Before that it cannot distinguish
-/// its own datacenter from another of the same name. The exception is a server that has yet to present
-/// its join secret, because it cannot take part in Raft before another server has admitted it.
+/// its own datacenter from another of the same name. The exception is a server that has yet to
+/// present its join secret: it cannot take part in Raft before another server has admitted it, and
+/// that server may be in the WAN pool.
 pub(super) fn spawn_retry_join(
     config: &Config,
     membership: &Membership,
@@ -181,7 +184,7 @@ async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
         }
         tokio::select! {
             () = tokio::time::sleep_until(next_attempt), if is_isolated => {}
-            more = members_changed.changed() => if more.is_err() {
+            changed = members_changed.changed() => if changed.is_err() {
                 return;
             }
         }
@@ -274,6 +277,7 @@ mod tests {
             port: 8301,
             tags: agent.lan_tags().into(),
             status: MemberStatus::Alive,
+            // The minimum, maximum and current protocol version of memberlist, then of serf.
             versions: [1, 5, 2, 2, 5, 4],
         }
     }

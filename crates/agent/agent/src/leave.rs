@@ -51,6 +51,7 @@ impl ExitSignal {
 /// The progress of a leave.
 #[derive(Clone, Debug)]
 enum LeaveState {
+    /// No leave has been requested.
     Member,
     Leaving,
     Left,
@@ -134,13 +135,13 @@ impl LeaveCoordinator {
     }
 
     /// Gives up leadership, leaves the pools, and then waits for the other servers to remove this
-    /// server from the Raft configuration, for which they may need its vote.
+    /// server from the Raft configuration. They may need this server's vote to commit the removal.
     ///
     /// The agent leaves the WAN pool first, and stays in the LAN pool until that is done.
     async fn leave(&self) {
         if let Some(raft_membership) = &self.raft_membership {
-            // The leader hears of the leave through gossip, and then asks this server to confirm
-            // it. The mark makes this server confirm.
+            // The leader hears of the leave through gossip, and then asks this server whether it is
+            // really leaving. This server confirms only if it is marked as leaving.
             raft_membership.raft.mark_as_leaving();
             raft_membership.transfer_leadership().await;
         }
@@ -171,7 +172,7 @@ impl LeaveCoordinator {
 
 impl RaftMembership {
     /// Returns whether this server is a voter, and not the only one.
-    fn has_other_voters(&self, status: &Status) -> bool {
+    fn is_one_of_several_voters(&self, status: &Status) -> bool {
         let mut voters = status.servers.iter().filter(|server| server.voter);
         is_voter(self.id, status) && voters.any(|server| server.id != self.id)
     }
@@ -179,7 +180,7 @@ impl RaftMembership {
     /// Transfers leadership to another server, if this one leads.
     async fn transfer_leadership(&self) {
         let status = self.raft.status();
-        if !self.has_other_voters(&status) {
+        if !self.is_one_of_several_voters(&status) {
             return;
         }
         let voters = voter_count(&status);
@@ -200,10 +201,10 @@ impl RaftMembership {
     /// otherwise be left without a leader.
     async fn wait_for_removal(&self) {
         let status = self.raft.status();
-        if !self.has_other_voters(&status) {
+        if !self.is_one_of_several_voters(&status) {
             return;
         }
-        let limit = if voter_count(&status) == 2 {
+        let proposal_timeout = if voter_count(&status) == 2 {
             self.drain_timeout.max(TWO_VOTER_REMOVAL_TIMEOUT)
         } else {
             self.drain_timeout
@@ -214,13 +215,13 @@ impl RaftMembership {
         // most `drain_timeout` until it is complete.
         let proposal =
             status.wait_for(|status| status.joint_consensus || !is_voter(self.id, status));
-        let is_proposed = timeout(limit, proposal).await.is_ok();
+        let is_proposed = timeout(proposal_timeout, proposal).await.is_ok();
         let removal = status.wait_for(|status| !is_voter(self.id, status));
         let is_removed = timeout(self.drain_timeout, removal).await.is_ok();
         if !is_proposed && !is_removed {
             tracing::warn!(
-                "the other servers have not removed this one from the cluster within {limit:?}: it \
-                 now counts as a failed voter"
+                "the other servers have not removed this one from the cluster within \
+                 {proposal_timeout:?}: it now counts as a failed voter"
             );
         }
     }

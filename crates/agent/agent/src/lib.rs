@@ -17,7 +17,7 @@
 //!    locked, or whose Raft log is corrupt, never becomes a member. `local::Storage` locks the
 //!    directory. A server then starts DNS, which delays queries until the state is loaded, and
 //!    `raft::Storage` verifies the Raft log. A recovery from `peers.json` needs gossip, so it
-//!    postpones that to step 4.
+//!    postpones opening the log to step 4.
 //! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
 //!    the WAN port. Each rejoins the members it knew.
 //! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
@@ -98,8 +98,8 @@ pub use version::{REVISION, VERSION};
 
 /// How long a stopping server waits for the calls that other agents have in flight.
 const RPC_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for transferring leadership to another server. It allows for a second attempt, and for
-/// the followers to learn of the successor.
+/// Timeout for transferring leadership to another server. It leaves time for a second attempt, and
+/// for the followers to learn of the new leader.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running agent. Dropping it without [`Agent::stop`] leaves its tasks to the runtime.
@@ -110,7 +110,9 @@ pub struct Agent {
     raft: Option<raft::Raft>,
     dns: Option<dns::Handle>,
     http: http::Handle,
+    /// The address of the RPC server. `None` on a client agent.
     rpc: Option<SocketAddr>,
+    /// Closes the RPC port and waits for the calls in flight. `None` on a client agent.
     rpc_drain: Option<rpc::Drain>,
     local: Local,
     membership: Membership,
@@ -164,14 +166,14 @@ impl Agent {
         self.rpc
     }
 
-    /// Leaves the pools, like [`http::control::Control::leave`]. Starts immediately and continues even if the
-    /// future is dropped. HTTP and DNS keep serving until [`Agent::stop`].
+    /// Leaves the pools, like [`http::control::Control::leave`]. Starts immediately and continues
+    /// even if the future is dropped. HTTP and DNS keep serving until [`Agent::stop`].
     pub fn leave(&self) -> LeaveFuture {
         self.leaver.start()
     }
 
-    /// Announces to the servers that this agent is about to stop and start again, so that its
-    /// instances stay as they are meanwhile. This takes at most 3 seconds.
+    /// Announces to the servers that this agent is about to stop and start again, so that the
+    /// servers leave its instances as they are meanwhile. This takes at most 3 seconds.
     pub async fn announce_restart(&self) {
         if let Some(restarts) = &self.restarts {
             restarts.announce().await;
@@ -183,8 +185,8 @@ impl Agent {
         self.exit.wait().await
     }
 
-    /// Reloads the configuration, like [`http::control::Control::reload`]. Starts immediately and continues even
-    /// if the future is dropped.
+    /// Reloads the configuration, like [`http::control::Control::reload`]. Starts immediately and
+    /// continues even if the future is dropped.
     pub fn reload(&self) -> ReloadFuture {
         self.reloader.start()
     }
@@ -195,8 +197,8 @@ impl Agent {
     /// A leader first transfers leadership, and a server then sends client agents to the other
     /// servers, so that no write fails and no client waits for an election.
     pub async fn stop(self) -> bool {
-        // The drain closes the port. The successor has to connect to it before that, or this server
-        // would never learn the outcome of the writes in flight.
+        // Transfer leadership before the drain closes the RPC port. The new leader has to connect
+        // to that port, or this server would never learn the outcome of the writes in flight.
         if let Some(raft) = &self.raft {
             // If the transfer times out, the other servers elect a leader as usual.
             drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.step_down()).await);

@@ -1,9 +1,10 @@
-//! Log output: one line per event, to standard output, an optional file, syslog, and each monitor (a client
-//! of `/v1/agent/monitor`). Lines use the formats of [`log`], which operators' log pipelines
-//! already parse. Standard output is buffered until the startup banner is printed.
+//! Log output: one line per event, to standard output, an optional file, syslog, and each monitor
+//! (a client of `/v1/agent/monitor`). Lines use the formats of [`log`], which operators' log
+//! pipelines already parse. Standard output is buffered until the startup banner is printed.
 //!
-//! **Invariant**: only lines at `DEBUG` and `TRACE` have the fields of their spans. Spans exist only
-//! while someone reads those levels, and a monitor that attaches must not change the other lines.
+//! **Invariant**: only lines at `DEBUG` and `TRACE` have the fields of their spans. Spans exist
+//! only while the log or a monitor reads those levels. If other lines had span fields too, they
+//! would change whenever a monitor attaches.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -27,7 +28,8 @@ use herald_runtime::log::{self, FileError, Format, LogFile, Monitor};
 /// Maximum bytes buffered during startup. Further lines are dropped.
 const MAX_BUFFERED_BYTES: usize = 256 * 1024;
 
-/// The most verbose level logged for libraries. It also excludes their spans, which are more verbose.
+/// The most verbose level logged for libraries. This limit also disables the spans of libraries,
+/// which have more verbose levels.
 const MAX_LIBRARY_LEVEL: EventLevel = EventLevel::WARN;
 
 /// The log target of openraft. The library warns about every unanswered request, several times a
@@ -192,6 +194,7 @@ fn targets(level: Level) -> Targets {
         Level::Debug => LevelFilter::DEBUG,
         Level::Trace => LevelFilter::TRACE,
     };
+    // At `trace`, openraft is limited to warnings and errors like any other library.
     let openraft_level =
         if level < LevelFilter::TRACE { LevelFilter::OFF } else { LevelFilter::WARN };
     Targets::new()
@@ -209,11 +212,11 @@ fn write_syslog(facility: Facility, level: EventLevel, line: &str) {
         EventLevel::INFO => Severity::LOG_INFO,
         _ => Severity::LOG_DEBUG,
     };
-    // Without a daemon the line is lost there, but standard output still has it.
+    // Without a syslog daemon this has no effect, but standard output still has the line.
     let _ = syslog::syslog(Priority::new(severity, facility), line.trim_end());
 }
 
-/// Converts each `tracing` event to a log event, and passes that to its function.
+/// Converts each `tracing` event to a [`log::Event`], and calls the function `F` with it.
 struct EventLayer<F>(F);
 
 impl<S, F> Layer<S> for EventLayer<F>
@@ -258,8 +261,8 @@ where
     }
 }
 
-/// Stores `values` in `span`. A field keeps its first value, so the accessor stays that of the caller
-/// when a prepared query goes on with a token of its own.
+/// Stores `values` in `span`. A field keeps its first value. So the field `accessor` still names
+/// the caller's token when a prepared query continues with a token of its own.
 fn store_fields<'a, S: LookupSpan<'a>>(span: &SpanRef<'a, S>, values: &Record<'_>) {
     let mut recorded = Fields::default();
     values.record(&mut recorded);
@@ -277,6 +280,7 @@ struct MonitorFilter(Monitor);
 
 impl MonitorFilter {
     fn wants(&self, metadata: &Metadata<'_>) -> bool {
+        // `tracing` orders levels by verbosity, so this means `WARN` or `ERROR`.
         let is_severe = *metadata.level() <= MAX_LIBRARY_LEVEL;
         // As in the agent's own log, openraft's events appear only at `trace`.
         let level = if metadata.target().starts_with(OPENRAFT_TARGET) {
@@ -381,8 +385,9 @@ mod tests {
         gate: LogGate,
         monitor: Monitor,
         _default: DefaultGuard,
-        /// While there is only one subscriber, `tracing` lets any thread decide for all whether a call
-        /// site is enabled, even a thread of another test that has no subscriber.
+        /// A second subscriber, which only has to exist. While there is just one, `tracing` lets
+        /// any thread decide for all threads whether a call site is enabled. That could be a thread
+        /// of another test, which has no subscriber.
         _second: Dispatch,
     }
 
@@ -408,7 +413,8 @@ mod tests {
         }
     }
 
-    /// Returns what follows the component in each plain line.
+    /// Returns the message and the fields of each plain line, without its time, level and
+    /// component.
     fn messages(lines: &str) -> Vec<&str> {
         lines.lines().map(|line| line.split_once(" agent: ").unwrap().1).collect()
     }
@@ -491,6 +497,7 @@ mod tests {
         assert!(poll_once(&mut running).is_pending());
 
         assert_eq!(messages(&read(&mut listener)), ["round: task=sync"]);
+        // The agent's own log is still at `INFO`.
         assert_eq!(log.output(), "");
     }
 

@@ -1,5 +1,5 @@
-//! Starts what an agent does for its operators: scheduled snapshots, the disk reserve, the diagnosis
-//! and the activity chart.
+//! Starts what an agent does for its operators: scheduled snapshots, the disk reserve, the
+//! diagnosis and the activity chart.
 
 use std::sync::{Arc, OnceLock};
 
@@ -55,7 +55,7 @@ pub(super) fn start(
         data_dir::start(config.disk, raft_directory.clone(), server, metrics, tasks);
     }
 
-    // Only a server has a history.
+    // Only a server has the history of changes that the activity chart counts.
     let changes = raft.is_some().then(|| ChangeCounter::new(reader.clone()));
     let totals = move || Counts {
         queries: dns.as_ref().map_or(0, |handle| handle.totals().received),
@@ -75,9 +75,9 @@ pub(super) fn start(
 /// Counts the entries that are added to the history while this server runs.
 struct ChangeCounter {
     reader: Reader,
-    /// A server also receives the entries from before this time, which must not count.
+    /// When counting began. A server also loads or receives older entries, which must not count.
     started: Timestamp,
-    /// The ID of the first entry that counts.
+    /// The ID of the first entry that counts. It is unset until there is such an entry.
     first_id: OnceLock<u64>,
 }
 
@@ -86,6 +86,7 @@ impl ChangeCounter {
         Self { reader, started: clock::timestamp(), first_id: OnceLock::new() }
     }
 
+    /// Returns the number of entries that have been added since `started`.
     fn count(&self) -> u64 {
         let state = self.reader.state();
         let mut recent =

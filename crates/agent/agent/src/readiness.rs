@@ -1,14 +1,17 @@
-//! Decides the [`Phase`] of a server that starts without a state.
+//! Decides the [`Phase`] of a server that starts with an empty state: whether that state is
+//! complete enough to answer from.
 //!
-//! If such servers take the place of others under running agents, the catalog is wrong until either
-//! Consul's state has been imported (see `takeover`) or the agents have registered again. Saying "no
-//! such service" meanwhile would empty load balancers, and resolvers would cache it.
+//! If such servers replace the old ones while the client agents keep running, the catalog is
+//! incomplete until either Consul's state has been imported (see `takeover`) or the agents have
+//! registered again. Answering "no such service" meanwhile would empty load balancers, and
+//! resolvers would cache that answer.
 //!
-//! The agents may not even be known, since they still believe that the old servers are members. So
-//! an agent that calls from an unknown address is joined before it is answered.
+//! The new servers may not even know the agents, since the agents still believe that the old
+//! servers are members. So if an agent calls from an unknown address, the server joins that agent
+//! in the LAN pool before it answers.
 //!
-//! **Invariant**: [`Phase::Registering`] ends at most [`MAX_REGISTERING_TIME`] after the server first
-//! has a state, and never begins again.
+//! **Invariant**: [`Phase::Registering`] ends at most [`MAX_REGISTERING_TIME`] after the server
+//! first has a state, and never begins again.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -30,21 +33,22 @@ use herald_types::{Member, MemberStatus, SERVERS_SERVICE};
 
 use super::takeover;
 
-/// How long the servers wait for agents. Consul's spread their registrations over 3 s in a cluster of
-/// up to 128 nodes, and over 12 s in one of 1,000.
+/// How long the servers wait for agents to register. Consul agents spread their registrations over
+/// 3 s in a cluster of up to 128 nodes, and over 12 s in a cluster of 1,000.
 const MAX_REGISTERING_TIME: Duration = Duration::from_secs(15);
 
-/// An agent registers its node and then its services, one call after another. It counts as done once
-/// it has added nothing for this long.
+/// An agent registers its node and then its services, one call after another. The agent counts as
+/// registered once the number of its instances has not changed for this long.
 const SETTLE_TIME: Duration = Duration::from_millis(250);
 
+/// How often the phase is recomputed until it is final.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a caller waits for the attempt to join it.
+/// How long this server delays an unknown agent's calls while it tries to join that agent.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of callers' addresses that are tried.
-const MAX_JOINED: usize = 256;
+/// Maximum number of addresses that this server tries to join.
+const MAX_JOIN_ATTEMPTS: usize = 256;
 
 /// Watches a server until its state is complete.
 pub(super) struct Readiness {
@@ -58,12 +62,13 @@ pub(super) struct Readiness {
 
 #[derive(Default)]
 struct Progress {
-    /// When the wait for agents ends, once that has begun.
+    /// When the wait for agents ends. `None` until this server has a state with a node in its
+    /// catalog.
     deadline: Option<Instant>,
     /// The agents that have begun to register, by name.
     agents: HashMap<String, AgentProgress>,
     /// The addresses of the callers that this server has tried to join.
-    joined: HashSet<IpAddr>,
+    tried_addresses: HashSet<IpAddr>,
 }
 
 struct AgentProgress {
@@ -95,7 +100,8 @@ impl Readiness {
         readiness
     }
 
-    /// Joins the agent at `address` if it is no member and the cluster is new.
+    /// Joins the agent at `address` in the LAN pool, unless it is a member already or this server's
+    /// state is complete for good.
     pub(super) async fn meet(&self, address: IpAddr) {
         let address = address.to_canonical();
         if !self.start_join_attempt(address) {
@@ -103,7 +109,8 @@ impl Readiness {
         }
         let targets = [address.to_string()];
         let ignore_old = true;
-        // The caller may be no agent at all, or use another port.
+        // A failure is ignored: the caller may not be an agent, or may not gossip on the default
+        // port.
         drop(tokio::time::timeout(JOIN_TIMEOUT, self.lan.join(&targets, ignore_old)).await);
         self.update();
     }
@@ -116,10 +123,10 @@ impl Readiness {
         };
         let is_member =
             self.lan.members().iter().any(|member| member.address.to_canonical() == address);
-        if is_member || progress.joined.len() >= MAX_JOINED {
+        if is_member || progress.tried_addresses.len() >= MAX_JOIN_ATTEMPTS {
             return false;
         }
-        progress.joined.insert(address)
+        progress.tried_addresses.insert(address)
     }
 
     /// Sets the phase. Returns whether it can still change.
@@ -137,16 +144,21 @@ impl Readiness {
 
         let own_id = self.raft.id();
         if status.has_state(own_id) && !is_empty && progress.deadline.is_none() {
-            // A server that joins an existing cluster starts as a learner.
+            // Only the servers of a new cluster wait for agents. They are voters from the start,
+            // whereas a server that joins an existing cluster starts as a learner.
             let is_new_cluster =
                 status.servers.iter().any(|server| server.id == own_id && server.voter);
             progress.deadline = Some(if is_new_cluster { now + MAX_REGISTERING_TIME } else { now });
         }
 
+        // `imported_at` is 0 unless the state was imported from Consul.
         let is_imported = state.cluster.imported_at().0 > 0;
         let has_servers =
             SERVERS_SERVICE.parse().is_ok_and(|name| catalog.service(&name).is_some());
         let is_overdue = progress.deadline.is_some_and(|deadline| deadline <= now);
+        // An imported state already has the agents' services, so it is complete as soon as it lists
+        // the servers. Without an import, the phase can fall back from `Ready` to `Registering`
+        // until the deadline, because another agent may appear.
         let is_final = is_overdue || (is_imported && has_servers);
         let phase = if is_empty && takeover::offers(&members).next().is_some() {
             Phase::Importing
@@ -167,7 +179,8 @@ impl Readiness {
 }
 
 impl Progress {
-    /// Returns whether every alive client agent has finished registering, and records their progress.
+    /// Returns whether every alive client agent has finished registering, and records their
+    /// progress.
     fn have_all_registered(&mut self, members: &[Member], catalog: &Catalog, now: Instant) -> bool {
         let agents = members.iter().filter(|member| {
             member.status == MemberStatus::Alive && Role::from_tags(&member.tags) == Role::Client
@@ -182,13 +195,14 @@ impl Progress {
         are_all_done
     }
 
-    /// Returns whether the instances of `agent` have been unchanged for [`SETTLE_TIME`], and records
-    /// their number.
+    /// Returns whether the number of instances of `agent` has once stayed the same for
+    /// [`SETTLE_TIME`]. Until then, records that number.
     fn has_registered(&mut self, agent: &Member, catalog: &Catalog, now: Instant) -> bool {
         let Some(entry) = agent.name.parse().ok().and_then(|name| catalog.node(&name)) else {
             return false;
         };
-        // The leader adds a node for each member, but only its agent adds the tagged addresses.
+        // The leader adds a node for each member, but only the member's own agent adds tagged
+        // addresses. Without them, the agent has not begun to register.
         if entry.node.tagged_addresses.is_empty() {
             return false;
         }

@@ -121,6 +121,7 @@ impl Reloader {
         }
         let reloader = Arc::clone(self);
         let flags = Arc::new(config.flags.clone());
+        // The versions of the files at the last load. `None` means that a file could not be read.
         let mut loaded = config.file_versions.clone();
         tasks.spawn_named("config-files", async move {
             let mut previous = loaded.clone();
@@ -129,7 +130,8 @@ impl Reloader {
                 let flags = Arc::clone(&flags);
                 let current =
                     spawn_blocking(move || flags.file_versions()).await.unwrap_or_default();
-                // Wait for a quiet interval: a file that is half written may be valid, and lack services.
+                // Reload only once two polls have seen the same versions. A file that is half
+                // written may be valid, but lack some services.
                 if current == previous && current != loaded {
                     loaded.clone_from(&current);
                     // The reload logs its own result.

@@ -1,5 +1,5 @@
-//! Applies `limits.request_limits` to the calls on the server port. A server that a recovery has
-//! left out rejects all of them.
+//! Applies `limits.request_limits` to the calls on the server port. If the cluster was recovered
+//! from `peers.json` without this server, the server rejects all calls.
 //!
 //! **Invariant**: the limits never reject the traffic that keeps a cluster together. Raft does not
 //! pass through here, and status calls and all calls of other servers are exempt.
@@ -38,7 +38,8 @@ const WRITE_VERBS: [&str; 17] = [
     "Update",
 ];
 
-/// The error of a server that a recovery has left out. Its prefix makes agents try another server.
+/// The error of a server that a recovery has left out. The prefix `No cluster leader` makes agents
+/// try another server.
 const LEFT_OUT: &str = "No cluster leader: the cluster was recovered without this server";
 
 /// An RPC service behind the rate limits.
@@ -47,13 +48,13 @@ pub(super) struct LimitedService<S> {
     pub(super) limiter: Arc<RequestLimiter>,
     pub(super) raft: Option<Raft>,
     pub(super) wan: Option<Pool>,
-    /// Learns of each agent that connects.
+    /// Is notified of each agent that connects, so that a new server can join unknown agents.
     pub(super) readiness: Option<Arc<Readiness>>,
 }
 
 impl<S> LimitedService<S> {
-    /// Returns whether `ip` is the address of a server. A server forwards the calls of many clients,
-    /// and has already applied its own limits to each.
+    /// Returns whether `ip` is the address of a server. A server forwards the calls of many
+    /// clients, and has already applied its own limits to each.
     fn is_server(&self, ip: IpAddr) -> bool {
         let is_ip = |other: IpAddr| other.to_canonical() == ip.to_canonical();
         // In this datacenter, Raft decides, because any member can claim in gossip to be a server.
@@ -72,7 +73,8 @@ impl<S> LimitedService<S> {
 
 impl<S: Service> Service for LimitedService<S> {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
-        // Consul's agents do not know the gossip tag that keeps herald's away from such a server.
+        // herald agents avoid a server that is left out, because of its gossip tag. Consul agents
+        // do not know that tag, so reject their calls.
         if self.raft.as_ref().is_some_and(Raft::is_left_out) {
             let error = ServiceError::Method(LEFT_OUT.to_owned());
             return Box::pin(std::future::ready(Err(error)));
@@ -109,10 +111,10 @@ impl<S: Service> Service for LimitedService<S> {
     }
 }
 
-/// Returns the rate that applies to `method`, or `None` if it has no limit.
+/// Returns which rate limit applies to `method`, or `None` if the method is exempt.
 fn classify(method: &str) -> Option<RequestKind> {
-    // Agents use these to decide whether a server is alive and their DNS answers are current, and
-    // servers use them to bootstrap.
+    // Status calls are exempt. Agents use them to decide whether a server is alive and whether
+    // their DNS answers are current. Servers use them to bootstrap.
     if method.starts_with("Status.") {
         None
     } else if WRITE_VERBS.iter().any(|verb| method.ends_with(verb)) {

@@ -25,7 +25,7 @@ use super::leave::RaftMembership;
 /// How often DNS is told the time of the last contact with the leader. This interval is much
 /// shorter than the age at which an answer counts as stale.
 const FRESHNESS_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the operation kinds of the Raft servers are checked, if no member changes.
+/// How often `track_supported_kinds` recomputes the newest allowed kind while no member changes.
 const KIND_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long startup waits for a server that bootstraps alone to become the leader.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,6 +64,7 @@ fn local_server(config: &Config) -> LocalServer {
         bootstrap_expect: identity.bootstrap_expect,
         has_join_addresses: !join.start.is_empty() || !join.retry.is_empty(),
         autopilot: config.api.autopilot.clone(),
+        // The leader fills this in from the replicated state.
         format: None,
     }
 }
@@ -108,7 +109,8 @@ pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &
     update();
     tasks.spawn_named("operation-kinds", async move {
         loop {
-            // The Raft status changes with every write, so its servers are polled instead.
+            // Poll for changes to the set of Raft servers. A subscription to the Raft status would
+            // wake this task on every write.
             let wakeup = tokio::time::timeout(KIND_POLL_INTERVAL, changed.changed()).await;
             let has_pool_stopped = matches!(wakeup, Ok(Err(_)));
             if has_pool_stopped {
@@ -133,8 +135,11 @@ pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks)
     });
 }
 
-/// Announces the recoveries that have led to this server's cluster, and has this server stand down
-/// if another one announces a recovery that has left it out.
+/// Stops this server's Raft for good if the cluster has been recovered from `peers.json` without
+/// it.
+///
+/// Each recovery leaves a *proof* that it has replaced the previous cluster. This server announces
+/// its own cluster's proofs in a gossip tag, and checks the proofs that other members announce.
 pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tasks) {
     let membership = membership.clone();
     let raft = raft.clone();
@@ -143,7 +148,8 @@ pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tas
     tasks.spawn_named("recoveries", async move {
         let mut announced = Vec::new();
         while !raft.is_left_out() {
-            // A new server gets the proofs just before its first entries, which change its status.
+            // A new server gets the proofs just before its first log entries. Those entries change
+            // the Raft status, so waking on the status is enough to notice new proofs.
             let proofs = raft.recovery_proofs();
             if proofs != announced {
                 announce(&membership, tags::RECOVERED, &proofs.iter().join(",")).await;
@@ -257,11 +263,14 @@ mod tests {
             ..status(Role::Learner, false, 7)
         };
         assert!(!has_state(&Status::default()));
+        // The log is incomplete.
         assert!(!has_state(&learner(true, 7)));
+        // Entry 8 is committed, but has not been applied.
         assert!(!has_state(&learner(false, 8)));
         // The server need not be a voter. The number of voters is kept odd, so a fourth server
         // stays a learner until a fifth arrives.
         assert!(has_state(&learner(false, 7)));
+        // A voter must have applied at least one entry, unless it is the leader.
         assert!(!has_state(&status(Role::Follower, true, 0)));
         assert!(has_state(&status(Role::Follower, true, 1)));
         assert!(has_state(&status(Role::Leader, true, 0)));

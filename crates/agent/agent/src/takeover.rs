@@ -1,17 +1,19 @@
 //! Brings the state of a Consul server into a new cluster.
 //!
-//! 1. Each server reads its own directory at startup, and advertises where that log ends in the
-//!    gossip tag `import`. While any server has the tag and the catalog is empty, all servers hold
-//!    their callers back (see `readiness`).
-//! 2. The servers bootstrap as usual. Once a majority of Consul's voters is among them, the one whose
-//!    log ends last has every committed write. That one imports its state through the Raft log.
-//! 3. Once the catalog is not empty, each server drops the tag and its own copy.
+//! 1. Each server reads Consul's data directory at startup, and advertises where Consul's log ends
+//!    in the gossip tag `import`. While any server has the tag and the catalog is empty, all
+//!    servers make reads and writes wait (see `readiness`).
+//! 2. The servers bootstrap as usual. Once a majority of Consul's voters is among them, the server
+//!    whose log ends last has every committed write. That server imports its state through the Raft
+//!    log.
+//! 3. Once the catalog is not empty, each server drops the tag and its own copy of Consul's state.
 //!
-//! **Invariant**: a cluster that has ever had a node in its catalog imports nothing, so a server
-//! that is swapped late joins as a new one.
+//! **Invariant**: a cluster that has ever had a node in its catalog imports nothing. A server that
+//! switches from Consul to herald after that joins as a new server.
 //!
-//! Consul saves only the results of TTL checks. A swapped agent takes the others from the catalog, or
-//! its instances would be critical until each check has run.
+//! Consul saves only the results of TTL checks in its data directory. An agent that replaces Consul
+//! reads the results of its other checks from the catalog. Otherwise its instances would be
+//! critical until each check has run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,22 +39,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Delay after a failed import.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long the import waits for a majority of Consul's servers, some of which may be gone for good.
+/// How long the import waits for a majority of Consul's servers, some of which may be gone for
+/// good.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a swapped client agent waits for the results of its checks.
+/// How long a client agent that replaces Consul waits for the last results of its checks.
 const RESULTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Consul's state, which this server offers to the cluster.
 pub(super) struct Offer {
+    /// Where Consul's log ends on this server.
     pub(super) position: LogPosition,
     /// The size of a majority of Consul's servers.
     quorum: usize,
+    /// The state, encoded as a snapshot.
     encoded: Vec<u8>,
-    /// The format that the cluster needs for that state.
+    /// The version of the stored format that the cluster must have to import the state.
     needed_format: u16,
     /// This server's node in that state.
     own_node: Option<Arc<NodeEntry>>,
+    /// What the state contains, for the log.
     summary: String,
     directory: Directory,
 }
@@ -64,7 +70,8 @@ pub(super) struct Server {
     pub(super) raft: Raft,
 }
 
-/// Takes over the data directory if it is Consul's. This blocks.
+/// Takes over the data directory if it is Consul's. This blocks. Returns `None` if there is no
+/// state to offer, as on a client agent or once the import is finished.
 pub(super) fn open(identity: &Identity) -> Result<Option<Offer>, ImportError> {
     let Some(directory) = identity.consul_directory.clone() else {
         return Ok(None);
@@ -83,12 +90,14 @@ pub(super) fn open(identity: &Identity) -> Result<Option<Offer>, ImportError> {
         summary: imported.to_string(),
         directory,
     };
-    // Freeing a large state takes a good part of the time that building it did.
+    // Free the state in the background. For a large state, that takes a good part of the time that
+    // building it did.
     drop(spawn_blocking(move || drop(imported)));
     Ok(Some(offer))
 }
 
-/// Returns this agent's node as Consul has left it in the catalog. A server has that in its `offer`.
+/// Returns this agent's node with its check results, as Consul has left it in the catalog. A server
+/// finds the node in its `offer`. Without an offer, the agent asks the servers.
 pub(super) async fn own_node(
     offer: Option<&Offer>,
     api: &Api,
@@ -129,6 +138,7 @@ fn is_cluster_empty(reader: &Reader) -> bool {
 
 /// Waits until the cluster has a state, and imports `offer` if it is the newest.
 async fn import(offer: &Offer, server: &Server, lan: &Pool) {
+    // When the wait for a majority ends. `None` until that wait has begun.
     let mut deadline = None;
     while is_cluster_empty(&server.reader) {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -137,7 +147,8 @@ async fn import(offer: &Offer, server: &Server, lan: &Pool) {
             .filter(|(_, member)| member.status == MemberStatus::Alive)
             .map(|(position, member)| (position, member.name.as_str()))
             .collect();
-        // Among equal positions, the name decides.
+        // Among equal positions, the greatest name wins, so that all servers choose the same
+        // importer.
         let is_newest = alive.iter().max().is_some_and(|(_, name)| *name == lan.name());
         if server.raft.status().leader.is_none() || !is_newest {
             continue;
@@ -168,21 +179,23 @@ async fn import(offer: &Offer, server: &Server, lan: &Pool) {
     }
 }
 
-/// Imports `offer` if this server turns out to have the newest state, and withdraws it in any case.
+/// Spawns a task that imports `offer` if this server turns out to have the newest state. In any
+/// case, the task withdraws the offer once the cluster has a state.
 pub(super) fn start(offer: Offer, server: Server, membership: Membership, tasks: &Tasks) {
     tracing::info!("Consul's state on this server has {}", offer.summary);
     tasks.spawn_named("takeover", async move {
         import(&offer, &server, &membership.lan).await;
-        // An import takes the index after Consul's last one.
+        // An import gets the index after Consul's last one. So `imported_at` is higher than the end
+        // of this offer only if the cluster has imported this state or a newer one.
         let imported_at = server.reader.peek(|state| state.cluster.imported_at().0);
-if imported_at <= offer.position.index {
+        if imported_at <= offer.position.index {
             tracing::warn!(
                 "Consul's state on this server was not taken over, because the cluster already had a state; to \
                  replace that, restore a snapshot of Consul"
             );
         }
 
-let directory = offer.directory;
+        let directory = offer.directory;
         // After a failure, the next start merely reads Consul's files once more.
         if let Ok(Err(error)) = spawn_blocking(move || directory.finish_import()).await {
             tracing::warn!("{error}");

@@ -42,8 +42,9 @@ pub enum PoolsError {
     },
 }
 
-/// Starts the configured pools. `import_tag` is the value of the gossip tag `import`, if this server
-/// has one. Does blocking I/O on small files.
+/// Starts the configured pools. `import_tag` is the value of the gossip tag `import`, which a
+/// server has while it offers Consul's state to the cluster (see `takeover`). Does blocking I/O on
+/// small files.
 ///
 /// # Errors
 /// [`PoolsError`].
@@ -57,7 +58,7 @@ pub(super) fn start(
     let gossip = &config.gossip;
     // Load both keyrings first, so that a bad file fails before any pool has started.
     let lan_keys = load_keyring("LAN", &gossip.lan, gossip)?;
-    let wan_setup = match &gossip.wan {
+    let wan_config_and_keys = match &gossip.wan {
         Some(wan) => Some((wan, load_keyring("WAN", wan, gossip)?)),
         None => None,
     };
@@ -67,7 +68,7 @@ pub(super) fn start(
     };
 
     let mut agent = agent_tags(&config.identity, config.tls.rpc().advertises_tls());
-    let wan = match (wan_setup, agent.wan_tags()) {
+    let wan = match (wan_config_and_keys, agent.wan_tags()) {
         (Some((wan_config, keys)), Some(tags)) => {
             let node = LocalNode {
                 name: agent.wan_name().into(),
@@ -98,11 +99,13 @@ pub(super) fn start(
 /// Returns all tags of this agent in the LAN pool.
 fn lan_tags(config: &Config, agent: &tags::AgentTags, import_tag: Option<String>) -> Tags {
     let mut all = tls_mode(config).add_to(agent.lan_tags());
-    // Other servers must see this tag before they can bootstrap with this one.
+    // Set this tag from the start, because other servers must see it before they bootstrap a
+    // cluster with this server.
     if let Some(position) = import_tag {
         all.insert(tags::IMPORT.to_owned(), position);
     }
-    // Development mode is open on purpose, so its users need no notice.
+    // The tag makes other agents tell their operators that any machine can join. Development mode
+    // is open on purpose, so its users need no such notice.
     if config.identity.server && !config.identity.development && security::is_open(config) {
         all.insert(tags::OPEN.to_owned(), "1".to_owned());
     }
@@ -127,14 +130,14 @@ fn load_keyring(
     Ok(keys)
 }
 
-/// Returns the gossip tags that describe this agent. The WAN port is left out, because it is not
-/// known yet.
+/// Returns the gossip tags that describe this agent. The WAN port is left out, because it is known
+/// only once the WAN pool has started.
 fn agent_tags(identity: &Identity, tls: bool) -> tags::AgentTags {
     let server = || tags::ServerTags {
         port: identity.server_address.port(),
         wan_join_port: None,
         // A server in development mode also bootstraps alone. The tag keeps other clusters from
-        // adding it.
+        // adding this server to their Raft configuration.
         bootstrap: identity.bootstrap || identity.development,
         expect: identity.bootstrap_expect,
         tls,

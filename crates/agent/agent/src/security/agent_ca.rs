@@ -1,5 +1,6 @@
-//! Connects the agent to the CA of client agents, which is in the replicated state. A server trusts
-//! its roots and signs with it. A client agent gets its certificate for HTTPS from it.
+//! Connects the agent to the CA that issues the certificates of client agents. That CA is in the
+//! replicated state. A server trusts the CA's roots, and signs certificates with the CA's key. A
+//! client agent requests its certificate for HTTPS from the servers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use herald_types::{NodeName, Timestamp};
 
 use super::enrolment::{CredentialsError, MAX_BACKOFF, MIN_BACKOFF, renewal_delay};
 
-/// Interval at which a server checks whether the time of a replaced root is over.
+/// A root that has been replaced stays trusted for a while. This is the interval at which a server
+/// checks whether that period has ended.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// On a server with `auto_encrypt.allow_tls`, starts to trust the CA, and returns the signer.
@@ -46,7 +48,8 @@ async fn follow_roots(reader: Reader, tls: Tls) {
     let mut watcher = reader.watch(&Scope::from(Cluster::agent_ca_scope()));
     loop {
         tls.trust_agent_roots(&trusted_roots(&reader));
-        // After a timeout, the roots are read again too.
+        // The timeout is needed because trust in a replaced root ends without a change of the
+        // state.
         let _ = timeout(EXPIRY_CHECK_INTERVAL, watcher.changed()).await;
     }
 }
@@ -62,7 +65,8 @@ fn trusted_roots(reader: &Reader) -> String {
     join_pem(trusted.map(|root| root.certificate.as_str()))
 }
 
-/// On a client agent whose certificate for HTTPS comes from `auto_encrypt`, starts to get and renew it.
+/// Starts the task that requests and renews the certificate for HTTPS, on a client agent that gets
+/// this certificate through `auto_encrypt`. Does nothing on any other agent.
 pub(crate) fn start_requesting(config: &Config, api: &Api, tasks: &Tasks) {
     if !config.tls.select(Protocol::Https).is_issued {
         return;
@@ -92,7 +96,8 @@ pub(crate) fn start_requesting(config: &Config, api: &Api, tasks: &Tasks) {
     });
 }
 
-/// Returns the DNS names for the certificate: `localhost`, and the valid ones of `auto_encrypt.dns_san`.
+/// Returns the DNS names for the certificate: `localhost`, and the valid ones of
+/// `auto_encrypt.dns_san`.
 fn dns_names(config: &Config) -> Vec<String> {
     let mut names = vec!["localhost".to_owned()];
     for name in &config.tls.dns_san {
@@ -105,7 +110,8 @@ fn dns_names(config: &Config) -> Vec<String> {
     names
 }
 
-/// Returns the addresses for the certificate: loopback, and the valid ones of `auto_encrypt.ip_san`.
+/// Returns the addresses for the certificate: loopback, and the valid ones of
+/// `auto_encrypt.ip_san`.
 fn addresses(config: &Config) -> Vec<IpAddr> {
     let mut addresses: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     for text in &config.tls.ip_san {
@@ -129,8 +135,10 @@ struct HttpsApplicant {
 }
 
 impl HttpsApplicant {
-    /// Returns when the new certificate itself expires. Its intermediates do not count, because
-    /// another renewal would bring the same ones.
+    /// Requests a certificate for a new key, saves both, and makes HTTPS use them.
+    ///
+    /// Returns the expiry time of the certificate itself. An earlier expiry of an intermediate is
+    /// ignored, because another renewal would bring the same intermediates.
     async fn renew(&self) -> Result<Timestamp, CredentialsError> {
         let key = herald_pki::generate_key().map_err(PkiError::from)?;
         let request = create_request(&self.node, &self.dns_names, &self.addresses, &key)?;
@@ -148,8 +156,8 @@ impl HttpsApplicant {
     }
 }
 
-/// Calls `renew`, which returns when the new certificate expires, well before each expiry. After a
-/// failure, calls it again with a growing delay.
+/// Calls `renew` at once, and again well before each certificate expires. `renew` returns the
+/// expiry time of the new certificate. After a failure, it is retried with a growing delay.
 async fn keep_renewing<F>(mut renew: impl FnMut() -> F)
 where
     F: Future<Output = Result<Timestamp, CredentialsError>>,
@@ -161,12 +169,13 @@ where
             Ok(not_after) => {
                 backoff.reset();
                 failure_log.succeeded(|| tracing::info!("getting certificates for HTTPS again"));
-                let expiry_seconds = (not_after.0 / 1_000).cast_signed();
+                let expiry_seconds = Duration::from_millis(not_after.0).as_secs().cast_signed();
                 sleep(renewal_delay(expiry_seconds)).await;
             }
             Err(error) => {
                 let delay = backoff.next_delay();
-                // The first attempts fail as a matter of course, while no server is known.
+                // The first attempts are expected to fail, because no server is known yet. So warn
+                // only once the delay has reached its maximum.
                 if delay == MAX_BACKOFF {
                     failure_log.failed(|| {
                         tracing::warn!("cannot get a certificate for HTTPS, will retry: {error}");
@@ -188,12 +197,14 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    /// Returns the delay after each attempt. An attempt gets a certificate with the given lifetime,
-    /// or fails with `None`.
+    /// Runs `keep_renewing` with one attempt for each of `lifetimes`, and returns the delay after
+    /// each attempt. With `Some`, the attempt gets a certificate of that lifetime. With `None`, it
+    /// fails.
     async fn delays(lifetimes: &[Option<Duration>]) -> Vec<Duration> {
         let mut times = Vec::new();
         let renew = || {
-            // After the last attempt, one more shows when that is followed up.
+            // The delay after the last listed attempt is known only once another attempt starts.
+            // Such extra attempts succeed, with a long lifetime.
             let lifetime = lifetimes.get(times.len()).copied().unwrap_or(Some(100 * HOUR));
             times.push(clock::now());
             ready(lifetime.map(expiry_after).ok_or(CredentialsError::Sign(MethodError::NoServers)))
@@ -223,6 +234,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn renewals_are_at_least_a_second_and_at_most_an_hour_apart() {
         let found = delays(&[Some(Duration::ZERO), Some(72 * HOUR)]).await;
+        // One second and one hour.
         assert_eq!(tenths(&found), [10, 36_000]);
     }
 
@@ -235,6 +247,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn success_resets_the_delay_after_a_failure() {
         let found = delays(&[None, None, Some(Duration::ZERO), None]).await;
+        // The third attempt succeeds, and is followed by the shortest renewal delay, one second.
         assert_eq!(tenths(&found), [1, 2, 10, 1]);
     }
 }

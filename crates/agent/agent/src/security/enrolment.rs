@@ -1,5 +1,5 @@
-//! Gets this agent its certificate from the cluster, and on a server issues those of other agents.
-//! The crate `herald_pki` describes the protocol.
+//! Obtains this agent's certificate from the cluster. On a server, also issues the certificates of
+//! other agents. The crate `herald_pki` describes the protocol.
 //!
 //! Until the certificate has arrived, the agent takes part in gossip and serves HTTP and DNS, but
 //! neither makes nor accepts calls.
@@ -31,11 +31,13 @@ use crate::leave::{ExitReason, ExitSignal};
 /// The first and the longest delay before the servers are asked again.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// The shortest and the longest time after which `auto_encrypt` renews a certificate that works. The
-/// longest is far below the lifetime, so that a server's new certificate soon reaches its clients.
+/// The shortest and the longest time after which `auto_encrypt` renews a certificate that works.
+/// The longest time is far below a certificate's lifetime, so that client agents soon get new
+/// certificates after the signing server has got a new one.
 const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(1);
 const MAX_RENEWAL_DELAY: Duration = Duration::from_secs(3_600);
-/// A refusal of a certificate that is younger than this counts as a repeated one.
+/// If a server refuses a certificate that is younger than this, renewing has not helped. The agent
+/// then backs off before it requests the next one.
 const REPEATED_REFUSAL_AGE: Duration = Duration::from_secs(60);
 
 /// The files that the cluster issues cannot be obtained or used.
@@ -58,9 +60,9 @@ pub enum CredentialsError {
     Stopping(#[from] tokio::task::JoinError),
 }
 
-/// Creates the CA of a new closed cluster or adopts that of the join secret, and chooses the gossip
-/// key. Does blocking I/O, and needs the lock on the data directory. Returns whether it created a
-/// cluster.
+/// Prepares the files of a closed cluster: trusts the CA in the join secret or, on the first
+/// server, sets up the cluster's CA. Then chooses the gossip key. Does blocking I/O, and needs the
+/// lock on the data directory. Returns whether this call created a cluster.
 pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
     let CertificateSource::ClosedCluster(store) = &config.security.source else {
         return Ok(false);
@@ -68,10 +70,13 @@ pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
     let secret = config.security.secret.as_ref();
     let is_new = secret.is_none() && !store.ca_file().exists();
     if let Some(secret) = secret {
+        // `trust` writes the CA file. If that file exists but the agent has not joined, an earlier
+        // start has tried a secret without success.
         let has_tried_before = store.ca_file().exists() && is_pending(config);
         store.trust(secret)?;
         if has_tried_before {
-            // The keyrings hold the gossip key of the secret that failed, and would take precedence.
+            // The keyring files hold the gossip key of the earlier secret, and would take
+            // precedence over the key in this one.
             remove_keyrings(config);
         }
     } else if is_new {
@@ -81,8 +86,8 @@ pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
         }
     }
 
-    // The first of these keys wins: the configured one, the saved one, that of the secret, and that
-    // of the CA.
+    // Use the first gossip key that exists: the configured key, the key in the saved keyring, the
+    // key in the join secret, or the key that is derived from the CA's key.
     let mut key =
         store.saved_gossip_key().or_else(|| secret.map(|secret| secret.gossip_key.clone()));
     if config.identity.server && store.has_joined(Role::Server) {
@@ -98,7 +103,7 @@ pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
 fn remove_keyrings(config: &Config) {
     let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
     for file in pools.filter_map(|pool| pool.keyring_file.as_ref()) {
-        // If one cannot be removed, the join reports the wrong key.
+        // If a file cannot be removed, the join fails later and reports the wrong key.
         drop(std::fs::remove_file(file));
     }
 }
@@ -166,6 +171,8 @@ struct Applicant {
 }
 
 impl Applicant {
+    /// With `auto_encrypt`, renews the certificate forever. In a closed cluster, presents the join
+    /// secret if the agent has not joined yet; a server then follows rotations of the secrets.
     async fn run(self) -> Result<(), CredentialsError> {
         let security = &self.config.security;
         if matches!(security.source, CertificateSource::AutoEncrypt(_)) {
@@ -182,7 +189,8 @@ impl Applicant {
         Ok(())
     }
 
-    /// Gets a certificate with `auto_encrypt`, and a new one before it expires or once it is refused.
+    /// Gets a certificate with `auto_encrypt`, and a new one before it expires or once it is
+    /// refused.
     async fn keep_renewing(&self) -> Result<(), CredentialsError> {
         // Read the token for each attempt, because it may be set after the agent has started.
         let token = || self.config.api.access.tokens.get(TokenKind::Agent);
@@ -190,10 +198,13 @@ impl Applicant {
         loop {
             self.obtain(|| Credential::Token(token().as_deref().map(Into::into))).await?;
             let received = clock::now();
+            // An unknown expiry counts as a past one, which gives the shortest delay.
             let delay = renewal_delay(self.tls.expiry().unwrap_or(0));
+            // The wait ends early if a server refuses the certificate, or the trusted CAs change.
             let is_outdated = timeout(delay, self.tls.wait_until_outdated()).await.is_ok();
             if is_outdated && clock::now() < received + REPEATED_REFUSAL_AGE {
-                // One server with other CAs must not keep the others busy with signing.
+                // A server that trusts other CAs refuses every new certificate. Back off, so that
+                // the other servers are not kept busy with signing.
                 sleep_until(received + backoff.next_delay()).await;
             } else {
                 backoff.reset();
@@ -204,16 +215,17 @@ impl Applicant {
     /// Asks the servers until one issues a certificate or refuses the join secret.
     async fn obtain(&self, credential: impl Fn() -> Credential) -> Result<(), CredentialsError> {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
-        // The servers and the failures of the previous round.
-        let mut known = Vec::new();
-        let mut logged = Vec::new();
+        // A round asks each server once. A failure is logged only if the previous round did not
+        // have it.
+        let mut previous_servers = Vec::new();
+        let mut previous_failures = Vec::new();
         loop {
             let mut servers = self.servers();
             // Back off only while the same servers keep failing.
-            if servers.is_empty() || servers != known {
+            if servers.is_empty() || servers != previous_servers {
                 backoff.reset();
             }
-            known.clone_from(&servers);
+            previous_servers.clone_from(&servers);
             servers.shuffle(&mut rand::rng());
 
             let mut failures = Vec::new();
@@ -231,10 +243,10 @@ impl Applicant {
                 }
             }
 
-            for failure in failures.iter().filter(|failure| !logged.contains(*failure)) {
+            for failure in failures.iter().filter(|failure| !previous_failures.contains(*failure)) {
                 tracing::warn!("cannot get a certificate, will retry: {failure}");
             }
-            logged = failures;
+            previous_failures = failures;
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
@@ -252,8 +264,8 @@ impl Applicant {
         spawn_blocking(move || load_files(&config)).await?
     }
 
-    /// Returns the other alive servers. Those in the WAN pool count too, because the first server of
-    /// a new datacenter can ask no others.
+    /// Returns the other alive servers. Those in the WAN pool count too, because the first server
+    /// of a new datacenter has no other server in its LAN pool.
     fn servers(&self) -> Vec<tags::Server> {
         let Membership { lan, wan } = &self.membership;
         let mut servers = Vec::new();
@@ -268,9 +280,12 @@ impl Applicant {
     }
 }
 
-/// Returns how long to keep a certificate that expires at `expiry`, in seconds since the Unix epoch.
-/// The delay is random, because a certificate expires with that of the server which has signed it, and
-/// thus at the same time for many agents.
+/// Returns how long to use a certificate before renewing it: a quarter to half of its remaining
+/// lifetime. `expiry` is in seconds since the Unix epoch.
+///
+/// The delay is random, so that agents do not all renew at once. A certificate expires together
+/// with the certificate of the server that has signed it, and thus at the same time for many
+/// agents.
 pub(super) fn renewal_delay(expiry: i64) -> Duration {
     let expiry = Duration::from_secs(expiry.try_into().unwrap_or(0));
     let remaining = expiry.saturating_sub(clock::since_epoch());
@@ -284,6 +299,7 @@ pub(crate) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn ConnectionHa
         CertificateSource::ClosedCluster(store) => Some(store.clone()),
         _ => None,
     };
+    // With `auto_encrypt.allow_tls`, this server also signs for client agents that present a token.
     let mut delegation = None;
     if config.tls.signs_certificates
         && let Some(tls) = config.rpc.as_ref().and_then(|rpc| rpc.tls.clone())
@@ -298,7 +314,7 @@ pub(crate) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn ConnectionHa
     Some(Issuer { client_name, store, delegation }.into_handler())
 }
 
-/// Lets a token have a certificate for a node if it may write that node.
+/// Permits a certificate for a node if the caller's token may write that node.
 struct NodeWrite(Api);
 
 impl Permit for NodeWrite {

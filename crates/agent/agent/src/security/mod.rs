@@ -17,7 +17,8 @@ use herald_types::{Member, MemberStatus};
 pub const OPEN_NOTICE: &str = "This cluster is open: any machine that reaches it can join or change it. \
     `herald agent -server -secure` starts a closed one; for a running cluster, see docs/closed-cluster.md.";
 
-/// Returns whether this agent's own settings leave the cluster open.
+/// Returns whether this agent's own settings leave the cluster open, so that a machine without a
+/// secret or certificate can join it or change it.
 pub(super) fn is_open(config: &Config) -> bool {
     let gossip = &config.gossip;
     let has_key =
@@ -26,14 +27,16 @@ pub(super) fn is_open(config: &Config) -> bool {
 
     let tls = config.tls.rpc();
     // Unless ACLs deny by default, `auto_encrypt.allow_tls` gives a certificate to every caller.
-    let denies = config.acl.enabled && config.acl.default_policy == herald_acl::DefaultPolicy::Deny;
-    let admits_every_caller = !tls.verify_incoming || (tls.accepts_delegated && !denies);
+    let denies_by_default =
+        config.acl.enabled && config.acl.default_policy == herald_acl::DefaultPolicy::Deny;
+    let admits_every_caller = !tls.verify_incoming || (tls.accepts_delegated && !denies_by_default);
     let is_port_open = config.identity.server && admits_every_caller;
 
+    // Without `verify_server_hostname`, an agent with any certificate can impersonate a server.
     !is_gossip_closed || !tls.verify_server_hostname || is_port_open
 }
 
-/// Like [`is_open`], and logs what that means.
+/// Returns [`is_open`], and logs a notice if the cluster is open outside development mode.
 pub(super) fn report_open(config: &Config) -> bool {
     let is_open = is_open(config);
     if is_open && !config.identity.development {

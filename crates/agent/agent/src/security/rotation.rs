@@ -1,8 +1,9 @@
 //! Spreads a rotation of the join secrets to the servers of all datacenters.
 //!
-//! `herald join-secret -rotate` raises the generation in one server's data directory. Each server
-//! announces its generation in a gossip tag, and adopts the highest one that it sees. This needs no
-//! leader, and a server that was down catches up when it rejoins.
+//! The *generation* of the secrets is the number of rotations so far. `herald join-secret -rotate`
+//! raises the generation in one server's data directory. Each server announces its generation in a
+//! gossip tag, and adopts the highest one that it sees. This needs no leader, and a server that was
+//! down catches up when it rejoins.
 //!
 //! **Invariant**: a server's generation never decreases.
 
@@ -30,7 +31,7 @@ struct Announcement {
 /// Keeps this server's generation and its tags up to date, until the future is dropped.
 pub(super) async fn follow(store: Store, membership: &Membership) {
     let Membership { lan, wan } = membership;
-    // A cluster that has never rotated needs no tag.
+    // Generation 0 counts as announced, because a cluster that has never rotated needs no tag.
     let mut announced = 0;
     let mut failure_log = FailureLog::default();
     loop {
@@ -61,8 +62,10 @@ pub(super) async fn follow(store: Store, membership: &Membership) {
     }
 }
 
-/// Saves the newest generation that `members` announce. Returns the announcement of this server's
-/// generation, if that is newer than `announced`.
+/// Saves the newest generation that the members of any pool announce, if it is newer than the saved
+/// one. `members` has one list for each pool.
+///
+/// Returns what this server must now announce, or `None` if `announced` is still its generation.
 fn adopt_newest(
     store: &Store,
     members: &[Arc<[Member]>],

@@ -1,4 +1,5 @@
-//! Connects the tap, which counts the callers of services, to the leader's table of them.
+//! Connects the DNS tap to the leader. The tap counts which clients look up each service, and the
+//! leader collects these counts in a table.
 
 use herald_api::Api;
 use herald_api::wire::callers::Report;

@@ -47,8 +47,9 @@ pub(super) struct Core<'a> {
 }
 
 impl<'a> Core<'a> {
-    /// Starts the components. `import_tag` is the position of the Consul state that this server offers
-    /// to import. Also returns the settings of DNS, which only reloads need.
+    /// Starts the components. If this server offers Consul's state for import, `import_tag` says
+    /// where Consul's log ends (see `takeover`). Also returns the settings of DNS, which only
+    /// reloads need.
     pub(super) async fn start(
         config: &'a Config,
         import_tag: Option<String>,
@@ -56,7 +57,8 @@ impl<'a> Core<'a> {
         layers: &'a Layers,
     ) -> Result<(Self, Option<ActiveDnsSettings>), StartError> {
         let server = state::open_server(config, metrics, layers).await?;
-        // The pool gets a clone of the rules. The stage `node` completes them, once Raft is running.
+        // The WAN pool gets a clone that shares these rules. The stage `node` adds a rule that
+        // needs Raft, once Raft is running.
         let wan_rules = WanAdmission::new(config.identity.datacenter.clone());
         let membership =
             start_pools(config, wan_rules.clone(), import_tag, metrics, &layers.back).await?;
@@ -117,7 +119,8 @@ async fn start_pools(
     let tasks = tasks.clone();
     let start = move || {
         let membership = pools::start(&config, wan_rules, import_tag, &metrics, &tasks)?;
-        // The join secrets contain the gossip key, which the pools have only now saved.
+        // This must follow the start of the pools, which saves the gossip key. A server reads that
+        // key when it writes the join secrets here.
         enrolment::load_files(&config)?;
         Ok(membership)
     };

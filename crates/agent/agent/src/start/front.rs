@@ -48,7 +48,8 @@ pub(super) fn rpc_handlers(core: &Core<'_>, limiter: &Arc<RequestLimiter>) -> rp
     }
 }
 
-/// Starts HTTP and the components that are its clients. From then on, reloads can reach all of them.
+/// Starts HTTP, and then watches and remote exec, which are its clients. Enables reloads, now that
+/// every component that a reload updates is running.
 pub(super) async fn start_http(
     core: &Core<'_>,
     management: &Management,
@@ -68,7 +69,8 @@ pub(super) async fn start_http(
     let request_limiter = Some(Arc::clone(&management.request_limiter));
     let http_config = http::Config { request_limiter, ..config.http.clone() };
     let http = http::start(http_config, dependencies, core.metrics, tasks).await?;
-    // DNS shares these sockets, and has taken its own already.
+    // HTTP and DNS share the sockets that were inherited from systemd. DNS has started earlier, so
+    // no listener will take a socket that is still left.
     config.http.sockets.close_unused();
 
     // Watches and remote exec use the HTTP API through an in-process client.

@@ -1,4 +1,4 @@
-//! The third stage: starts what operators manage and observe the agent with.
+//! The third stage: starts the components with which operators manage and observe the agent.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Starts an agent's components in order. The parent module explains that order.
+//! Starts an agent's components in order. The crate's documentation explains that order.
 //!
 //! The stages are `core` (storage, gossip and the shared state), `node` (this node's services and
 //! checks), `management` (reloads and the operator's tools) and `front` (HTTP and the RPC server).
@@ -58,10 +58,12 @@ async fn start_components(
     let metrics = Metrics::with_naming(requested.metrics.clone());
     let identity = requested.identity.clone();
     let consul_directory = identity.consul_directory.as_ref();
+    // Consul's last check results still apply if it has run since the machine booted. Ask before
+    // `takeover::open` creates herald's directory, after which the answer is always no.
     let adopts_results =
         consul_directory.is_some_and(herald_import::Directory::has_current_results);
-    // This comes before any port is bound. If Consul is still running, its error says so more clearly
-    // than that of a port in use.
+    // Do this before any port is bound. If Consul is still running, the error from here says so
+    // more clearly than an error about a port in use would.
     let offer = spawn_blocking(move || takeover::open(&identity)).await??;
 
     // From here on, use the adjusted configuration: it has the connection limits that the file

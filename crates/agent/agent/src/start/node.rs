@@ -7,7 +7,8 @@ use super::callers::ApiLeader;
 use super::core::Core;
 use crate::{StartError, client, datacenters, elections, servers};
 
-/// Starts the tap of DNS, and the services and checks in `registrations` and in the configuration.
+/// Starts the DNS tap, which observes queries. Then starts the services and checks that are
+/// persisted in `registrations` or defined in the configuration.
 pub(super) async fn start(
     core: &Core<'_>,
     registrations: local::Storage,
@@ -58,7 +59,8 @@ async fn start_local(core: &Core<'_>, registrations: local::Storage) -> Result<L
     let api = core.api.clone();
     let local = local::start_with_storage(registrations, local_config, api, core.metrics, tasks)?;
 
-    // This comes first, so that no sync finds the instances of an earlier boot passing.
+    // After a reboot, this marks the restored instances of containers as down. It must precede the
+    // first sync, which would otherwise report those instances as passing.
     let ip = config.identity.serf_lan.ip();
     let containers =
         herald_docker::Containers::restore(config.docker.clone(), local.clone(), ip).await;

@@ -110,8 +110,8 @@ pub(super) async fn open(
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
-    // A client agent has no storage. It starts DNS only now, because DNS answers from a cache that is
-    // filled from the servers in the pool.
+    // A client agent has no storage. It starts DNS only now, because DNS answers from a cache that
+    // is filled from the servers in the pool.
     let Some(server) = server else {
         return open_client(config, membership, metrics, layers).await;
     };
@@ -138,6 +138,7 @@ pub(super) async fn open(
         .with_gossip(Some(membership.clone()))
         .with_peers(other_servers)
         .with_wan(&config.wan_rpc_pool, metrics, tasks);
+    // A server needs no copy of the failover policies (`None`), because they are in its state.
     let cluster: Arc<dyn Cluster> = Arc::new(ApiCluster::new(api.clone(), None));
     // `Datacenters` holds local copies of other datacenters' data. It is attached even if DNS is
     // disabled, because cached API reads also use these copies.

@@ -1,4 +1,5 @@
-//! Connects DNS to the API and to the agent's caches of the catalog. Neither side knows the other.
+//! Connects DNS to the API and to the agent's caches of the catalog, so that DNS need not depend on
+//! their crates.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ pub(super) struct ApiCluster {
     api: Api,
     /// A client agent's copy of the failover policies. A server has them in its state.
     failovers: Option<Failovers>,
-    /// Limits the conversion of the large results of prepared queries.
+    /// Limits how many large results of prepared queries are converted at once.
     limiter: EncodeLimiter,
 }
 
@@ -37,6 +38,7 @@ impl ApiCluster {
         Self { api, failovers, limiter: EncodeLimiter::default() }
     }
 
+    /// Runs a prepared query with the DNS token, and returns the instances that it selects.
     async fn execute(&self, call: &PreparedQueryCall) -> Result<QueryInstances, MethodError> {
         let api = &self.api;
         let context = RequestContext {
@@ -161,6 +163,7 @@ impl ReadCache for CachedReads {
             };
             match found {
                 Some(cache) => cache.read(request).await,
+                // Without a cache, the API forwards the read as usual.
                 None => Ok(None),
             }
         })
@@ -170,7 +173,7 @@ impl ReadCache for CachedReads {
 /// Finds or starts the cache of a remote datacenter.
 async fn remote_cache(datacenters: &Datacenters, datacenter: &Datacenter) -> Option<AgentCache> {
     let cache = datacenters.cache(datacenter).await?;
-    // Each of these caches comes from `ApiCluster::start_cache`.
+    // The downcast succeeds, because `ApiCluster::start_cache` has created each of these caches.
     let any: &dyn Any = &*cache;
     any.downcast_ref::<CachedNames>().map(|names| names.0.clone())
 }
