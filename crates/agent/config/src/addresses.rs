@@ -76,7 +76,7 @@ pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
     list.map(bindable).filter(|list| !list.is_empty())
 }
 
-/// Removes repeated addresses and, on a host without IPv6, a `::` next to `0.0.0.0`.
+/// Removes repeated addresses. On a host without IPv6, also removes `::` if the list has `0.0.0.0`.
 fn bindable(mut ips: Vec<IpAddr>) -> Vec<IpAddr> {
     if ips.contains(&Ipv4Addr::UNSPECIFIED.into()) && !has_ipv6() {
         ips.retain(|ip| *ip != IpAddr::V6(Ipv6Addr::UNSPECIFIED));
@@ -148,6 +148,7 @@ enum MalformedTarget {
 }
 
 fn read_targets(text: &str) -> Result<Vec<JoinTarget>, TargetError> {
+    // An `exec=…` or `provider=…` entry stays as it is, and is resolved when the agent joins.
     if Source::parse(text)?.is_some() {
         return Ok(vec![text.to_owned()]);
     }
@@ -276,6 +277,6 @@ mod tests {
         ] {
             assert!(validate_target(target).is_err(), "{target}");
         }
-        assert!(validate_target(&"a".repeat(254)).is_err());
+        assert!(validate_target(&"a".repeat(MAX_HOST_BYTES + 1)).is_err());
     }
 }

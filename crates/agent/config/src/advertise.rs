@@ -49,14 +49,15 @@ pub enum AdvertiseError {
     },
 }
 
-/// Returns the address to connect to servers from, so that they see the `advertised` address and
-/// recognise this agent. `None` lets the system choose. `local` are this machine's addresses.
+/// Returns the source address for connections to servers, so that they see the `advertised` address
+/// and recognise this agent. `None` lets the system choose. `local` lists this machine's addresses.
 pub(super) fn source(bind: IpAddr, advertised: IpAddr, local: &[IpAddr]) -> Option<IpAddr> {
     if !bind.is_unspecified() {
         return Some(bind);
     }
-    // An IPv6 interface often has several addresses, and the system prefers a temporary one. With
-    // IPv4 it follows the routes, which reach peers that the advertised address may not.
+    // Fix the source address only for IPv6, where an interface often has several addresses and the
+    // system prefers a temporary one. For IPv4, the system chooses by route, and so reaches peers
+    // that may be unreachable from the advertised address.
     let is_routable_ipv6 = matches!(advertised, IpAddr::V6(address)
         if !address.is_loopback() && !address.is_unicast_link_local());
     (is_routable_ipv6 && local.contains(&advertised)).then_some(advertised)
@@ -113,8 +114,8 @@ fn only_private(candidates: &[Candidate]) -> Result<IpAddr, AdvertiseError> {
     only("private IPv4", candidates, is_private)
 }
 
-/// Returns the only public IPv6 address among `candidates`. Where Consul would fail for lack of one,
-/// returns the only unique local address (RFC 4193).
+/// Returns the only public IPv6 address among `candidates`. If there is no public address, returns
+/// the only unique local address (RFC 4193); Consul fails in that case.
 fn only_ipv6(candidates: &[Candidate]) -> Result<IpAddr, AdvertiseError> {
     // Global unicast is 2000::/3, of which 2001:db8::/32 is for documentation.
     let is_public = |address: IpAddr| match address {
@@ -132,7 +133,8 @@ fn only_ipv6(candidates: &[Candidate]) -> Result<IpAddr, AdvertiseError> {
     only("IPv6", candidates, is_unique_local)
 }
 
-/// Returns the only suitable address among `candidates`. `kind` describes those in the error.
+/// Returns the only suitable address among `candidates`. `kind` names the suitable addresses in an
+/// error, as in `private IPv4`.
 fn only(
     kind: &'static str,
     candidates: &[Candidate],
@@ -173,7 +175,8 @@ fn is_shared(address: Ipv4Addr) -> bool {
     first == 100 && (64..128).contains(&second)
 }
 
-/// Returns the addresses in the family of `wildcard` on the interfaces that are up, except loopback.
+/// Returns the addresses in the family of `wildcard` on the interfaces that are up, except
+/// loopback.
 fn candidates(wildcard: IpAddr) -> Vec<Candidate> {
     let mut all = interfaces::all();
     all.retain(|interface| {
@@ -199,6 +202,7 @@ mod tests {
         let public = candidate([203, 0, 113, 1], "eth0");
         let result = only_private(&[public, candidate([10, 1, 2, 3], "eth1")]);
         assert_eq!(result.unwrap(), IpAddr::from([10, 1, 2, 3]));
+        // The shared address space counts as private.
         assert!(only_private(&[candidate([100, 64, 0, 1], "eth0")]).is_ok());
     }
 
@@ -249,6 +253,7 @@ mod tests {
         let local = ["10.0.0.1", "::1", "fe80::1", "fd00::1", "fd00::2"].map(ip);
         for bind in ["0.0.0.0", "::"].map(ip) {
             assert_eq!(source(bind, ip("fd00::1"), &local), Some(ip("fd00::1")));
+            // These are IPv4, loopback, link-local, and not an address of this machine.
             for advertised in ["10.0.0.1", "::1", "fe80::1", "fd00::9"].map(ip) {
                 assert_eq!(source(bind, advertised, &local), None, "{advertised}");
             }

@@ -85,7 +85,8 @@ pub(super) fn assemble(
     // Build the DNS settings only to validate them, so that a conflict is a configuration error.
     dns::Settings::new(config.dns_options.clone())?;
 
-    // This comes first, because `certificates::load` closes an HTTPS port that has no certificate.
+    // Choose the source of the certificates before loading them. `certificates::load` closes an
+    // HTTPS port that has no certificate, and must know if the cluster will issue one.
     closed_cluster::resolve(&mut config, tree)?;
     certificates::load(&mut config, tree)?;
     let local: Vec<IpAddr> = interfaces::all().iter().map(|interface| interface.address).collect();
@@ -98,12 +99,13 @@ pub(super) fn assemble(
     Ok(config)
 }
 
-/// Chooses the addresses to connect from, so that servers see the same address for this agent as in
-/// gossip. The TLS settings of `rpc_pool` must be final. `local` are this machine's addresses.
+/// Chooses the source addresses of connections, so that servers see the same address for this agent
+/// as in gossip. `local` lists this machine's addresses. The TLS settings of `rpc_pool` must be
+/// final, because `wan_rpc_pool` becomes a copy of it.
 pub(super) fn set_source_addresses(config: &mut Config, bind: IpAddr, local: &[IpAddr]) {
     let lan_source = advertise::source(bind, config.identity.server_address.ip(), local);
     config.rpc_pool.source = lan_source;
-    // With IPv4, Raft leaves the choice to the routes.
+    // With IPv4, Raft lets the system choose the source address by route.
     config.raft.source = lan_source.filter(IpAddr::is_ipv6);
     // Other datacenters know the WAN address, and may have no route to the LAN address.
     config.wan_rpc_pool = herald_rpc::PoolConfig {
@@ -142,8 +144,8 @@ fn reaches_listener(target: SocketAddr, listeners: &[SocketAddr], advertised: Ip
         return false;
     }
 
-    // A wildcard listener also receives queries sent to any local address of its family, and of the
-    // other family unless that has a listener.
+    // A wildcard listener also receives queries sent to any local address of its own family. It
+    // receives those of the other family too, unless that family has a listener of its own.
     let is_same_family = |listener: &SocketAddr| listener.is_ipv4() == target.is_ipv4();
     let family_has_listener = listeners.iter().any(is_same_family);
     listeners.iter().any(|listener| {

@@ -32,11 +32,14 @@ pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> 
 fn load_rpc(config: &mut Config, tree: &Node) -> Result<(), ConfigError> {
     let is_client_agent = !config.identity.server;
     let mut settings = config.tls.rpc();
+    // A client agent takes its own `verify_incoming` as a sign that the servers verify their
+    // callers. Read it before it is cleared below.
     let are_verifying = settings.verify_incoming;
     if is_client_agent {
         // A client agent accepts no incoming RPC connections.
         settings.verify_incoming = false;
     }
+    // RPC has no TLS settings. Check this before `audience` is changed from its default.
     if settings == TlsConfig::default() {
         return Ok(());
     }
@@ -80,8 +83,9 @@ fn read_listener(
         );
         return Err(tree.problem(port, &message).into());
     }
-    // A `ca_file` takes precedence over a `ca_path`. An inherited one must not, or the listener
-    // would admit the clients of other CAs than its own section names.
+    // A `ca_file` normally takes precedence over a `ca_path`. But if this listener's section has
+    // only a `ca_path`, ignore an inherited `ca_file`. Otherwise the listener would admit the
+    // clients of CAs that its own section does not name.
     let section_has = |name| tree.find(&format!("{section}.{name}")).is_some();
     if section_has("ca_path") && settings.ca_path.is_some() && !section_has("ca_file") {
         settings.ca_file = None;

@@ -1,4 +1,5 @@
-//! Chooses where the certificate for RPC comes from, and derives the settings of a closed cluster.
+//! Chooses where the certificate for RPC comes from, and derives the settings of a closed cluster:
+//! a cluster with its own CA, which agents can join only with a secret.
 
 use herald_document::{Node, Problem};
 use herald_pki::{Role, Store};
@@ -38,6 +39,7 @@ fn use_auto_encrypt(config: &mut Config, tree: &Node) -> Result<(), Problem> {
     };
 
     let store = store(data_dir, "auto-encrypt");
+    // The CA stays the configured one (`None`), since only the certificate is issued.
     config.tls.use_issued(store.identity_file(), None);
     if !config.http.listen_tls.is_empty() {
         config.tls.use_issued_for_https(store.https_file());
@@ -59,24 +61,27 @@ fn validate_secure_ca(security: &Security, tree: &Node) -> Result<(), Problem> {
     Err(tree.problem("secure_ca", "needs cert_file, key_file and secure, and no join_secret"))
 }
 
-/// Returns the store, if the agent is in a closed cluster or about to create or join one.
+/// Returns the store of the files that a closed cluster issues, if the agent is in such a cluster
+/// or about to create or join one. Otherwise returns `None`.
 fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem> {
     validate_secure_ca(&config.security, tree)?;
 
     let Security { secure, secret, .. } = &config.security;
     let is_requested = *secure || secret.is_some();
     let store = config.identity.data_dir.as_deref().map(closed_cluster_store);
-    // An agent that has been in a closed cluster must not open up because a flag is missing.
+    // An agent that has been in a closed cluster stays in it even without `secure` or a secret, so
+    // that a missing flag cannot open the cluster. Only a configured CA overrides that.
     let is_member = store.as_ref().is_some_and(|store| store.ca_file().exists());
-    let has_own_ca = config.tls.rpc().has_ca();
-    if !is_requested && (has_own_ca || !is_member) {
+    let has_configured_ca = config.tls.rpc().has_ca();
+    if !is_requested && (has_configured_ca || !is_member) {
         return Ok(None);
     }
 
     let key = if *secure { "secure" } else { "join_secret" };
     let reject = |message| Err(tree.problem(key, message));
-    if has_own_ca {
-        // Ignoring the setting could leave a cluster open that its operator believes to be closed.
+    if has_configured_ca {
+        // Reject the conflict. Ignoring `secure` or `join_secret` could leave a cluster open that
+        // its operator believes to be closed.
         return reject(
             "conflicts with ca_file and ca_path, because configured certificates replace the join \
              secret; a CA that is only for HTTPS belongs in tls.https",

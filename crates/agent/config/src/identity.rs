@@ -24,7 +24,8 @@ use super::{advertise, node_id};
 // and `port` read the named setting, and `derived()` means that the field is computed from other
 // settings. `shown` and `shown_as` give the field's name in `/v1/agent/self`, and `reloads()` lets
 // a reload change it. A `fn new` after the struct declares a constructor, whose arguments the
-// defaults may use.
+// defaults may use. If the reader of `key_with` returns `None`, the default applies, so the reader
+// of an `Option` field wraps its result in `Some`.
 keys! {
     /// Settings that do not map directly to a component's field. A port of -1 means disabled, and 0
     /// lets the system choose.
@@ -182,6 +183,7 @@ impl HostSettings {
         if let Some(id) = self.node_id {
             return Ok(id);
         }
+        // In a data directory of Consul's, the ID is in Consul's file until herald has taken over.
         let directory = match self.data_dir.as_deref().and_then(Directory::detect) {
             Some(consul) => Some(consul.node_id_directory()),
             None => self.data_dir.clone(),
@@ -313,7 +315,8 @@ impl Identity {
 
     /// Returns the configured metadata, with the locality and the Consul version added.
     fn node_meta(&self) -> Meta {
-        // The metadata has the locality too, because Consul's older servers store only that.
+        // Put the locality in the metadata too, because older Consul servers store a node's
+        // metadata but not its locality.
         let meta = match types::Locality::new(&self.region, &self.zone) {
             Some(locality) => locality.add_to(&self.meta),
             None => self.meta.clone(),
@@ -333,7 +336,8 @@ impl Identity {
     }
 
     /// Returns the directories in which an operator may put a file for the agent, such as
-    /// `raft/peers.json`. After a takeover, that is `data_dir` and also herald's subdirectory of it.
+    /// `raft/peers.json`. If herald has taken over Consul's data directory, these are herald's
+    /// subdirectory and the configured `data_dir` itself.
     pub fn operator_dirs(&self) -> Vec<PathBuf> {
         let Some(own) = self.state_dir() else {
             return Vec::new();

@@ -1,6 +1,7 @@
 //! This machine's interface addresses, and the filters and sort orders that address templates (such
-//! as `{{ GetPrivateIP }}`) apply to them. Each table of networks has the entries that go-sockaddr
-//! has for that RFC, even where the RFC differs.
+//! as `{{ GetPrivateIP }}`) apply to them. Consul evaluates such templates with the library
+//! go-sockaddr. Each table of networks has the entries that go-sockaddr has for that RFC, even
+//! where the RFC differs.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -137,7 +138,8 @@ impl Interface {
         self.address.cmp(&other.address)
     }
 
-    /// Orders private addresses first. Across families, go-sockaddr looks only at `self`.
+    /// Orders private addresses first. As in go-sockaddr, `other` counts as public if it is of
+    /// another family than `self`.
     pub(super) fn compare_private(&self, other: &Self) -> Ordering {
         let other_is_private = self.compare_type(other).is_eq() && other.is_private();
         other_is_private.cmp(&self.is_private())
@@ -238,7 +240,8 @@ const SPECIAL_PURPOSE: [&str; 24] = [
     "64:ff9b::/96",
     "::ffff:0:0/96",
     "100::/64",
-    // The RFC has 2001::/23, so go-sockaddr takes many public addresses for private ones.
+    // The RFC has only 2001::/23. With this wider network, go-sockaddr takes many public addresses
+    // for private ones.
     "2001::/16",
     "2002::/16",
     "fc00::/7",
@@ -285,6 +288,7 @@ mod tests {
 
     #[test]
     fn tables_contain_valid_networks() {
+        // Try every RFC number of up to four digits.
         let tables = (0..10_000).filter_map(rfc_networks);
         for text in tables.flatten().chain(&NOT_FORWARDABLE) {
             assert!(parse_network(text).is_ok(), "{text}");

@@ -278,6 +278,8 @@ fn log_file() -> keys::Key<Option<FileConfig>> {
         apply_settings(&mut file);
 
         let has_path = !file.path.as_os_str().is_empty();
+        // The outer `Some` means that the settings were read. The inner `Option` is the field's
+        // value.
         Some(has_path.then_some(file))
     })
 }
@@ -340,8 +342,8 @@ impl Config {
         json
     }
 
-    /// Gives DNS and HTTP those of the `sockets` inherited from systemd that match their listen
-    /// addresses, and closes the rest.
+    /// Hands the `sockets` that were inherited from systemd to DNS and HTTP. Closes each socket
+    /// that matches none of their listen addresses.
     pub fn adopt_sockets(&mut self, mut sockets: InheritedSockets) {
         // DNS listens on both UDP and TCP; HTTP only on TCP.
         let udp_addresses = self.dns_addresses();

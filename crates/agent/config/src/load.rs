@@ -13,7 +13,7 @@ use super::error::ConfigError;
 use super::flags::{Flags, Format, cannot_read, find_files};
 use super::{Config, assemble};
 
-/// The `data_dir` of a partial configuration that sets none.
+/// The placeholder that [`Config::load_partial`] uses as `data_dir` if the files set none.
 pub const ASSUMED_DATA_DIR: &str = "/nonexistent";
 
 /// Maximum size of a configuration file, in bytes.
@@ -82,7 +82,8 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
     let is_definition = |entry: &Entry| entry.has_key_in(&DEFINITION_KEYS);
     let defaults = if tree.entries().iter().all(is_definition) {
         // Services, checks and watches alone say nothing about the agent. Assume a loopback
-        // address, so that the result does not depend on this machine's addresses.
+        // address, so that the result does not depend on this machine's addresses. Assume too that
+        // the agent allows script checks.
         json!({"data_dir": ASSUMED_DATA_DIR, "bind_addr": "127.0.0.1", "enable_local_script_checks": true})
     } else {
         let message = "is not set: the agent needs it from another file or from -data-dir";
@@ -185,6 +186,7 @@ impl Config {
     /// # Errors
     /// Returns the errors found, each with its file, line and setting.
     pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
+        // Record the versions before reading, so that a change during the read causes a reload.
         let file_versions = flags.file_versions();
         let (tree, warnings) = merge(flags)?;
         Ok(Self { file_versions, ..assemble::assemble(&tree, &warnings, flags)? })

@@ -104,14 +104,14 @@ keys! {
     }
 }
 
-/// Presents whether there is a gossip key, without revealing it.
+/// Shows in `/v1/agent/self` whether there is a gossip key, without revealing the key.
 fn present_key(key: Option<&GossipKey>) -> keys::Json {
     let text = if key.is_some() { "hidden" } else { "" };
     text.into()
 }
 
-/// Presents join targets without the arguments of programs and providers, which may be a cloud's
-/// credentials.
+/// Shows join targets in `/v1/agent/self`. Omits the arguments of programs and providers, which may
+/// be a cloud's credentials.
 fn without_arguments(targets: &[JoinTarget]) -> keys::Json {
     let present = |target: &JoinTarget| match herald_discover::Source::parse(target) {
         Ok(Some(source)) => source.to_string(),
@@ -171,7 +171,7 @@ fn keyring_file(host: &HostSettings, stem: &str) -> Option<PathBuf> {
     file(host, stem, "keyring")
 }
 
-/// Like `file`, within `data_dir`.
+/// Returns the path of a pool's file within `data_dir`. `stem` and `kind` are as for `file`.
 pub(super) fn pool_file(data_dir: &Path, stem: &str, kind: &str) -> PathBuf {
     data_dir.join(format!("serf/{stem}.{kind}"))
 }

@@ -71,7 +71,8 @@ fn resolve_one(text: &str) -> Result<SocketAddr, ResolveError> {
 
     let resolved = (host, port_number).to_socket_addrs().map_err(ResolveError::Lookup)?;
     // Prefer IPv4, as Go does: `localhost` often resolves to both IPv4 and IPv6, and a local server
-    // may listen on only one of them.
+    // may listen on only one of them. `false` sorts first, so the minimum is the first IPv4
+    // address.
     let mut address = resolved.min_by_key(SocketAddr::is_ipv6).ok_or(ResolveError::NoAddress)?;
 
     if address.ip().is_unspecified() {

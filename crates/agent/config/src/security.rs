@@ -55,7 +55,8 @@ pub fn closed_cluster_store(data_dir: &Path) -> Store {
     store(data_dir, "secure")
 }
 
-/// Returns the store of issued certificates in the subdirectory `name` of `data_dir`.
+/// Returns the store of issued certificates in the subdirectory `name` of `data_dir`. The store
+/// reads the gossip key from the keyring file of the LAN pool.
 pub(crate) fn store(data_dir: &Path, name: &str) -> Store {
     Store::new(data_dir.join(name), pool_file(data_dir, "local", "keyring"))
 }

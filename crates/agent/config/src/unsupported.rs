@@ -1,15 +1,16 @@
 //! Consul settings for features that herald does not have.
 //!
 //! Such a setting is ignored with a warning, unless herald would then serve something wrong or be
-//! less secure than the operator asked for. In that case it is rejected by name. A value that leaves
-//! the feature off gets neither.
+//! less secure than the operator asked for. In that case it is rejected by name. A value that
+//! leaves the feature off causes neither a warning nor an error.
 
 use itertools::Itertools as _;
 
 use herald_document::keys::is_no_op;
 use herald_document::{Fields, Node, Value};
 
-/// The unsupported settings, by section.
+/// The settings that are rejected, by section. The section `""` is the top level. Each comment says
+/// what would happen if the settings below it were ignored instead.
 const UNSUPPORTED_KEYS: &[(&str, &[&str])] = &[
     ("", TOP_LEVEL),
     // Anyone could bootstrap ACLs, and RPCs would be missing from the audit log.
@@ -63,7 +64,7 @@ const IGNORED_KEYS: &[(&str, &[&str])] = &[
     ("telemetry", &TELEMETRY),
     ("tls", &["grpc"]),
     ("tls.defaults", &["use_auto_cert"]),
-    // Two of these concern outgoing HTTPS connections, which herald does not make.
+    // The two `verify_` settings concern outgoing HTTPS connections, which herald does not make.
     ("tls.https", &["use_auto_cert", "verify_outgoing", "verify_server_hostname"]),
     ("tls.internal_rpc", &["use_auto_cert"]),
     (
@@ -131,8 +132,9 @@ const IGNORED_TOP_LEVEL: &[&str] = &[
 const ALWAYS_ON: [&str; 3] =
     ["disable_coordinates", "enable_acl_replication", "enable_token_replication"];
 
-/// The settings that switch on the service mesh. Most published files have them without using it, so
-/// they share one warning. A service that does use the mesh is rejected.
+/// The settings that switch on the service mesh. Most published configuration files have these
+/// settings without using the mesh, so they share one warning. A service that does use the mesh is
+/// rejected.
 const MESH_SWITCHES: [&str; 4] =
     ["connect.enabled", "peering.enabled", "ports.grpc", "ports.grpc_tls"];
 
@@ -154,6 +156,7 @@ const TELEMETRY: [&str; 14] = [
     "statsite_address",
 ];
 
+/// The top-level settings that are rejected.
 const TOP_LEVEL: &[&str] = &[
     "auto_config",
     "non_voting_server",
@@ -182,6 +185,7 @@ pub(super) fn consume(fields: &mut Fields<'_>) {
             }
         }
     }
+    // `mesh_warning` warns about these together.
     for path in MESH_SWITCHES {
         let (section, key) = path.rsplit_once('.').unwrap_or(("", path));
         fields.section(section).skip(&[key]);
@@ -191,6 +195,8 @@ pub(super) fn consume(fields: &mut Fields<'_>) {
 /// Returns whether `value` asks for something other than what herald does anyway.
 fn asks_for_effect(key: &str, value: &Value) -> bool {
     let turns_feature_off = is_no_op(key, value);
+    // herald lacks most of these features, so turning one on asks for an effect. For a feature that
+    // is always on, turning it off does.
     if ALWAYS_ON.contains(&key) && matches!(value, Value::Boolean(_)) {
         return turns_feature_off;
     }

@@ -23,6 +23,20 @@ const OTHERS_READ: u32 = 0o004;
 /// The permission bit that lets other users traverse a directory.
 const OTHERS_TRAVERSE: u32 = 0o001;
 
+/// A setting whose value is a secret.
+struct SecretSetting {
+    key: &'static str,
+    /// The flag that sets it, without the dash.
+    flag: &'static str,
+    /// What a warning calls the secret.
+    name: &'static str,
+}
+
+const GOSSIP_KEY: SecretSetting =
+    SecretSetting { key: "encrypt", flag: "encrypt", name: "gossip key" };
+const JOIN_SECRET: SecretSetting =
+    SecretSetting { key: "join_secret", flag: "secret", name: "join secret" };
+
 /// Returns all warnings about `config`, which was read from `tree`, starting with `load_warnings`.
 pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) -> Vec<String> {
     let mut warnings: Vec<String> = load_warnings.iter().map(Problem::to_string).collect();
@@ -37,8 +51,8 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     warnings.extend(remote_exec_enabled(config));
     warnings.extend(unprotected_cluster(config));
     warnings.extend(unverified_server_hostname(config));
-    warnings.extend(exposed_secret(tree, "encrypt", "gossip key", "encrypt"));
-    warnings.extend(exposed_secret(tree, "join_secret", "join secret", "secret"));
+    warnings.extend(exposed_secret(tree, &GOSSIP_KEY));
+    warnings.extend(exposed_secret(tree, &JOIN_SECRET));
     warnings.extend(deprecated_acl_settings(tree));
     warnings.extend(ineffective_default_policy(config));
     warnings.extend(exposed_tokens(tree));
@@ -55,7 +69,9 @@ fn incomplete_features(tree: &Node, config: &Config) -> Vec<String> {
         warnings.push(tree.problem(key, &message).to_string());
     };
     let https_port = tree.find("ports.https").map(Node::to_json);
-    if https_port.is_some_and(|port| port.as_u64().is_some()) && config.http.tls.is_none() {
+    // A disabled port is -1, which is not a `u64`.
+    let is_https_enabled = https_port.is_some_and(|port| port.as_u64().is_some());
+    if is_https_enabled && config.http.tls.is_none() {
         warn("ports.https", "cert_file and key_file, in tls.defaults or tls.https");
     }
     if config.acl.audit_enabled && config.acl.audit_file.is_none() {
@@ -134,7 +150,8 @@ fn unreachable_addresses(config: &Config) -> Vec<String> {
     if let Some(rpc) = &config.rpc {
         warnings.extend(unreachable_address(rpc.bind.ip(), lan.advertise.ip()));
     }
-    // A single datacenter needs no WAN pool, so an address that it merely inherits is not checked.
+    // Check the WAN pool only if it advertises an address of its own. By default it inherits the
+    // LAN address, and a single datacenter does not need the WAN pool to be reachable.
     if let Some(wan) = &config.gossip.wan
         && wan.advertise.ip() != lan.advertise.ip()
     {
@@ -143,8 +160,9 @@ fn unreachable_addresses(config: &Config) -> Vec<String> {
     warnings.into_iter().unique().collect()
 }
 
-/// Warns if what is sent to `advertised` cannot arrive at `bind`. Another machine's address gets no
-/// warning if NAT can forward it, as to a container; gossip then notices if that does not work.
+/// Warns if traffic to `advertised` cannot arrive at `bind`. If `advertised` is not an address of
+/// this machine, NAT may forward it, as to a container. That case gets no warning here, because
+/// gossip notices if the forwarding does not work.
 fn unreachable_address(bind: IpAddr, advertised: IpAddr) -> Option<String> {
     if bind == advertised || bind.is_unspecified() {
         return None;
@@ -237,9 +255,11 @@ fn unverified_server_hostname(config: &Config) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// Warns about each of the agent's own certificates that peers would reject, where that does not
-/// keep the agent from starting.
+/// Warns about each of the agent's own certificates that peers would reject. A fatal flaw never
+/// gets here, because it fails the load.
 fn flawed_certificates(config: &Config) -> impl Iterator<Item = String> {
+    // Skip the mildest flaw, `ForeignIssuer`: the certificate is from another CA than the
+    // configured ones, which peers may well trust.
     let flaws = config.certificates.iter().filter_map(|(_, tls)| tls.flaw());
     flaws
         .filter(|flaw| flaw.severity > Severity::ForeignIssuer)
@@ -247,9 +267,9 @@ fn flawed_certificates(config: &Config) -> impl Iterator<Item = String> {
         .unique()
 }
 
-/// Warns if every user of the machine can read the secret in the setting `key`. `name` says what
-/// that secret is, and `flag` is the setting's flag.
-fn exposed_secret(tree: &Node, key: &str, name: &str, flag: &str) -> Option<String> {
+/// Warns if every user of the machine can read the secret in `setting`.
+fn exposed_secret(tree: &Node, setting: &SecretSetting) -> Option<String> {
+    let SecretSetting { key, flag, name } = *setting;
     let node = tree.find(key)?;
     let Value::Text(text) = &node.value else {
         return None;
@@ -276,15 +296,16 @@ fn exposed_secret(tree: &Node, key: &str, name: &str, flag: &str) -> Option<Stri
 /// Warns about each ACL setting that is written with an old name.
 fn deprecated_acl_settings(tree: &Node) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (old, current) in herald_acl::LEGACY_KEYS {
-        let Some(node) = tree.find(old) else {
+    for (legacy, current) in herald_acl::LEGACY_KEYS {
+        let Some(node) = tree.find(legacy) else {
             continue;
         };
-        let advised = portable_acl_name(current);
-        if advised != old {
+        let portable = portable_acl_name(current);
+        // For two tokens, a legacy name is itself the name to recommend, and gets no warning.
+        if portable != legacy {
             let problem =
-                Problem::at(node.location.clone(), format!("is deprecated: use {advised}"));
-            warnings.push(problem.with_parent(old).to_string());
+                Problem::at(node.location.clone(), format!("is deprecated: use {portable}"));
+            warnings.push(problem.with_parent(legacy).to_string());
         }
     }
     warnings
@@ -293,11 +314,11 @@ fn deprecated_acl_settings(tree: &Node) -> Vec<String> {
 /// Returns the name to recommend for the ACL setting that is now called `current`.
 ///
 /// Before 1.11, Consul rejects the current names of two tokens, and the same files must still work
-/// after a rollback to Consul. Every release accepts their earlier names in `acl.tokens`.
+/// after a rollback to Consul. Every release accepts their legacy names in `acl.tokens`.
 fn portable_acl_name(current: &'static str) -> &'static str {
-    for (earlier, renamed_to) in herald_acl::LEGACY_KEYS {
-        if renamed_to == current && earlier.starts_with("acl.tokens.") {
-            return earlier;
+    for (legacy, current_name) in herald_acl::LEGACY_KEYS {
+        if current_name == current && legacy.starts_with("acl.tokens.") {
+            return legacy;
         }
     }
     current

@@ -32,7 +32,7 @@ type FlagNames = BTreeMap<&'static str, &'static str>;
 /// accepts.
 ///
 /// # Panics
-/// It is not, or it does not.
+/// The page is out of date, or lacks a setting.
 pub fn assert_current(flags: &FlagNames) {
     // A shape describes the values that a setting accepts. It is inferred by running the code that
     // reads the configuration.
@@ -76,8 +76,9 @@ pub(super) fn descriptions() -> Vec<Description> {
         bind: Ipv4Addr::LOCALHOST.into(),
         ..HostSettings::default()
     };
-    // `true` selects development mode, which needs no `data_dir`.
-    let identity = host.identity(true).unwrap();
+    // Development mode needs no `data_dir`.
+    let development = true;
+    let identity = host.identity(development).unwrap();
     // Build the configuration for a server, because only a server has every component. But describe
     // the default identity, in which `server` is not forced to true.
     let server = Identity { server: true, ..identity.clone() };
@@ -176,6 +177,7 @@ fn default(debug: &str, values: &str) -> String {
             // Shorten Go's `1h0m0s` to `1h`.
             text.replace("m0s", "m").replace("h0m", "h")
         }
+        // The field is a `Duration`, but the setting takes a number of seconds.
         Ok(SignedDuration::NonNegative(time)) => time.as_secs().to_string(),
         _ => bare.to_lowercase(),
     };

@@ -1,5 +1,5 @@
-//! The values that a template derives from one address: the attributes of `attr` and `join`, and the
-//! results of `math`.
+//! The values that a template derives from one address: the attributes of `attr` and `join`, and
+//! the results of `math`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -54,6 +54,7 @@ pub(super) fn calculate(iface: &Interface, operation: &str, operand: &str) -> Op
     match operation.to_ascii_lowercase().as_str() {
         "address" => result.address = add(iface.address, signed(operand)?),
         "network" => {
+            // In two's complement, the host bits of a negative number count from the end.
             let host = signed(operand)? & bits(network.hostmask());
             result.address = add(network.network(), host);
         }

@@ -5,7 +5,8 @@ use crate::interfaces::NetworkError;
 /// Maximum length of a template, in bytes.
 pub(super) const MAX_TEMPLATE_BYTES: usize = 4_096;
 
-/// Maximum length of a selection. Each filter with alternatives can multiply the length.
+/// Maximum number of addresses that a pipeline stage may select. A filter with alternatives, such
+/// as `a|b`, selects an address once for each alternative, so every stage can multiply the number.
 pub(super) const MAX_SELECTED: usize = 100_000;
 
 /// The reason given for templates that yield nothing.

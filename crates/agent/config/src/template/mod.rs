@@ -1,6 +1,7 @@
 //! Address templates such as `{{ GetInterfaceIP "eth0" }}`, evaluated against this machine's
-//! interfaces when the configuration is read. Supports the functions of go-sockaddr in a pipeline;
-//! errors name any other construct of Go's template language.
+//! interfaces when the configuration is read. A template is a pipeline of the functions of
+//! go-sockaddr, the library that Consul uses. Any other construct of Go's template language is an
+//! error that names the construct.
 //!
 //! **Invariant**: a template selects what it selects in Consul, even where that is surprising, so
 //! that an agent keeps its address when herald replaces Consul.
@@ -78,7 +79,9 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, Pipeline
 /// A token of a template.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 enum Word {
+    /// An unquoted token: a function name or a number.
     Name(String),
+    /// A quoted string, without its quotes.
     #[display("{_0:?}")]
     Text(String),
 }
@@ -227,6 +230,7 @@ fn offset(count: &str, length: usize) -> Result<usize, PipelineError> {
     if distance > length {
         return Err(PipelineError::Offset { count: count.to_owned(), length });
     }
+    // `-0` is the start, like `0`.
     let is_from_end = count.starts_with('-') && distance > 0;
     Ok(if is_from_end { length - distance } else { distance })
 }
@@ -282,7 +286,8 @@ fn attribute(iface: &Interface, name: &str) -> Result<String, PipelineError> {
 
 type Filter = Box<dyn Fn(&Interface) -> bool>;
 
-/// Evaluates an `include` or `exclude` stage. `by` names the property that is compared with `value`.
+/// Evaluates an `include` or `exclude` stage. `by` names the property that is compared with
+/// `value`.
 ///
 /// Alternatives such as `a|b` are applied one by one, and their results are concatenated. So
 /// `exclude` keeps an address unless it matches all of them.
@@ -304,7 +309,8 @@ fn select(
     }
     let mut selection = Vec::new();
     if by == "type" {
-        // Only this filter keeps the order of the addresses.
+        // As in go-sockaddr, only `type` keeps the order of the addresses. The other filters group
+        // their results by alternative.
         for iface in all {
             let hits = filters.iter().filter(|matches| matches(iface) == include);
             selection.extend(hits.map(|_| iface.clone()));
@@ -362,10 +368,11 @@ fn rfc(text: &str) -> Result<&'static [&'static str], PipelineError> {
     networks.ok_or_else(|| PipelineError::UnknownRfc(text.to_owned()))
 }
 
-/// Builds the predicate for `names`, which are separated by `|`. An address matches if its interface
-/// has all the named flags of interfaces, or if it has any of the named properties of addresses.
+/// Builds the predicate for `names`, which are separated by `|`. Each name is an interface flag,
+/// such as `up`, or an address property, such as `forwardable`. An address matches if its interface
+/// has all the named flags, or if the address has any of the named properties.
 fn flags(names: &str) -> Result<Filter, PipelineError> {
-    // This stays `None` unless a flag of interfaces is named.
+    // This stays `None` unless an interface flag is named.
     let mut required: Option<InterfaceFlags> = None;
     let mut properties: Vec<fn(&Interface) -> bool> = Vec::new();
     for name in names.to_ascii_lowercase().split('|') {
@@ -389,7 +396,7 @@ fn flags(names: &str) -> Result<Filter, PipelineError> {
     }))
 }
 
-/// Returns the flag of interfaces with this name, if there is one.
+/// Returns the interface flag with this name, if there is one.
 fn interface_flag(name: &str) -> Option<InterfaceFlags> {
     match name {
         "up" => Some(InterfaceFlags::IFF_UP),
@@ -401,7 +408,7 @@ fn interface_flag(name: &str) -> Option<InterfaceFlags> {
     }
 }
 
-/// Returns the test for a flag that describes an address, or `None` for any other name.
+/// Returns the test for the address property `name`, or `None` for any other name.
 fn address_property(name: &str) -> Option<fn(&Interface) -> bool> {
     Some(match name {
         "forwardable" => Interface::is_forwardable,
@@ -446,6 +453,7 @@ fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, PipelineE
             "name" => |left, right| left.name.cmp(&right.name),
             "default" => Interface::compare_default,
             "private" => Interface::compare_private,
+            // Every address of an interface has port 0.
             "port" => |_, _| Ordering::Equal,
             "type" => Interface::compare_type,
             "size" => Interface::compare_size,
@@ -465,8 +473,9 @@ fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, PipelineE
     }))
 }
 
-/// Sorts by insertion, as Go does with up to 12 items. Some keys do not order addresses of different
-/// families, so the result depends on the algorithm, and `sort_by` may panic.
+/// Sorts by insertion, as Go does with up to 12 items. Some keys do not order addresses of
+/// different families, so `compare` is not a total order. The result therefore depends on the
+/// algorithm, and the standard library's `sort_by` could panic.
 fn sorted(
     all: &[Interface],
     compare: impl Fn(&Interface, &Interface) -> Ordering,

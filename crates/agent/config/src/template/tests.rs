@@ -89,8 +89,8 @@ fn common_templates_select_an_address() {
     }
 }
 
-/// Each line of the file is a pipeline and what go-sockaddr 1.0.7 made of it, in a network namespace
-/// with the interfaces of [`machine`].
+/// Each line of the file is `PIPELINE => RESULT`. The result is what go-sockaddr 1.0.7 selected in
+/// a network namespace with the interfaces of [`machine`], or `ERROR` if it failed.
 #[test]
 fn templates_select_what_go_sockaddr_selects() {
     for line in include_str!("go-sockaddr.txt").lines() {

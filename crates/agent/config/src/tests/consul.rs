@@ -44,8 +44,10 @@ fn configuration_of_consuls_test_server_is_accepted() {
         "limits": {"http_max_conns_per_client": -1, "rpc_max_conns_per_client": -1},
     });
     let config = read(&settings.to_string()).unwrap();
+    // The HTTPS port stays closed, because there is no certificate.
     assert!(config.http.listen_tls.is_empty());
     let per_client = config.http.max_connections_per_client;
+    // -1 removes a per-client limit, which leaves only the total limit.
     assert_eq!(per_client.remote, config.http.max_connections);
     let rpc = config.rpc.as_ref().unwrap();
     assert_eq!(rpc.max_conns_per_client, rpc.max_connections);
@@ -139,11 +141,13 @@ fn every_consul_setting_is_stored_refused_or_warned_about() {
     let descriptions = reference::descriptions();
     let declared: Vec<_> = descriptions.iter().flat_map(|key| key.names.split('|')).collect();
     for key in include_str!("consul_keys.txt").lines() {
-        // No setting that herald stores takes this value, and it turns no feature off.
+        // Set the key to 0.5. Every setting that herald stores rejects that value, and no ignored
+        // or unsupported setting takes it to mean "off".
         let settings = key.rsplit('.').fold(json!(0.5), |value, name| json!({name: value}));
         match read(&settings.to_string()) {
             Ok(config) => assert!(!config.warnings.is_empty(), "{key} is dropped silently"),
             Err(error) if error.to_string().contains(UNSUPPORTED) => {}
+            // The value was rejected, so a component must declare the setting.
             Err(error) => {
                 assert!(!error.to_string().contains("invalid config key"), "{error}");
                 assert!(declared.contains(&declared_name(key)), "{key} is not stored");

@@ -73,6 +73,7 @@ fn service_without_port_uses_the_named_port_marked_default() {
     let ports = r#""ports":[{"name":"a","port":81},{"name":"b","port":82,"default":true}]"#;
     assert_eq!(port(ports), 82);
     assert_eq!(port(&format!(r#""port":82,{ports}"#)), 82);
+    // Without named ports, the port stays unset.
     assert_eq!(port(r#""socket_path":"/x","locality":{"region":"r"}"#), 0);
 }
 
@@ -218,6 +219,7 @@ fn services_accumulate_across_files() {
             format!("{} {file}", entry.definition.service.name)
         })
         .collect();
+    // Within a file, the entries of `services` come before `service`.
     assert_eq!(shown, ["two a.json:1", "one a.json:1", "three b.json:1", "four c.json:1"]);
     let checks: Vec<_> = definitions.checks.iter().map(|entry| &*entry.definition.name).collect();
     assert_eq!(checks, ["c", "d"]);

@@ -132,8 +132,8 @@ fn parses_integers_and_floats() {
     for (text, value) in [
         ("0", json!(0)),
         ("-7", json!(-7)),
-        ("0x1F", json!(31)),
-        ("0755", json!(493)),
+        ("0x1F", json!(0x1F)),
+        ("0755", json!(0o755)),
         ("18446744073709551615", json!(u64::MAX)),
         ("1.5", json!(1.5)),
         ("-2e3", json!(-2000)),
@@ -252,6 +252,7 @@ fn config_format_flag_applies_to_all_files() {
         ..Flags::default()
     };
     let datacenter = |format| Config::load(&flags(format)).unwrap().identity.datacenter;
+    // Without the flag, `c.conf` is skipped and the default applies.
     assert_eq!(datacenter(None).as_str(), "dc1");
     assert_eq!(datacenter(Some(Format::Hcl)).as_str(), "c");
     assert!(Config::load(&flags(Some(Format::Json))).is_err());

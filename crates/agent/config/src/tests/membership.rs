@@ -46,8 +46,9 @@ fn addresses_of_each_family_become_tagged_addresses() {
 fn advertised_address_that_nothing_listens_on_gets_a_warning() {
     for (bind, advertised, warning_count) in [
         ("0.0.0.0", "fd00::1", 0),
-        // NAT may forward this one.
+        // NAT may forward this advertised address to the bind address.
         ("198.51.100.1", "203.0.113.1", 0),
+        // NAT does not forward to another family, to loopback or from loopback.
         ("198.51.100.1", "fd00::1", 1),
         ("127.0.0.1", "203.0.113.1", 1),
         ("198.51.100.1", "127.0.0.1", 1),
@@ -115,10 +116,10 @@ fn every_gossip_setting_reaches_its_pool() {
     assert_eq!(path(&wan.keyring_file), "/nowhere/data/serf/remote.keyring");
     assert_eq!(path(&wan.snapshot), "/nowhere/data/serf/remote.snapshot");
 
-    let expected = |start: &[&str], retry: &[&str], seconds, max_attempts| Join {
+    let expected = |start: &[&str], retry: &[&str], interval_seconds, max_attempts| Join {
         start: start.iter().map(|target| (*target).to_owned()).collect(),
         retry: retry.iter().map(|target| (*target).to_owned()).collect(),
-        interval: Duration::from_secs(seconds),
+        interval: Duration::from_secs(interval_seconds),
         max_attempts,
     };
     assert_eq!(lan.join, expected(&["a:1"], &["[::1]:2", "10.0.0.9"], 5, 7));

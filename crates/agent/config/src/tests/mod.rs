@@ -491,6 +491,7 @@ fn log_file_settings_are_applied() {
     assert_eq!(limited.max_age, Duration::from_secs(3_600));
 
     let no_rotated_files = file(r#""log_file": "/l/", "log_rotate_max_files": -1"#);
+    // -1 keeps no rotated file.
     assert_eq!(no_rotated_files.unwrap().max_rotated_files, Some(0));
 }
 
@@ -660,8 +661,10 @@ fn later_files_override_values_and_extend_lists() {
     let last =
         later.write("l.json", r#"{"dns_config": {"reverse_zones": ["16.172.in-addr.arpa"]}}"#);
     let config = load(&[&first, &directory.0, &last], Vec::new()).unwrap();
+    // The files of a directory are read in name order, so `z.json` wins.
     assert_eq!(config.identity.datacenter.as_str(), "three");
     let meta: Vec<_> = config.identity.meta.iter().collect();
+    // Unlike the names of settings, metadata keys are case-sensitive.
     assert_eq!(meta, [("B", "3"), ("a", "1"), ("b", "2")]);
     assert_eq!(config.dns_options.node_ttl, Duration::from_secs(1));
     // `a.json` is read twice: once by name, and once as part of its directory.
@@ -809,6 +812,7 @@ fn recursors_must_not_be_this_agent() {
     assert_eq!(format!("{addresses:?}"), "[192.0.2.1:53, [fd00::1]:5353]");
     for (content, expected) in [
         (r#"{"recursors": ["ns..example"]}"#, "cannot be resolved"),
+        // 8600 is the default DNS port.
         (r#"{"recursors": ["localhost:8600"]}"#, "is this agent itself"),
         (r#"{"recursors": ["0.0.0.0"]}"#, "wildcard address"),
         (r#"{"recursors": ["127.0.0.1:8600"]}"#, "is this agent itself"),

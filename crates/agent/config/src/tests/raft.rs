@@ -110,7 +110,9 @@ fn autopilot_defaults_to_consul_values() {
         "disable_upgrade_migration": true, "upgrade_version_tag": "build""#;
     let settings = rules(harmless);
     assert_eq!(settings.min_quorum, 2);
+    // `min_quorum` is stored as given, but at least three voters always remain.
     assert_eq!(settings.min_voters(), 3);
+    // A `max_trailing_logs` of 0 selects the default.
     assert_eq!(settings.max_lag(), 250);
 }
 

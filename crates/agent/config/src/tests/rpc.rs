@@ -278,8 +278,8 @@ fn readable_key_and_unverified_server_name_get_warnings() {
     }
 }
 
-/// Returns the configuration of a server that binds to `bind`, and has the two addresses that it
-/// advertises.
+/// Returns the configuration of a server that binds to `bind`, and advertises `lan` and `wan`. Both
+/// count as addresses of its machine.
 fn with_source_addresses(bind: &str, lan: IpAddr, wan: IpAddr) -> Config {
     let mut config = read("{}").unwrap();
     config.identity.server_address.set_ip(lan);
@@ -304,5 +304,6 @@ fn with_ipv4_raft_leaves_its_source_address_to_the_routes() {
     let config = with_source_addresses("10.0.0.1", lan, [192, 0, 2, 1].into());
     assert_eq!(config.rpc_pool.source, Some(lan));
     assert_eq!(config.raft.source, None);
+    // A specific bind address is the source of WAN calls too.
     assert_eq!(config.wan_rpc_pool.source, Some(lan));
 }

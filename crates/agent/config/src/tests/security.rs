@@ -71,10 +71,12 @@ fn secret_on_the_command_line_gets_a_warning_and_is_never_shown() {
 
     assert!(config.warnings[0].contains("use -secret @file"));
     let shown = format!("{} {:?}", config.to_debug_json(), config.warnings);
+    // The first three fields are not secret: the format, the role and the generation.
     assert!(secret.split('.').skip(3).all(|field| !shown.contains(field)));
 }
 
-/// Returns the settings of a client agent that gets its certificates for RPC and HTTPS from a server.
+/// Returns the settings of a client agent that gets its certificates for RPC and HTTPS from a
+/// server.
 fn auto_encrypt_client(store: &Store, data_dir: &TempDirectory) -> Value {
     json!({
         "server": false, "data_dir": data_dir.0, "ca_file": store.ca_file(),
