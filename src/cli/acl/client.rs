@@ -26,6 +26,7 @@ pub(super) struct AclFlags {
 /// A blocking client for the ACL endpoints of one datacenter.
 pub(super) struct AclClient {
     http: HttpClient,
+    /// The encoded query parameters that every request has.
     parameters: Vec<String>,
 }
 
@@ -74,7 +75,8 @@ impl AclClient {
         self.send(Method::GET, path, &Value::Null)
     }
 
-    /// Writes an object, after completing the ID prefixes in its links.
+    /// Writes an object. First replaces each ID prefix in its links (its references to policies and
+    /// roles) with the whole ID.
     pub(super) fn put(&self, path: &str, mut object: Value) -> Result<Value> {
         for (list, kind) in [("Policies", POLICY), ("Roles", ROLE)] {
             let Some(links) = object.get_mut(list).and_then(Value::as_array_mut) else {
@@ -113,7 +115,8 @@ impl AclClient {
     pub(super) fn complete_id(&self, kind: &Kind, prefix: &str) -> Result<String> {
         let noun = kind.noun;
         let prefix = prefix.to_ascii_lowercase();
-        // An unset shell variable must not select the only object.
+        // An unset shell variable gives an empty prefix, which matches every ID. If there is only
+        // one object, that prefix would select it.
         ensure!(!prefix.is_empty(), "The {noun} ID is empty");
         if is_uuid(&prefix) {
             return Ok(prefix);
@@ -138,6 +141,7 @@ impl AclClient {
 fn is_missing(error: &RequestError) -> bool {
     let is_not_found =
         matches!(error, RequestError::Status { status, .. } if status.as_u16() == 404);
-    // A missing token is a 403, like an unknown caller.
+    // The API answers a read of a missing token with 403, as if the caller's own token were
+    // unknown.
     is_not_found || Refusal::of(error) == Some(Refusal::NoSuchToken)
 }

@@ -1,4 +1,7 @@
 //! `herald acl explain` and `herald acl suggest`: why a token is refused, and what it would need.
+//!
+//! `suggest` reads the results of the dry run: while the default policy is `allow`, agents record
+//! what `deny` would refuse.
 
 use anyhow::{Context, Result, bail};
 use itertools::Itertools as _;
@@ -56,7 +59,8 @@ impl ExplainOptions {
                 "Expected a permission and a name, for example: herald acl explain service:read web"
             ),
         };
-        // The server would check the empty name, which is unlikely to be what the user meant.
+        // Without a name, the server would check the permission on the empty name, which is
+        // unlikely to be what the user meant.
         let resource = permission.split(':').next().unwrap_or_default();
         let needs_name = resource.parse().is_ok_and(Resource::is_named);
         if needs_name && name.is_none() && !self.prefix {
@@ -84,8 +88,8 @@ fn describe_decision(decision: &Decision) -> String {
     if decision.rule.is_empty() {
         let default_policy = &decision.default_policy;
         // Without the remark, `allow` next to `denied` would look like a contradiction.
-        let is_exempt = default_policy == "allow" && !decision.is_allowed;
-        let remark = if is_exempt { ", which never grants this" } else { "" };
+        let is_denied_despite_allow = default_policy == "allow" && !decision.is_allowed;
+        let remark = if is_denied_despite_allow { ", which never grants this" } else { "" };
         rows.push(row!["Rule:", "none applies"]);
         rows.push(row!["Source:", format!("default policy {default_policy:?}{remark}")]);
     } else {
@@ -95,8 +99,8 @@ fn describe_decision(decision: &Decision) -> String {
     table(&rows).trim_end().to_owned()
 }
 
-/// Says on standard error which of `permissions` the client's token lacks on some names, to explain
-/// an empty result. Prints nothing without ACLs, or if the agent cannot tell.
+/// Explains an empty result: says on standard error which of `permissions` the client's token lacks
+/// on at least one name. Prints nothing without ACLs, or if the agent cannot tell.
 pub(in crate::cli) fn report_missing_permission(client: &HttpClient, permissions: &[&str]) {
     let missing = permissions
         .iter()

@@ -38,7 +38,7 @@ impl Selector for ByName {
     }
 }
 
-/// The selector of a kind that has no ID, or no name.
+/// Takes the place of `ById` or `ByName` for a kind of object that has no ID, or no name.
 #[derive(clap::Args)]
 pub(super) struct NoFlag;
 
@@ -264,9 +264,11 @@ fn load_text(argument: &str) -> Result<String> {
 }
 
 /// Returns the secret in an argument that may be `@file` or `-`. Only an empty argument gives an
-/// empty secret. An empty file or pipe is an error, because the program that writes it has failed.
+/// empty secret. An empty file or pipe is an error: the program that should have written the secret
+/// there has failed.
 pub(super) fn load_secret(argument: &str) -> Result<String> {
-    // The argument is not quoted, in case it is a secret after all.
+    // A path without `@` would itself be taken for the secret. The error message omits the
+    // argument, in case it is a secret after all.
     ensure!(
         !std::path::Path::new(argument).is_file(),
         "The secret is the name of a file: put @ before it"

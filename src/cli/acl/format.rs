@@ -36,7 +36,8 @@ pub(super) struct OutputFlags {
 }
 
 impl FormatFlag {
-    /// Prints `value` as JSON, or else the text that `pretty` returns, and a newline.
+    /// Prints `value` with `-format=json`, and otherwise the text that `pretty` returns. Adds a
+    /// newline, unless there is nothing to print.
     pub(super) fn print(
         &self,
         value: &Value,
@@ -64,7 +65,8 @@ impl OutputFlags {
 
     /// Formats one object with all its fields.
     pub(super) fn describe(&self, layout: &Layout) -> String {
-        let lines = self.lines(layout, None).join("\n");
+        let omitted_label = None;
+        let lines = self.lines(layout, omitted_label).join("\n");
         format!("{lines}\n{}", layout.appendix.as_deref().unwrap_or_default())
     }
 
@@ -91,10 +93,11 @@ impl OutputFlags {
         lines.concat()
     }
 
-    /// Formats the single-line fields other than the one with `omitted_label`, and the grants.
+    /// Formats the single-line fields, followed by the grants. Skips the field whose label is
+    /// `omitted_label`.
     fn lines(&self, layout: &Layout, omitted_label: Option<&str>) -> Vec<String> {
         let meta: &[Line] = if self.meta { &layout.meta } else { &[] };
-        let width = layout.width;
+        let width = layout.value_column;
         let mut lines = Vec::new();
         for line in layout.lines.iter().chain(meta) {
             if omitted_label == Some(line.label) {

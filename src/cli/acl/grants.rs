@@ -1,4 +1,5 @@
-//! The flags that grant policies, roles and identities to a token or a role.
+//! The flags that grant policies, roles and identities to a token or a role. Such an object has one
+//! list for each type of grant.
 
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
@@ -59,8 +60,9 @@ impl GrantList {
             return;
         }
         let mut merged = items(&object[self.field]).to_vec();
-        // The server would merge two identities of one service, so the datacenters of an identity
-        // could never be narrowed. It removes all other duplicates.
+        // A new service identity replaces the old identity of the same service. Otherwise the
+        // server would merge the two, and the datacenters of an identity could never be narrowed.
+        // The server itself removes all other duplicates.
         merged.retain(|old| !self.has_same_service(old));
         merged.extend(self.entries);
         object[self.field] = Value::Array(merged);
@@ -77,7 +79,7 @@ impl GrantList {
 
 /// Returns whether a token or a role that was built from flags is granted anything.
 pub(super) fn has_any(object: &Value) -> bool {
-    // The grants are the only lists in such an object, and an empty list is never stored.
+    // The grants are the only lists in such an object, and `GrantList` never adds an empty list.
     object.as_object().is_some_and(|fields| fields.values().any(Value::is_array))
 }
 
@@ -124,7 +126,7 @@ pub(super) fn templated(names: &[String], var: Option<&str>) -> Result<GrantList
     Ok(GrantList { field: "TemplatedPolicies", entries })
 }
 
-/// Converts the value of `-var` to the variables of a template, which are null without it.
+/// Converts the value of `-var` to the variables of a template. Returns null without `-var`.
 pub(super) fn variables(var: Option<&str>) -> Result<Value> {
     let Some(var) = var else {
         return Ok(Value::Null);

@@ -15,21 +15,23 @@ use crate::cli::text::escape;
 
 pub(super) const INDENT: &str = "   ";
 
-/// An object, converted to what is printed of it. Only `id` and `appendix` are not escaped.
+/// The printable parts of an object. All text is already escaped for the terminal, except `id` and
+/// `appendix`.
 pub(super) struct Layout {
     /// The value that identifies the object in a path.
     pub(super) id: String,
-    /// The label of the line whose value heads the object in a list, if there is a heading.
+    /// The label of one of `lines`. In a list, the value of that line is the object's heading.
+    /// `None` if this kind of object is listed without headings.
     pub(super) heading: Option<&'static str>,
     /// The column at which values start.
-    pub(super) width: usize,
+    pub(super) value_column: usize,
     /// The single-line fields, in the order in which they are printed.
     pub(super) lines: Vec<Line>,
     /// The fields that `-meta` adds.
     pub(super) meta: [Line; 3],
     /// The lines that list the grants of a token or a role, with their headings.
     pub(super) grants: Vec<String>,
-    /// The field of several lines that comes last, with its heading.
+    /// A multi-line field that is printed last, such as a policy's rules, with its heading.
     pub(super) appendix: Option<String>,
 }
 
@@ -68,7 +70,7 @@ impl From<&Token> for Layout {
         Self {
             id: token.accessor.clone(),
             heading: None,
-            width: 18,
+            value_column: 18,
             lines: vec![
                 Line::always("AccessorID", &token.accessor),
                 Line::if_set("SecretID", &token.secret),
@@ -91,7 +93,7 @@ impl From<&Policy> for Layout {
         Self {
             id: policy.id.clone(),
             heading: Some("Name"),
-            width: 14,
+            value_column: 14,
             lines: vec![
                 Line::always("ID", &policy.id),
                 Line::always("Name", &policy.name),
@@ -114,7 +116,7 @@ impl From<&Role> for Layout {
         Self {
             id: role.id.clone(),
             heading: Some("Name"),
-            width: 14,
+            value_column: 14,
             lines: vec![
                 Line::always("ID", &role.id),
                 Line::always("Name", &role.name),
@@ -133,7 +135,7 @@ impl From<&AuthMethod> for Layout {
         Self {
             id: method.name.clone(),
             heading: Some("Name"),
-            width: 15,
+            value_column: 15,
             lines: vec![
                 Line::always("Name", &method.name),
                 Line::always("Type", &method.method_type),
@@ -155,7 +157,7 @@ impl From<&BindingRule> for Layout {
         Self {
             id: rule.id.clone(),
             heading: Some("ID"),
-            width: 14,
+            value_column: 14,
             lines: vec![
                 Line::always("ID", &rule.id),
                 Line::always("AuthMethod", &rule.auth_method),

@@ -42,7 +42,7 @@ pub(in crate::cli) fn login(options: &LoginOptions) -> Result<()> {
         options.bearer_token_file.as_ref().context("Missing required '-bearer-token-file' flag")?;
     let sink =
         options.token_sink_file.as_ref().context("Missing required '-token-sink-file' flag")?;
-    // The file is replaced by renaming, which would destroy a device or a link such as /dev/stdout.
+    // The sink is replaced by renaming, which would destroy a device or a link such as /dev/stdout.
     let is_special = sink.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
     ensure!(!is_special, "{} is not a regular file", sink.display());
 
@@ -50,7 +50,8 @@ pub(in crate::cli) fn login(options: &LoginOptions) -> Result<()> {
     let jwt = load_secret(&format!("@{jwt_file}"))?;
     let body = json!({"AuthMethod": method, "BearerToken": jwt, "Meta": meta});
 
-    // The token file in the environment is often the sink, which does not exist yet.
+    // Send no token: a login needs none, and the token file that the environment names is often the
+    // sink, which does not exist yet.
     let client = options.acl.client_with_token(None)?;
     let response = client.send(Method::POST, "login", &body).context("Error logging in")?;
     let Token { secret, .. } = decode(&response).context("Error logging in")?;
@@ -58,7 +59,7 @@ pub(in crate::cli) fn login(options: &LoginOptions) -> Result<()> {
 
     let written = private_file::replace(sink, secret.as_bytes());
     if written.is_err() {
-        // Log out now: nobody else knows the secret, so nobody could do so later.
+        // Delete the new token now. Its secret was not saved, so nobody could log out later.
         let client = options.acl.client_with_token(Some(secret))?;
         drop(client.send(Method::POST, "logout", &Value::Null));
     }

@@ -1,9 +1,13 @@
 //! `herald acl`, `herald login` and `herald logout`.
 //!
-//! Objects are edited and printed with `-format=json` as JSON values, which retains the fields that this
-//! version does not know. For any other use they are decoded as the server's types, which `kind` names
-//! and `layout` converts to text. The commands in `objects` are generic over the flags of a kind, which
-//! `fields` and `token` define.
+//! An object is a token, a policy, a role, an auth method or a binding rule. Updates and
+//! `-format=json` handle an object as a JSON value, which retains the fields that this version does
+//! not know. For any other use, the object is decoded as the server's type.
+//!
+//! - `kind` names the server's type for each kind of object.
+//! - `layout` converts those types to text.
+//! - `objects` has the commands that all kinds share. They are generic over the flags of a kind.
+//! - `fields` and `token` define those flags.
 //!
 //! **Invariant**: a secret is printed only as part of a requested token, never in an error.
 

@@ -12,7 +12,7 @@ use crate::cli::connection::parameter;
 use crate::cli::print;
 
 /// The fields that `update -no-merge` retains, because they identify the object or cannot change.
-const PERMANENT: [&str; 7] =
+const PERMANENT_FIELDS: [&str; 7] =
     ["ID", "AccessorID", "Name", "Type", "AuthMethod", "Local", "ExpirationTime"];
 
 /// The flags that set the fields of one kind of object.
@@ -31,7 +31,7 @@ pub(super) trait Fields: clap::Args {
     /// Changes the fields of `object` for which a flag is given.
     fn apply(&self, object: &mut Value) -> Result<()>;
 
-    /// Checks a new object for what the server would accept, but is probably a mistake.
+    /// Rejects a new object that lacks a required flag or is probably a mistake, before it is sent.
     fn check_new(_: &Value) -> Result<()> {
         Ok(())
     }
@@ -123,7 +123,7 @@ pub(super) fn update<F: Fields>(options: &Update<F>) -> Result<()> {
         // The server retains the secret, so it need not cross the network again.
         fields.remove("SecretID");
         if options.no_merge {
-            fields.retain(|name, _| PERMANENT.contains(&name.as_str()));
+            fields.retain(|name, _| PERMANENT_FIELDS.contains(&name.as_str()));
         }
     }
     options.fields.apply(&mut object)?;
@@ -149,8 +149,8 @@ pub(super) fn delete<F: Fields>(options: &Delete<F>) -> Result<()> {
     let noun = F::KIND.noun;
     let client = options.acl.client()?;
     let key = key::<F>(&options.id, options.name.value())?;
-    // The API reports success for an unknown token. Read it first, or a mistyped ID would look like
-    // a revoked token.
+    // Read the object first, because the API reports success for deleting an unknown token. After a
+    // mistyped ID, the user would believe that the token is revoked.
     let Some(object) = client.find(&F::KIND, key)? else {
         bail!("Cannot find {noun} to delete: No such {noun} with {key}");
     };
@@ -198,7 +198,8 @@ pub(super) fn list_rules(options: &ListRules) -> Result<()> {
     options.output.print_list(&BINDING_RULE, &list)
 }
 
-/// Returns what selects the object. The ID wins, so that an update can change the name.
+/// Returns the ID or the name that selects the object. If both are given, the ID selects it, so
+/// that an update can use `-name` for the new name.
 pub(super) fn key<'a, F: Fields>(id: &'a F::Id, name: Option<&'a str>) -> Result<Key<'a>> {
     if let Some(id) = id.value() {
         return Ok(Key::Id(id));

@@ -57,7 +57,7 @@ pub(super) fn set_agent_token(options: &AgentTokenOptions) -> Result<()> {
         "default" | "agent" | "dns" | "replication" | "config_file_service_registration" => {
             token_type
         }
-        // The argument is not quoted, because it is the secret if the two were swapped.
+        // The message omits `token_type`, which holds the secret if the user swapped the arguments.
         _ => bail!(
             "Unknown token type: expected default, agent, dns, recovery, replication or \
              config_file_service_registration"

@@ -67,6 +67,7 @@ fn describe(template: &TemplateDescription) -> String {
     let name = escape(&template.name);
     let description = escape(&template.description);
     let rules = template.rules.trim();
+    // The name is the only variable that a template can have.
     let variables =
         if rules.contains("{{.Name}}") { "name (required, as in -var name:web)" } else { "none" };
     format!(

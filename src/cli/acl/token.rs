@@ -91,7 +91,8 @@ pub(super) fn create(options: &NewToken) -> Result<()> {
         list.replace_in(&mut token);
     }
 
-    // During a dry run, a token is useful without grants, but only if it can be told apart.
+    // A token without grants is useful during a dry run, in which agents record the permissions
+    // that it lacks. Such a token needs a description to tell it from the others.
     let has_description =
         options.common.description.as_ref().is_some_and(|description| !description.is_empty());
     ensure!(
@@ -219,6 +220,7 @@ pub(super) fn read(options: &ReadOptions) -> Result<()> {
     let token = if options.own {
         client.get("token/self").context("Error reading the token")?
     } else {
+        // A token cannot be selected by name.
         let key = key::<Token>(&options.id, None)?;
         client.find(&TOKEN, key)?.with_context(|| format!("No such token with {key}"))?
     };
@@ -226,7 +228,7 @@ pub(super) fn read(options: &ReadOptions) -> Result<()> {
         return options.output.print(&TOKEN, &token);
     }
 
-    // `token/self` cannot be expanded, so this is always a second read.
+    // Read the token again by its accessor ID, because `token/self` cannot be expanded.
     let path = format!("token/{}", encode(&TOKEN.layout(&token)?.id));
     let response = client
         .with_parameters(vec!["expanded=true".to_owned()])
