@@ -75,9 +75,11 @@ impl AgentSelf {
         Ok(server)
     }
 
-    /// Returns the address of each server in the datacenter, with this agent's DNS port.
+    /// Returns the address of each server in the datacenter, with this agent's DNS port. A
+    /// secondary name server transfers the zone from these addresses.
     pub(super) fn servers(&self, connection: &ConnectionFlags) -> Result<Vec<SocketAddr>> {
-        // Other servers' DNS ports are unknown, so assume that they match this agent's.
+        // Other servers' DNS ports are unknown, so assume that they match this agent's. Choose the
+        // listener as for another machine, which reaches this agent at its advertised address.
         let listener = self.listener(Protocol::Plain, Some(self.member.advertised))?;
         let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
             .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
@@ -85,8 +87,8 @@ impl AgentSelf {
             bail!("The agent knows no servers: use -dns-addr");
         }
 
-        // The returned addresses are printed as the zone's primary name servers. Warn if this agent
-        // is one of them, but does not serve DNS on the address that is printed for it.
+        // If this agent is a server, the settings name its advertised address as a primary of the
+        // zone. Warn if the agent does not serve DNS on that address.
         let advertised = self.member.advertised;
         let is_primary = peers.iter().any(|peer| peer.ip() == advertised);
         if is_primary && listener.ip() != advertised {
@@ -98,7 +100,7 @@ impl AgentSelf {
         Ok(peers.iter().map(with_dns_port).sorted().collect())
     }
 
-    /// Returns `domain`, and `alt_domain` if it is set.
+    /// Returns the agent's `domain`, followed by its `alt_domain` if that is set.
     pub(super) fn domains(&self) -> Result<Vec<String>> {
         let mut domains = vec![validate_name(&self.dns.domain)?];
         if let Some(alt_domain) = &self.dns.alt_domain
@@ -156,10 +158,11 @@ fn validate_name(name: &str) -> Result<String> {
     parse_domain(name).map_err(|reason| anyhow!("The agent's {reason}"))
 }
 
-/// Returns the address at which other machines reach the agent, or `None` if the agent runs on this
-/// machine.
+/// Returns the IP address at which this machine reaches a remote agent, given the agent's `http`
+/// address. Returns `None` if the agent runs on this machine.
 fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
     let (HttpAddress::Plain(target) | HttpAddress::Secure(target)) = http else {
+        // A Unix socket is always on this machine.
         return None;
     };
     // A host name is not resolved here; the agent's advertised address stands in for it.
@@ -180,7 +183,7 @@ fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Option<S
         (ip, _) if !ip.is_unspecified() => ip,
         (IpAddr::V4(_), None) => Ipv4Addr::LOCALHOST.into(),
         (IpAddr::V6(_), None) => Ipv6Addr::LOCALHOST.into(),
-        // Either wildcard covers both families.
+        // The family of the wildcard does not matter: the agent then listens on IPv4 and IPv6.
         (_, Some(ip)) => ip,
     };
     Some(SocketAddr::new(ip, listener.port()))

@@ -177,8 +177,8 @@ impl Options {
         self.dns_addr.iter().filter_map(|address| parse_name_server(address, port).ok()).collect()
     }
 
-    /// Collects the zone and its primaries from the flags, and from the agent unless `-dns-addr` is
-    /// given.
+    /// Collects the zone and its primaries (the servers that a secondary transfers it from). They
+    /// come from the flags, and from the agent unless `-dns-addr` is given.
     fn primaries(&self) -> Result<Primaries> {
         if self.resolver.is_some() || !self.reverse.is_empty() || self.domain.len() > 1 {
             bail!("-secondary accepts at most one -domain, and no resolver or -reverse");
@@ -226,7 +226,8 @@ fn read_tsig_secret(path: &Path) -> Result<String> {
     Ok(secret.to_owned())
 }
 
-/// Checks an address, but returns its text, because the default port depends on `-tls`.
+/// Checks a value of `-dns-addr`, and returns it unparsed. `Options::servers` parses it later,
+/// because the default port depends on `-tls`, which a value parser cannot see.
 fn validate_server(text: &str) -> Result<String, NameServerError> {
     parse_name_server(text, DEFAULT_DNS_PORT)?;
     Ok(text.to_owned())

@@ -7,6 +7,8 @@ use itertools::Itertools;
 
 use herald_types::Network;
 
+const IPV4_ADDRESS_BITS: u8 = 32;
+const IPV6_ADDRESS_BITS: u8 = 128;
 /// A label of an IPv4 reverse name is one byte of the address.
 const IPV4_LABEL_BITS: u8 = 8;
 /// A label of an IPv6 reverse name is one hexadecimal digit of the address.
@@ -28,13 +30,14 @@ pub(super) fn parse_network(text: &str) -> Result<Network> {
 /// is not a whole number of DNS labels, as in 10.0.0.0/22.
 pub(super) fn zones(network: Network) -> Vec<String> {
     let (first_address, address_bits, label_bits): (u128, u8, u8) = match network.address {
-        IpAddr::V4(ip) => (ip.to_bits().into(), 32, IPV4_LABEL_BITS),
-        IpAddr::V6(ip) => (ip.to_bits(), 128, IPV6_LABEL_BITS),
+        IpAddr::V4(ip) => (ip.to_bits().into(), IPV4_ADDRESS_BITS, IPV4_LABEL_BITS),
+        IpAddr::V6(ip) => (ip.to_bits(), IPV6_ADDRESS_BITS, IPV6_LABEL_BITS),
     };
     // Round the prefix length up to a label boundary. Each added bit doubles the number of zones.
     let zone_bits = network.prefix.next_multiple_of(label_bits);
     let zone_count: u128 = 1 << (zone_bits - network.prefix);
-    // Drop the host bits, which leaves the number of the first zone.
+    // A zone's number is the first `zone_bits` bits of its addresses. The zones that cover the
+    // network have consecutive numbers.
     let first_zone = first_address >> (address_bits - zone_bits);
 
     let mut names = Vec::new();

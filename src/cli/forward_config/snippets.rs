@@ -42,7 +42,7 @@ pub(super) struct Forwarding {
     pub(super) has_client_subnet: bool,
 }
 
-/// Precedes the settings for the EDNS client subnet.
+/// The comment that is printed before a resolver's settings for the EDNS client subnet.
 const TRUST_NOTE: &str =
     "# The agents need this machine in dns_config.locality.trusted_resolvers.\n";
 
@@ -107,8 +107,9 @@ impl Forwarding {
 }
 
 fn systemd_resolved(forwarding: &Forwarding) -> String {
-    let name = forwarding.name_suffix();
-    let servers = forwarding.each_server(" ", |server| format!("{server}{name}"));
+    let name_suffix = forwarding.name_suffix();
+    let servers = forwarding.each_server(" ", |server| format!("{server}{name_suffix}"));
+    // With `~`, a domain selects the servers for a query, but is not a search domain.
     let zones = forwarding.each_zone(" ", |zone| format!("~{zone}"));
     let tls = forwarding.tls.as_ref().map(systemd_resolved_tls).unwrap_or_default();
     format!(
@@ -173,9 +174,9 @@ fn unbound(forwarding: &Forwarding) -> String {
     let private = per_zone("private-domain", "");
     let local = per_zone("local-zone", " transparent");
 
-    let name = forwarding.name_suffix();
+    let name_suffix = forwarding.name_suffix();
     let servers = forwarding.each_server("\n", |server| {
-        format!("    stub-addr: {}@{}{name}", server.ip(), server.port())
+        format!("    stub-addr: {}@{}{name_suffix}", server.ip(), server.port())
     });
     let trust = match &forwarding.tls {
         Some(Tls { ca_file: Some(path), .. }) => {
@@ -300,6 +301,7 @@ policy.add(policy.suffix(policy.{action}({{{servers}}}), herald))
 fn pdns_recursor(forwarding: &Forwarding) -> String {
     let servers = forwarding.each_server(";", SocketAddr::to_string);
     let zones = forwarding.each_zone(",", |zone| format!("{zone}={servers}"));
+    // A negative trust anchor (NTA) exempts a zone from DNSSEC validation.
     let anchors = forwarding.each_zone(" ", |zone| format!("addNTA('{zone}')"));
     format!(
         "\

@@ -1,11 +1,12 @@
 //! `herald lock`: runs a program while a session holds a lock or a semaphore slot.
 //!
-//! The submodule `protocol` implements the lock with KV entries.
+//! The submodule `protocol` implements the lock with KV entries. Messages call the program the
+//! "handler" or the "child".
 //!
 //! **Invariant**: the program starts after the lock is acquired, and has exited before the lock is
 //! released. If the session cannot be renewed, the program is stopped one TTL after the last
-//! renewal. The servers keep the session for twice the TTL, so at that point nobody else can hold
-//! the lock yet.
+//! renewal. The servers keep the session for twice the TTL, so the program is stopped before anyone
+//! else can acquire the lock.
 
 mod protocol;
 
@@ -99,8 +100,11 @@ struct Job<'a> {
     options: &'a Options,
     prefix: &'a str,
     program: &'a [String],
+    /// Maximum number of holders: 1 for a plain lock, and more for a semaphore.
     limit: usize,
+    /// How long to wait for the lock, or `None` to wait indefinitely.
     timeout: Option<Duration>,
+    /// How often a failed read of the held lock is retried before the lock counts as lost.
     retries: u64,
 }
 
@@ -178,7 +182,8 @@ impl Job<'_> {
         let outcome = Box::pin(self.hold(&lock, renewal, &mut signals)).await;
 
         // Release even after a failure, because an acquisition that was cancelled may still have
-        // succeeded on the servers.
+        // succeeded on the servers. Release before destroying the session, which would otherwise
+        // start a lock-delay.
         let released = lock.release().await;
         // If this fails, the session expires by its TTL.
         drop(sessions.destroy(&session.id).await);
@@ -215,7 +220,7 @@ impl Job<'_> {
 
         self.print_verbose("Attempting lock acquisition");
         // The `select!` is biased, so that a pending interrupt or session loss wins over starting
-        // the program.
+        // the program. `Ok(false)` means that an interrupt or the timeout came before the lock.
         let attempt = tokio::select! {
             biased;
             () = signals.interrupted() => Ok(false),
@@ -306,7 +311,8 @@ impl Job<'_> {
         format!("herald lock for '{program}' at '{prefix}'")
     }
 
-    /// Returns the session behaviour. A semaphore contender's key must be deleted with its session.
+    /// Returns what happens to the session's keys when the session ends. The key of a plain lock is
+    /// released. For a semaphore, the session has a key of its own, which must be deleted.
     fn behavior(&self) -> Behavior {
         match self.limit {
             1 => Behavior::Release,

@@ -5,6 +5,9 @@
 //! check-and-set. Each contender for a semaphore also acquires a contender key, `PREFIX/SESSION`,
 //! which is deleted together with the session. A listed holder whose contender key is missing is
 //! dead and does not count.
+//!
+//! If a session ends while it holds a key, nobody can acquire that key until the session's
+//! lock-delay has passed. The delay gives the old holder time to notice that its lock is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -36,7 +39,9 @@ pub(super) struct Lock {
     pub(super) kv: KvClient,
     /// The prefix with a trailing slash, or empty.
     pub(super) directory: String,
+    /// Maximum number of holders.
     pub(super) limit: usize,
+    /// The ID of this session.
     pub(super) session: String,
 }
 
@@ -45,12 +50,13 @@ pub(super) struct Lock {
 #[serde(rename_all = "PascalCase")]
 struct SemaphoreValue {
     limit: usize,
+    /// The keys are the holders' session IDs. The values are written as `true`, and never read.
     holders: Option<BTreeMap<String, bool>>,
 }
 
 /// A snapshot of a lock's keys.
 struct LockState {
-    /// Modify index of `.lock`; 0 if that does not exist.
+    /// The index for a check-and-set of `.lock`: its modify index, or 0 if the key does not exist.
     cas: u64,
     /// The live sessions that hold the lock.
     holders: BTreeSet<String>,
@@ -78,7 +84,8 @@ impl Lock {
                 }
             }
 
-            // A lock-delay expires without changing a key, so it cannot wake a blocking query.
+            // If a slot was free but the attempt failed, a lock-delay may be the reason. Its end
+            // changes no key and would not wake the blocking query, so try again soon.
             let mut wait = if is_full { BLOCKING_WAIT } else { RETRY_DELAY };
             if let Some(timeout) = timeout {
                 let remaining = timeout.saturating_sub(start.elapsed());
@@ -210,27 +217,32 @@ impl Lock {
 
     /// Determines the holders from `entries`. Fails if the `.lock` key is used for another purpose.
     fn parse_state(&self, entries: &[Entry]) -> Result<LockState> {
-        let mut sessions: BTreeSet<String> =
+        // The sessions that have acquired one of the keys. They are all alive, because a session
+        // loses its keys when it ends.
+        let live_sessions: BTreeSet<String> =
             entries.iter().filter_map(|entry| entry.session.clone()).collect();
-        let is_contender = sessions.contains(&self.session);
+        let is_contender = live_sessions.contains(&self.session);
 
         let key = self.key();
         let lock_entry = entries.iter().find(|entry| entry.key == key);
+        // Narrow the live sessions down to the holders.
+        let mut holders = live_sessions;
         match lock_entry {
             // Without the shared key nobody is a holder, even if contender keys exist.
-            None => sessions.clear(),
+            None => holders.clear(),
+            // For a plain lock only `.lock` was read, so its session, if any, is the holder.
             Some(entry) if self.limit == 1 => {
                 ensure!(entry.flags == LOCK_FLAGS, "Existing key does not match lock use");
             }
             Some(entry) => {
                 let listed = self.listed_holders(entry)?;
                 // A holder must be both listed and alive. The next write prunes the dead ones.
-                sessions.retain(|session| listed.contains_key(session));
+                holders.retain(|session| listed.contains_key(session));
             }
         }
         Ok(LockState {
             cas: lock_entry.map_or(0, |entry| entry.modify_index),
-            holders: sessions,
+            holders,
             is_contender,
         })
     }

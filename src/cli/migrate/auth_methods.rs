@@ -1,5 +1,6 @@
 //! Compares the auth methods that Consul has with those that herald would have. Some releases of
-//! Consul write only the first one into a snapshot, so the files alone do not tell what is missing.
+//! Consul write only the first auth method into a snapshot, so Consul's files may lack the others.
+//! Only a comparison with the list from Consul's API shows which are missing.
 
 use herald_acl::object::{AuthMethod, Object as _};
 use herald_operator::doctor::{Finding, Status};
@@ -9,11 +10,13 @@ use crate::cli::members::Member;
 
 pub(super) const CHECK: &str = "auth methods";
 
-/// Returns a warning if a snapshot of one of the servers among `members` would lack some of `listed`.
+/// Returns a warning if one of the servers among `members` would omit auth methods from a snapshot.
+/// `listed` are the auth methods that Consul's API lists.
 pub(super) fn snapshot_warning(listed: &[AuthMethod], members: &[Member]) -> Option<Finding> {
     let is_affected = |member: &Member| {
         member.tag("role") == "consul" && saves_only_the_first(member.tag("build"))
     };
+    // A single auth method is the first, so it is always saved.
     if listed.len() < 2 || !members.iter().any(is_affected) {
         return None;
     }
@@ -37,7 +40,8 @@ fn saves_only_the_first(build: &str) -> bool {
     matches!(version[..], [1, 0..=7, ..] | [1, 8, 0..=9, ..] | [1, 9, 0..=4, ..])
 }
 
-/// Names each method that only one of `listed` and `imported` has.
+/// Returns a warning for each auth method that is in `listed` (from Consul's API) but not in
+/// `imported` (the state that herald would take over), or the other way round.
 pub(super) fn compare(listed: &[AuthMethod], imported: &Acl) -> Vec<Finding> {
     let mut findings = Vec::new();
     for AuthMethod { name, method_type, .. } in listed {

@@ -9,10 +9,10 @@ use herald_operator::doctor::{Finding, Status};
 use crate::cli::agent_self::Settings;
 
 const CHECK: &str = "data directory";
-const RUN_THERE: &str =
+const RUN_THERE_FIX: &str =
     "run this command on the agent's machine, as its user and in its working directory";
 
-/// Reads what the takeover would, for the agent with these `settings`.
+/// Reads the files that a takeover would read, for the agent with these `settings`. Writes nothing.
 ///
 /// # Errors
 /// The finding that says why the directory was not read, or why the takeover would fail.
@@ -20,13 +20,14 @@ pub(super) fn rehearse(settings: &Settings) -> Result<Takeover, Finding> {
     let path = settings.data_dir.as_deref().unwrap_or_default();
     let not_examined = |reason: &str| {
         let text = format!("{path:?} was not examined: {reason}");
-        Status::Warning.finding(CHECK, text, RUN_THERE)
+        Status::Warning.finding(CHECK, text, RUN_THERE_FIX)
     };
 
     let Some(directory) = Directory::detect(Path::new(path)) else {
         return Err(not_examined("it has no files of Consul here"));
     };
-    // An agent on another machine may have the same path as one on this machine.
+    // The queried agent may run on another machine, and its path may exist here too. So examine the
+    // directory only if Consul is running on it.
     match directory.is_in_use() {
         Ok(true) => {}
         Ok(false) => return Err(not_examined("Consul is not running on it here")),
@@ -42,13 +43,14 @@ pub(super) fn rehearse(settings: &Settings) -> Result<Takeover, Finding> {
 /// Warns if herald, started with `config`, would not open the directory of the running agent.
 pub(super) fn compare(config: &Config, settings: &Settings) -> Option<Finding> {
     let identity = &config.identity;
+    // For a directory that Consul has used, `identity.data_dir` is herald's subdirectory of it.
     let configured = match &identity.consul_directory {
         Some(directory) => directory.path(),
         None => identity.data_dir.as_deref()?,
     };
     let running = Path::new(settings.data_dir.as_deref()?).canonicalize().ok()?;
 
-    // Files without `data_dir` have a warning of their own.
+    // Configuration files that set no `data_dir` get a placeholder, and a warning of their own.
     let is_missing = configured == Path::new(ASSUMED_DATA_DIR);
     let is_same = configured.canonicalize().is_ok_and(|path| path == running);
     if is_missing || is_same {
@@ -63,7 +65,10 @@ pub(super) fn compare(config: &Config, settings: &Settings) -> Option<Finding> {
     Some(Status::Warning.finding(CHECK, text, fix))
 }
 
-/// Names what herald would leave out of `files`, with the agent's `config` if that is known.
+/// Warns about each item in Consul's `files` that herald would leave out. If the agent's `config`
+/// is known, that includes the services and checks that the agent would refuse to restore.
+///
+/// `files` is `None` if herald already has a directory of its own from an earlier takeover.
 pub(super) fn check(
     files: Option<&AgentFiles>,
     config: Option<&Config>,
@@ -78,7 +83,7 @@ pub(super) fn check(
     let mut losses: Vec<String> = files.skipped.iter().map(describe).collect();
     if let Some(config) = config {
         let mut limits = config.local.limits.clone();
-        // A flag may set this, and the files do not show it.
+        // A flag may enable script checks, which the configuration files would not show.
         if settings.enable_remote_script_checks {
             limits.enable_script_checks = true;
         }

@@ -1,7 +1,9 @@
 //! `herald migrate check`: says what a move from a running Consul would keep and lose.
 //!
-//! It reads the data directory with the code of the takeover, and loads the files as an agent does, so
-//! its verdict cannot differ from what happens later.
+//! In the move, herald replaces the Consul binary (the swap), and imports Consul's data directory
+//! when it first starts (the takeover). This command reads the directory with the code of the
+//! takeover, and loads the configuration files as an agent does. So its verdict cannot differ from
+//! what happens later.
 
 mod auth_methods;
 mod directory;
@@ -71,12 +73,13 @@ fn check(options: &Options) -> Result<(), Exit> {
     let snapshot_warning = auth_methods::snapshot_warning(&methods, &members);
 
     let mut takeover = directory::rehearse(settings);
+    // Only a server's directory has Consul's state. Otherwise the state must come from a snapshot.
     let mut imported = match &mut takeover {
         Ok(takeover) => takeover.imported.take(),
         Err(_) => None,
     };
-    // Do not request a snapshot that loses auth methods: the leader keeps the snapshot that it
-    // sends, and would restart from it.
+    // Do not request a snapshot that would lack auth methods. Consul's leader keeps the snapshot
+    // that it sends, and would lose those auth methods at its next restart.
     if imported.is_none() && snapshot_warning.is_none() {
         imported = Some(fetch_state(&client)?);
     }
@@ -94,15 +97,15 @@ fn check(options: &Options) -> Result<(), Exit> {
     if let Some(config) = &config {
         findings.extend(directory::compare(config, settings));
     }
-    let mut files = None;
+    let mut agent_files = None;
     match takeover {
         Ok(takeover) => {
-            files = takeover.agent;
-            findings.extend(directory::check(files.as_ref(), config.as_ref(), settings));
+            agent_files = takeover.agent;
+            findings.extend(directory::check(agent_files.as_ref(), config.as_ref(), settings));
         }
         Err(finding) => findings.push(finding),
     }
-    findings.extend(block_on(tls_checks::run(config.as_ref(), files.as_ref()))?);
+    findings.extend(block_on(tls_checks::run(config.as_ref(), agent_files.as_ref()))?);
     doctor::report(&findings, options.format)
 }
 
@@ -110,7 +113,8 @@ fn query_consul<T: DeserializeOwned>(client: &HttpClient, path: &str) -> Result<
     block_on(client.get::<T>(path))?.with_context(|| format!("Error querying Consul for {path}"))
 }
 
-/// Returns Consul's auth methods, or adds a finding that says why it cannot.
+/// Returns Consul's auth methods. If Consul does not list them, adds a finding with the reason, and
+/// returns an empty list.
 fn list_auth_methods(
     client: &HttpClient,
     settings: &Settings,
@@ -121,7 +125,8 @@ fn list_auth_methods(
     }
     match block_on(client.get::<Option<Vec<AuthMethod>>>("/v1/acl/auth-methods"))? {
         Ok(methods) => Ok(methods.unwrap_or_default()),
-        // A secondary datacenter refuses this unless it replicates tokens, and then has none.
+        // A secondary datacenter that does not replicate tokens refuses this request. Such a
+        // datacenter has no auth methods, so the check can go on.
         Err(error) => {
             let text = format!("cannot list them: {error}");
             findings.push(Status::Warning.finding(auth_methods::CHECK, text, ""));
@@ -141,6 +146,7 @@ fn fetch_state(client: &HttpClient) -> Result<Imported> {
     block_on(download)?.context("Error getting a snapshot from Consul")?;
 
     let contents = archive::read(bytes.as_slice(), MAX_STATE_BYTES)?;
+    // Only herald writes its release into an archive.
     anyhow::ensure!(
         contents.meta.release.is_empty(),
         "The servers already run herald {}",
@@ -149,7 +155,7 @@ fn fetch_state(client: &HttpClient) -> Result<Imported> {
     Ok(herald_import::read_archive(&contents)?)
 }
 
-/// Lists the first names, and counts the others.
+/// Lists the first [`MAX_NAMES`] names, and counts the others.
 fn some_of<T: std::fmt::Display>(names: &[T]) -> String {
     let listed = names.iter().take(MAX_NAMES).join(", ");
     match names.len().saturating_sub(MAX_NAMES) {
@@ -202,11 +208,12 @@ fn member_names<'a>(
 
 /// Returns whether a member is in a network segment or an admin partition other than the default.
 fn is_in_segment_or_partition(member: &Member) -> bool {
+    // The tag `ap` names the member's admin partition.
     let is_in_default_partition = matches!(member.tag("ap"), "" | "default");
     !member.tag("segment").is_empty() || !is_in_default_partition
 }
 
-/// Checks the settings that the agent runs with, which include its flags.
+/// Returns a failure if the agent is a server whose `settings` do not let it bootstrap a cluster.
 fn check_agent(settings: &Settings) -> Option<Finding> {
     let can_bootstrap = settings.bootstrap || settings.bootstrap_expect != 0;
     if !settings.is_server || can_bootstrap {
@@ -255,6 +262,7 @@ fn check_state(imported: &Imported) -> Vec<Finding> {
 fn mesh_services(state: &State) -> Vec<&str> {
     let uses_mesh = |instance: &Arc<Instance>| {
         let service = NodeService::new(instance);
+        // Only proxies and gateways have a kind.
         !service.kind.is_empty() || service.connect.native
     };
     state

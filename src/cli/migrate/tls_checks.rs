@@ -1,5 +1,5 @@
 //! Runs each of the agent's health checks that uses TLS once. Consul accepts old cipher suites and
-//! keys that herald does not, so a check that passes now could turn critical at the swap.
+//! keys that herald does not, so a check that passes now could turn critical once herald runs it.
 
 use std::convert::Infallible;
 
@@ -15,10 +15,12 @@ use herald_operator::doctor::{Finding, Status};
 const CHECK: &str = "health checks";
 /// Maximum number of runs in flight.
 const MAX_RUNS: usize = 64;
+/// A finding quotes none of the peer's output, such as the body of an HTTP response.
+const MAX_OUTPUT_BYTES: usize = 0;
 
 /// A health check of the agent.
 struct Candidate {
-    /// Where it is defined, or else its ID.
+    /// How a finding refers to the check: by its place in a configuration file, or else by its ID.
     name: String,
     kind: CheckKind,
     origin: CheckOrigin<'static>,
@@ -30,13 +32,14 @@ pub(super) async fn run(config: Option<&Config>, files: Option<&AgentFiles>) -> 
     let mut candidates = Vec::new();
     if let Some(config) = config {
         config.local.limits.apply_to(&runner);
-        candidates = in_files(config);
+        candidates = configured(config);
     }
     if let Some(files) = files {
         candidates.extend(registered(files));
     }
     candidates.retain(|candidate| candidate.kind.uses_tls());
 
+    // There is one item for each candidate, which is `None` if the check works.
     let warnings: Vec<Option<Finding>> = stream::iter(&candidates)
         .map(|candidate| try_once(&runner, candidate))
         .buffered(MAX_RUNS)
@@ -54,7 +57,7 @@ pub(super) async fn run(config: Option<&Config>, files: Option<&AgentFiles>) -> 
 }
 
 /// Returns the checks that the configuration files define, on their own or in a service.
-fn in_files(config: &Config) -> Vec<Candidate> {
+fn configured(config: &Config) -> Vec<Candidate> {
     let mut candidates = Vec::new();
     let mut add = |location: String, kind: &CheckKind| {
         candidates.push(Candidate {
@@ -74,8 +77,8 @@ fn in_files(config: &Config) -> Vec<Candidate> {
     candidates
 }
 
-/// Returns the checks that programs have registered. They come from Consul's files, because its API
-/// omits their definitions.
+/// Returns the checks that programs have registered over HTTP. They are read from Consul's data
+/// directory, because Consul's API omits their definitions.
 fn registered(files: &AgentFiles) -> Vec<Candidate> {
     files
         .registrations
@@ -92,7 +95,7 @@ fn registered(files: &AgentFiles) -> Vec<Candidate> {
 /// Returns a warning if the check is critical.
 async fn try_once(runner: &CheckRunner, candidate: &Candidate) -> Option<Finding> {
     let Candidate { name, kind, origin } = candidate;
-    let result = runner.run(kind, *origin, 0, &NoAliases).await;
+    let result = runner.run(kind, *origin, MAX_OUTPUT_BYTES, &NoAliases).await;
     if result.status != herald_types::Status::Critical {
         return None;
     }
@@ -103,7 +106,8 @@ async fn try_once(runner: &CheckRunner, candidate: &Candidate) -> Option<Finding
     ))
 }
 
-/// An alias check does not use TLS, so none is run here.
+/// The resolver that `CheckRunner::run` requires. It is never called: alias checks do not use TLS,
+/// so none is run here.
 struct NoAliases;
 
 impl AliasResolver for NoAliases {

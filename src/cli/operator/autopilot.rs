@@ -22,7 +22,7 @@ pub(super) const COMMANDS: [Command; 3] = commands! {
     "state" => state(StateOptions): "Shows the health of each server",
 };
 
-const CONFIGURATION: &str = "autopilot/configuration";
+const CONFIGURATION_PATH: &str = "autopilot/configuration";
 const STATE_FAILED: &str = "Error querying Autopilot state";
 
 /// Shows the settings of autopilot.
@@ -54,7 +54,7 @@ fn get_config(options: &GetOptions) -> Result<()> {
 }
 
 fn fetch_settings(target: &Target) -> Result<AutopilotConfig> {
-    target.get(CONFIGURATION).context("Error querying Autopilot configuration")
+    target.get(CONFIGURATION_PATH).context("Error querying Autopilot configuration")
 }
 
 /// Changes the given settings of autopilot on all servers. The others keep their values.
@@ -93,7 +93,7 @@ fn parse_bool_setting(text: &str) -> Result<bool, &'static str> {
 }
 
 impl SetOptions {
-    /// Returns the settings `old`, with the value of each flag that is given.
+    /// Returns the settings `old`, in which each flag that is given replaces its setting.
     fn apply_to(&self, old: AutopilotConfig) -> AutopilotConfig {
         AutopilotConfig {
             cleanup_dead_servers: self.cleanup_dead_servers.unwrap_or(old.cleanup_dead_servers),
@@ -127,12 +127,13 @@ fn nanoseconds(duration: Duration) -> i64 {
 }
 
 fn set_config(options: &SetOptions) -> Result<()> {
-    // Consul's servers reset what is left out, so send everything, on the condition that it is current.
+    // Send all settings, because Consul's servers reset those that are left out. The check-and-set
+    // fails if someone else has changed the settings since they were fetched.
     let settings = options.apply_to(fetch_settings(&options.target)?);
     let condition = vec![format!("cas={}", settings.modify_index)];
     let is_updated: bool = options
         .target
-        .request(Method::PUT, CONFIGURATION, condition, &json!(settings))
+        .request(Method::PUT, CONFIGURATION_PATH, condition, &json!(settings))
         .context("Error setting Autopilot configuration")?;
     anyhow::ensure!(is_updated, "Configuration could not be atomically updated, please try again");
     print("Configuration updated!\n");

@@ -80,7 +80,8 @@ fn list_peers(options: &ListOptions) -> Result<()> {
     let members: Vec<Member> =
         block_on(client.get(&format!("/v1/agent/members{pool}")))?.unwrap_or_default();
 
-    // Only a leader knows how far the others are behind, and without one the request would wait.
+    // Autopilot's state says how far each server is behind. Only the leader knows that state, and
+    // without a leader the request would wait.
     let has_leader = configuration.servers.iter().any(|server| server.is_leader);
     let autopilot: Option<AutopilotState> =
         if has_leader { target.get("autopilot/state").ok() } else { None };
@@ -99,7 +100,7 @@ fn state(server: &RaftServer, members: &[Member]) -> &'static str {
         return "follower";
     }
 
-    // A renamed server appears as several members with the same ID.
+    // A renamed server appears as several members with the same ID. It is alive if any of them is.
     let statuses: Vec<&str> =
         members.iter().filter(|member| member.tag("id") == server.id).map(Member::status).collect();
     if statuses.contains(&"alive") {
@@ -108,7 +109,7 @@ fn state(server: &RaftServer, members: &[Member]) -> &'static str {
     statuses.first().copied().unwrap_or("unknown")
 }
 
-/// Builds the table. It has two more columns if the state of `autopilot` is known.
+/// Builds the table of `list-peers`. It has two more columns if the state of `autopilot` is known.
 fn rows(
     configuration: RaftServers,
     members: &[Member],
@@ -187,7 +188,7 @@ fn transfer_leader(options: &TransferOptions) -> Result<()> {
         .target
         .request(Method::POST, "raft/transfer-leader", parameters, &Value::Null)
         .context("Error transferring leadership")?;
-    // A table escapes its cells.
+    // The table has one cell, and serves only to escape the leader's name.
     print(&table(&[row![format!("Success: the leader is {leader}")]]));
     Ok(())
 }
@@ -224,6 +225,10 @@ fn usage(options: &UsageOptions) -> Result<()> {
 mod tests {
     use super::*;
 
+    // Serf's numeric member states.
+    const ALIVE: u8 = 1;
+    const FAILED: u8 = 4;
+
     /// Renders the peer table of three servers, of which `n1` leads. `members` is the JSON list of
     /// gossip members.
     fn listed(members: &str) -> String {
@@ -258,14 +263,14 @@ mod tests {
                 "Tags": {{"id": "u{number}"}}, "Status": {status}, "ProtocolCur": 2}}"#
             )
         };
-        // Serf's status 1 is alive, and 4 is failed. Server 3 is not a gossip member.
-        let members = [member(1, "n1", 1), member(2, "n2", 4)].join(",");
+        // Server 3 is not a gossip member.
+        let members = [member(1, "n1", ALIVE), member(2, "n2", FAILED)].join(",");
         let text = listed(&format!("[{members}]"));
         assert!(text.contains("127.0.0.2:8300  failed   true"), "{text}");
         assert!(text.contains("127.0.0.3:8300  unknown  true"), "{text}");
 
         // Server 2 is alive again under a new name, while its old name is still listed as failed.
-        let renamed = [members, member(2, "new", 1)].join(",");
+        let renamed = [members, member(2, "new", ALIVE)].join(",");
         let text = listed(&format!("[{renamed}]"));
         assert!(text.contains("127.0.0.2:8300  follower  true"), "{text}");
     }

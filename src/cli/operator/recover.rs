@@ -62,13 +62,14 @@ async fn recover(
     keep: Option<NodeId>,
     discard_from: Option<u64>,
 ) -> Result<String> {
+    // In a data directory that Consul has used, herald's own files are in a subdirectory.
     let directory = raft_directory(&herald_import::own_directory(data_dir));
     let mut server = StoppedServer::open(&directory).await?;
     let result = match keep {
         None => Ok(describe(&server, data_dir)),
         Some(id) if server.id() == id.into() => continue_alone(&mut server, discard_from).await,
-        // Check that the ID belongs to a known server. A mistyped ID must not make every server
-        // discard its Raft log.
+        // Check that the ID belongs to a known server. With a mistyped ID, no server would keep its
+        // data: each would move its Raft log aside.
         Some(id) if !server.servers().iter().any(|known| known.id == id.into()) => {
             Err(RecoverError::Unknown(id.into()))
         }
@@ -107,7 +108,8 @@ fn describe(server: &StoppedServer, data_dir: &Path) -> String {
     )
 }
 
-/// Makes this server the only member of its cluster, and returns the instructions to print.
+/// Makes this server the only member of its cluster, and returns the instructions to print. With
+/// `discard_from`, the log entry at that index and all later entries are discarded.
 async fn continue_alone(
     server: &mut StoppedServer,
     discard_from: Option<u64>,
@@ -115,7 +117,7 @@ async fn continue_alone(
     let id = server.id();
     let (term, index) = server.last_term_and_index();
     let kept = match discard_from {
-        Some(discarded) => format!("before index {discarded}"),
+        Some(first_discarded) => format!("before index {first_discarded}"),
         None => format!("up to term {term}, index {index}"),
     };
     let peer = server.force_new_cluster(discard_from).await?;

@@ -63,6 +63,7 @@ pub(in crate::cli) fn describe(upgrade: &Upgrade) -> String {
     } else if !upgrade.outdated.is_empty() {
         format!("possible; not upgraded yet: {}", upgrade.outdated.join(", "))
     } else if let Some(delay) = json::duration(&upgrade.finalize_in) {
+        // After `delay`, the cluster finalizes the upgrade by itself.
         format!("possible for {delay} or until `herald operator upgrade finalize`")
     } else {
         "possible until `herald operator upgrade finalize`".to_owned()

@@ -29,6 +29,8 @@ use super::{block_on, print};
 /// Wait time of the blocking query for `-watch`. It is short because a change among the Raft voters
 /// does not wake the query.
 const WATCH_WAIT: &str = "3s";
+/// The index with which a read of the overview returns at once, instead of waiting for a change.
+const NON_BLOCKING_INDEX: u64 = 0;
 /// Minimum interval between reads with `-watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of TLS mismatches that are listed.
@@ -84,9 +86,10 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
         return Ok(block_on(watch(&client, options.format))??);
     }
 
-    // This comes first, because a mismatch can be the reason why the overview cannot be read.
+    // Report on security first, because a mismatch of TLS settings can be the reason why the
+    // overview cannot be read.
     let has_mismatches = block_on(report_security(&client))?;
-    let response = block_on(fetch_overview(&client, 0))?.context(READ_FAILED)?;
+    let response = block_on(fetch_overview(&client, NON_BLOCKING_INDEX))?.context(READ_FAILED)?;
     let summary = block_on(servers::fetch(&client))?;
     let overview = response.decode()?;
     print(&render(&response, &overview, summary.as_ref(), options.format));
@@ -105,14 +108,16 @@ pub(super) fn explain_missing_leader() {
     let Some(client) = FIRST_CLIENT.get() else {
         return;
     };
-    let Ok(Ok(response)) = block_on(fetch_overview(client, 0)) else {
+    let Ok(Ok(response)) = block_on(fetch_overview(client, NON_BLOCKING_INDEX)) else {
         return;
     };
     let Ok(overview) = response.decode() else {
         return;
     };
 
-    // If there is a leader, the election is over, or the error came from another datacenter.
+    // Without servers, the cluster has not been bootstrapped, and the headline explains that.
+    // Nothing is printed if there is a leader: either the election has ended in the meantime, or
+    // the error came from another datacenter.
     if overview.servers.is_empty() {
         eprintln!("{}", escape(&overview.headline));
     } else if overview.leader.is_empty() {
@@ -125,10 +130,10 @@ pub(super) fn explain_missing_leader() {
 }
 
 /// Prints whether the cluster is open, and the agents whose TLS settings keep them from calling a
-/// server. Returns whether there are such agents. Gossip carries these settings, so this works even
-/// if no call does.
+/// server. Returns whether there are such agents. Gossip carries these settings, so they are known
+/// even if every call to a server fails.
 async fn report_security(client: &HttpClient) -> bool {
-    // If the agent cannot be queried, reading the overview reports that.
+    // Ignore an error: if the agent cannot be queried, the read of the overview will report it.
     let members: Vec<Member> = client.get("/v1/agent/members").await.unwrap_or_default();
     members::report_if_open(&members);
 
@@ -143,9 +148,10 @@ async fn report_security(client: &HttpClient) -> bool {
     !mismatches.is_empty()
 }
 
-/// Prints the services whose critical instances the agent keeps in DNS answers.
+/// Prints the services for which the guard is active. The guard keeps critical instances in the
+/// agent's DNS answers if a service would otherwise have too few.
 async fn report_guard(client: &HttpClient) {
-    // The agent may have no DNS.
+    // Ignore an error, because the agent may not serve DNS.
     let guarded: BTreeMap<String, String> =
         client.get("/v1/agent/dns/guarded").await.unwrap_or_default();
     for (service, reason) in guarded {
@@ -154,13 +160,13 @@ async fn report_guard(client: &HttpClient) {
     }
 }
 
-/// Fetches the overview, with a blocking query on `index` unless that is 0. Any server can answer
-/// this read, so it needs no leader.
+/// Fetches the overview, with a blocking query on `index` unless that is [`NON_BLOCKING_INDEX`].
+/// Any server can answer this read, so it needs no leader.
 async fn fetch_overview(client: &HttpClient, index: u64) -> Result<OverviewResponse, RequestError> {
     let path = format!("/v1/internal/ui/overview?stale&wait={WATCH_WAIT}&index={index}");
     let (headers, body) = client.send_and_decode::<Value>(Method::GET, &path, "").await?;
     let header = headers.get("x-consul-index").and_then(|header| header.to_str().ok());
-    let new_index = header.and_then(|digits| digits.parse().ok()).unwrap_or(0);
+    let new_index = header.and_then(|digits| digits.parse().ok()).unwrap_or(NON_BLOCKING_INDEX);
     Ok(OverviewResponse { index: new_index, body })
 }
 
@@ -183,7 +189,7 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
 async fn print_changes(client: &HttpClient, format: Format) -> Result<()> {
     report_security(client).await;
     // The first read is not retried: if it fails, the command line is most likely wrong.
-    let first = fetch_overview(client, 0).await.context(READ_FAILED)?;
+    let first = fetch_overview(client, NON_BLOCKING_INDEX).await.context(READ_FAILED)?;
     let mut latest: Result<OverviewResponse, RequestError> = Ok(first);
     let mut last_printed = String::new();
     loop {
@@ -193,11 +199,12 @@ async fn print_changes(client: &HttpClient, format: Format) -> Result<()> {
                 let overview = response.decode()?;
                 (response.index, render(&response, &overview, summary.as_ref(), format))
             }
-            // Later errors are shown and retried. An index of 0 makes the next read non-blocking.
-            Err(error) => (0, describe_error(&error, format)),
+            // After the first read, an error is shown and the read is retried.
+            Err(error) => (NON_BLOCKING_INDEX, describe_error(&error, format)),
         };
 
-        // The query also returns on a timeout, or for a change that the output does not show.
+        // Print only if the text has changed. The query also returns on a timeout, or for a change
+        // that the text does not show.
         if text != last_printed {
             // JSON needs no separator, since programs read one value after another.
             if format == Format::Text {
@@ -283,14 +290,14 @@ fn quorum(overview: &Overview<'_>) -> String {
         .map(|server| &server.name)
         .collect_vec();
     let total = overview.servers.len();
-    let needed = total / 2 + 1;
+    let majority = total / 2 + 1;
     let leader = match overview.leader.as_str() {
         "" => "no leader".to_owned(),
         leader => format!("leader is {leader}"),
     };
     let alive = total - not_alive.len();
 
-    let text = format!("{alive} of {total} alive, quorum is {needed}, {leader}");
+    let text = format!("{alive} of {total} alive, quorum is {majority}, {leader}");
     if not_alive.is_empty() {
         return text;
     }
@@ -310,6 +317,7 @@ fn causes(overview: &Overview<'_>) -> String {
     section(header, rows, overview.cause_count)
 }
 
+/// Renders the services that are down or degraded.
 fn troubled_services(overview: &Overview<'_>) -> String {
     let rows = overview.troubled.iter().map(|service| {
         let state = if service.up == 0 { "down" } else { "degraded" };

@@ -15,10 +15,11 @@ use crate::cli::table::row;
 use crate::cli::text::{escape, format_time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the servers must stay healthy. One that has just stopped looks healthy for a moment.
+/// How long the servers must stay healthy before `-wait` ends, because a server that has just
+/// stopped still looks healthy for a moment.
 const STABLE_TIME: Duration = Duration::from_secs(1);
 
-/// The scheduled snapshots of the server named `server`.
+/// The status of the scheduled snapshots (backups) of the server named `server`.
 struct ServerBackup<'a> {
     server: &'a str,
     backup: &'a Backup,
@@ -29,7 +30,7 @@ pub(super) async fn fetch(client: &HttpClient) -> Option<Summary> {
     client.get("/v1/operator/summary").await.ok()
 }
 
-/// Returns the names of the servers whose report satisfies `is_affected`.
+/// Returns the comma-separated names of the servers whose report satisfies `is_affected`.
 fn affected(summary: &Summary, is_affected: fn(&ServerReport) -> bool) -> String {
     summary
         .servers
@@ -39,7 +40,8 @@ fn affected(summary: &Summary, is_affected: fn(&ServerReport) -> bool) -> String
         .join(", ")
 }
 
-/// Returns the scheduled snapshots of the server that has the newest one.
+/// Returns the backup status of the server that has most recently saved a scheduled snapshot.
+/// Returns `None` if no server has a schedule.
 fn newest_backup(summary: &Summary) -> Option<ServerBackup<'_>> {
     summary
         .servers
@@ -51,6 +53,9 @@ fn newest_backup(summary: &Summary) -> Option<ServerBackup<'_>> {
 }
 
 /// Returns whether the servers need attention, although they work.
+///
+/// A server is "outside" if the leader's Raft configuration or its own lacks it. A server is "left
+/// out" if it has stood down after a recovery of the cluster.
 pub(super) fn is_degraded(summary: &Summary) -> bool {
     let needs_attention = |server: &ServerReport| {
         server.is_disk_low || server.is_outside || !server.problems.is_empty()
@@ -143,11 +148,11 @@ impl ServerBackup<'_> {
 pub(super) async fn wait_until_safe(client: &HttpClient, timeout: Duration) -> Result<()> {
     let start = clock::now();
     let mut safe_since = None;
-    let mut last_reason = String::new();
+    let mut last_without_digits = String::new();
     loop {
         let unsafe_reason = match client.get("/v1/operator/autopilot/state").await {
             Ok(state) => reason_not_to_stop(state),
-            // A missing permission is permanent.
+            // Fail at once on a missing permission, which waiting does not cure.
             Err(error) if is_forbidden(&error) => return Err(error.into()),
             // Other errors are retried, because an agent that is restarting cannot be reached.
             Err(error) => Some(error.to_string()),
@@ -157,12 +162,13 @@ pub(super) async fn wait_until_safe(client: &HttpClient, timeout: Duration) -> R
             if start.elapsed() >= timeout {
                 bail!("It is not safe to stop a server: {reason}");
             }
-            // The lag of a server changes all the time, and is not worth a line for each value.
+            // Compare the reasons without their digits. A reason may quote a server's lag, which
+            // changes all the time and is not worth a line for each value.
             let without_digits = reason.replace(char::is_numeric, "");
-            if without_digits != last_reason {
+            if without_digits != last_without_digits {
                 eprintln!("Waiting: {}", escape(&reason));
             }
-            last_reason = without_digits;
+            last_without_digits = without_digits;
             safe_since = None;
         } else {
             let since = safe_since.get_or_insert_with(clock::now);
@@ -194,7 +200,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the health of the servers `s1` and `s2`, of which the latter may have a `problem`.
+    /// Returns the health of the servers `s1` and `s2`. `s1` is healthy, and so is `s2` if
+    /// `problem` is empty.
     fn health(failure_tolerance: i64, problem: &str) -> ClusterHealth {
         let server = |name: &str, problem: &str| ServerHealth {
             id: name.to_owned(),
@@ -211,6 +218,7 @@ mod tests {
         }
     }
 
+    /// Returns the report of a server whose last backup was at `last_success` Unix milliseconds.
     fn with_backup(name: &str, last_success: u64, is_overdue: bool) -> ServerReport {
         let backup = Backup { last_success, is_overdue, ..Backup::default() };
         ServerReport { name: name.to_owned(), backup: Some(backup), ..ServerReport::default() }
@@ -235,6 +243,7 @@ mod tests {
 
     #[test]
     fn only_the_newest_backup_counts() {
+        // The backup of `s2` is older, and overdue.
         let servers = vec![with_backup("s1", 2_000, false), with_backup("s2", 1_000, true)];
         let mut summary = Summary { servers, ..Summary::default() };
         assert!(!is_degraded(&summary));
@@ -249,6 +258,7 @@ mod tests {
     fn servers_are_degraded_by_any_trouble_but_not_by_a_lack_of_spares() {
         let with_health = |health| Summary { health: Some(health), ..Summary::default() };
         let with_report = |report| Summary { servers: vec![report], ..Summary::default() };
+        // All servers are healthy, but none may fail.
         assert!(!is_degraded(&with_health(health(0, ""))));
 
         for summary in [
