@@ -117,7 +117,7 @@ impl NodesOptions {
         let id_chars = if self.detailed { FULL_ID_CHARS } else { SHORT_ID_CHARS };
 
         let mut rows = vec![header];
-        // A node appears once for each of its instances.
+        // With `-service`, the response repeats a node for each of its instances. List it once.
         for node in nodes.into_iter().unique_by(|node| node.name.clone()) {
             let id: String = node.id.chars().take(id_chars).collect();
             let mut row = row![node.name, id, node.address, node.datacenter];
@@ -196,9 +196,11 @@ struct ServicesOptions {
     tags: bool,
 }
 
+/// The response of `/v1/catalog/node/NODE`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct NodeServices {
+    /// The node's instances, by ID.
     services: BTreeMap<String, Instance>,
 }
 
@@ -215,6 +217,7 @@ fn services(options: &ServicesOptions) -> Result<()> {
     parameters.extend(meta_parameters(&options.node_meta)?);
     parameters.extend(parameter("filter", options.filter.as_slice()));
 
+    // The tags of each service, by the service's name.
     let services: BTreeMap<String, BTreeSet<String>> = match &options.node {
         Some(node) => {
             let path = with_query(&format!("/v1/catalog/node/{}", encode(node)), &parameters);

@@ -23,13 +23,14 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let script = match name.as_str() {
         "bash" => bash(&generate(Shell::Bash)),
         "zsh" => zsh(&generate(Shell::Zsh)),
+        // clap has rejected every other name.
         _ => fish(&generate(Shell::Fish)),
     };
     print(&script);
     Ok(())
 }
 
-/// Generates clap's script, in which flags have two dashes instead of one.
+/// Generates clap's script. Its flags have two dashes, whereas users of herald type one.
 fn generate(shell: Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut tree(), "herald", &mut script);
@@ -78,6 +79,7 @@ mod tests {
         let fish_script = fish(&generate(Shell::Fish));
         let declarations: Vec<&str> =
             fish_script.lines().filter(|line| line.starts_with("complete ")).collect();
+        // Make sure that the next assertion has something to check.
         assert!(declarations.len() > 100);
         assert!(declarations.iter().all(|line| !line.contains("\" -l ")));
 

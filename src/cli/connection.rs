@@ -20,7 +20,8 @@ const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
 /// The HTTP port to assume when only an agent's RPC address is given.
 const DEFAULT_HTTP_PORT: u16 = 8500;
 
-/// The command's first client, with which the cause of an error can be looked up afterwards.
+/// The first client that the command has built. If the command fails for lack of a leader,
+/// `status::explain_missing_leader` uses this client to ask the same agent why.
 pub(super) static FIRST_CLIENT: OnceLock<HttpClient> = OnceLock::new();
 
 /// Flags shared by every command that talks to an agent.
@@ -153,8 +154,8 @@ impl ConnectionFlags {
         flags.into_iter().find(|(_, is_set)| *is_set).map(|(flag, _)| flag)
     }
 
-    /// Returns the token to send. The order of precedence is `-token`, `-token-file`, the token file
-    /// variable, and the token variable.
+    /// Returns the token to send, if there is one. The order of precedence is `-token`,
+    /// `-token-file`, the variable `HTTP_TOKEN_FILE`, and the variable `HTTP_TOKEN`.
     fn read_token(&self) -> Result<Option<String>> {
         if let Some(token) = &self.token
             && !token.is_empty()
@@ -188,7 +189,7 @@ impl ReadFlags {
 
 /// Returns a hint at the flags that fix the TLS failure behind `error`, or an empty string.
 pub(super) fn tls_hint(error: &anyhow::Error) -> &'static str {
-    // An alert can arrive at any step of a request, so every cause is examined.
+    // A TLS alert can arrive at any step of a request, so every cause in the chain is examined.
     match error.chain().find_map(|cause| tls_cause(cause.downcast_ref()?)) {
         Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
             "; pass -client-cert and -client-key, or set HERALD_CLIENT_CERT and HERALD_CLIENT_KEY"

@@ -1,11 +1,12 @@
 //! `herald container`: the entry point of herald's container image, which runs as the container's
 //! init process.
 //!
-//! The command runs as a child process, because PID 1 inherits the orphaned processes of script
-//! checks and must reap them. If the agent itself were PID 1, its reaping would also consume the
-//! exit statuses that its checks wait for.
+//! The user's command is a child process, because PID 1 inherits the orphaned processes of script
+//! checks and must reap them. If the agent itself were PID 1, it would also reap the scripts
+//! themselves, and the checks that wait for them would never get their exit statuses.
 //!
-//! This file is part of a cycle because the command runs other commands of the table that lists it.
+//! This file is part of a cycle because `herald container` looks up other commands in
+//! `top_level::COMMANDS`, and is itself an entry of that table.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -65,6 +66,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     args.extend_from_slice(&command[1..]);
 
     let code = block_on(supervise(name, &args))??;
+    // `Exit::Code` passes on any exit code, including 0.
     Err(Exit::Code(code))
 }
 
@@ -82,7 +84,8 @@ fn program(name: &str) -> Result<Vec<String>> {
         return Ok(vec![herald.display().to_string(), name.to_owned()]);
     }
 
-    // Testcontainers waits for a line that the agent prints only under the name `consul`.
+    // Start the agent through the link if there is one. The Testcontainers library waits for a line
+    // that the agent prints only under the name `consul`.
     let agent = consul_link(&herald).unwrap_or(herald);
     let mut args = vec![agent.display().to_string(), name.to_owned()];
     // These come before the user's flags, so that an explicit `-data-dir` wins.
@@ -93,18 +96,21 @@ fn program(name: &str) -> Result<Vec<String>> {
     Ok(args)
 }
 
-/// Returns the link named `consul` next to `herald`, unless it leads to another program.
+/// Returns the path of `consul` in the directory of `herald`, if it is a link to `herald`.
 fn consul_link(herald: &Path) -> Option<PathBuf> {
     let link = herald.with_file_name(environment::CONSUL_LINK);
     let target = link.canonicalize().ok()?;
     (target == herald).then_some(link)
 }
 
-/// Runs `args` to completion and returns the exit code as a shell would.
+/// Runs `args` to completion and returns the exit code as a shell would. `name` is the command as
+/// the user typed it.
 async fn supervise(name: &str, args: &[String]) -> Result<u8> {
     // Install the handlers first, so that no signal is lost while the child starts.
     let mut signals = Signals::listen()?;
-    let spawned = ForegroundProcess::spawn(args, &[], StdinMode::Inherited, SIGNAL_POLICY);
+    let extra_variables = &[];
+    let spawned =
+        ForegroundProcess::spawn(args, extra_variables, StdinMode::Inherited, SIGNAL_POLICY);
     let mut program = match spawned {
         Ok(program) => program,
         Err(error) => {

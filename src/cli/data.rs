@@ -24,8 +24,8 @@ pub(super) fn load_data(argument: &str) -> Result<Vec<u8>> {
 /// Prints data and a newline: verbatim to a file or pipe, and escaped to a terminal.
 ///
 /// # Errors
-/// The write failed. This is reported so that a backup to a full disk does not look complete. A
-/// closed pipe is not an error.
+/// The write failed. Unlike `print`, this function reports that, so that a backup to a full disk
+/// does not look complete. A closed pipe is not an error.
 pub(super) fn print_line(data: &[u8]) -> Result<()> {
     let mut out = io::stdout().lock();
     // Escape only for a terminal, so that scripts and backups get the exact bytes.

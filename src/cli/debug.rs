@@ -1,7 +1,8 @@
 //! `herald debug`: writes an archive for a bug report.
 //!
-//! **Invariant**: the archive holds only what the endpoints in `ONCE` and `REPEATED` and the log return.
-//! None of them has a token, a key, a stored value or the definition of a check.
+//! **Invariant**: the archive holds only the agent's log and the responses of the endpoints in
+//! `ONCE` and `REPEATED`. None of these has a token, a key, a stored value or the definition of a
+//! check.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -72,9 +73,10 @@ pub(super) fn run(options: &Options) -> Result<()> {
     }
 
     let client = options.connection.client()?;
+    // Fail now if the agent cannot be queried. During the recording, errors only go to the archive.
     block_on(client.get::<Value>("/v1/agent/self"))?.context("Error querying agent")?;
 
-    // The file is created first, so that a bad path does not waste a recording.
+    // Record only once the file has been created, so that a bad path does not waste a recording.
     private_file::replace_with(&path, |archive, _| {
         eprintln!("Recording for {:?}", options.duration);
         let mut builder = Builder::new(archive);
@@ -103,7 +105,8 @@ async fn capture(client: &HttpClient, options: &Options) -> std::io::Result<Vec<
     Ok(files)
 }
 
-/// Adds the responses of `ONCE` to `files`, and those of `REPEATED` at every interval.
+/// Adds the responses of `ONCE` to `files`, and those of `REPEATED` at every interval. Returns once
+/// `-duration` has passed.
 async fn sample_endpoints(client: &HttpClient, options: &Options, files: &mut Vec<CapturedFile>) {
     for (name, path) in ONCE {
         let content = fetch(client, path).await;

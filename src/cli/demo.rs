@@ -48,7 +48,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
 }
 
 async fn demonstrate(options: &Options) -> Result<()> {
-    // Use port 0 everywhere, so that the demo can run next to a real agent.
+    // Port 0 lets the system choose a free port, so that the demo can run next to a real agent.
     let any_port = |flag, key| Setting { flag, key, value: SettingValue::Number(0) };
     let config = Config::load(&Flags {
         development: true,

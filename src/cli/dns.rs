@@ -82,6 +82,8 @@ async fn follow(client: &HttpClient, path: &str, format: Format) -> Result<()> {
         ended = stream => ended.context("Error following the DNS answers")?,
         () = interruption.wait() => return Ok(()),
     }
+    // A running agent never ends the stream, so the end is an error unless this command closed the
+    // stream itself.
     if !is_stdout_closed {
         bail!("The stream ended: the agent has stopped or crashed.");
     }
@@ -101,7 +103,7 @@ fn take_complete_lines(buffer: &mut Vec<u8>) -> String {
 /// Converts a line of the stream from JSON to text.
 fn describe(json: &str) -> String {
     let Ok(line) = serde_json::from_str::<Line>(json) else {
-        // Any other line counts the answers that the agent has dropped.
+        // A line that is not an answer is a notice of how many answers the agent has dropped.
         let notice = serde_json::from_str::<LossNotice>(json).unwrap_or_default();
         return format!(
             "--- {} answers are missing here, because they were not read in time\n",
@@ -163,7 +165,8 @@ fn callers(options: &CallersOptions) -> Result<()> {
         );
     }
 
-    // Show the total as well, because an agent that does not count may have callers too.
+    // Also show how many agents there are in all. An agent that does not count its callers may have
+    // callers that the table lacks.
     let members: Vec<Member> = block_on(client.get("/v1/agent/members"))?.unwrap_or_default();
     let alive = members.iter().filter(|member| member.is_alive()).count();
     let since = format_time(report.since);

@@ -57,6 +57,7 @@ pub(super) fn report(findings: &[Finding], format: Format) -> Result<(), Exit> {
         Format::Text => print(&findings_table(findings)),
         Format::Json => print(&format!("{:#}\n", json!(findings))),
     }
+    // `Status` is ordered by severity, so the maximum is the worst.
     match findings.iter().map(|finding| finding.status).max() {
         Some(Status::Failure) => Err(Exit::Code(EXIT_FAILURE)),
         Some(Status::Warning) => Err(Exit::Code(EXIT_WARNING)),
@@ -77,6 +78,7 @@ fn findings_table(findings: &[Finding]) -> String {
 
 /// Returns the first address that this host's resolver has for `name`, if it answers in time.
 async fn resolve(name: &str) -> Option<IpAddr> {
+    // `lookup_host` requires a port, which plays no part in the lookup.
     let lookup = tokio::net::lookup_host((name, 0));
     let Ok(Ok(mut addresses)) = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await else {
         return None;
@@ -84,7 +86,8 @@ async fn resolve(name: &str) -> Option<IpAddr> {
     addresses.next().map(|address| address.ip())
 }
 
-/// Looks up the servers as a program on this host would.
+/// Checks that programs on this host can resolve herald's domain, by looking up the name of the
+/// servers' own service.
 async fn check_resolver(client: &HttpClient) -> Finding {
     const CHECK: &str = "resolver";
     let agent: AgentSelf = client.get("/v1/agent/self").await.unwrap_or_default();

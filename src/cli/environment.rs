@@ -36,7 +36,7 @@ pub(super) fn value(name: &str) -> Option<String> {
     variable(name).map(|(_, value)| value)
 }
 
-/// Parses a boolean variable.
+/// Parses a boolean variable. Returns `None` if it is not set.
 pub(super) fn switch(name: &str) -> Result<Option<bool>> {
     let Some((name, value)) = variable(name) else {
         return Ok(None);

@@ -54,7 +54,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
     let client = options.connection.client()?;
     let payload = options.payload.first().cloned().unwrap_or_default();
-    let id = block_on(options.recipients.fire(&client, &options.name, payload, Vec::new()))??;
+    let extra_parameters = Vec::new();
+    let id = block_on(options.recipients.fire(&client, &options.name, payload, extra_parameters))??;
     print(&format!("Event ID: {}\n", escape(&id)));
     Ok(())
 }

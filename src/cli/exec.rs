@@ -160,6 +160,7 @@ impl Options {
         let body = json!({
             "Name": SESSION_NAME,
             "Node": server.node.name,
+            // An empty list turns off the default, which ties a session to the node's `serfHealth`.
             "Checks": [],
             "Behavior": Behavior::Delete,
             "TTL": duration::format(SESSION_TTL),
@@ -187,7 +188,7 @@ impl Options {
         ensure!(is_stored, "Failed to create job file: {key} is locked");
         self.print_verbose("Uploaded remote execution spec");
 
-        // Consul agents first try a stale read of the job, so let it replicate.
+        // Let the job replicate to all servers, because Consul agents first try a stale read of it.
         tokio::time::sleep(self.wait_repl).await;
         let payload = serde_json::to_string(location)?;
         let id = self
@@ -201,6 +202,7 @@ impl Options {
             self.collect_replies(&keys, location).await.context("Failed to read results")?;
         let finished = progress.codes.len();
         let started = progress.outputs.len();
+        // A node that has not finished may have sent only the start of its last line.
         for (node, mut output) in progress.outputs {
             output.end_line(&node);
         }
@@ -217,6 +219,7 @@ impl Options {
         let key_prefix = location.key_prefix();
         let mut progress = Progress::default();
         let mut seen = BTreeSet::new();
+        // With the index 0, the first query does not block.
         let mut index = 0;
         let mut deadline = clock::now() + self.wait;
         loop {
@@ -237,7 +240,8 @@ impl Options {
                 return Ok(progress);
             }
 
-            // Sort by node and reply kind: in key order, an exit code would precede the output.
+            // Sort by node, then in the order of `Reply`: acknowledgement, output, exit code. In
+            // the order of the keys, the exit code would precede the output.
             replies.sort_unstable();
             for (node, reply) in replies {
                 let value = if reply == Reply::Ack {
@@ -250,8 +254,8 @@ impl Options {
                 };
                 progress.show(node, reply, &value);
 
-                // While an agent runs the command, it sends a heartbeat at the interval that
-                // `-wait` sets. So wait twice as long while any agent is still running the command.
+                // An agent that is running the command sends a heartbeat once per `-wait`. Wait
+                // twice that long, so that the deadline does not pass just before a heartbeat.
                 let timeout = if progress.is_any_running() { self.wait * 2 } else { self.wait };
                 deadline = clock::now() + timeout;
             }
@@ -269,7 +273,8 @@ impl Options {
 /// The replies received so far.
 #[derive(Default)]
 struct Progress {
-    /// The output of each node that has replied.
+    /// The output of each node that has replied, by node name. An acknowledgement creates an empty
+    /// entry, so this also counts the nodes that have started.
     outputs: BTreeMap<String, Output>,
     /// The exit code of each node that has finished.
     codes: Vec<String>,

@@ -127,8 +127,8 @@ fn show_answers(answers: &[ClientAnswer]) {
     let mut rows = vec![row!["Client", "Status", "Records", "Bytes", "TC", "Left out"]];
     for answer in answers {
         let ClientAnswer { client, status, records, bytes, .. } = answer;
-        let limit = answer.limit.as_deref().unwrap_or("nothing");
-        rows.push(row![client, status, records, bytes, yes_or_no(answer.truncated), limit]);
+        let left_out = answer.limit.as_deref().unwrap_or("nothing");
+        rows.push(row![client, status, records, bytes, yes_or_no(answer.truncated), left_out]);
     }
     print(&format!("\n{}", table(&rows)));
 

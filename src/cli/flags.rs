@@ -82,7 +82,8 @@ fn normalise(name: &str, command: &Command, arguments: &[String]) -> Result<Opti
             }
             // In `kv put`, the argument after the key is data even if it starts with a dash, such
             // as -5 or a PEM block.
-            if allows_dashed_operand && operands.len() == 1 {
+            let follows_key = operands.len() == 1;
+            if allows_dashed_operand && follows_key {
                 operands.push(argument.clone());
                 continue;
             }
@@ -102,6 +103,7 @@ fn normalise(name: &str, command: &Command, arguments: &[String]) -> Result<Opti
         normalised.push(format!("--{flag}={value}"));
     }
 
+    // Arguments remain only after `--` or a program's name, and all of them are operands.
     operands.extend(remaining.cloned());
     if !operands.is_empty() {
         normalised.push("--".to_owned());
@@ -110,7 +112,8 @@ fn normalise(name: &str, command: &Command, arguments: &[String]) -> Result<Opti
     Ok(Some(normalised))
 }
 
-/// Builds the error for an unknown flag. It is one line, because a page of help would bury it.
+/// Builds the error for an unknown flag. The error is one line without the command's help, which
+/// would bury it.
 fn unknown_flag(name: &str, command: &Command, flag: &str) -> String {
     if UNSUPPORTED_FLAGS.contains(&flag) {
         return format!("flag not supported yet: -{flag}");
@@ -212,7 +215,8 @@ fn display_name(argument: &str) -> String {
     }
 }
 
-/// Lists the valid values, if the argument has a fixed set.
+/// Returns the end of an error message that lists the valid values, if the argument has a fixed
+/// set of values.
 fn expected(error: &clap::Error) -> Option<String> {
     match error.get(ContextKind::ValidValue) {
         Some(ContextValue::Strings(values)) if !values.is_empty() => {
@@ -371,6 +375,7 @@ mod tests {
         let arguments = ["-dev", "ls", "-l", "-dev=false"].map(str::to_owned);
         let runner: Runner = parse("runner", &arguments).unwrap();
         assert_eq!(runner.dev, Some(true));
+        // The program is `ls -l -dev=false`.
         assert_eq!(runner.program.len(), 3);
     }
 

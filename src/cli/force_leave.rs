@@ -44,8 +44,9 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if notice.is_empty() {
         return Ok(());
     }
-    // A notice means that the member is alive, and that the agent has changed nothing. That is an
-    // error with `-prune`, because a script then relies on the member being gone.
+    // The response has a body only if the member is alive, in which case the agent has changed
+    // nothing. That is an error with `-prune`, because a script then relies on the member being
+    // gone.
     if options.prune {
         bail!("Error force leaving: {notice}");
     }

@@ -81,8 +81,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Renders `changes` oldest first. The API returns the newest first, but a terminal is read from
-/// the bottom.
+/// Renders `changes`, which the API returns newest first, in reverse order. The newest change is
+/// then on the last line, which stays visible in a terminal.
 fn changes_table(changes: &[Change<'_>]) -> String {
     let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Author", "Output"]];
     for change in changes.iter().rev() {
@@ -104,7 +104,7 @@ fn changes_table(changes: &[Change<'_>]) -> String {
 impl Options {
     fn path(&self) -> String {
         // The API takes Unix times in milliseconds. Clamp to 1, because 0 means no filter.
-        let to_unix_millis = |age| {
+        let age_to_unix_millis = |age| {
             let time = clock::since_epoch().saturating_sub(age);
             time.as_millis().max(1).to_string()
         };
@@ -112,8 +112,8 @@ impl Options {
             parameter("service", self.service.as_slice()),
             parameter("node", self.node.as_slice()),
             parameter("kind", self.kind.as_slice()),
-            parameter("since", self.since.map(to_unix_millis).as_slice()),
-            parameter("until", self.until.map(to_unix_millis).as_slice()),
+            parameter("since", self.since.map(age_to_unix_millis).as_slice()),
+            parameter("until", self.until.map(age_to_unix_millis).as_slice()),
             vec![format!("limit={}", self.limit), "stale=".to_owned()],
             self.read.datacenter(),
         ];

@@ -33,18 +33,22 @@ pub(super) fn run(options: &Options) -> Result<()> {
         "-rotate does not change the gossip key: use `herald keyring`"
     );
     let store = closed_cluster_store(&herald_import::own_directory(&options.data_dir));
+    // Only the servers of a closed cluster have the root key, so this also checks the directory.
     let root = store.root_key().with_context(|| {
         let path = options.data_dir.display();
         format!("{path} is not the readable data directory of a server in a closed cluster")
     })?;
     if options.gossip_key {
+        // Prefer the saved key: `herald keyring` may have replaced the one derived from `root`.
         let key = store.saved_gossip_key().unwrap_or_else(|| root.gossip_key());
         print(&format!("{}\n", key.to_base64()));
         return Ok(());
     }
 
+    // Join secrets are numbered by generation, and a rotation invalidates the older generations.
     let current = store.generation()?;
     let generation = if options.rotate { current.saturating_add(1) } else { current };
+    // Even without `-rotate`, this rewrites the files of the secrets with the gossip key in use.
     store.advance_to(generation)?;
     if options.rotate {
         print(

@@ -66,6 +66,7 @@ struct Pool {
     wan: bool,
     datacenter: String,
     segment: String,
+    /// The members' messages, by member name.
     #[serde(default)]
     messages: BTreeMap<String, String>,
     keys: BTreeMap<String, usize>,
@@ -172,6 +173,8 @@ impl Options {
 }
 
 impl Pool {
+    /// Prints the pool's heading and messages, and then `keys`, which is either `self.keys` or
+    /// `self.primary_keys`.
     fn print(&self, keys: &BTreeMap<String, usize>) {
         let datacenter = escape(&self.datacenter);
         if self.wan {

@@ -29,7 +29,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         .with_context(|| format!("cannot create the directory {}", directory.display()))?;
 
     let mut root = tree();
-    // Building gives each subcommand its full name, which the page's file name needs.
+    // `build` gives each subcommand its full name, which the page's file name needs.
     root.build();
     let written = write(&root, directory)?;
     print(&format!("Wrote {written} pages to {}\n", directory.display()));
@@ -43,6 +43,7 @@ fn write(command: &clap::Command, directory: &Path) -> Result<usize> {
     std::fs::write(&path, render(command, &page)?)
         .with_context(|| format!("cannot write {}", path.display()))?;
 
+    // The count includes the page that was just written.
     let mut written = 1;
     for subcommand in command.get_subcommands() {
         written += write(subcommand, directory)?;
@@ -50,7 +51,7 @@ fn write(command: &clap::Command, directory: &Path) -> Result<usize> {
     Ok(written)
 }
 
-/// Renders one page, rewriting the library's two-dash flags to one dash.
+/// Renders one page. `clap_mangen` writes flags with two dashes, which are reduced to one.
 fn render(command: &clap::Command, page: &Man) -> Result<String> {
     let mut text = Vec::new();
     page.render_title(&mut text)?;

@@ -56,6 +56,7 @@ pub(super) struct Member {
     port: u16,
     tags: BTreeMap<String, String>,
     status: u8,
+    /// The version of the gossip protocol that the member currently speaks.
     protocol_cur: u8,
 }
 
@@ -67,6 +68,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     // An agent that is not in the WAN pool returns `null`.
     let response: Option<Vec<Member>> =
         block_on(client.get(&options.path()))?.context("Error retrieving members")?;
+    // An empty list may mean that ACLs hide the members.
     if response.as_ref().is_some_and(Vec::is_empty) {
         report_missing_permission(&client, &["node:read"]);
     }
@@ -105,8 +107,8 @@ impl Options {
     }
 }
 
-/// Prints a notice if an alive server reports that the cluster is open. It goes to standard error,
-/// which scripts do not parse.
+/// Prints a notice if an alive server reports that the cluster is open, that is, admits agents
+/// without a join secret. The notice goes to standard error, which scripts do not parse.
 pub(super) fn report_if_open(members: &[Member]) {
     if members.iter().any(|member| member.is_alive() && member.tags.contains_key(tags::OPEN)) {
         eprintln!("{OPEN_NOTICE}");
@@ -162,6 +164,7 @@ impl Member {
     /// unnamed segment.
     fn label_segment(&mut self) {
         let name = match (self.tag("role"), self.tag("segment")) {
+            // The role of a server is `consul`.
             ("consul", _) => "<all>",
             (_, "") => "<default>",
             _ => return,

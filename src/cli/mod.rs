@@ -5,7 +5,7 @@
 //! success, 1 for an error, 2 if `members` finds no members, and 127 for an unknown command.
 //!
 //! The program behaves the same under any name. Through a link named `consul`, `version` and `agent`
-//! each print one more line, which tools wait for.
+//! also print a line in Consul's wording, because some tools look for that line.
 
 mod acl;
 mod agent;
@@ -86,21 +86,22 @@ struct Command {
 enum Definition {
     /// Flags and positional arguments.
     Flags(fn() -> clap::Command),
-    /// A subcommand.
-    Below(&'static [Command]),
+    /// The name of one of these subcommands.
+    Subcommands(&'static [Command]),
 }
 
 /// Builds a table of [`Command`]s. Each entry has one of three forms:
 ///
 /// - `"name" => run(Options): "about"` parses the arguments and passes the options to `run`.
-/// - `"name" => {run, Options}: "about"` passes the arguments to `run` unparsed.
+/// - `"name" => {run, Options}: "about"` passes the arguments to `run` unparsed. `Options` only
+///   describes the flags, for completions and documentation.
 /// - `"name" => [COMMANDS, "heading of the help"]: "about"` has subcommands.
 macro_rules! commands {
     ($(
         $name:literal =>
             $($($run:ident)::+($options:ty))?
             $({$run_unparsed:path, $unparsed:ty})?
-            $([$below:path, $heading:literal])?: $about:literal,
+            $([$table:path, $heading:literal])?: $about:literal,
     )*) => {{
         use $crate::cli;
         [$(cli::Command {
@@ -118,8 +119,8 @@ macro_rules! commands {
                 run: |_, arguments| $run_unparsed(arguments),
             )?
             $(
-                definition: cli::Definition::Below(&$below),
-                run: |name, arguments| cli::dispatch_subcommand(name, $heading, &$below, arguments),
+                definition: cli::Definition::Subcommands(&$table),
+                run: |name, arguments| cli::dispatch_subcommand(name, $heading, &$table, arguments),
             )?
         }),*]
     }};
@@ -145,7 +146,7 @@ fn format_error(error: &anyhow::Error) -> String {
 }
 
 /// Lowercases an error message and cuts it at `(os error N)`, because a message may quote its cause
-/// in another case, or without that suffix.
+/// with different capitalization, or without that suffix.
 fn comparable(message: &str) -> String {
     message.split(" (os error").next().unwrap_or(message).to_lowercase()
 }
@@ -173,7 +174,7 @@ fn dispatch_subcommand(
             "Usage: herald {name} <subcommand> [options]\n\n  {about}\n\nSubcommands:\n\n{subcommands}"
         )
     };
-    // Without a subcommand the help is an error, so it goes to standard error.
+    // A missing subcommand is an error, so the help goes to standard error.
     let Some((subcommand, rest)) = arguments.split_first() else {
         eprint!("{}", help());
         return Err(Exit::Code(1));
@@ -204,6 +205,9 @@ fn print(text: &str) {
 }
 
 /// Runs the future of a command that talks to an agent, on a single-threaded runtime.
+///
+/// Fails only if the runtime cannot be created. A future that can fail has its own `Result` inside
+/// this one, which is why callers write `??` or `?.context(..)?`.
 fn block_on<T>(future: impl Future<Output = T>) -> std::io::Result<T> {
     // `run` is not generic, so the runtime's code is compiled once rather than for each command.
     fn run(future: Pin<&mut dyn Future<Output = ()>>) -> std::io::Result<()> {

@@ -60,10 +60,12 @@ fn cli_reference_is_current() {
     // Environment variables that have no flag are documented by hand. Check that the page mentions
     // every variable that the source code reads. The code names each variable without its prefix,
     // `HERALD_` or `CONSUL_`.
+    // The pattern matches calls such as `value("HTTP_TOKEN")`, and captures the name.
     let variable_lookup =
         Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
     let code = [sources("src/cli"), sources("src/cli/agent")].concat().concat();
     let names = variable_lookup.captures_iter(&code).map(|found| found.get(1).unwrap().as_str());
+    // The pattern misses `ADDRESS_FILE`, because the code passes it as a constant.
     for name in names.chain([ADDRESS_FILE]) {
         assert!(page.contains(&format!("_{name}`")), "the page is missing {name}");
     }
@@ -75,7 +77,7 @@ fn leaves(parent: &str, commands: &[Command]) -> Vec<Leaf> {
     for command in commands {
         let name = format!("{parent} {}", command.name);
         match command.definition {
-            Definition::Below(subcommands) => found.extend(leaves(&name, subcommands)),
+            Definition::Subcommands(subcommands) => found.extend(leaves(&name, subcommands)),
             Definition::Flags(definition) => {
                 found.push(Leaf { name, about: command.about, definition: definition() });
             }

@@ -39,15 +39,15 @@ pub(super) fn run(options: &Options) -> Result<()> {
         Some(second) => second.clone(),
         None => local_node_name(&client, options)?,
     };
-    let entries = if options.wan { wan_coordinates(&client) } else { lan_coordinates(&client) };
-    let coordinates = entries.context("Error getting coordinates")?;
+    let fetched = if options.wan { wan_coordinates(&client) } else { lan_coordinates(&client) };
+    let coordinates = fetched.context("Error getting coordinates")?;
 
     let time = find(&coordinates, first)?.distance(&find(&coordinates, &second)?);
+    let milliseconds = time.as_secs_f64() * 1_000.0;
     print(&format!(
-        "Estimated {} <-> {} rtt: {:.3} ms (using {} coordinates)\n",
+        "Estimated {} <-> {} rtt: {milliseconds:.3} ms (using {} coordinates)\n",
         escape(first),
         escape(&second),
-        time.as_secs_f64() * 1_000.0,
         if options.wan { "WAN" } else { "LAN" }
     ));
     Ok(())
@@ -66,7 +66,7 @@ fn lan_coordinates(client: &HttpClient) -> Result<Vec<LocationRecord>> {
     Ok(entries)
 }
 
-/// Returns the servers' coordinates under their WAN pool names.
+/// Returns the servers' coordinates under their names in the WAN pool, such as `n1.dc1`.
 fn wan_coordinates(client: &HttpClient) -> Result<Vec<LocationRecord>> {
     let records: Vec<DatacenterRecord> = block_on(client.get("/v1/coordinate/datacenters"))??;
     let mut entries = Vec::new();

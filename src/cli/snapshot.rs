@@ -31,7 +31,8 @@ const PATH: &str = "/v1/snapshot";
 const CHUNK_BYTES: u64 = 256 * 1024;
 /// Maximum number of management tokens that are named before a restore.
 const MAX_NAMED_TOKENS: usize = 5;
-/// The column at which `inspect` prints its values. Scripts cut them out at Consul's column.
+/// The column at which `inspect` prints its values. It is the same as in Consul, because scripts
+/// extract the values by position.
 const VALUE_COLUMN: usize = 13;
 const BYTES_PER_KB: u64 = 1_000;
 
@@ -63,14 +64,15 @@ impl FileArgument {
 /// The records of a snapshot.
 struct Decoded {
     state: State,
-    /// What herald leaves out of a snapshot of Consul.
+    /// What herald leaves out of a snapshot that Consul has saved.
     left_out: LeftOut,
 }
 
-/// Decodes a snapshot of herald or of Consul.
+/// Decodes a snapshot that herald or Consul has saved.
 fn decode(contents: &Contents) -> Result<Decoded> {
     match contents.decode() {
         Ok(state) => Ok(Decoded { state, left_out: LeftOut::default() }),
+        // herald has not saved this snapshot, so read it as one of Consul's.
         Err(ArchiveError::Foreign) => {
             let imported = herald_import::read_archive(contents)?;
             Ok(Decoded { state: imported.state, left_out: imported.left_out })
@@ -119,6 +121,7 @@ fn save(options: &SaveOptions) -> Result<()> {
     });
     let contents = match saved {
         Ok(contents) => contents,
+        // An I/O error does not name the file. The other errors already have their context.
         Err(error) if error.is::<io::Error>() => {
             let context = format!("Error writing unverified snapshot file {}", target.display());
             return Err(error.context(context));
@@ -170,14 +173,14 @@ struct RestoreOptions {
 fn restore(options: &RestoreOptions) -> Result<()> {
     let file = options.file.open()?;
     let client = options.connection.client()?;
-    // This read fails without ACLs.
+    // The token that this command uses. It is `None` without ACLs, where this read fails.
     let own_token = block_on(client.get::<Token>("/v1/acl/token/self"))?.ok();
     warn_about_losses(&options.file, own_token.as_ref());
 
     let mut progress = Progress::new("Sent", Some(file.metadata()?.len()));
     let chunks = std::iter::from_fn(move || {
         let mut chunk = Vec::new();
-        // After a read error, the leader rejects the archive as incomplete.
+        // A read error only ends the upload. The leader then rejects the archive as incomplete.
         let bytes = (&file).take(CHUNK_BYTES).read_to_end(&mut chunk).ok()?;
         progress.add(bytes);
         if chunk.is_empty() { None } else { Some(chunk) }
@@ -198,7 +201,8 @@ fn warn_about_losses(file: &FileArgument, own_token: Option<&Token>) {
     let Ok(contents) = file.read() else {
         return;
     };
-    // Nothing is left out of herald's own snapshots, so without a token there is nothing to say.
+    // Skip the decoding if there is nothing to say: nothing is left out of herald's own snapshots,
+    // and without `own_token` there is no token to warn about.
     let is_from_herald = !contents.meta.release.is_empty();
     if is_from_herald && own_token.is_none() {
         return;
@@ -213,7 +217,8 @@ fn warn_about_losses(file: &FileArgument, own_token: Option<&Token>) {
     }
 }
 
-/// Says which tokens will manage the cluster once `state` is restored, unless `secret` is one of them.
+/// Returns a notice that names the management tokens in `state`, which the user will need after the
+/// restore. The notice is empty if `secret` belongs to one of those tokens.
 fn token_notice(state: &State, secret: &str) -> String {
     let is_management =
         |token: &Token| token.policies.iter().any(|policy| policy.id == MANAGEMENT_POLICY_ID);
@@ -258,6 +263,7 @@ fn inspect(options: &InspectOptions) -> Result<()> {
         row!["Term", meta.term],
         row!["Version", meta.version],
     ];
+    // Consul's snapshots have neither a release nor a format.
     if !meta.release.is_empty() {
         rows.extend([row!["Release", meta.release], row!["Format", meta.format]]);
     }
@@ -296,7 +302,9 @@ fn verify(options: &VerifyOptions) -> Result<()> {
 /// A line on a terminal that counts the bytes of a transfer. Dropping it erases the line.
 struct Progress {
     verb: &'static str,
+    /// The size of the whole transfer, if it is known in advance.
     total_bytes: Option<u64>,
+    /// The bytes transferred so far.
     bytes: u64,
     is_shown: bool,
 }

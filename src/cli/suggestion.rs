@@ -25,9 +25,9 @@ pub(super) async fn add_suggestion(explanation: &mut Explanation, client: &HttpC
     }
 }
 
-/// The DNS domain, datacenter, services and nodes that a valid name can refer to.
+/// The DNS domain, datacenter, services and nodes that a valid name can refer to, in lower case.
 struct KnownNames {
-    /// In lower case, without a trailing dot.
+    /// Without a trailing dot.
     domain: String,
     datacenter: String,
     services: Vec<String>,
@@ -64,7 +64,7 @@ impl KnownNames {
             return Some(format!("did you mean {suggestion}?"));
         }
 
-        // A dotted name without a match gets no hint. A single word gets the general syntax.
+        // No known name is similar. For a single word, explain the general form of names instead.
         if name.contains('.') {
             return None;
         }
@@ -73,7 +73,8 @@ impl KnownNames {
         ))
     }
 
-    /// Strips the domain, which may be misspelt or missing. Returns `None` for the domain itself.
+    /// Returns `name` without the domain, which may be misspelt or missing. Returns `None` if
+    /// `name` is the domain itself.
     fn strip_domain<'a>(&self, name: &'a str) -> Option<&'a str> {
         if name == self.domain {
             return None;
@@ -90,7 +91,8 @@ impl KnownNames {
         Some(name)
     }
 
-    /// Corrects a name without its domain.
+    /// Corrects a name from which the domain is stripped. Like the other `correct_*` methods, it
+    /// returns `None` if no known name is similar.
     fn correct(&self, relative: &str) -> Option<String> {
         let labels: Vec<&str> = relative.split('.').collect();
         let (last, others) = labels.split_last()?;

@@ -81,11 +81,12 @@ fn kubernetes(options: &KubernetesOptions) -> Result<()> {
     let api = options.api_server()?;
     let gate = LogGate::default();
     logging::install(&Log::default(), &gate)?;
+    // The gate holds back log lines until an agent has printed its banner. This command has none.
     gate.open();
     block_on(run_replica(&replica, &api, options))?
 }
 
-/// Runs `replica` until the command is interrupted, or cannot serve its metrics.
+/// Runs `replica` until the command is interrupted. Fails if the metrics cannot be served.
 async fn run_replica(
     replica: &Replica,
     api: &ApiServer,
@@ -97,6 +98,7 @@ async fn run_replica(
         failed = serve_metrics(replica, options.metrics_addr) => failed.map(drop),
         () = interruption.wait() => Ok(()),
     };
+    // Give up the replicas' lock, so that a replica on standby takes over at once.
     replica.release().await;
     result
 }
@@ -126,13 +128,14 @@ impl KubernetesOptions {
             self.api.clone().or_else(api_address_in_pod).context(
                 "This is not a pod, so -api, -api-token-file and -api-ca-file are required",
             )?;
-        // The token must not cross the network in the clear.
+        // Use TLS even for an `http://` address: the token must not cross the network in the clear.
         let mut client = HttpClient::new(address.with_tls(), None, TIMEOUT);
         client.tls = Some(TlsClient::new(&TlsSettings {
             ca_file: Some(self.api_ca_file.clone()),
             ..TlsSettings::default()
         })?);
 
+        // The token is read later, but a wrong path should fail the command at its start.
         std::fs::metadata(&self.api_token_file)
             .with_context(|| format!("Cannot read {}", self.api_token_file.display()))?;
         Ok(ApiServer { client, token_file: self.api_token_file.clone() })

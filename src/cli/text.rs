@@ -26,7 +26,7 @@ pub(super) fn truncate_to_seconds(time: &str) -> String {
     }
 }
 
-/// Formats Unix milliseconds as an RFC 3339 time in whole seconds, and zero as nothing.
+/// Formats Unix milliseconds as an RFC 3339 time in whole seconds. Zero gives an empty string.
 pub(super) fn format_time(milliseconds: u64) -> String {
     truncate_to_seconds(&json::time(&milliseconds).unwrap_or_default())
 }
@@ -67,6 +67,7 @@ fn escape_except<'a>(text: &'a str, preserved: &[char]) -> Cow<'a, str> {
     if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
+    // An escape is longer than its character, so leave some spare capacity.
     let mut escaped = String::with_capacity(text.len() + 16);
     for ch in text.chars() {
         if needs_escape(ch) {
@@ -97,18 +98,19 @@ impl StreamEscaper {
         buffer.extend_from_slice(bytes);
 
         let mut output = String::with_capacity(buffer.len());
-        let mut chunks = buffer.utf8_chunks().peekable();
-        while let Some(chunk) = chunks.next() {
-            output += &escape_lines(chunk.valid());
+        // Each piece is valid text, followed by the bytes of at most one invalid sequence.
+        let mut pieces = buffer.utf8_chunks().peekable();
+        while let Some(piece) = pieces.next() {
+            output += &escape_lines(piece.valid());
 
-            let invalid = chunk.invalid();
+            let invalid = piece.invalid();
             if invalid.is_empty() {
                 continue;
             }
             // Only an incomplete sequence at the very end of the buffer can be completed by the
             // next call.
-            let is_last_chunk = chunks.peek().is_none();
-            if is_last_chunk && is_incomplete_character(invalid) {
+            let is_last_piece = pieces.peek().is_none();
+            if is_last_piece && is_incomplete_character(invalid) {
                 self.partial = invalid.to_vec();
             } else {
                 output.push(char::REPLACEMENT_CHARACTER);
@@ -120,7 +122,7 @@ impl StreamEscaper {
 
 /// Returns whether more bytes could turn `bytes` into one UTF-8 character.
 fn is_incomplete_character(bytes: &[u8]) -> bool {
-    // An error has no length if the input ended too early.
+    // `error_len` is `None` if the input ends in the middle of a character.
     bytes.len() < MAX_UTF8_BYTES
         && std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_none())
 }
@@ -142,7 +144,9 @@ mod tests {
             ("a\u{1b}[31mred", "a\\u{1b}[31mred"),
             ("\u{7}\0\u{7f}", "\\u{7}\\u{0}\\u{7f}"),
             ("two\r\nlines\t", "two\\r\\nlines\\t"),
+            // U+009B is the one-character form of `ESC [`.
             ("\u{9b}2J", "\\u{9b}2J"),
+            // A right-to-left override and a line separator.
             ("a\u{202e}b\u{2028}", "a\\u{202e}b\\u{2028}"),
         ] {
             assert_eq!(escape(text), output);
@@ -169,7 +173,7 @@ mod tests {
         assert_eq!(stream.escape_lines(b"a\xffb\xe2\x82"), "a\u{fffd}b");
         // The next chunk does not complete that character.
         assert_eq!(stream.escape_lines(b"c\n"), "\u{fffd}c\n");
-        // A raw control byte is not valid UTF-8 either.
+        // The control character U+009B as a raw byte is not valid UTF-8 either.
         assert_eq!(stream.escape_lines(b"\x9b2J"), "\u{fffd}2J");
     }
 }

@@ -1,7 +1,8 @@
 //! `herald tls`: creates a certificate authority (CA) and certificates for agents. Flags, file names
 //! and certificate names are those of `consul tls`, and either program can use the other's CA.
 //!
-//! **Invariant**: no existing file is ever overwritten, and only its owner can read a private key.
+//! **Invariant**: no existing file is ever overwritten, and only the owner of a key file can read
+//! it.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write as _};
@@ -157,6 +158,7 @@ fn create_certificate(options: &CertificateOptions) -> Result<()> {
         eprintln!("The CA expires before this certificate, which stops working at that time too.");
     }
 
+    // Take the first number that no file uses yet.
     let files = (0..u16::MAX)
         .map(|number| Files::new(&format!("{datacenter}-{role}-{domain}-{number}")))
         .find(|candidate| !candidate.any_exists())
@@ -165,7 +167,8 @@ fn create_certificate(options: &CertificateOptions) -> Result<()> {
 }
 
 impl CertificateOptions {
-    /// Returns the content of a certificate whose main name is `name`.
+    /// Returns the parameters of a certificate whose main name is `name`, such as
+    /// `server.dc1.consul`.
     fn params(&self, name: &str) -> Result<CertificateParams> {
         ensure!(self.server || self.node.is_none(), "-node requires -server");
         let mut params = common_params(name, Some(self.days));
@@ -187,7 +190,7 @@ impl CertificateOptions {
         params.subject_alt_names.extend(addresses.into_iter().unique().map(SanType::IpAddress));
 
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        // A client agent is a TLS server too, for HTTPS and DNS.
+        // Every agent needs `ServerAuth`: even a client agent is a TLS server, for HTTPS and DNS.
         if !self.cli {
             params.insert_extended_key_usage(ExtendedKeyUsagePurpose::ServerAuth);
         }
@@ -195,7 +198,7 @@ impl CertificateOptions {
     }
 }
 
-/// Returns the start of the names of the CA's files.
+/// Returns the stem with which the names of the CA's certificate file and key file start.
 fn ca_stem(domain: &str) -> String {
     format!("{domain}-agent-ca")
 }

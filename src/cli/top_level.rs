@@ -73,7 +73,7 @@ pub fn run(arguments: &[String]) -> u8 {
         }
         Err(Exit::Code(code)) => code,
         Err(Exit::Error(error)) => {
-            // The message may quote untrusted text from an agent.
+            // Escape the message, because it may quote untrusted text from an agent.
             let message = format_error(&error);
             eprintln!("{}{}", text::escape_lines(&message), connection::tls_hint(&error));
             if lacks_leader(&error) {
@@ -138,8 +138,9 @@ mod tests {
 
     #[test]
     fn missing_leader_is_found_among_the_causes() {
-        let of_watch = ReadError::from(response("No cluster leader"));
-        let error = anyhow::Error::new(of_watch).context("Error querying agent");
+        // A watch wraps the request's error in its own.
+        let watch_error = ReadError::from(response("No cluster leader"));
+        let error = anyhow::Error::new(watch_error).context("Error querying agent");
         assert!(lacks_leader(&error));
         assert_eq!(
             format_error(&error),

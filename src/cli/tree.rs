@@ -1,8 +1,8 @@
 //! The whole command line as one clap definition, assembled from the definitions of the individual
 //! commands. Completions and manual pages are generated from it.
 //!
-//! This file is part of a cycle because the commands that describe the command line are themselves
-//! in the table of commands.
+//! This file is part of a cycle because it reads `top_level::COMMANDS`, and that table lists
+//! `completion` and `man`, which use this file.
 
 use clap::{Arg, ArgAction};
 
@@ -21,7 +21,7 @@ pub(super) fn tree() -> clap::Command {
 fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap::Command {
     let subcommands = commands.iter().map(|command| match command.definition {
         Definition::Flags(definition) => leaf(command.name, command.about, &definition()),
-        Definition::Below(commands) => branch(command.name, command.about, commands),
+        Definition::Subcommands(commands) => branch(command.name, command.about, commands),
     });
     clap::Command::new(name)
         .about(about)

@@ -50,9 +50,10 @@ fn as_json() -> serde_json::Value {
         "HeraldVersion": VERSION,
         "Revision": REVISION,
         "Prerelease": "",
+        // The protocol versions that `herald agent -protocol` accepts.
         "RPC": {"Default": 2, "Min": 2, "Max": 3},
     });
-    // Go reads this field as a time, and rejects an empty one.
+    // Omit an unknown date: Go programs parse this field as a time, and reject an empty string.
     let date = build_date();
     if !date.is_empty() {
         version["BuildDate"] = date.into();

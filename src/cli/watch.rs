@@ -113,6 +113,7 @@ async fn run_on_changes(mut watcher: Watcher, options: &Options) -> Result<()> {
         first = watcher.poll_once() => first.context("Error querying agent")?,
         () = signals.interrupted() => None,
     };
+    // The first read always counts as a change, so `None` means that the watch was interrupted.
     let Some(mut change) = first else {
         return Ok(());
     };
@@ -147,17 +148,16 @@ impl Options {
 
         let pipe = program.take_stdin().context("the handler has no standard input")?;
         let mut stdin = ChildStdin::from_std(pipe)?;
-        // Ignore write errors: the program need not read its input, and a daemon it spawned may
-        // hold the pipe open.
         let feed = async move {
+            // Ignore write errors, because the program need not read its input.
             drop(stdin.write_all(change.content.as_bytes()).await);
             // Close the pipe, so that the program sees EOF.
             drop(stdin);
         };
 
-        // Write the input and wait for the program concurrently, since a program that does not read
-        // would block the write. `drive` polls both futures, and returns the result of the first
-        // argument.
+        // Write the input and wait for the program concurrently. The write may never finish: the
+        // program need not read, and a daemon that it has spawned may hold the pipe open. `drive`
+        // polls both futures, and returns the result of the first argument.
         match drive(program.wait(signals), feed).await {
             WaitOutcome::Exited(status) => {
                 ensure!(status.success(), "Error executing handler: {status}");

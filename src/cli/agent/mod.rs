@@ -23,8 +23,8 @@ use herald_runtime::log::warn_if_unsupported;
 use super::exit::Exit;
 use super::{environment, flags, format_error, print};
 
-/// A second signal within this time counts as a duplicate of the first, because `timeout` and
-/// terminals send a signal to the program and then to its whole process group.
+/// A second signal within this time counts as a duplicate of the first, because terminals and the
+/// `timeout` command send a signal to the program and then to its whole process group.
 const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(250);
 /// Timeout for a graceful leave as a whole.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let outcome = runtime.block_on(serve(&config, log, &gate));
     // A thread may be stuck in a blocking call, which must not delay the exit.
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
-    // If startup failed, the lines held back may explain why.
+    // If startup failed, the gate is still closed. Print the log lines that may explain why.
     gate.open();
 
     match outcome {
@@ -84,8 +84,8 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
     })
 }
 
-/// Returns the paths of `-config-file` and `-config-dir` in command-line order, in which they are
-/// merged.
+/// Returns the paths of `-config-file` and `-config-dir` in command-line order. The configuration
+/// is merged in that order.
 fn config_paths(options: &Options, matches: &ArgMatches) -> Vec<PathBuf> {
     let positions = |flag: &str| matches.indices_of(flag).into_iter().flatten();
     let mut paths_by_position: BTreeMap<usize, &PathBuf> = BTreeMap::new();
@@ -102,7 +102,8 @@ struct InterfaceVariable {
     label: &'static str,
 }
 
-/// The variables for each setting. The first variable that is set wins, and a flag overrides both.
+/// Each setting's key, with its two variables. The first variable that is set wins, and a flag
+/// overrides both variables.
 const INTERFACE_VARIABLES: [(&str, [InterfaceVariable; 2]); 2] = [
     (
         "bind_addr",
@@ -168,13 +169,15 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let leave = config.leave;
 
-    // A recovery can wait indefinitely for other servers, so it must be visible and interruptible.
+    // A server that recovers from a `peers.json` file can wait indefinitely for other servers while
+    // it starts. So its log is shown at once, and a signal may interrupt the start.
     let is_recovering = config.identity.server && !recovery_files(config).is_empty();
     if is_recovering {
         gate.open();
     }
     let agent = tokio::select! {
         started = Agent::start_with_log(config, log) => started?,
+        // SIGHUP does nothing here, because there is no agent to reload yet.
         _ = signals.wait(leave, || {}), if is_recovering => anyhow::bail!("the recovery was interrupted"),
     };
     publish_address(&agent);
@@ -227,7 +230,8 @@ fn print_startup(config: &Config, agent: &Agent, gate: &LogGate) {
     print("==> Log data will now stream in as it occurs:\n\n");
     gate.open();
 
-    // Testcontainers waits for Consul's line. One write keeps log lines from separating the two.
+    // The Testcontainers library waits for the line that Consul prints. Both lines go into one
+    // write, so that no log line can come between them.
     if environment::is_started_as_consul() {
         print("==> Consul agent running!\n==> herald agent running!\n");
     } else {
@@ -305,7 +309,8 @@ struct Signals {
     hangup: Signal,
     /// SIGUSR2: stop for a restart, without leaving.
     restart: Signal,
-    /// SIGUSR1, on which Consul prints its metrics. Scripts that send it must not kill the agent.
+    /// SIGUSR1, on which Consul prints its metrics. The handler is never polled. It exists so that
+    /// scripts that send this signal do not kill the agent.
     _ignored: Signal,
 }
 
@@ -320,8 +325,8 @@ impl Signals {
         })
     }
 
-    /// Waits for a signal that stops the agent, and returns how to stop. Calls `reload` on each
-    /// SIGHUP.
+    /// Waits for a signal that stops the agent, and returns how to stop. `leave` says on which
+    /// signals the agent leaves the cluster. Calls `reload` on each SIGHUP.
     async fn wait(&mut self, leave: Leave, reload: impl Fn()) -> StopRequest {
         // A requested stop is a success, whether or not the agent leaves.
         let stop_request = |should_leave: bool| {

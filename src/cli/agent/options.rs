@@ -34,6 +34,7 @@ pub(in crate::cli) struct Options {
 struct Flag {
     name: &'static str,
     kind: Kind,
+    /// The setting's key in the configuration, such as `ports.dns`.
     key: &'static str,
     help: &'static str,
     is_hidden: bool,
@@ -204,8 +205,8 @@ flags! {
     /// Metadata of this node; may be repeated.
     "node-meta" Pair("key:value") => "node_meta",
 
-    // The hidden flags belong to unsupported Consul features. `config::unsupported` says which
-    // values they accept.
+    // The hidden flags belong to unsupported Consul features. The module `unsupported` of
+    // `herald_config` says which values they accept.
     /// Network that may write over HTTP.
     "allow-write-http-from" Item("network") => "http_config.allow_write_http_from" hidden,
     /// Do not derive the node ID from the host, which herald never does.
@@ -274,7 +275,7 @@ pub(super) fn settings(matches: &ArgMatches) -> Result<Vec<Setting>> {
 #[cfg(test)]
 mod tests {
     /// Checks that `docs/configuration.md` is up to date. This test is here because that page names
-    /// the flags, which the `config` module does not know.
+    /// the flags, which `herald_config` does not know.
     #[test]
     fn configuration_reference_is_current() {
         let flags = super::FLAGS.iter().map(|flag| (flag.key, flag.name));

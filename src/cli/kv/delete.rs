@@ -61,7 +61,8 @@ impl Options {
         let Some(prefix) = argument else {
             bail!("{MISSING_KEY}; to delete all keys, pass the prefix \"\"");
         };
-        // Such a prefix typically comes from a script's `$A/$B/` in which a variable is empty.
+        // A prefix that ends in `//` typically comes from a script's `$A/$B/` in which a variable
+        // is empty. Test the argument as typed, because `prefix` has lost a leading slash.
         if self.key.iter().any(|typed| typed.ends_with("//")) {
             bail!(
                 "Error! The last segment of the prefix is empty, so it would delete more than intended"
@@ -72,6 +73,7 @@ impl Options {
 
     /// Validates the check-and-set flags, and returns the expected modify index if `-cas` is set.
     fn cas(&self) -> Result<Option<u64>> {
+        // `-modify-index` is 0 if it is not given.
         if !self.cas {
             ensure!(self.modify_index == 0, "Cannot specify -modify-index without -cas!");
             return Ok(None);

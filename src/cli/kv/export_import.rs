@@ -104,6 +104,7 @@ impl ImportOptions {
         Ok(ImportEntry { key, flags: exported.flags, value })
     }
 
+    /// Loads and parses the export that the argument names.
     fn entries(&self) -> Result<Vec<ExportEntry>> {
         let json = match self.data.as_slice() {
             [] => bail!("Error! Missing DATA argument"),
@@ -111,7 +112,7 @@ impl ImportOptions {
             [data] => load_data(data)?,
             all => bail!("Error! Too many arguments (expected 1, got {})", all.len()),
         };
-        // `null` is an empty export, as in Go.
+        // Accept `null` as an empty export, as Go's JSON decoder does.
         let entries: Option<_> = serde_json::from_slice(&json).context("Cannot unmarshal data")?;
         Ok(entries.unwrap_or_default())
     }

@@ -64,6 +64,7 @@ impl Options {
             vec![entry.with_context(|| format!("Error! No key exists at: {key}"))?]
         };
         for (position, entry) in entries.into_iter().enumerate() {
+            // With `-detailed`, a blank line separates the entries.
             if self.detailed && position > 0 {
                 print_line(b"")?;
             }

@@ -26,7 +26,8 @@ impl KvFlags {
     }
 }
 
-/// Returns the key or prefix in `arguments`, without a leading slash.
+/// Returns the key or prefix in `arguments`, without a leading slash. Returns `None` if there is no
+/// argument, which differs from an empty argument.
 pub(super) fn key_argument(arguments: &[String]) -> Result<Option<&str>> {
     match arguments {
         [] => Ok(None),

@@ -46,7 +46,7 @@ pub(super) struct Options {
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let id = &options.id;
     let mut client = options.connection.client()?;
-    // This command may run as a service's stop hook, which must not hang even if the agent does.
+    // This command may run as a service's stop hook, so it must end even if the agent hangs.
     client.timeout = options.wait + TIMEOUT_MARGIN;
     let wait = duration::format(options.wait);
     let query = format!("enable={}&wait={}", !options.undo, encode(&wait));
@@ -81,6 +81,7 @@ fn print_report(report: &DrainReport, options: &Options) -> Result<(), Exit> {
         return Ok(());
     }
 
+    // If no server is unconfirmed here, none has confirmed either, so the agent has asked none.
     let reason = if report.unconfirmed.is_empty() {
         "it knows no live server".to_owned()
     } else {

@@ -254,6 +254,7 @@ fn service_for_api(service: Value) -> Value {
     };
     let mut translated = Map::new();
     let mut checks = Vec::new();
+    // The entries of the key `check`, which go after those of `checks`.
     let mut trailing_checks = Vec::new();
     for (file_key, value) in members {
         let key = key_for_api(&file_key);
@@ -286,8 +287,8 @@ fn field_for_api(key: &str, value: Value) -> Value {
         "weights" => weights_for_api(value),
         // The API expects a list here, even if it has only one element.
         "tags" => value,
-        // The API expects a list here. The file reader has unwrapped a list of one object, so
-        // restore it.
+        // The API expects a list here too. If the file has a list of one object, `herald_config`
+        // returns only the object, so wrap it again.
         "ports" if value.is_object() => Value::Array(vec![value]),
         _ => unwrap_single(value),
     }
@@ -301,7 +302,7 @@ fn checks_for_api(value: Value) -> Vec<Value> {
     }
 }
 
-/// Unwraps a single-element list, which files may use for a scalar.
+/// Unwraps a list of one element. Files may write a scalar as such a list, but the API does not.
 fn unwrap_single(value: Value) -> Value {
     match value {
         Value::Array(mut items) if items.len() == 1 => items.remove(0),
@@ -353,6 +354,7 @@ mod tests {
         });
         let expected = json!({
             "name": "web", "enabletagoverride": true, "meta": {"Keep_Me": "1"},
+            // The missing weight gets the default of files.
             "weights": {"passing": 5, "warning": 1},
             "checks": [{"checkid": "c", "ttl": "10s", "deregistercriticalserviceafter": "1m"}],
         });
