@@ -263,7 +263,7 @@ impl CheckKind {
         }
     }
 
-    /// Returns whether the check runs a user-supplied program on this host.
+    /// Returns whether the check runs a user-supplied program, on this host or in a container.
     pub fn is_program(&self) -> bool {
         matches!(self, Self::Script(..) | Self::Docker { .. })
     }
@@ -383,13 +383,17 @@ impl CheckKind {
 }
 
 impl CheckSettings {
+    /// Returns whether the settings name something to test: a URL, an address, an OS service or a
+    /// program. A container alone is no target, because it needs a program to run.
     fn has_target(&self) -> bool {
         let targets =
             [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping, &self.os_service];
         !self.args.is_empty() || targets.iter().any(|target| !target.is_empty())
     }
 
+    /// Returns the schedule, with the default timeout and the minimum interval applied.
     fn schedule(&self) -> Schedule {
+        // If both are set, the URL takes precedence over the program.
         let is_program = !self.args.is_empty() && self.http.is_empty();
         let timeout = match self.timeout {
             Duration::ZERO if is_program => DEFAULT_SCRIPT_TIMEOUT,

@@ -33,8 +33,8 @@
 //! - A program that outlives its run is killed with its whole process group.
 //! - No check connects to a cloud metadata service or to another host's link-local address, unless
 //!   `check_allowed_networks` allows it.
-//! - The output of an HTTP check that a client registered quotes no more than the status line of
-//!   another host than this one or the check's service, unless that setting allows it.
+//! - The output of an HTTP check that a client registered quotes only the response's status line,
+//!   unless the peer is this host, the check's service, or in `check_allowed_networks`.
 //! - Deadlines use the monotonic clock, so a wall-clock jump neither expires nor extends a check.
 
 mod kind;

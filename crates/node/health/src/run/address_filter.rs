@@ -52,7 +52,7 @@ const fn v6(address: Ipv6Addr, prefix: u8) -> Network {
     Network { address, prefix }
 }
 
-/// Checks may not reach this address, nor any other of the target's.
+/// All addresses of a check's target are blocked. This is the first of them.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0}: checks may not connect to link-local addresses or cloud metadata services unless \
@@ -89,16 +89,17 @@ impl AddressFilter {
         }
     }
 
-    /// Returns whether `ip` belongs to this host or to an explicitly allowed network.
+    /// Returns whether `ip` belongs to this host or to an explicitly allowed network. Any check may
+    /// quote the responses of such a peer.
     pub(super) fn is_trusted(&self, ip: IpAddr) -> bool {
-        ip.is_loopback() || self.is_listed(ip) || is_local_address(ip)
+        ip.is_loopback() || self.is_in_allowed_network(ip) || is_local_address(ip)
     }
 
     fn is_allowed(&self, ip: IpAddr) -> bool {
-        !is_blocked(ip, is_local_address) || self.is_listed(ip)
+        !is_blocked(ip, is_local_address) || self.is_in_allowed_network(ip)
     }
 
-    fn is_listed(&self, ip: IpAddr) -> bool {
+    fn is_in_allowed_network(&self, ip: IpAddr) -> bool {
         self.allowed.load().iter().any(|network| network.contains(ip))
     }
 }
@@ -166,7 +167,7 @@ mod tests {
 
     #[test]
     fn own_link_local_addresses_are_allowed_except_metadata() {
-        let is_allowed = |ip: &str, local| !is_blocked(ip.parse().unwrap(), |_| local);
+        let is_allowed = |ip: &str, is_own| !is_blocked(ip.parse().unwrap(), |_| is_own);
         for ip in ["169.254.20.10", "::ffff:169.254.20.10", "fe80::1"] {
             assert!(is_allowed(ip, true) && !is_allowed(ip, false), "{ip}");
         }

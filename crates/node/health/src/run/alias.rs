@@ -104,6 +104,7 @@ fn worst_result(checks: &[AliasedCheck], max_bytes: usize) -> CheckResult {
         .iter()
         // `max_by_key` returns the last maximum, so reverse to get the first.
         .rev()
+        // Statuses are ordered from passing to critical.
         .filter(|check| check.status > Status::Passing)
         .max_by_key(|check| check.status);
     match worst_failing {

@@ -13,6 +13,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadline {
     pub(super) at: Instant,
+    /// The configured timeout, for error messages.
     pub(super) timeout: Duration,
 }
 

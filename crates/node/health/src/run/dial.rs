@@ -24,7 +24,7 @@ const MAX_LOOKUPS: usize = 64;
 /// Maximum addresses tried per name.
 const MAX_ADDRESSES: usize = 16;
 
-/// A target cannot be reached. The message uses the wording of Go's `net` package, as Consul's do.
+/// A target cannot be reached. The message uses the wording of Go's `net` package, as Consul does.
 #[derive(Debug)]
 pub(super) struct DialError {
     /// `tcp` or `udp`.
@@ -173,6 +173,7 @@ impl Dialer {
             };
             first_error.get_or_insert(error);
         }
+        // `addresses` is never empty, so the fallback error is never used.
         Err(DialError::tcp(first_error.unwrap_or_else(|| on_timeout(deadline.timeout))))
     }
 }

@@ -45,8 +45,9 @@ enum RunError {
 
 impl CheckRunner {
     /// Sends the request that `http` describes, as an HTTP check would. This is for callers that
-    /// are not checks. Returns the result that a check would have, but without a long path in its
-    /// output. It is passing only after a response with a 2xx status within `timeout`.
+    /// are not checks, such as webhooks. Returns the result that a check would have, except that
+    /// the output also masks the URL's path, unless the path is too short to be a secret. The
+    /// result is passing only after a response with a 2xx status within `timeout`.
     pub async fn request(&self, http: &HttpCheck, timeout: Duration) -> CheckResult {
         let run = RunContext {
             runner: self,
@@ -81,7 +82,7 @@ impl CheckRunner {
         match outcome {
             Ok(result) => report(result.status, secrets.mask(&result.output)),
             Err(failure) => {
-                // A failure message may quote the peer, so truncate it.
+                // A failure message may quote the peer, so it can have any length. Truncate it.
                 let masked = secrets.mask(&failure.to_string());
                 let output = truncate_lossy(masked.as_bytes(), MAX_FAILURE_BYTES);
                 report(Status::Critical, output)

@@ -35,7 +35,7 @@ pub(super) enum DockerError {
     InvalidRequest(#[from] hyper::http::Error),
     #[error("container engine: {0}")]
     Exchange(#[source] ExchangeError),
-    /// The engine has refused a request, with this message.
+    /// The engine has refused a request. `message` is its explanation, or empty.
     #[error("container engine: {status}: {message}")]
     Refused { status: StatusCode, message: String },
     #[error("cannot parse the container engine's response: {0}")]
@@ -123,8 +123,10 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
         .header(CONNECTION, "close")
         .header(CONTENT_TYPE, "application/json")
         .body(http_body_util::Full::<hyper::body::Bytes>::from(body))?;
-    let response =
-        exchange::send(Box::new(stream), request, None).await.map_err(DockerError::Exchange)?;
+    let max_head_bytes = None;
+    let response = exchange::send(Box::new(stream), request, max_head_bytes)
+        .await
+        .map_err(DockerError::Exchange)?;
 
     let status = response.status();
     if status.is_success() {
@@ -146,6 +148,7 @@ async fn read_json(body: Body) -> Result<Value, DockerError> {
 /// stdout or stderr, and the last four are the payload length.
 struct OutputDecoder {
     tail: TailBuffer,
+    /// The bytes of the next frame's header that have arrived so far.
     header: Vec<u8>,
     /// Bytes of the current frame that have not arrived yet.
     remaining: usize,

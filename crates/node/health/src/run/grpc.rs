@@ -133,6 +133,7 @@ async fn call(sender: SendRequest<Bytes>, url: String, service: &str) -> Result<
         .body(())?;
 
     let mut sender = sender.ready().await?;
+    // The booleans are `end_of_stream`: the request ends with its message, not with its headers.
     let (response, mut body) = sender.send_request(request, false)?;
     body.send_data(message, true)?;
     read_response(response).await
@@ -144,7 +145,7 @@ async fn read_response(response: ResponseFuture) -> Result<u64, CallError> {
     if status != StatusCode::OK {
         return Err(CallError::HttpStatus(status));
     }
-    // A trailers-only response has its gRPC status in the headers.
+    // A response without a message may have its gRPC status in the headers instead of trailers.
     check_grpc_status(&head.headers)?;
 
     let mut bytes = Vec::new();
@@ -154,7 +155,7 @@ async fn read_response(response: ResponseFuture) -> Result<u64, CallError> {
             return Err(CallError::ResponseTooLarge);
         }
         bytes.extend_from_slice(&data);
-        // This fails only when releasing more than was received.
+        // Let the server send more. This fails only when releasing more than was received.
         drop(body.flow_control().release_capacity(data.len()));
     }
     if let Some(trailers) = body.trailers().await? {
@@ -170,6 +171,7 @@ fn check_grpc_status(headers: &HeaderMap) -> Result<(), CallError> {
         String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
     };
     match header_text("grpc-status").as_str() {
+        // An empty text means that `headers` have no status.
         "" | OK => Ok(()),
         NOT_FOUND => Err(CallError::NotFound),
         UNIMPLEMENTED => Err(CallError::Unimplemented),
@@ -233,12 +235,12 @@ mod tests {
     #[test]
     fn status_decoding_skips_unknown_fields() {
         // After the five-byte prefix, 8 is the key of the status field.
-        assert_eq!(decode_serving_status(&[0, 0, 0, 0, 2, 8, 1]), Some(1));
+        assert_eq!(decode_serving_status(&[0, 0, 0, 0, 2, 8, 1]), Some(SERVING));
         // A missing field means the default, UNKNOWN.
-        assert_eq!(decode_serving_status(&[0, 0, 0, 0, 0]), Some(0));
+        assert_eq!(decode_serving_status(&[0, 0, 0, 0, 0]), Some(UNKNOWN));
         // Unknown fields 2 (a string) and 3 (a varint) precede the status.
         let with_unknown_fields = [0, 0, 0, 0, 7, 0x12, 1, b'x', 0x18, 5, 8, 2];
-        assert_eq!(decode_serving_status(&with_unknown_fields), Some(2));
+        assert_eq!(decode_serving_status(&with_unknown_fields), Some(NOT_SERVING));
         // In order: no prefix, a compressed message, a wrong length, a key without a value, a field
         // longer than the message, and an invalid wire type.
         for bad in [

@@ -38,7 +38,7 @@ const CLOSE: HeaderValue = HeaderValue::from_static("close");
 const FRAMING_HEADERS: [HeaderName; 7] =
     [CONNECTION, CONTENT_LENGTH, EXPECT, TE, TRAILER, TRANSFER_ENCODING, UPGRADE];
 
-/// No request can be built from a check, so a retry fails again.
+/// Why no request can be built from a check's definition. A retry would fail in the same way.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HttpCheckError {
     /// The URL is malformed.
@@ -140,10 +140,11 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> Result<CheckR
 
         let redirected = request.redirect(response.status(), &location);
         request = redirected.map_err(|source| {
-            // A location can hold a secret too, such as the state of a login.
+            // Redact the location, which can hold a secret such as the state of a login.
             let shown = if may_quote { redact_url(&location) } else { "…".to_owned() };
             HttpError::Redirect { label: label.clone(), location: shown, source }
         })?;
+        // The new URL comes from the response, so errors show it only if the peer may be quoted.
         if may_quote {
             label = request.label();
         }
@@ -249,8 +250,9 @@ impl CheckRequest {
         })
     }
 
-    /// Returns the request for a redirect, which must keep the host and port. Otherwise anyone who
-    /// can register a check could have their own service redirect this agent to other hosts.
+    /// Returns the request that follows a redirect. The redirect must keep the host and port.
+    /// Otherwise anyone who can register a check could have their own service redirect this agent
+    /// to other hosts.
     fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, RedirectError> {
         let url = self.url.join(location)?;
         if url.host_str() != self.url.host_str()
@@ -367,6 +369,7 @@ mod tests {
                 .redirect(StatusCode::FOUND, location)
                 .err()
                 .unwrap();
+            // The last location is not a valid URL. The others lead elsewhere.
             let reasons = [RedirectError::OtherHost, url::ParseError::InvalidIpv6Address.into()];
             assert!(reasons.contains(&error), "{location}: {error}");
         }
@@ -434,6 +437,7 @@ mod tests {
         in_method.method = "GET / HTTP/1.1\r\nX-B:".into();
         assert_eq!(in_header.validate(), Err(HttpCheckError::Header("X-A".to_owned())));
         assert_eq!(in_method.validate(), Err(HttpCheckError::Method));
+        // The URL parser removes line breaks.
         let in_url = check_request("http://web/a\r\nb?c\r\nd").to_request();
         assert_eq!(in_url.unwrap().uri(), "/ab?cd");
     }

@@ -120,8 +120,10 @@ impl RunContext<'_> {
         Ok(Box::new(stream))
     }
 
-    /// Returns whether the check's output may quote what `target` sends on `stream`. Otherwise,
-    /// anyone who can register a check could read any web page that this machine can reach.
+    /// Returns whether the check's output may quote what `target` sends on `stream`. A check from a
+    /// file always may. A check from the API may quote only its own service, this host and the
+    /// allowed networks. Without this rule, anyone who can register a check could read any web page
+    /// that this machine can reach.
     fn may_quote(self, target: &Target, stream: &TcpStream) -> bool {
         let CheckOrigin::Api { service_address } = self.origin else {
             return true;
@@ -161,7 +163,8 @@ impl CheckRunner {
         self.dialer.filter.set_allowed(networks);
     }
 
-    /// Makes checks use the agent's certificate and CAs, or with `None` stops that.
+    /// Sets the agent's certificate and CAs for checks to use. With `None`, checks present no
+    /// certificate and trust the configured [`TrustRoots`].
     pub fn set_agent_tls(&self, agent: Option<AgentTls>) {
         self.tls.agent.store(agent.map(Arc::new));
     }

@@ -35,7 +35,7 @@ pub(super) enum OsServiceError {
     Query { name: String, source: ProcessError },
     #[error(transparent)]
     TimedOut(#[from] TimedOut),
-    /// `state` is the output of the service manager.
+    /// The service is not active. `state` is the output of the service manager.
     #[error("service {name:?} is not healthy: {state}")]
     Unhealthy { name: String, state: String },
 }
@@ -89,6 +89,7 @@ pub(super) fn status_from_exit_code(code: Option<i64>) -> Status {
 
 /// Runs a program and returns its exit status and output, or `None` on timeout.
 async fn execute(run: RunContext<'_>, args: &[String]) -> Result<Option<Exit>, ProcessError> {
+    // A check adds no environment variables, and gives the program no input.
     let program = Subprocess::spawn(args, &[], Some(&run.runner.restrictions.load()))?;
     let exit = program.wait_with_output(&[], run.max_output_bytes);
     // On timeout the future is dropped, which kills the process group.

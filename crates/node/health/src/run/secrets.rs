@@ -9,19 +9,23 @@ use crate::{CheckKind, HttpCheck};
 
 /// What is shown in place of a secret.
 const MASK: &str = "xxxxx";
-/// A shorter value is not searched for in a response, because it would match ordinary words.
+/// Minimum length of a secret. A shorter value is not masked, because it would match ordinary
+/// words.
 const MIN_SECRET_BYTES: usize = 8;
-/// A segment of a URL's path is taken to be a secret if it has this many bytes, and a digit among them.
+/// A segment of a URL's path is taken to be a secret if it has at least this many bytes, and a
+/// digit among them.
 const MIN_PATH_SECRET_BYTES: usize = 16;
-/// Bounds the work of masking if a body has very many words.
+/// Maximum number of secrets of one check. Each word of a request body counts as a secret, so this
+/// bounds the work of masking.
 const MAX_SECRETS: usize = 256;
-/// The values of all other headers are taken to be secrets.
+/// The headers whose values are not secret. The values of all other headers are masked.
 const PUBLIC_HEADERS: [&str; 4] = ["accept", "content-type", "host", "user-agent"];
 /// An argument of a program is taken to be a secret if the word before it contains one of these.
 const SECRET_NAMES: [&str; 9] =
     ["basic", "bearer", "auth", "cookie", "credential", "key", "pass", "secret", "token"];
 
-/// The options that take a password in common clients. With `-u` and `--user`, it follows a user name and a colon.
+/// The options that take a password in common clients. With `-u` and `--user`, the password follows
+/// a user name and a colon.
 const PASSWORD_OPTIONS: [&str; 4] = ["-u", "--user", "-a", "-p"];
 
 /// Returns the URL with its credentials and the values in its query masked, and without a fragment.
@@ -47,6 +51,7 @@ pub(super) fn redact_url(url: &str) -> String {
     format!("{parsed}{query}")
 }
 
+/// Masks the values in a query. A part without `=` is kept only if it is too short to be a secret.
 fn redact_query(query: &str) -> String {
     let redact = |pair: &str| match pair.split_once('=') {
         Some((name, _)) => format!("{name}={MASK}"),
@@ -56,7 +61,8 @@ fn redact_query(query: &str) -> String {
     query.split('&').map(redact).collect::<Vec<_>>().join("&")
 }
 
-/// The values of a definition that a response or a program may repeat, as error messages often do.
+/// The secret values in the definition of a check. They are masked in its output, because a
+/// response or a program may repeat them, as error messages often do.
 #[derive(Debug, Default)]
 pub struct Secrets(Vec<String>);
 
@@ -70,7 +76,8 @@ impl Secrets {
             | CheckKind::Udp(_, target)
             | CheckKind::Grpc { target, .. }
             | CheckKind::H2Ping { target, .. } => {
-                // A target cannot have credentials, but the error about them would quote it.
+                // `user:password@host:port` is not a valid target, but the error message about it
+                // would quote the credentials.
                 match target.rsplit_once('@') {
                     Some((credentials, _)) if !credentials.is_empty() => {
                         Self(vec![credentials.to_owned()])
@@ -91,7 +98,8 @@ impl Secrets {
         secrets.add_url(&check.url);
         for (name, values) in &check.header {
             if !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
-                // The credential follows a scheme such as `Bearer`, or the name of a cookie.
+                // Take each word separately: the credential follows a scheme such as `Bearer`, or
+                // the name of a cookie.
                 for word in values.iter().flat_map(|value| value.split([' ', ';', ',', '='])) {
                     secrets.add(word);
                 }
@@ -103,8 +111,9 @@ impl Secrets {
         secrets
     }
 
-    /// Collects the secrets among the arguments of a program. Most arguments explain its output, so this
-    /// takes only those that are named as secrets, and the credentials and query values of URLs.
+    /// Collects the secrets among the arguments of a program. Masking every argument would make the
+    /// output hard to understand. So this takes only the arguments that are named as secrets, and
+    /// the secrets in URLs.
     pub fn of_arguments(arguments: &[String]) -> Self {
         let mut secrets = Self::default();
         // An argument may be a whole command line for a shell.
@@ -122,7 +131,8 @@ impl Secrets {
             {
                 secrets.add(password);
             }
-            // The URL may be the value of an option.
+            // A URL may be the value of an option, as in `--url=http://web`. It then starts after
+            // the `=`.
             let Some(scheme_end) = part.find("://") else {
                 continue;
             };
@@ -153,7 +163,8 @@ impl Secrets {
         secrets
     }
 
-    /// Collects the secrets of a request to a webhook. They include the whole path, which is often the secret.
+    /// Collects the secrets of a request to a webhook. They include the URL's whole path, which is
+    /// often the webhook's only credential.
     pub(super) fn of_webhook(check: &HttpCheck) -> Self {
         let mut secrets = Self::default();
         if let Ok(url) = Url::parse(&check.url) {
@@ -174,12 +185,13 @@ impl Secrets {
             }
         }
 
-        // The output limit may have cut through a secret. A response is truncated at its end.
+        // The output limit may have cut through a secret. A response is truncated at its end, so
+        // mask the start of a secret there.
         let lengths = self.0.iter().filter_map(|secret| secret_prefix_at_end(&text, secret));
         if let Some(length) = lengths.max() {
             text.replace_range(text.len() - length.., MASK);
         }
-        // The output of a program is truncated at its start.
+        // The output of a program is truncated at its start, so mask the end of a secret there.
         if let Some((_, kept)) = text.split_once(TRUNCATION_MARK) {
             let start = text.len() - kept.len();
             let lengths = self.0.iter().filter_map(|secret| secret_suffix_at_start(kept, secret));
@@ -190,8 +202,10 @@ impl Secrets {
         text
     }
 
+    /// Adds `value`. If it has the form `user:password`, also adds the password alone.
     fn add_argument(&mut self, value: &str) {
         self.add(value);
+        // A colon before `//` ends the scheme of a URL, not a user name.
         if let Some((_user, password)) = value.split_once(':')
             && !password.starts_with("//")
         {
@@ -199,6 +213,7 @@ impl Secrets {
         }
     }
 
+    /// Adds the URL's credentials, its query values, and the path segments that look like tokens.
     fn add_url(&mut self, url: &str) {
         let Ok(url) = Url::parse(url) else {
             return;
@@ -206,6 +221,7 @@ impl Secrets {
         self.add_encoded(url.username());
         self.add_encoded(url.password().unwrap_or_default());
         if !url.username().is_empty() {
+            // The credentials are sent in this form, in the `Authorization` header.
             self.add(&basic_credentials(&url));
         }
         for segment in url.path().split('/') {
@@ -222,6 +238,7 @@ impl Secrets {
         }
     }
 
+    /// Adds a value both as it is written and percent-decoded.
     fn add_encoded(&mut self, encoded: &str) {
         self.add(encoded);
         self.add(&percent_decode_str(encoded).decode_utf8_lossy());
@@ -323,6 +340,7 @@ mod tests {
         let secrets = Secrets(vec!["0123456789abcdef".to_owned()]);
 
         assert_eq!(secrets.mask("key 0123456789abc"), "key xxxxx");
+        // A match shorter than `MIN_SECRET_BYTES` is left alone.
         assert_eq!(secrets.mask("count 01"), "count 01");
     }
 

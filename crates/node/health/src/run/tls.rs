@@ -24,7 +24,8 @@ pub enum TrustRoots {
 /// The agent's own TLS settings, for checks to use (`enable_agent_tls_for_checks`).
 #[derive(Clone, Debug)]
 pub struct AgentTls {
-    /// The certificate to present. Its CAs, if it has any, replace the [`TrustRoots`].
+    /// The certificate to present, and the agent's CAs. If there are CAs, they replace the
+    /// [`TrustRoots`].
     pub tls: Tls,
     /// Server name to verify if a check sets none. Empty means the target's host.
     pub server_name: String,
@@ -77,8 +78,10 @@ pub(super) struct CheckTls {
     roots: TrustRoots,
     /// The parsed `roots`.
     authorities: OnceLock<Arc<Authorities>>,
+    /// `None` unless checks use the agent's own TLS settings.
     pub(super) agent: ArcSwapOption<AgentTls>,
-    /// Cached client configurations, indexed by protocol and then by `skip_verify`.
+    /// Cached client configurations, indexed by the three variants of [`Alpn`] and then by
+    /// `skip_verify`.
     configs: [[OnceLock<Arc<ClientConfig>>; 2]; 3],
 }
 
@@ -156,6 +159,7 @@ impl CheckTls {
         };
         let built = match agent {
             Some(tls) => tls.client_config(trust),
+            // Present no client certificate.
             None => trust.client_config(None),
         };
         let mut config = built.map_err(|error| HandshakeError::Config(Box::new(error)))?;
@@ -164,7 +168,7 @@ impl CheckTls {
             Alpn::Http1 => vec![b"http/1.1".to_vec()],
             Alpn::Http2 => vec![b"h2".to_vec()],
         };
-        // Each run must test a full handshake, and resumption would store sessions for all peers.
+        // Each run must test a full handshake. Resumption would also store sessions for all peers.
         config.resumption = rustls::client::Resumption::disabled();
         Ok(config)
     }

@@ -53,6 +53,7 @@ async fn probe(address: SocketAddr, deadline: Deadline) -> io::Result<()> {
     let mut response = [0];
     let received = tokio::time::timeout(UNREACHABLE_TIMEOUT, socket.recv(&mut response));
     match deadline.within(received).await {
+        // Neither the run's deadline nor `UNREACHABLE_TIMEOUT` has passed, and `recv` has failed.
         Some(Ok(Err(error))) => Err(error),
         // A response passes, and so does either timeout.
         _ => Ok(()),

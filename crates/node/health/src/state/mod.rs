@@ -140,7 +140,8 @@ impl RunState {
 }
 
 impl CheckMachine {
-    /// Creates a check with no result yet. The first report of a TTL check is due within its TTL.
+    /// Creates a check with no result yet. Without an `initial_status` from its registration, the
+    /// check starts critical. The first report of a TTL check is due within its TTL.
     ///
     /// If the check is registered as critical, its time in critical state counts from now.
     /// Otherwise it counts from the first critical result, because a check that has not run yet is
@@ -162,32 +163,34 @@ impl CheckMachine {
         machine
     }
 
-    /// Restores `before`, the result from before the agent restarted, and returns the result to
-    /// publish now. For a TTL check, `until` is when `before` expires; the expiry is capped at one
-    /// TTL from now. If `until` has passed, the check expires immediately, unless it was already
-    /// critical.
+    /// Restores `saved`, the result from before the agent restarted, and returns the result to
+    /// publish now. For a TTL check, `until` is when `saved` expires; the expiry is capped at one
+    /// TTL from now. If `until` has passed or is `None`, the check expires immediately, unless it
+    /// was already critical.
     pub fn restore(
         &mut self,
         now: Instant,
-        before: CheckResult,
+        saved: CheckResult,
         until: Option<Instant>,
     ) -> CheckResult {
-        self.set_status(now, before.status);
+        self.set_status(now, saved.status);
         self.has_result = true;
         if self.is_ttl() {
             let unexpired_until = until.filter(|until| *until > now);
             self.expires = match unexpired_until {
-                // The configured TTL may have become shorter, or the wall clock may have jumped.
+                // `self.expires` is at most one TTL from now. `until` can be later if the
+                // configured TTL has become shorter, or if the wall clock has jumped.
                 Some(until) => self.expires.min(Some(until)),
-                None if before.status == Status::Critical => None,
+                // The check is already critical, so an expiry would only replace its output.
+                None if saved.status == Status::Critical => None,
                 // The TTL ran out while the agent was down, so `expire` below reports it.
                 None => Some(now),
             };
             if self.expires.is_some() {
-                self.last_output.clone_from(&before.output);
+                self.last_output.clone_from(&saved.output);
             }
         }
-        self.expire(now).unwrap_or(before)
+        self.expire(now).unwrap_or(saved)
     }
 
     /// Returns when a TTL check turns critical unless a report arrives first.
@@ -216,12 +219,14 @@ impl CheckMachine {
         self.status == Status::Critical
     }
 
-    /// Schedules an extra run at `at`, before the first regular one.
+    /// Schedules an extra run at `at`, before the first regular one. Does nothing if no regular run
+    /// is scheduled.
     pub fn schedule_early_run(&mut self, at: Instant) {
         self.runs.early = if self.runs.next.is_some() { Some(at) } else { None };
     }
 
-    /// Records that a result is being published. Returns whether it is the first.
+    /// Records that a result is being published. Returns whether it is the first, which the driver
+    /// syncs to the catalog immediately even if the status has not changed.
     pub fn mark_first_result(&mut self) -> bool {
         let is_first = !self.has_result;
         self.has_result = true;
@@ -251,9 +256,9 @@ impl CheckMachine {
     pub fn handle(&mut self, now: Instant, input: CheckInput) -> CheckActions {
         match input {
             CheckInput::Report(report) => self.apply_report(now, &report),
-            CheckInput::Finished(report) => {
+            CheckInput::Finished(result) => {
                 self.finish_run(now);
-                self.apply_thresholds(now, report)
+                self.apply_thresholds(now, result)
             }
             CheckInput::Abandoned => {
                 self.finish_run(now);
@@ -315,16 +320,16 @@ impl CheckMachine {
     /// Publishes a result once the number of consecutive successes or failures reaches its
     /// threshold. Below the threshold, a result that matches the current status still updates the
     /// output.
-    fn apply_thresholds(&mut self, now: Instant, report: CheckResult) -> CheckActions {
-        self.runs.count_result(report.status);
-        let new_status = match self.status_at_threshold(report.status) {
+    fn apply_thresholds(&mut self, now: Instant, result: CheckResult) -> CheckActions {
+        self.runs.count_result(result.status);
+        let new_status = match self.status_at_threshold(result.status) {
             Some(status) => status,
-            None if report.status == self.status => self.status,
+            None if result.status == self.status => self.status,
             // Publish nothing, so that the output never contradicts the status.
             None => return CheckActions::default(),
         };
         self.set_status(now, new_status);
-        CheckActions::publish(new_status, report.output)
+        CheckActions::publish(new_status, result.output)
     }
 
     /// Returns the status whose threshold the consecutive results have reached, if any. `latest` is

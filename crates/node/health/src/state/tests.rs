@@ -4,7 +4,7 @@
 use super::*;
 use herald_runtime::clock;
 
-/// The limits of a TTL check.
+/// The limits of a check with a TTL of 10 s, whose service is reaped after 30 s in critical state.
 const TTL_LIMITS: CheckLimits = CheckLimits {
     ttl: Some(Duration::from_secs(10)),
     reap_after: Some(Duration::from_secs(30)),
@@ -59,6 +59,7 @@ fn a_service_critical_for_too_long_is_removed() {
     check.handle(start + seconds(5), critical());
     // A second critical report does not restart the 30 s until the service is removed.
     check.handle(start + seconds(14), critical());
+    // Nor does the expiry of the second report's TTL.
     check.handle(start + seconds(24), CheckInput::Timer);
     assert_eq!(check.next_deadline(), Some(start + seconds(35)));
     assert!(!check.handle(start + seconds(34), CheckInput::Timer).reap);
@@ -75,6 +76,7 @@ fn time_in_critical_counts_from_ttl_expiry_even_if_the_timer_is_late() {
     let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Passing));
     let actions = check.handle(start + seconds(40), CheckInput::Timer);
     assert_eq!(actions.report.unwrap().status, Status::Critical);
+    // The TTL expired at 10 s, so the check has been critical for the full 30 s.
     assert!(actions.reap);
 }
 
@@ -175,7 +177,8 @@ fn runs_once_per_interval_after_initial_delay() {
     let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     assert_eq!(check.next_deadline(), None);
     check.start_schedule(start, seconds(3));
-    assert_eq!(runs_until(&mut check, start, 40, 1), [3, 13, 23, 33]);
+    let run_seconds = 1;
+    assert_eq!(runs_until(&mut check, start, 40, run_seconds), [3, 13, 23, 33]);
 }
 
 #[test]
@@ -183,8 +186,9 @@ fn runs_do_not_overlap() {
     let start = clock::now();
     let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     check.start_schedule(start, seconds(0));
-    // Each run takes 15 s, so every second run is skipped.
-    assert_eq!(runs_until(&mut check, start, 60, 15), [0, 20, 40, 60]);
+    // Each run takes longer than the interval of 10 s, so every second run is skipped.
+    let run_seconds = 15;
+    assert_eq!(runs_until(&mut check, start, 60, run_seconds), [0, 20, 40, 60]);
 }
 
 #[test]
@@ -192,6 +196,7 @@ fn missed_runs_are_skipped() {
     let start = clock::now();
     let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     check.start_schedule(start, seconds(5));
+    // Runs were due at 5, 15, 25, 35 and 45 s. Only the first of them starts.
     let late = check.handle(start + seconds(47), CheckInput::Timer);
     assert_eq!(late.run, Some(start + seconds(5)));
     assert_eq!(check.next_deadline(), Some(start + seconds(55)));

@@ -27,7 +27,7 @@ pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
     let mut pipe = File::from(pipe.into_blocking_fd()?);
     let mut cat = Command::from(ProcessGroup::command(&["cat".to_owned()])?);
     cat.stdin(pipe.try_clone()?).stdout(Stdio::null()).stderr(Stdio::null());
-    // The runtime reaps a child whose handle is dropped.
+    // Spawning needs a tokio runtime, which later reaps `cat` although its handle is dropped here.
     if Handle::try_current().is_ok() && cat.spawn().is_ok() {
         return Ok(());
     }

@@ -1,4 +1,5 @@
-//! Decides which of the agent's environment variables its programs get, and as whom they run.
+//! Decides which environment variables a program inherits from the agent, and as which user the
+//! program runs.
 //!
 //! **Invariant**: no program inherits a variable that can hold the agent's tokens or keys.
 
@@ -23,7 +24,8 @@ const SYSTEMD_VARS: [&str; 6] = [
     "WATCHDOG_PID",
     "WATCHDOG_USEC",
 ];
-/// The variables that every program gets, besides those for the locale and for herald.
+/// The variables that a program inherits even under [`Restrictions`]. It also inherits `LC_*`, and
+/// those of herald's own variables that are not secret.
 const BASIC_VARS: [&str; 8] = ["HOME", "LANG", "LOGNAME", "PATH", "SHELL", "TMPDIR", "TZ", "USER"];
 
 /// Restrictions on a program whose output others can read, such as that of a check.
@@ -31,7 +33,7 @@ const BASIC_VARS: [&str; 8] = ["HOME", "LANG", "LOGNAME", "PATH", "SHELL", "TMPD
 pub struct Restrictions {
     /// The variables that the program inherits, besides the basic ones.
     pub env_vars: Vec<String>,
-    /// The user that it runs as, instead of the agent's.
+    /// The user that the program runs as. `None` means the agent's user.
     pub user: Option<Account>,
 }
 

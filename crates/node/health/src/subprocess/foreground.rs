@@ -87,7 +87,7 @@ pub struct ForegroundProcess {
     loan: Option<TerminalLoan>,
     /// The exit status of the group's leader, once it is reaped.
     status: Option<ExitStatus>,
-    /// Whether this process has sent the group a potentially fatal signal.
+    /// Whether this process has sent the child's group a potentially fatal signal.
     was_signalled: bool,
     /// The pipe to the watchdog, a process that kills the child's group if this process is killed;
     /// see `spawn_watchdog`.
@@ -183,8 +183,9 @@ impl ForegroundProcess {
                     suspend();
                     self.group.signal(SIGCONT);
                 }
-                // Ignore these. SIGCHLD only restarts the loop. SIGTTIN and SIGTTOU were caused by
-                // another process in this command's own group, such as a pager.
+                // Ignore these. SIGCHLD only restarts the loop. SIGTSTP gets here if the command
+                // may not suspend. SIGTTIN and SIGTTOU were caused by another process in this
+                // command's own group, such as a pager.
                 SIGCHLD | SIGTSTP | SIGTTIN | SIGTTOU => {}
                 signal => {
                     // Remember this, so that `finish` also terminates the rest of the group.
@@ -201,11 +202,12 @@ impl ForegroundProcess {
     pub async fn terminate(&mut self) -> Termination {
         self.was_signalled = true;
         self.group.signal(SIGTERM);
-        // A stopped process acts on no signal but SIGKILL.
+        // Resume any stopped process, which would otherwise not act on SIGTERM.
         self.group.signal(SIGCONT);
         let group_exit = async {
             self.reap();
-            // A shell exits immediately, while its children may still be cleaning up.
+            // Wait for the whole group, not just its leader: a shell exits immediately, while its
+            // children may still be cleaning up.
             while self.group.exists() {
                 sleep(POLL_INTERVAL).await;
                 self.reap();
@@ -238,8 +240,8 @@ impl ForegroundProcess {
         };
         let keyboard_signal = signal.filter(is_from_keyboard);
 
-        // A signal may have killed a shell but not its children. After a normal exit, daemons are
-        // left running.
+        // Terminate the rest of the group, because a signal may have killed a shell but not its
+        // children. After a normal exit, daemons are left running.
         if self.was_signalled || status.signal().is_some() {
             self.terminate().await;
         }
@@ -272,26 +274,28 @@ impl ForegroundProcess {
         stop_signal
     }
 
-    /// Resumes a child that `signal` stopped. Returns `false` if that is not possible.
+    /// Resumes a child that `signal` stopped. Returns `false` if the child needs the terminal, and
+    /// the command can neither lend the terminal nor suspend itself until it has the terminal.
     fn resume(&mut self, signal: Signal) -> bool {
         // The sender of SIGSTOP, such as a debugger, is responsible for resuming the child.
         if signal == SIGSTOP {
             return true;
         }
-        let needs_terminal = if signal == SIGTSTP {
+        let lacks_terminal = if signal == SIGTSTP {
             false
         } else {
             // SIGTTIN or SIGTTOU: the child wants the terminal, which only a foreground process can
             // lend.
             !self.lend_terminal()
         };
+        // While the child has the terminal, ^Z stops only its group.
         let is_from_keyboard = signal == SIGTSTP && self.loan.is_some();
-        if (needs_terminal || is_from_keyboard) && self.may_suspend() {
+        if (lacks_terminal || is_from_keyboard) && self.may_suspend() {
             // The shell's job is this process's group. Stop it, so that the shell reports the stop
             // and `fg` resumes it.
             self.loan = None;
             ProcessGroup(getpgrp()).signal(SIGSTOP);
-        } else if needs_terminal {
+        } else if lacks_terminal {
             return false;
         }
         self.group.signal(SIGCONT);

@@ -20,6 +20,7 @@ impl ProcessGroup {
         let (name, rest) =
             args.split_first().ok_or_else(|| io::Error::other("no program specified"))?;
         let mut command = Command::new(name);
+        // 0 means a new group, whose ID is the child's process ID.
         command.args(rest).process_group(0);
         Ok(command)
     }
@@ -57,6 +58,7 @@ impl ProcessGroup {
     /// Returns whether the group still has any process. Processes of another user, such as those
     /// started by `sudo`, count too.
     pub(super) fn exists(self) -> bool {
+        // Without a signal, `killpg` only tests. `ESRCH` means that there is no such group.
         killpg(self.0, None) != Err(Errno::ESRCH)
     }
 }

@@ -42,7 +42,7 @@ pub(crate) use tail::{TRUNCATION_MARK, TailBuffer};
 /// Size of one read.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Maximum number of reads after the process has exited. It is more than enough to empty a full
-/// pipe.
+/// pipe. Without a limit, a daemon that keeps writing to the pipe would hide the exit forever.
 const MAX_READS_AFTER_EXIT: usize = 128;
 
 /// The text that is appended to the output of a process that was killed for trying to use the
@@ -106,8 +106,9 @@ pub fn shell_command(script: &str) -> Vec<String> {
 }
 
 impl Subprocess {
-    /// Spawns the command `args`, with `variables` added to its environment. It inherits the
-    /// agent's environment without the agent's secrets, or less under `restrictions`.
+    /// Spawns the command `args`, with `variables` added to its environment. The process inherits
+    /// the agent's environment without the agent's secrets. `restrictions` narrow the environment
+    /// further, and may set another user.
     ///
     /// # Errors
     /// The process cannot be started.
@@ -187,6 +188,8 @@ impl Subprocess {
             let child_change = async { self.sigchld.as_mut()?.recv().await };
             tokio::select! {
                 biased;
+                // Once the child has exited, this arm is ready in every call. It returns the output
+                // that is left in the pipe, one read per call, and then the exit status.
                 exited = self.child.wait() => {
                     let status = exited.map_err(ProcessError::Wait)?;
                     self.reads_after_exit += 1;

@@ -22,7 +22,8 @@ const UNCAUGHT: [Signal; 9] =
 /// Signals that are caught even if this process was started with them set to be ignored.
 const ALWAYS_CAUGHT: [Signal; 3] = [SIGCHLD, SIGINT, SIGTERM];
 
-/// A stream of all signals that this process receives. Must stay on the thread that created it.
+/// A stream of all signals that this process receives. It must stay on the thread that created it,
+/// because only that thread has SIGTTOU blocked.
 #[derive(Debug)]
 pub struct Signals(Vec<(Signal, unix::Signal)>);
 

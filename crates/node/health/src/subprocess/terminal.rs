@@ -1,7 +1,7 @@
 //! Lends the controlling terminal to a child's process group.
 //!
-//! Only the foreground group may read the terminal or change its modes. The kernel stops any other group that
-//! tries, with SIGTTIN or SIGTTOU (POSIX.1-2017 §11.1.4).
+//! Only the foreground group may read the terminal or change its modes. The kernel stops any other
+//! group that tries, with SIGTTIN or SIGTTOU (POSIX.1-2017 §11.1.4).
 
 use std::fs::File;
 
