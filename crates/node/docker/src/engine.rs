@@ -21,7 +21,7 @@ const SIGNALS: [&str; 31] = [
 ];
 /// The number of the first real-time signal.
 const SIGRTMIN: usize = 34;
-/// Signal numbers as events have them.
+// Signal numbers as text, which is how events report them.
 const SIGKILL: &str = "9";
 const SIGTERM: &str = "15";
 
@@ -29,6 +29,7 @@ const SIGTERM: &str = "15";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Event {
+    /// The kind of object that the event is about, such as `container` or `network`.
     #[serde(rename = "Type", deserialize_with = "or_default")]
     pub(crate) kind: String,
     #[serde(deserialize_with = "or_default")]
@@ -37,6 +38,7 @@ pub(crate) struct Event {
     pub(crate) actor: Actor,
 }
 
+/// The object that an event is about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Actor {
@@ -49,8 +51,10 @@ pub(crate) struct Actor {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Attributes {
+    /// In a network event, the ID of the container that has joined or left the network.
     #[serde(deserialize_with = "or_default")]
     pub(crate) container: String,
+    /// In a `kill` event, the number of the signal.
     #[serde(deserialize_with = "or_default")]
     pub(crate) signal: String,
 }
@@ -111,7 +115,9 @@ pub(crate) struct ContainerConfig {
     pub(crate) variables: Vec<String>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) exposed_ports: BTreeMap<String, Value>,
+    /// A name such as `SIGQUIT`, or a number. Null or empty means SIGTERM.
     pub(crate) stop_signal: Value,
+    /// In seconds.
     #[serde(deserialize_with = "or_default")]
     pub(crate) stop_timeout: i64,
 }
@@ -126,6 +132,7 @@ pub(crate) struct HostConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct NetworkSettings {
+    /// By keys such as `80/tcp`. `None` for a port that is not published.
     #[serde(deserialize_with = "or_default")]
     pub(crate) ports: BTreeMap<String, Option<Vec<Binding>>>,
     #[serde(deserialize_with = "or_default")]
@@ -204,6 +211,7 @@ impl Container {
         };
         match signal_number(configured.trim_start_matches("SIG")) {
             Some(number) => number.to_string(),
+            // The text may already be a number.
             None => configured,
         }
     }
@@ -253,7 +261,8 @@ mod tests {
 
     #[test]
     fn container_passes_while_it_runs_and_its_health_check_is_absent_or_healthy() {
-        // Columns: the container's status, that of its health check, and the expected health and word.
+        // Columns: the container's status, that of its health check, and the expected health and
+        // word.
         for (status, own_health, expected, word) in [
             ("running", "", Running(Status::Passing), "running"),
             ("running", "none", Running(Status::Passing), "running"),
@@ -272,12 +281,12 @@ mod tests {
     fn own_stop_signal_replaces_sigterm_unless_it_is_empty() {
         let mut inspected = container("running");
         inspected.config.stop_signal = "".into();
-        assert!(inspected.stops_on("15"));
+        assert!(inspected.stops_on(SIGTERM));
 
         for (name, number) in [("SIGHUP", "1"), ("SIGTTIN", "21"), ("SIGSYS", "31"), ("2", "2")] {
             inspected.config.stop_signal = name.into();
             assert!(inspected.stops_on(number), "{name}");
-            assert!(!inspected.stops_on("15"), "{name}");
+            assert!(!inspected.stops_on(SIGTERM), "{name}");
         }
     }
 }

@@ -59,7 +59,9 @@ impl Agent {
         let api = Api::for_client(api_config, servers);
 
         let node = Node::new("n1".parse().unwrap(), Address::from_text("127.0.0.1"));
-        let mut local_config = herald_local::Config::new(node, false, None);
+        let is_server = false;
+        let data_dir = None;
+        let mut local_config = herald_local::Config::new(node, is_server, data_dir);
         // There is no catalog to wait for.
         local_config.sync.ack_timeout = Duration::ZERO;
         let local = herald_local::start(local_config, api, &metrics, &tasks).unwrap();
@@ -90,7 +92,7 @@ impl Agent {
         Some(state.check(&drain_id)?.check.notes.to_string())
     }
 
-    /// Describes each instance by its check `container`, as in `ID critical drained: OUTPUT`.
+    /// Describes each instance by its `container` check, as in `ID critical drained: OUTPUT`.
     pub(crate) fn instances(&self) -> Vec<String> {
         let state = self.shared.registry.local.state();
         let mut lines = Vec::new();
@@ -108,7 +110,8 @@ impl Agent {
 pub(crate) struct Engine(mpsc::Receiver<DuplexStream>);
 
 impl Engine {
-    /// Answers the next request with one line of JSON for each of `lines`, and returns its path.
+    /// Answers the next request with one line of JSON for each of `lines`, and returns the
+    /// request's path.
     pub(crate) async fn answer(&mut self, status: u16, lines: &[Value]) -> String {
         let mut connection = self.0.recv().await.unwrap();
         let mut request = String::new();

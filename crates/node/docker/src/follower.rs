@@ -1,11 +1,11 @@
 //! Keeps the instances of one container current.
 //!
 //! An event only means "inspect the container again". The exception is the signal that asks the
-//! container to stop: the engine reports it as healthy until it has exited, but it must get no more
-//! clients.
+//! container to stop: the engine reports a stopping container as healthy until it has exited, but
+//! the container must get no more clients.
 //!
-//! An inspection can hang, so an event that announces a failure also takes effect at once, and
-//! until the next inspection has succeeded.
+//! An inspection can hang, so an event that announces a failure also takes effect at once. The
+//! failure counts until the next inspection succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,11 +24,12 @@ use crate::mapping;
 use crate::shared::{Failure, Mail, Mailbox, Shared};
 use crate::skip::{Skip, SkipReason};
 
-/// A container that still runs this long after its stop signal has ignored the signal, unless its
-/// own stop timeout is longer.
+/// How long a container counts as stopping after its stop signal, unless its own stop timeout is
+/// longer. A container that still runs after that time is taken to have ignored the signal.
 const STOP_TIME: Duration = Duration::from_secs(120);
 /// Upper limit on a container's own stop timeout.
 const MAX_STOP_TIMEOUT_SECONDS: i64 = 24 * 3_600;
+/// The delay before the next inspection, after an inspection or a registration has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The task of one container.
@@ -36,15 +37,17 @@ pub(crate) struct Follower<'a> {
     shared: &'a Shared,
     /// The container's ID.
     id: String,
-    /// The result of the last inspection. A container that is gone has only default values.
+    /// The result of the last inspection, or `None` before the first. A container that is gone has
+    /// only default values.
     container: Option<Container>,
     /// Signals that have not yet been compared with the stop signal.
     signals: Vec<String>,
-    /// Until when the container counts as stopping.
+    /// Until when the container counts as stopping. `None` if it is not stopping.
     stopping_until: Option<Instant>,
     /// A failure that an event has announced since the last inspection.
     failure: Option<Failure>,
-    /// The container's instances, or the marker that says why it is skipped.
+    /// The IDs of the container's instances. If the container is skipped, the ID of its marker: the
+    /// instance that tells operators the reason.
     registered: Vec<ServiceId>,
     /// Why the container is skipped, if it is.
     skip: Option<Skip>,
@@ -54,7 +57,7 @@ pub(crate) struct Follower<'a> {
     rejected: Option<Rejection>,
 }
 
-/// Instances of which the agent has rejected at least one.
+/// A registration that failed because the agent rejected at least one of its `definitions`.
 struct Rejection {
     definitions: Vec<ServiceDefinition>,
     skip: Skip,
@@ -82,12 +85,14 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Runs until the container has no instance, and returns its ID.
+    /// Runs until the container has no instance and no retry is pending. Returns the container's
+    /// ID.
     pub(crate) async fn run(mut self, mailbox: Arc<Mailbox>) -> String {
         let mut freed = self.shared.registry.freed.subscribe();
         let path = format!("/containers/{}/json", encode(&self.id));
         loop {
-            // Subscribe before taking the mail, or an urgent notice between the two would be missed.
+            // Subscribe before taking the mail, or an urgent notice between the two would be
+            // missed.
             let urgent = mailbox.urgent.notified();
             let mail = mailbox.mail.lock().take().unwrap_or_default();
             let is_missing = mail.is_missing;
@@ -99,12 +104,14 @@ impl<'a> Follower<'a> {
             };
             let wake_at = match inspected {
                 Ok(container) => self.update(container).await,
+                // The container is gone, which a default `Container` stands for.
                 Err(RequestError::Status { status, .. }) if status == 404 => {
                     self.update(Container::default()).await
                 }
                 Err(error) => {
                     tracing::debug!("cannot inspect a container: {error}");
-                    // The instances fail, but stay until the engine confirms that it is gone.
+                    // The instances of a missing container turn critical, but stay registered until
+                    // the engine confirms that the container is gone.
                     if is_missing {
                         self.container = Some(Container::default());
                         self.report().await;
@@ -118,8 +125,10 @@ impl<'a> Follower<'a> {
             }
             tokio::select! {
                 () = mailbox.arrived.notified() => {}
+                // `select!` evaluates this even if the arm is disabled, hence the fallback instant.
                 () = sleep_until(wake_at.unwrap_or_else(clock::now)), if wake_at.is_some() => {}
-                // The ID in use may have belonged to the container that this one replaces.
+                // Retry when an ID becomes free. The conflicting ID may have belonged to the
+                // container that this one replaces.
                 _ = freed.changed(), if self.has_conflict => {}
             }
         }
@@ -159,7 +168,8 @@ impl<'a> Follower<'a> {
         true
     }
 
-    /// Applies the result of an inspection. Returns when the next one is due without an event.
+    /// Applies the result of an inspection. Returns the time of the next inspection, or `None` if
+    /// the follower can wait for a notice.
     async fn update(&mut self, container: Container) -> Option<Instant> {
         let has_restarted = self
             .container
@@ -179,30 +189,35 @@ impl<'a> Follower<'a> {
             Phase::Ended => Some(Ok(Vec::new())),
         };
         self.container = Some(container);
+        // The inspection supersedes any failure that an event has announced.
         self.failure = None;
+        // Signals that arrived before the first inspection are still pending.
         self.process_signals();
 
-        // A failure is reported before the addresses change, and a recovery after that. An old
-        // address must not turn passing, nor a new one inherit that status.
+        // Report a failure before `apply` changes the addresses, or a new address would inherit the
+        // passing status. Report a recovery only afterwards, or an old address would turn passing.
         if self.status() != Status::Passing {
             self.report().await;
         }
         if let Some(mapped) = mapped
             && let Err(error) = self.apply(mapped).await
         {
-            // The instances may have old addresses, so they do not turn passing.
+            // Return without a report: the instances may have old addresses, so they must not turn
+            // passing.
             tracing::warn!("cannot register a container, will retry: {error}");
             return Some(clock::now() + RETRY_DELAY);
         }
         self.report().await;
 
+        // Inspect again when the stop time ends, in case the container has ignored its stop signal.
         if self.registered.is_empty() { None } else { self.stopping_until }
     }
 
-    /// Makes `mapped` the container's instances.
+    /// Registers the instances in `mapped`, or a marker if the container is skipped. Then removes
+    /// all other instances of the container.
     ///
     /// # Errors
-    /// The agent cannot persist them now. The earlier ones remain.
+    /// The agent cannot persist a registration now. The earlier instances remain.
     async fn apply(
         &mut self,
         mapped: Result<Vec<ServiceDefinition>, Skip>,
@@ -258,7 +273,8 @@ impl<'a> Follower<'a> {
         wanted: Vec<ServiceDefinition>,
         status: Status,
     ) -> Result<Outcome, PersistError> {
-        // Another attempt would put the acceptable instances into DNS for a moment.
+        // Do not repeat a rejected registration. The instances that the agent accepts would appear
+        // in DNS for a moment, until `apply` removes them again.
         if let Some(rejection) = &self.rejected
             && rejection.definitions == wanted
         {
@@ -301,16 +317,16 @@ impl<'a> Follower<'a> {
         Ok(Outcome::Registered(ids))
     }
 
-    /// Returns the status of the check `container`.
+    /// Returns the status for the `container` check of each instance.
     fn status(&self) -> Status {
         let (health, _) = self.check_result();
         health.status()
     }
 
-    /// Returns the container's health, and the output of the check `container`.
+    /// Returns the container's health, and the output for the `container` check of each instance.
     fn check_result(&self) -> (Health, String) {
         let Some(container) = &self.container else {
-            // Only an event has announced a failure so far.
+            // No inspection has succeeded yet, so all that is known is a failure from an event.
             let health = self.failure.map_or(Health::Down, Failure::health);
             return (health, String::new());
         };
@@ -322,6 +338,7 @@ impl<'a> Follower<'a> {
         } else {
             container.health()
         };
+        // A container that is gone has the default status, which is empty.
         let output = if word.is_empty() {
             "The container is gone".to_owned()
         } else {
@@ -338,7 +355,7 @@ impl<'a> Follower<'a> {
 
     async fn report_instance(&self, id: &ServiceId) {
         let registry = &self.shared.registry;
-        // The only registered instance of a skipped container is its marker.
+        // For a skipped container, `self.registered` holds only the marker.
         if let Some(skip) = &self.skip
             && let Some(container) = &self.container
             && self.registered.contains(id)

@@ -7,13 +7,13 @@ use herald_types::Status;
 pub(crate) enum Health {
     /// The container runs, and its check has this status.
     Running(Status),
-    /// The container is stopping, paused or gone. Its instances are also drained, or the guard
-    /// (`dns-min-healthy`) would take this for a failure of the check and keep them in DNS.
+    /// The container is stopping, paused or gone. Its instances turn critical and are also drained.
+    /// Without the drain, `dns-min-healthy` could keep the critical instances in DNS answers.
     Down,
 }
 
 impl Health {
-    /// Returns the status of the check `container`.
+    /// Returns the status for an instance's `container` check.
     pub(crate) fn status(self) -> Status {
         match self {
             Self::Running(status) => status,

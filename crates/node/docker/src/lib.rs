@@ -1,13 +1,17 @@
 //! Registers the containers of a Docker or Podman engine as services of this agent.
 //!
-//! One task follows the engine's events. Because events get lost, it also lists the containers
-//! after each reconnect and periodically. An event or a list only wakes the container's `follower`,
-//! which inspects the container, turns it into registrations (`mapping`), and writes them through
-//! the `registry`.
+//! One task follows the engine's events. Because events can get lost, the task also lists the
+//! containers after each reconnect and periodically. An event or a list only wakes the container's
+//! `follower`, which inspects the container, turns it into registrations (`mapping`), and writes
+//! them through the `registry`. Each port of a container becomes one service instance. The instance
+//! has a TTL check named `container`, which mirrors the container's state. A container that cannot
+//! be registered is *skipped*: it gets only a *marker*, an instance whose check tells operators the
+//! reason.
 //!
 //! # Invariants
 //!
-//! - An instance is removed only after the engine has said that its container has exited or is gone.
+//! - An instance is removed only after the engine has said that its container has exited or is
+//!   gone.
 //! - Only instances that this crate has registered are touched.
 //! - A container whose inspection hangs delays no other.
 
@@ -55,27 +59,32 @@ pub use self::config::Config;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often all containers are inspected.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// How often Podman is listed. It has no event for a container that begins to stop.
+/// How often Podman's containers are listed. Podman has no event for a container that begins to
+/// stop.
 const PODMAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between two attempts to connect to the engine.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
-/// How often the ports of instances are probed while the engine is unreachable.
+/// How often the ports of instances are probed while the engine is unreachable. It is also the
+/// timeout of one probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of inspections in flight.
 const MAX_INSPECTIONS: usize = 64;
 
-/// The registration of containers, before it has started.
+/// The component that registers containers. It follows the engine once [`Containers::start`] is
+/// called.
 #[derive(derive_more::Debug)]
 pub struct Containers(#[debug(skip)] Shared);
 
 impl Containers {
-    /// Finds the instances of containers among the restored services. `ip` is the address of this node.
+    /// Finds the instances of containers among the services that the agent has restored. Instances
+    /// from before the last reboot turn critical. `ip` is the address of this node.
     pub async fn restore(config: Config, local: Local, ip: IpAddr) -> Self {
+        let engine_token = None;
         let shared = Shared {
             host: Host { name: local.node_name().to_string(), ip },
             engine: HttpClient::new(
                 HttpAddress::Socket(config.socket.clone()),
-                None,
+                engine_token,
                 REQUEST_TIMEOUT,
             ),
             registry: Registry::new(local, config.token.clone()),
@@ -109,7 +118,7 @@ impl Containers {
     }
 }
 
-/// The engines differ in which events they send.
+/// The kind of engine. Docker and Podman differ in which events they send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EngineKind {
     Docker,
@@ -146,7 +155,8 @@ impl Shared {
         join_all(ids.iter().map(|id| self.registry.remove(id))).await;
     }
 
-    /// Posts `notice` to the follower of the container `id`, and requests a follower if it has none.
+    /// Posts `notice` to the follower of the container `id`, and requests a follower if it has
+    /// none.
     fn post(&self, id: &str, notice: Notice<'_>) {
         let mut mailboxes = self.mailboxes.lock();
         if !mailboxes.contains_key(id) {
@@ -160,7 +170,7 @@ impl Shared {
     async fn run_followers(&self) {
         let mut running = FuturesUnordered::new();
         loop {
-            // These containers have no follower: they are new, or theirs has just ended.
+            // These containers have no follower: they are new, or their follower has just ended.
             let ids = tokio::select! {
                 () = self.follower_needed.notified() => std::mem::take(&mut *self.unfollowed.lock()),
                 Some(id) = running.next() => vec![id],
@@ -168,7 +178,8 @@ impl Shared {
 
             let mut mailboxes = self.mailboxes.lock();
             for id in ids {
-                // Mail may have arrived while a follower was ending.
+                // A new container always has mail. A container whose follower has ended needs
+                // another follower only if mail arrived meanwhile.
                 if let Some(mailbox) = mailboxes.get(&id)
                     && mailbox.has_mail()
                 {
@@ -195,6 +206,7 @@ impl Shared {
             };
             tracing::warn!("cannot follow the container engine at {socket}, will retry: {error}");
 
+            // Probe the instances for as long as the engine is unreachable.
             connected = tokio::select! {
                 connection = self.reconnect() => Ok(connection),
                 never = self.probe_instances() => match never {},
@@ -208,8 +220,8 @@ impl Shared {
         let is_podman = version.to_string().contains("Podman");
         let kind = if is_podman { EngineKind::Podman } else { EngineKind::Docker };
 
-        // Missed events are not requested with `since`, because that replay can be incomplete
-        // without saying so.
+        // Do not request missed events with the parameter `since`: the engine's replay can be
+        // incomplete without saying so. The first list of containers catches up instead.
         let events = self.engine.lines("/events").await?;
         Ok(Connection { events, kind })
     }
@@ -249,7 +261,8 @@ impl Shared {
                 "network" => &actor.attributes.container,
                 _ => continue,
             };
-            // Each run of a health check causes three events about its exec.
+            // Some network events name no container. Events about an exec (a command run inside the
+            // container) are only noise: each run of a `HEALTHCHECK` causes three of them.
             if id.is_empty() || action.starts_with("exec") {
                 continue;
             }
@@ -262,8 +275,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Lists the containers at an interval, and wakes the followers of those that have changed or
-    /// are missing. A full scan wakes all.
+    /// Lists the containers at an interval. Wakes the follower of each container whose state has
+    /// changed, or that has instances but is not listed. Every [`FULL_SCAN_INTERVAL`], a full scan
+    /// wakes the followers of all containers.
     async fn list_periodically(
         &self,
         states: &ListedStates,
@@ -303,9 +317,9 @@ impl Shared {
         }
     }
 
-    /// Checks the ports of instances while the engine is unreachable: with `live-restore`,
-    /// containers go on serving without it. An open port says nothing about a container that was
-    /// not passing, so those stay as they are.
+    /// Probes the ports of instances while the engine is unreachable. With Docker's `live-restore`
+    /// option, containers go on serving without the engine. Only instances that were passing are
+    /// probed, because an open port does not show that a failing container has recovered.
     async fn probe_instances(&self) -> Infallible {
         let ids = self.registry.passing();
         loop {
@@ -319,6 +333,7 @@ impl Shared {
         let Some(service) = self.registry.local.state().service(id).cloned() else {
             return;
         };
+        // `mapping` gives this tag to UDP ports, which a TCP connection cannot test.
         if service.has_tag("udp") {
             return;
         }
@@ -326,8 +341,8 @@ impl Shared {
         let target = SocketAddr::new(service.address.ip().unwrap_or(self.host.ip), service.port);
         let mut is_open = accepts_connections(target).await;
         if !is_open {
-            // An engine that starts closes the published ports for a moment, while it sets them up
-            // again.
+            // Try once more: a starting engine closes the published ports for a moment, while it
+            // sets them up again.
             sleep(PROBE_INTERVAL / 2).await;
             is_open = accepts_connections(target).await;
         }

@@ -1,7 +1,8 @@
-//! Turns a container into registrations. Labels, names and IDs are those of registrator.
+//! Turns a container into registrations. Labels, names and IDs follow the conventions of the tool
+//! registrator.
 //!
-//! **Invariants**: labels never yield a check that runs a program, or that connects to another address than
-//! the instance's. Environment variables never become metadata, since they hold secrets.
+//! **Invariants**: labels never yield a check that runs a program, or that connects to any address
+//! but the instance's. Environment variables never become metadata, since they hold secrets.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,14 +23,16 @@ const PREFIX: &str = "SERVICE_";
 const ALL_PORTS: &str = "";
 /// Maximum number of instances of one container. An image may expose a whole range of ports.
 const MAX_INSTANCES: usize = 256;
-/// Maximum number of named ports of one instance, so that a range of ports does not repeat in each.
+/// Maximum number of named ports of one instance. Without it, each instance of a container with a
+/// range of ports would list the whole range.
 const MAX_NAMED_PORTS: usize = 16;
 /// Maximum length of the service name in the tag of a skipped container's marker.
 const MAX_MARKER_TAG_CHARS: usize = 63;
 /// The value of the metadata that marks the instances of containers.
 pub(crate) const SOURCE: &str = "docker";
 const DEFAULT_CHECK_INTERVAL: &str = "10s";
-/// The `SERVICE_CHECK_` settings that do not define a check of their own.
+/// The `SERVICE_CHECK_` settings that do not define a check of their own. `deregister_after` is
+/// accepted, but has no effect.
 const CHECK_OPTIONS: [&str; 8] = [
     "interval",
     "timeout",
@@ -50,6 +53,7 @@ pub(crate) struct Host {
 
 /// A port of a container.
 struct Port<'a> {
+    /// The port's number inside the container.
     number: &'a str,
     is_udp: bool,
     /// Where clients reach the port, or why they cannot.
@@ -65,18 +69,19 @@ struct Endpoint {
 }
 
 impl Port<'_> {
-    /// Returns its name among an instance's named ports, such as `80` or `53-udp`.
+    /// Returns the port's name among an instance's named ports, such as `80` or `53-udp`.
     fn name(&self) -> String {
         let suffix = if self.is_udp { "-udp" } else { "" };
         format!("{}{suffix}", self.number)
     }
 }
 
-/// A label or an environment variable of the form `SERVICE_KEY` or `SERVICE_PORT_KEY`.
+/// A label or an environment variable of the form `SERVICE_KEY` or `SERVICE_PORT_KEY`, such as
+/// `SERVICE_TAGS` or `SERVICE_80_TAGS`.
 struct Setting<'a> {
     /// The port that the setting applies to, or [`ALL_PORTS`].
     port: &'a str,
-    /// In lower case.
+    /// The `KEY` part of the name, in lower case.
     key: String,
     value: &'a str,
     is_label: bool,
@@ -99,7 +104,8 @@ struct Settings<'a>(BTreeMap<String, Setting<'a>>);
 
 impl<'a> Settings<'a> {
     fn of(container: &'a Container, port: &str) -> Self {
-        // Later ones win: labels over variables, and those of the port over the general ones.
+        // A later setting replaces an earlier one with the same key. So labels win over variables,
+        // and the port's own settings over the general ones.
         let general = all_settings(container).filter(|setting| setting.port == ALL_PORTS);
         let own = all_settings(container).filter(|setting| setting.port == port);
         Self(general.chain(own).map(|setting| (setting.key.clone(), setting)).collect())
@@ -122,9 +128,13 @@ fn all_settings(container: &Container) -> impl Iterator<Item = Setting<'_>> {
     let config = &container.config;
     let variables = config.variables.iter().filter_map(|variable| {
         let (name, value) = variable.split_once('=')?;
-        Setting::parse(name, value, false)
+        let is_label = false;
+        Setting::parse(name, value, is_label)
     });
-    let labels = config.labels.iter().filter_map(|(name, value)| Setting::parse(name, value, true));
+    let labels = config.labels.iter().filter_map(|(name, value)| {
+        let is_label = true;
+        Setting::parse(name, value, is_label)
+    });
     variables.chain(labels)
 }
 
@@ -133,7 +143,8 @@ fn name_settings(container: &Container) -> impl Iterator<Item = Setting<'_>> {
     all_settings(container).filter(|setting| setting.key == "name" && !setting.value.is_empty())
 }
 
-/// Returns the instances of a running container, which has none unless it asks for that.
+/// Returns the instances of a running container. It has none unless a setting names a service or
+/// `docker.all` is on.
 pub(crate) fn instances(
     container: &Container,
     config: &Config,
@@ -143,17 +154,18 @@ pub(crate) fn instances(
     if is_one_off(container) || general.is_set("ignore") {
         return Ok(Vec::new());
     }
+    // The service name of the ports that have no name of their own.
     let common_name = match general.get("name") {
         None if config.all => Some(image_name(container)),
         stated => stated,
     };
 
     let ports = ports(container, config);
-    require_named_ports(container, &ports)?;
-    let reachable = ports.iter().filter(|port| port.endpoint.is_ok()).count();
+    require_ports_for_names(container, &ports)?;
+    let reachable_count = ports.iter().filter(|port| port.endpoint.is_ok()).count();
     // Images expose ports that nobody means to publish. An unreachable port is an error only if it
     // has its own name, or if the container has a name and no reachable port.
-    let lacks_port = reachable == 0 && general.get("name").is_some();
+    let is_named_but_unreachable = reachable_count == 0 && general.get("name").is_some();
 
     let mut definitions = Vec::<ServiceDefinition>::new();
     for port in &ports {
@@ -162,18 +174,19 @@ pub(crate) fn instances(
             continue;
         }
 
+        // `settings` falls back to the general name, so first look whether the port has its own.
         let has_own_name = name_settings(container).any(|setting| setting.port == port.number);
         let own_name = if has_own_name { settings.get("name") } else { None };
         let name = match (own_name, common_name) {
             (None, None) => continue,
-            (None, Some(name)) if reachable > 1 => format!("{name}-{}", port.number),
+            (None, Some(name)) if reachable_count > 1 => format!("{name}-{}", port.number),
             (Some(name), _) | (None, Some(name)) => name.to_owned(),
         };
         let skip = |reason| Skip::new(&name, reason);
 
         let endpoint = match &port.endpoint {
             Ok(endpoint) => *endpoint,
-            Err(error) if own_name.is_some() || lacks_port => {
+            Err(error) if own_name.is_some() || is_named_but_unreachable => {
                 return Err(skip(error.clone().into()));
             }
             Err(_) => continue,
@@ -197,8 +210,8 @@ pub(crate) fn instances(
     Ok(definitions)
 }
 
-/// Returns whether `compose run` has created the container, which then inherits the labels of its
-/// service.
+/// Returns whether `compose run` has created the container, to run a single command. Such a
+/// container inherits the labels of its Compose service, but must not be registered.
 fn is_one_off(container: &Container) -> bool {
     container.config.labels.get("com.docker.compose.oneoff").is_some_and(|value| value == "True")
 }
@@ -209,7 +222,7 @@ fn image_name(container: &Container) -> &str {
     last_part.split([':', '@']).next().unwrap_or_default()
 }
 
-/// Returns the `Ports` of the instance of `own`, as in a request body: that port as the default,
+/// Returns the `Ports` field of the registration for the port `own`. It lists `own` as the default,
 /// and the container's other ports that clients reach at the same address.
 fn named_ports(container: &Container, own: &Port<'_>, all: &[Port<'_>]) -> Vec<Value> {
     let own_address = match &own.endpoint {
@@ -220,6 +233,7 @@ fn named_ports(container: &Container, own: &Port<'_>, all: &[Port<'_>]) -> Vec<V
         .iter()
         .filter(|port| port.endpoint.is_ok())
         .filter(|port| !Settings::of(container, port.number).is_set("ignore"));
+    // `own` comes first, so that the limit never drops it. `others` has it too, hence `unique_by`.
     let candidates = std::iter::once(own).chain(others).unique_by(|port| port.name());
 
     let mut named = Vec::new();
@@ -282,7 +296,8 @@ impl Instance<'_> {
     }
 }
 
-/// Returns the marker: the instance that tells operators why `container` is not registered.
+/// Returns the marker of a skipped container: the instance that tells operators why `container` is
+/// not registered.
 pub(crate) fn skipped(
     container: &Container,
     skip: &Skip,
@@ -299,7 +314,7 @@ pub(crate) fn skipped(
 }
 
 /// Fails if the container names a service for a port that it does not have.
-fn require_named_ports(container: &Container, ports: &[Port<'_>]) -> Result<(), Skip> {
+fn require_ports_for_names(container: &Container, ports: &[Port<'_>]) -> Result<(), Skip> {
     for setting in name_settings(container) {
         let is_general = setting.port == ALL_PORTS;
         if ports.iter().any(|port| is_general || port.number == setting.port) {
@@ -317,7 +332,7 @@ fn require_named_ports(container: &Container, ports: &[Port<'_>]) -> Result<(), 
 
 /// Returns the ports that the container exposes or publishes.
 fn ports<'a>(container: &'a Container, config: &Config) -> Vec<Port<'a>> {
-    // Both maps are sorted, and have keys such as `80/tcp`.
+    // The keys look like `80/tcp`. Both maps are sorted, so merging and `dedup` yield their union.
     let keys = container.config.exposed_ports.keys().merge(container.network.ports.keys()).dedup();
     keys.map(|key| {
         let (number, protocol) = key.split_once('/').unwrap_or((key, "tcp"));
@@ -335,6 +350,7 @@ fn find_endpoint(
     number: &str,
 ) -> Result<Endpoint, EndpointError> {
     let address = if container.host.network_mode == "host" {
+        // The container shares the node's network, and so the node's address.
         None
     } else if let Some(network) = &config.network {
         Some(network_address(container, network)?)
@@ -394,7 +410,8 @@ fn meta<'a>(settings: &'a Settings<'_>) -> BTreeMap<&'a str, &'a str> {
     meta
 }
 
-/// Returns the checks that the settings ask for, as in a request body.
+/// Returns the `Checks` field of the registration: the checks that the settings ask for, each of
+/// which connects to `target`.
 fn checks(settings: &Settings<'_>, target: SocketAddr) -> Result<Vec<Value>, SkipReason> {
     let mut checks = Vec::new();
     for key in settings.0.keys() {
@@ -404,6 +421,7 @@ fn checks(settings: &Settings<'_>, target: SocketAddr) -> Result<Vec<Value>, Ski
         let Some(value) = settings.get(key) else {
             continue;
         };
+        // These two settings are flags. The other kinds take a path or a duration.
         let is_switched_off = matches!(kind, "tcp" | "grpc") && !settings.is_set(key);
         if is_switched_off || CHECK_OPTIONS.contains(&kind) {
             continue;
@@ -445,7 +463,7 @@ fn check_of_kind(
     }
 }
 
-/// Applies the rules for a registration over HTTP.
+/// Parses and validates `body` by the same rules as a registration through the HTTP API.
 fn validate(body: &Value) -> Result<ServiceDefinition, SkipReason> {
     let text = body.to_string();
     let tree = document::json::parse_body(text.as_bytes())

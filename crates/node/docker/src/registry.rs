@@ -1,7 +1,8 @@
 //! The instances that belong to containers, among the agent's local services.
 //!
-//! Such an instance has the check `container:ID`, whose notes name the container and the boot of this machine
-//! in which it was registered. The agent's journal thus remembers whose it is across restarts.
+//! Each such instance has a `container` check, with the ID `container:INSTANCE_ID`. The check's
+//! notes name the container, and the boot of this machine in which the instance was registered. The
+//! agent persists checks, so after a restart the notes tell which container owns the instance.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -20,11 +21,12 @@ use crate::mapping::SOURCE;
 use crate::skip::SkipReason;
 
 const CHECK_NAME: &str = "container";
-/// The check changes only when its container does, so it must never expire.
+/// The TTL of the `container` check: 100 years. The check is updated only when its container
+/// changes, so it must never expire.
 const TTL: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// The reason of the drain of a container that is down. It distinguishes that drain from an
-/// operator's.
+/// The reason that is given when the instances of a container that is down are drained (taken out
+/// of DNS answers). It distinguishes such a drain from an operator's.
 const DRAIN_REASON: &str = "The container is stopping or not running";
 
 /// Registers and removes instances on behalf of containers.
@@ -34,13 +36,14 @@ pub(crate) struct Registry {
     token: Option<TokenSecret>,
     /// Identifies the current boot of this machine.
     boot: String,
-    /// The container that owns each ID. An ID is claimed before it is registered.
+    /// The ID of the container that owns each instance ID. An instance ID is claimed here before
+    /// the instance is registered.
     owners: Mutex<HashMap<ServiceId, String>>,
     /// Changes when an ID becomes free.
     pub(crate) freed: watch::Sender<()>,
 }
 
-/// Where an instance comes from, according to its check `container`.
+/// Where an instance comes from, according to its `container` check.
 struct Origin<'a> {
     instance: &'a ServiceId,
     container: &'a str,
@@ -48,17 +51,17 @@ struct Origin<'a> {
     boot: &'a str,
 }
 
-/// Returns the ID of the check `container` of an instance, or `None` if it would be too long.
+/// Returns the ID of an instance's `container` check, or `None` if it would be too long.
 fn check_id(id: &ServiceId) -> Option<CheckId> {
     format!("{CHECK_NAME}:{id}").parse().ok()
 }
 
-/// Returns the origin of an instance, if `local` is the check of a container.
+/// Returns the origin of an instance, if `local` is its `container` check.
 fn origin(local: &LocalCheck) -> Option<Origin<'_>> {
     let check = &local.check;
     let instance = check.service_id.as_ref()?;
     let (container, boot) = check.notes.strip_prefix("Container ")?.split_once(", boot ")?;
-    // Any other check could have such notes.
+    // Compare the ID too, because any other check could have such notes.
     if check_id(instance)? != check.id {
         return None;
     }
@@ -128,18 +131,19 @@ impl Registry {
             .is_some_and(|service| service.meta.get(source::META_KEY) == Some(SOURCE))
     }
 
-    /// Completes the definition of an instance of `container`. A new one starts with `status`.
+    /// Completes the definition of an instance of `container`, by adding the `container` check and
+    /// the token. If the instance is new, that check starts with `status`.
     ///
     /// # Errors
-    /// The ID is too long for those of its checks.
+    /// The instance's ID is too long to be part of the IDs of its checks.
     pub(crate) fn define(
         &self,
         container: &str,
         mut definition: ServiceDefinition,
         status: Status,
     ) -> Result<ServiceDefinition, SkipReason> {
-        // Assign the IDs of the other checks first, so that they are the same as without the check
-        // `container`. Clients of TTL checks rely on them.
+        // Assign the IDs of the other checks first, so that they are the same as without the
+        // `container` check. A service that reports to a TTL check relies on that check's ID.
         let ids = definition.check_ids().map_err(SkipReason::CheckId)?;
         for (check, id) in definition.checks.iter_mut().zip(ids) {
             check.id = Some(id);
@@ -181,7 +185,7 @@ impl Registry {
         let Some(existing) = state.service(&definition.service.id) else {
             return false;
         };
-        // The agent adds tagged addresses of its own.
+        // Ignore the tagged addresses, which the agent has added by itself.
         let comparable = Service { tagged_addresses: None, ..Service::clone(existing) };
         if comparable != definition.service {
             return false;
@@ -196,7 +200,8 @@ impl Registry {
         })
     }
 
-    /// Adds or replaces an instance of `container`, for which it must be free.
+    /// Adds or replaces an instance of `container`. The caller must have checked
+    /// [`Registry::is_free_for`].
     ///
     /// # Errors
     /// The agent rejects the instance, or cannot persist it. Nothing changed.
@@ -214,6 +219,7 @@ impl Registry {
         let previous_owner = self.owners.lock().insert(id.clone(), container.to_owned());
         let replace_checks = true;
         let registered = self.local.register_service(definition.clone(), replace_checks).await;
+        // Release the ID if it was claimed only for this failed attempt.
         if previous_owner.is_none() && registered.is_err() {
             self.owners.lock().remove(id);
         }
@@ -225,7 +231,7 @@ impl Registry {
         if !self.is_container_instance(id) {
             return;
         }
-        // The check goes first, because a drain waits for the disk.
+        // Set the check first, because changing the drain has to wait for a write to disk.
         self.set_check(id, health.status(), output).await;
         self.set_drain(id, health == Health::Down).await;
     }
@@ -265,7 +271,8 @@ impl Registry {
         }
     }
 
-    /// Removes an instance. If that cannot be persisted, the ID stays claimed, so it is retried.
+    /// Removes an instance. If the removal cannot be persisted, the ID stays claimed, so the
+    /// container's next inspection retries the removal.
     pub(crate) async fn remove(&self, id: &ServiceId) {
         if self.is_container_instance(id)
             && let Err(error) = self.local.deregister_service(id).await

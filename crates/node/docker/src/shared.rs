@@ -22,6 +22,7 @@ pub(crate) enum Notice<'a> {
     Died,
     /// It was sent the signal with this number.
     Signal(&'a str),
+    /// It was paused, or has turned unhealthy.
     Failed(Failure),
     /// It has instances, but the engine does not list it.
     Missing,
@@ -56,9 +57,10 @@ pub(crate) struct Mailbox {
 /// The notices that a follower has not yet taken, merged into one.
 #[derive(Debug, Default)]
 pub(crate) struct Mail {
+    /// Whether the container's process has exited. The container may have restarted since.
     pub(crate) has_died: bool,
-    /// Whether the container has died or was not listed. It then counts as critical if it cannot
-    /// be inspected.
+    /// Whether the container has died or was not listed. If the next inspection then fails, the
+    /// instances turn critical.
     pub(crate) is_missing: bool,
     /// The signals since the container last died.
     pub(crate) signals: Vec<String>,
@@ -131,7 +133,8 @@ pub(crate) struct Shared {
     pub(crate) registry: Registry,
     /// Limits the number of inspections in flight.
     pub(crate) inspections: Semaphore,
-    /// By container ID, for each container that has a follower or is about to get one.
+    /// The mailboxes by container ID. There is one for each container that has a follower or is
+    /// about to get one.
     pub(crate) mailboxes: Mutex<HashMap<String, Arc<Mailbox>>>,
     /// The IDs of the containers that need a follower.
     pub(crate) unfollowed: Mutex<Vec<String>>,

@@ -1,5 +1,5 @@
-//! Why a container is not registered. The reason is logged, and is the output of the check of the
-//! container's marker.
+//! Why a container is not registered. The reason is logged. It also becomes the check output of the
+//! container's marker, the instance that is registered in place of a skipped container.
 
 use itertools::Itertools as _;
 
@@ -10,7 +10,7 @@ use herald_types::{NameError, ServiceId};
 /// A container that is not registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Skip {
-    /// The service that it would have been.
+    /// The name of the service that the container would have been registered as.
     pub(crate) service: String,
     pub(crate) reason: Box<SkipReason>,
 }
@@ -43,7 +43,7 @@ pub(crate) enum SkipReason {
     /// A check that the settings ask for can have no valid ID.
     #[error(transparent)]
     CheckId(NameError),
-    /// The ID of the instance is too long for that of the check `container`.
+    /// The ID of the instance is too long to be part of the ID of its `container` check.
     #[error("the ID is too long")]
     IdTooLong,
     #[error("the ID {0} is in use")]

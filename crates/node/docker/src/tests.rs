@@ -82,6 +82,7 @@ async fn list_wakes_changed_and_missing_containers_and_every_30_seconds_all() {
             {"Id": "old", "State": "exited"},
         ])];
         assert_eq!(engine.answer(200, &list).await, "/containers/json?all=1");
+        // Let the agent process the list, but do not wait until it requests the next.
         sleep(PODMAN_INTERVAL / 10).await;
         take_woken(shared)
     };
@@ -127,6 +128,7 @@ async fn closed_port_is_critical_after_a_second_attempt_but_not_drained() {
 
     agent.shared.probe(&instance_id()).await;
 
+    // The second attempt follows after half of `PROBE_INTERVAL`.
     assert!(start.elapsed() >= Duration::from_secs(1));
     let output = format!("The container engine is away, and {target} does not accept connections");
     assert_eq!(agent.instances(), [format!("n1:c:80 critical: {output}")]);

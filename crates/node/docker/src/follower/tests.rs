@@ -6,9 +6,13 @@ use super::*;
 use crate::fixture::{Agent, container, labelled};
 use crate::shared::Notice;
 
+// Signal numbers, as events report them.
+const SIGHUP: &str = "1";
+const SIGTERM: &str = "15";
+// The fixture's instance, as `Agent::instances` describes it.
 const RUNNING: &str = "n1:c:80 passing: Container c is running";
 const STOPPING: &str = "n1:c:80 critical drained: Container c is stopping";
-/// Shorter than the timeout of an inspection and the delay before the next.
+/// Shorter than both the timeout of an inspection and the delay before a retry.
 const MOMENT: Duration = Duration::from_secs(1);
 
 /// Returns a follower that has registered the running container.
@@ -32,17 +36,17 @@ async fn run_briefly(follower: Follower<'_>, mailbox: Arc<Mailbox>) {
 #[test]
 fn mailbox_keeps_each_signal_once() {
     assert!(!Mailbox::default().has_mail());
-    let mailbox = mailbox_with(Notice::from_event("kill", "1"));
-    mailbox.post(Notice::from_event("kill", "15"));
-    mailbox.post(Notice::from_event("kill", "1"));
+    let mailbox = mailbox_with(Notice::from_event("kill", SIGHUP));
+    mailbox.post(Notice::from_event("kill", SIGTERM));
+    mailbox.post(Notice::from_event("kill", SIGHUP));
 
     assert!(mailbox.has_mail());
-    assert_eq!(mailbox.mail.lock().take().unwrap().signals, ["1", "15"]);
+    assert_eq!(mailbox.mail.lock().take().unwrap().signals, [SIGHUP, SIGTERM]);
 }
 
 #[test]
 fn death_discards_the_mail_of_the_run_that_has_ended() {
-    let mailbox = mailbox_with(Notice::from_event("kill", "15"));
+    let mailbox = mailbox_with(Notice::from_event("kill", SIGTERM));
     mailbox.post(Notice::from_event("pause", ""));
     mailbox.post(Notice::from_event("die", ""));
 
@@ -62,7 +66,7 @@ fn only_signals_and_failures_interrupt_an_inspection() {
     ] {
         let mailbox = Mailbox::default();
         let interruption = mailbox.urgent.notified();
-        mailbox.post(Notice::from_event(action, "15"));
+        mailbox.post(Notice::from_event(action, SIGTERM));
         assert_eq!(interruption.now_or_never().is_some(), is_urgent, "{action}");
     }
 }
@@ -87,7 +91,7 @@ async fn instance_stays_while_its_container_restarts_and_goes_when_it_exits() {
 async fn container_that_ignores_its_stop_signal_returns_after_two_minutes() {
     let agent = Agent::start().await;
     let mut follower = follower(&agent.shared).await;
-    follower.signals.push("15".to_owned());
+    follower.signals.push(SIGTERM.to_owned());
     assert!(follower.process_signals());
     let deadline = clock::now() + Duration::from_secs(120);
 
@@ -104,9 +108,10 @@ async fn container_that_ignores_its_stop_signal_returns_after_two_minutes() {
 async fn longer_stop_timeout_of_the_container_counts_up_to_a_day() {
     let agent = Agent::start().await;
     let mut follower = follower(&agent.shared).await;
+    // The stop time is at least two minutes, and at most a day (86,400 s).
     for (own_timeout, seconds) in [(-1, 120), (121, 121), (86_401, 86_400)] {
         follower.container.as_mut().unwrap().config.stop_timeout = own_timeout;
-        follower.signals.push("15".to_owned());
+        follower.signals.push(SIGTERM.to_owned());
         follower.process_signals();
         assert_eq!(follower.stopping_until, Some(clock::now() + Duration::from_secs(seconds)));
     }
@@ -116,7 +121,7 @@ async fn longer_stop_timeout_of_the_container_counts_up_to_a_day() {
 async fn signal_to_reload_changes_nothing() {
     let agent = Agent::start().await;
     let mut follower = follower(&agent.shared).await;
-    follower.signals.push("1".to_owned());
+    follower.signals.push(SIGHUP.to_owned());
     assert_eq!(follower.update(container("running")).await, None);
     assert_eq!(agent.instances(), [RUNNING]);
 }
@@ -125,11 +130,12 @@ async fn signal_to_reload_changes_nothing() {
 async fn stop_signal_before_the_first_inspection_counts_until_the_next_run() {
     let agent = Agent::start().await;
     let mut follower = Follower::new(&agent.shared, "c1".to_owned());
-    follower.signals.push("15".to_owned());
+    follower.signals.push(SIGTERM.to_owned());
     assert!(!follower.process_signals());
     follower.update(container("running")).await;
     assert_eq!(agent.instances(), [STOPPING]);
 
+    // Another start time shows that the container has restarted.
     let mut restarted = container("running");
     restarted.state.started_at = "second".to_owned();
     follower.update(restarted).await;
@@ -153,6 +159,7 @@ async fn container_gets_an_id_only_after_its_owner_has_exited() {
     let agent = Agent::start().await;
     let mut first = follower(&agent.shared).await;
     let mut second = Follower::new(&agent.shared, "c2".to_owned());
+    // Both containers are named `c`, so their instances have the same ID.
     second.update(container("running")).await;
     assert!(second.has_conflict);
     let marker = "n1:c:skipped warning: Container c is not registered: the ID n1:c:80 is in use";
@@ -174,7 +181,7 @@ async fn event_takes_effect_while_the_inspection_hangs() {
         ("start", RUNNING),
     ] {
         let agent = Agent::start().await;
-        let mailbox = mailbox_with(Notice::from_event(action, "15"));
+        let mailbox = mailbox_with(Notice::from_event(action, SIGTERM));
         // The engine never answers.
         run_briefly(follower(&agent.shared).await, mailbox).await;
         assert_eq!(agent.instances(), [expected]);

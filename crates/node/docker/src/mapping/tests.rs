@@ -1,7 +1,8 @@
 use super::*;
 
-/// Maps the container `c` of the image `docker.example/shop/api:2`, which publishes port 80 as 8080. `changes`
-/// replaces parts of it, by their JSON pointers.
+/// Maps the container `c` of the image `docker.example/shop/api:2`, which publishes port 80 as
+/// 8080, and exposes port 9 without publishing it. Each of `changes` is a JSON pointer into the
+/// container, and the value to put there.
 fn map_with(
     config: &Config,
     labels: &Value,
@@ -36,7 +37,7 @@ fn map(labels: &Value, changes: &[(&str, Value)]) -> Result<Vec<ServiceDefinitio
     map_with(&Config::default(), labels, changes)
 }
 
-/// Describes each instance as `NAME ID ADDRESS:PORT TAG+TAG`.
+/// Describes each instance as `NAME ID ADDRESS:PORT TAG+TAG`. An empty address means the node's.
 fn describe(definitions: Result<Vec<ServiceDefinition>, Skip>) -> Vec<String> {
     let mut lines = Vec::new();
     for ServiceDefinition { service, .. } in definitions.unwrap() {
@@ -90,12 +91,14 @@ fn instance_names_the_ports_at_its_address() {
 
     let found = map(&labels, &[("/NetworkSettings/Ports", ports)]).unwrap();
 
+    // Port 81 has another address, and port 82 is ignored.
     let registration = json!({
         "Name": "web",
         "Ports": [{"Name": "80", "Port": 8080, "Default": true}, {"Name": "53-udp", "Port": 5353}],
     });
     let expected = validate(&registration).unwrap().service;
     assert_eq!(found[0].service.port, 8080);
+    // The named ports are stored in `passthrough`.
     assert!(expected.passthrough.is_some());
     assert_eq!(found[0].service.passthrough, expected.passthrough);
 }
@@ -104,6 +107,7 @@ fn instance_names_the_ports_at_its_address() {
 fn name_of_a_port_may_be_in_lower_case() {
     let labels = json!({"SERVICE_NAME": "web", "SERVICE_80_name": "ui"});
     assert_eq!(describe(map(&labels, &[])), ["ui n1:c:80 :8080 "]);
+    // This fails only if the name is recognised: the container has no port 81.
     assert!(map(&json!({"SERVICE_81_name": "ui"}), &[]).is_err());
 }
 
@@ -144,6 +148,7 @@ fn checks_go_to_the_address_that_clients_use() {
     let checks = map(&labels, &[]).unwrap().remove(0).checks;
 
     let text = format!("{checks:?}");
+    // HTTP, TCP and TTL. The gRPC check is switched off.
     assert_eq!(checks.len(), 3, "{text}");
     assert!(text.contains("\"http://10.0.0.1:8080/up\""), "{text}");
     assert!(text.contains("\"10.0.0.1:8080\""), "{text}");
@@ -186,6 +191,7 @@ fn stop_signal_is_a_name_or_a_number() {
         let container: Container =
             serde_json::from_value(json!({"Config": {"StopSignal": configured}})).unwrap();
         assert!(container.stops_on(number), "{configured}");
+        // SIGKILL (9) stops any container, and SIGHUP (1) none of these.
         assert!(container.stops_on("9"), "{configured}");
         assert!(!container.stops_on("1"), "{configured}");
     }
@@ -252,6 +258,7 @@ fn empty_false_and_zero_switch_a_setting_off() {
 #[test]
 fn two_ports_cannot_share_an_id() {
     let labels = json!({"SERVICE_NAME": "web", "SERVICE_ID": "one"});
+    // In the host's network, both exposed ports (80 and 9) are reachable.
     let skip = map(&labels, &[("/HostConfig/NetworkMode", json!("host"))]).unwrap_err();
     assert_eq!(skip.reason.to_string(), r#"two ports have the ID "one": use SERVICE_9_ID"#);
 }
@@ -269,6 +276,7 @@ fn instance_has_at_most_16_named_ports() {
     let numbers = (1..=17).map(|number: u16| number.to_string()).collect_vec();
     let all = numbers.iter().map(String::as_str).map(port).collect_vec();
 
+    // The instance's own port is the last of the 17, and must still be listed.
     let named = named_ports(&Container::default(), &all[16], &all);
 
     assert_eq!(named.len(), 16);

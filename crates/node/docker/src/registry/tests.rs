@@ -5,7 +5,8 @@ use crate::fixture::{Agent, container, instance_id, labelled};
 async fn register_by_hand(agent: &Agent) {
     let mut definition = agent.map(&container("running"));
     definition.service = Service::new(instance_id(), "manual".parse().unwrap());
-    agent.shared.registry.local.register_service(definition, false).await.unwrap();
+    let replace_checks = false;
+    agent.shared.registry.local.register_service(definition, replace_checks).await.unwrap();
 }
 
 #[tokio::test]
@@ -44,7 +45,8 @@ async fn check_that_only_has_the_notes_of_a_container_is_not_claimed() {
     let mapped = agent.map(&container("running"));
     let mut definition = registry.define("c1", mapped, Status::Passing).unwrap();
     definition.checks[0].id = Some("own".parse().unwrap());
-    registry.local.register_service(definition, true).await.unwrap();
+    let replace_checks = true;
+    registry.local.register_service(definition, replace_checks).await.unwrap();
 
     let restarted = Registry::new(registry.local.clone(), None);
 
@@ -79,6 +81,7 @@ async fn id_belongs_to_one_container_until_it_is_removed() {
 async fn id_of_another_instances_check_is_not_free() {
     let agent = Agent::start().await;
     let mut definition = agent.register(&container("running")).await;
+    // The instance ID is free, but the `container` check still has the first instance's check ID.
     definition.service.id = "other".parse().unwrap();
     assert!(!agent.shared.registry.is_free_for(&definition, "c1"));
 }
