@@ -33,7 +33,8 @@ pub(crate) async fn open_call() -> Call {
     tasks.spawn(async move { drop(client_connection.await) });
 
     let head = Request::post("http://server/").body(()).unwrap();
-    let (client_response, client_request) = sender.send_request(head, false).unwrap();
+    let end_of_stream = false;
+    let (client_response, client_request) = sender.send_request(head, end_of_stream).unwrap();
     let (request, respond) = server_connection.accept().await.unwrap().unwrap();
     // Waiting for another stream drives the connection.
     tasks.spawn(async move { drop(server_connection.accept().await) });
@@ -60,11 +61,12 @@ pub(crate) fn row(node: &str, service: &str, port: i64) -> Arc<Row> {
     }))
 }
 
-/// Describes each message as `INDEX: NODE/ID:PORT`, `INDEX: NODE/ID removed`, or a batch in brackets.
+/// Describes each message as `INDEX: NODE/ID:PORT`, `INDEX: NODE/ID removed`, or a batch in
+/// brackets.
 pub(crate) fn describe(mut frames: &[u8]) -> Vec<String> {
     let mut messages = Vec::new();
     while frames.has_remaining() {
-        // Each message follows a flag for compression and its length.
+        // Each message has a prefix: the compression flag, which must be 0, and the length.
         assert_eq!(frames.get_u8(), 0);
         let length = frames.get_u32() as usize;
         messages.push(describe_event(Event::decode(frames.copy_to_bytes(length)).unwrap()));

@@ -29,21 +29,23 @@ const UNCOMPRESSED: u8 = 0;
 /// The characters that `grpc-message` escapes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// Why a stream ends.
+/// Why a stream ends: the gRPC status codes that herald uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
     Cancelled = 1,
-    /// Agents look for the messages of access control under this code.
+    /// The code of ACL denials, because Consul agents look for the denial messages only under this
+    /// code.
     Unknown = 2,
     InvalidArgument = 3,
     ResourceExhausted = 8,
-    /// The agent forgets its instances and subscribes again at once. Any other code is an error to it.
+    /// The agent forgets its instances and subscribes again at once. The agent treats any other
+    /// code as an error.
     Aborted = 10,
     Unimplemented = 12,
     Unavailable = 14,
 }
 
-/// The end of a stream.
+/// The code and the message with which a stream ends.
 #[derive(Clone, Debug)]
 pub(crate) struct Status {
     pub(crate) code: Code,
@@ -88,8 +90,8 @@ async fn read_body(mut body: RecvStream) -> Result<Vec<u8>, Status> {
     let mut bytes = Vec::new();
     while let Some(received) = body.data().await {
         let data = received?;
-        // The stream's window is larger than a request may be, so the sender needs no more of it.
-        // This returns the bytes to the connection's window.
+        // Return the bytes to the flow-control window that all streams of the connection share.
+        // This stream's own window is larger than any valid request anyway.
         body.flow_control().release_capacity(data.len())?;
         bytes.extend(data);
         if bytes.len() > usize::from(MAX_REQUEST_BYTES) {
@@ -105,7 +107,8 @@ pub(crate) fn unframe<T: Message + Default>(body: &[u8]) -> Result<T, Status> {
     else {
         return Err(invalid("is compressed or incomplete"));
     };
-    // Decoding alone would accept a message that is cut between two fields.
+    // Compare the length with the prefix: decoding alone would accept a message that is cut between
+    // two fields.
     if u32::try_from(message.len()) != Ok(u32::from_be_bytes(*length)) {
         return Err(invalid("is malformed"));
     }
@@ -129,16 +132,18 @@ impl Responder {
         Self::Idle(respond)
     }
 
-    /// Sends whole messages, once the peer has taken the previous ones. So a peer that does not read
-    /// holds at most one such buffer, which it usually shares with others.
+    /// Sends whole messages, once the peer has taken the previous ones. A peer that does not read
+    /// thus keeps at most one such buffer in memory, and that buffer is usually shared with other
+    /// subscribers.
     pub(crate) async fn send(&mut self, messages: Bytes) -> Result<(), Status> {
+        let end_of_stream = false;
         if let Self::Idle(respond) = self {
-            let stream = respond.send_response(response(HeaderMap::new()), false)?;
+            let stream = respond.send_response(response(HeaderMap::new()), end_of_stream)?;
             *self = Self::Open(stream);
         }
         self.ready().await?;
         if let Self::Open(stream) = self {
-            stream.send_data(messages, false)?;
+            stream.send_data(messages, end_of_stream)?;
         }
         Ok(())
     }
@@ -148,7 +153,8 @@ impl Responder {
         let Self::Open(stream) = self else {
             return Ok(());
         };
-        // The stream has spare capacity only once the data that it has buffered is sent.
+        // Wait for capacity for one more byte. The stream has spare capacity only once the data
+        // that it has buffered is sent.
         stream.reserve_capacity(1);
         while stream.capacity() == 0 {
             let Some(result) = poll_fn(|context| stream.poll_capacity(context)).await else {
@@ -178,7 +184,8 @@ impl Responder {
         }
 
         let sent = match self {
-            // A response without messages has the status in its headers.
+            // A response without messages has the status in its headers, which end the stream
+            // (`true`).
             Self::Idle(mut respond) => respond.send_response(response(trailers), true).map(drop),
             Self::Open(mut stream) => stream.send_trailers(trailers),
         };
@@ -206,7 +213,7 @@ mod tests {
     use crate::fixtures::{open_call, read_to_end};
     use crate::messages::SubscribeRequest;
 
-    /// A request for the topic 1 and the key `web`.
+    /// A request with its five-byte prefix: the topic 1 (two bytes) and the key `web`.
     const WEB: &[u8] = b"\0\0\0\0\x07\x08\x01\x12\x03web";
 
     /// Sends a request's body in `parts`, and reads it as the server.
@@ -229,6 +236,7 @@ mod tests {
     fn frame_is_appended_with_no_compression_and_its_length() {
         let request =
             SubscribeRequest { topic: 1, key: "web".into(), ..SubscribeRequest::default() };
+        // The 9 stands for earlier content of the buffer, which must be kept.
         let mut out = vec![9];
         frame(&request, &mut out);
         assert_eq!(out, [&[9][..], WEB].concat());
@@ -239,11 +247,13 @@ mod tests {
         for body in [&b""[..], b"\0\0\0\0", b"\x01\0\0\0\0"] {
             assert_invalid(unframe(body), "the request is compressed or incomplete");
         }
+        // A complete prefix with the length 0 is a valid, empty message.
         assert!(unframe::<SubscribeRequest>(&[0; 5]).is_ok());
     }
 
     #[test]
     fn cut_message_and_invalid_text_are_malformed() {
+        // The second body has the key 0xff, which is not UTF-8.
         for body in [&WEB[..WEB.len() - 1], b"\0\0\0\0\x03\x12\x01\xff"] {
             assert_invalid(unframe(body), "the request is malformed");
         }
@@ -268,6 +278,7 @@ mod tests {
 
     #[tokio::test]
     async fn request_may_arrive_in_parts() {
+        // Split once within the prefix, and once within the message.
         let request = read_parts(&[&WEB[..3], &WEB[3..9], &WEB[9..]]).await.unwrap();
         assert_eq!(request.key, "web");
     }

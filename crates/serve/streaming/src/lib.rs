@@ -1,22 +1,25 @@
-//! Serves the streaming backend, with which Consul's client agents follow services from 1.10 on. It is
-//! one gRPC method, on an HTTP/2 connection to the server port.
+//! Serves the streaming backend, with which client agents of Consul 1.10 and later follow the
+//! instances of services. The backend is one gRPC method, on an HTTP/2 connection to the server
+//! port.
 //!
 //! # A subscription
 //!
 //! 1. `grpc` accepts the stream and reads the request.
-//! 2. `subscriber` authorizes it, and joins the service's `Topic`, which is started if it has no
-//!    subscriber yet.
-//! 3. The topic's task watches the service. After each change it encodes the instances that differ
-//!    (`messages`), once, and broadcasts them.
-//! 4. The subscriber sends a snapshot of the instances, and then the changes that its token may see.
+//! 2. `subscriber` authorizes the request, and joins the service's `Topic`: the feed that all
+//!    subscribers of that service share. The first subscriber starts the topic.
+//! 3. The topic's task watches the service. After each change, the task encodes the changed
+//!    instances (`messages`) once for all subscribers, and broadcasts them.
+//! 4. The subscriber sends a snapshot of the instances, and then the changes that its token may
+//!    see.
 //!
 //! # Invariants
 //!
 //! - A change wakes only the subscribers of its service.
-//! - No subscriber delays another, or has a queue of its own. One that falls too far behind is ended
-//!   with the status that makes an agent subscribe again, as are all after a restore, and those whose
-//!   permissions change.
-//! - A server that is cut off from its leader closes its connections, so that agents move on.
+//! - No subscriber delays another, or has a queue of its own. A subscription ends with the status
+//!   `Aborted` if it falls too far behind, if its permissions change, or if the server's state is
+//!   restored from a backup. That status makes the agent subscribe again.
+//! - A server that is cut off from its leader closes its connections, so that agents switch to
+//!   another server.
 //!
 //! Source: the recorded connections in `tests/vectors/streaming`.
 
@@ -51,11 +54,12 @@ use self::topic::Topics;
 /// The path of the method.
 pub const SUBSCRIBE_PATH: &str = "/subscribe.StateChangeSubscription/Subscribe";
 
-/// Maximum subscriptions in total, and from one address. These are the limits on blocking queries.
+/// Maximum subscriptions in total, and from one address. Blocking queries have the same limits.
 const MAX_SUBSCRIPTIONS: usize = 65_536;
 const MAX_SUBSCRIPTIONS_PER_PEER: u16 = 16_384;
 
-/// Maximum size of the buffers of all snapshots that are being sent. One address may use a quarter.
+/// Maximum total size of the buffers for the snapshots that are being sent: 256 MiB. One address
+/// may use a quarter.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
 
 /// The parts of a server that subscriptions use.
@@ -71,7 +75,8 @@ pub struct Dependencies {
 
 struct Handler(Arc<Server>);
 
-/// Returns the handler for a server's connections with the protocol byte of subscriptions.
+/// Returns the handler for those connections to the server port whose first byte selects the
+/// streaming protocol.
 pub fn handler(
     dependencies: Dependencies,
     limiter: Arc<RequestLimiter>,
@@ -108,7 +113,8 @@ impl ConnectionHandler for Handler {
             let quota = server.quota.for_address(peer.ip());
             let mut cut_off = pin!(server.cut_off());
             loop {
-                // Accepting also drives the connection. When it ends, so do its streams.
+                // Accepting also drives the connection. Returning drops the connection, which ends
+                // all its streams.
                 let accepted = tokio::select! {
                     accepted = connection.accept() => accepted,
                     () = &mut cut_off => return,

@@ -1,6 +1,7 @@
 //! The protobuf messages, and their conversion from the rows of `Health.ServiceNodes`.
 //!
-//! Agents take rows without the fields that only the service mesh needs, so those are left out.
+//! The fields that only the service mesh needs are left out. Consul agents accept rows without
+//! them.
 
 #![expect(missing_docs, reason = "the fields are those of the HTTP API, which documents them")]
 #![expect(clippy::struct_excessive_bools, reason = "the protocol defines the fields")]
@@ -19,7 +20,8 @@ pub const TOPIC_MESH: u64 = 2;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// The request. `index` is the last one that the agent has seen, or 0.
+/// The request for a subscription. `index` is the last index that the agent has seen, or 0 if it
+/// has seen none.
 #[derive(Clone, PartialEq, Message)]
 pub struct SubscribeRequest {
     #[prost(uint64, tag = "1")]
@@ -36,7 +38,8 @@ pub struct SubscribeRequest {
     pub subject: Option<Subject>,
 }
 
-/// The service, as agents name it from Consul 1.13 on. Earlier ones use `key`.
+/// The service to follow, in requests from Consul 1.13 and later. Earlier agents put the service's
+/// name in the request's `key`.
 #[derive(Clone, PartialEq, Message)]
 pub struct Subject {
     #[prost(string, tag = "1")]
@@ -45,7 +48,8 @@ pub struct Subject {
     pub peer: String,
 }
 
-/// A response. One field besides the index is set; `instance` is an encoded [`InstanceUpdate`].
+/// A response. Exactly one field besides the index is set; `instance` is an encoded
+/// [`InstanceUpdate`].
 #[derive(Clone, PartialEq, Message)]
 pub struct Event {
     #[prost(uint64, tag = "1")]
@@ -257,7 +261,8 @@ pub struct Indexes {
     pub modify: u64,
 }
 
-/// Two numbers: the weights when passing and when warning, or seconds and nanoseconds.
+/// Two numbers. For weights, `first` applies when passing and `second` when warning. For a
+/// duration, `first` is the seconds and `second` is the nanoseconds.
 #[derive(Clone, PartialEq, Message)]
 pub struct Pair {
     #[prost(int64, tag = "1")]
@@ -282,7 +287,7 @@ pub struct Connect {
     pub native: bool,
 }
 
-/// Where an instance runs.
+/// Where a node or an instance runs.
 #[derive(Clone, PartialEq, Message)]
 pub struct Locality {
     #[prost(string, tag = "1")]
@@ -475,6 +480,7 @@ mod tests {
 
     #[test]
     fn subject_is_the_key_of_consul_1_10() {
+        // Topic 1, the key `web` and the datacenter `dc1`.
         let request = SubscribeRequest::decode(&b"\x08\x01\x12\x03web\x2a\x03dc1"[..]).unwrap();
         assert_eq!(request.service_name(), "web");
         assert_eq!(request.peer_cluster(), "");
@@ -482,6 +488,7 @@ mod tests {
 
     #[test]
     fn named_subject_takes_precedence_over_the_key() {
+        // The key `db`, and a subject with the name `web` and the peer `far`.
         let request =
             SubscribeRequest::decode(&b"\x12\x02db\x52\x0a\x0a\x03web\x22\x03far"[..]).unwrap();
         assert_eq!(request.service_name(), "web");
@@ -491,6 +498,7 @@ mod tests {
     #[test]
     fn removal_has_only_the_names_of_the_instance() {
         let encoded = InstanceUpdate::removal("n1", "w1", "web").encode_to_vec();
+        // `is_removed`, and a row with the node's name, and the service's ID and name.
         assert_eq!(encoded, b"\x08\x01\x12\x11\x0a\x04\x12\x02n1\x12\x09\x12\x02w1\x1a\x03web");
     }
 

@@ -43,8 +43,9 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Waits until this server has been without a leader for longer than an election takes. An agent
-    /// tries another server only when its connection ends.
+    /// Waits until this server has been without a leader for longer than an election takes. The
+    /// caller then closes the connection, because an agent tries another server only when its
+    /// connection ends.
     pub(crate) async fn cut_off(&self) {
         loop {
             self.raft.leader_lost().await;

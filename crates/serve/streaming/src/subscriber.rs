@@ -1,4 +1,5 @@
-//! Serves one subscription.
+//! Serves one subscription: first a snapshot (all current instances of the service), then each
+//! change.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,12 +30,13 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state of one subscription.
 struct Subscriber {
-    /// `None` if there can never be an instance.
+    /// `None` if the request names nothing that can have instances; see [`Target::new`]. The
+    /// snapshot is then empty, and no change follows.
     topic: Option<Subscription>,
-    /// The number of the last version that was sent.
-    version: u64,
-    /// The index to send with the snapshot, if the topic's own would reveal whether a service exists
-    /// that the token may not see.
+    /// The number of the topic's version that was sent as the snapshot, or 0 before that.
+    snapshot_version: u64,
+    /// Set if the token may not see the service. This index is then sent with the snapshot, because
+    /// the topic's own index would reveal whether the service exists.
     concealing_index: Option<Index>,
     permissions: Arc<Permissions>,
     /// Completes when `permissions` are no longer those of the token.
@@ -45,7 +47,7 @@ struct Subscriber {
 #[derive(Debug)]
 pub(crate) struct Target {
     context: RequestContext,
-    /// `None` if there can never be an instance.
+    /// `None` if the request names nothing that can have instances.
     service: Option<ServiceName>,
 }
 
@@ -70,14 +72,16 @@ impl Target {
             ..RequestContext::default()
         };
 
-        // herald has neither proxies nor peered clusters, and no service has an invalid name.
+        // herald has neither proxies nor peered clusters, and no service has an invalid name. A
+        // request for one of these is accepted, but never gets an instance.
         let can_exist = request.topic == TOPIC_HEALTH && request.peer_cluster().is_empty();
         let service = if can_exist { name.parse().ok() } else { None };
         Ok(Self { context, service })
     }
 }
 
-/// Serves a subscription until it ends, and returns why it did.
+/// Serves a subscription until it ends, and returns why it ended. `_permit` counts the subscription
+/// against the quota until then.
 pub(crate) async fn serve(
     server: Arc<Server>,
     body: RecvStream,
@@ -87,15 +91,16 @@ pub(crate) async fn serve(
 ) -> Code {
     let _open = GaugeGuard::new(&server.metrics.open);
 
-    // The start needs far more memory than the long wait for changes, so it is boxed and freed
-    // separately.
+    // The future of `start` is far larger than that of the long wait for changes. Box it, so that
+    // its memory is freed once the snapshot is sent.
     let started =
         Box::pin(tokio::time::timeout(START_TIMEOUT, start(&server, body, &mut responder, peer)))
             .await;
     let status = match started {
         Ok(Ok(mut subscriber)) => subscriber.follow(&server.metrics, &mut responder).await,
         Ok(Err(status)) => status,
-        // A status would wait behind the data that the peer does not take. This resets the stream.
+        // The snapshot has timed out. A status would be queued behind the data that the peer does
+        // not read, so return without one. Dropping `responder` resets the stream.
         Err(_) => return Code::Cancelled,
     };
 
@@ -113,11 +118,12 @@ async fn start(
     responder: &mut Responder,
     peer: IpAddr,
 ) -> Result<Subscriber, Status> {
+    // No subscriber is exempt from the rate limit.
     let is_exempt = || false;
     if let Err(error) = server.limiter.check(peer, RequestPort::Rpc, RequestKind::Read, is_exempt) {
         return Err(Status::new(Code::ResourceExhausted, error));
     }
-    // One chunk is being sent while the next is collected.
+    // Reserve two chunks: one is being sent while the next is collected.
     let Some(_buffers) = server.snapshot_bytes.for_address(peer).try_reserve(2 * CHUNK_BYTES)
     else {
         return Err(Status::new(Code::ResourceExhausted, "too many snapshots are being sent"));
@@ -129,11 +135,13 @@ async fn start(
     tracing::debug!(service = request.service_name(), "started a subscription");
 
     let mut messages = Vec::new();
-    // An agent that resumes must discard its instances, or it would take the snapshot for changes.
+    // An agent that sends an index still has instances from an earlier subscription. Tell it to
+    // discard them, or it would apply the snapshot as changes to them.
     if request.index > 0 {
         grpc::frame(&Event { new_snapshot_to_follow: true, ..Event::default() }, &mut messages);
     }
 
+    // Without a topic, the snapshot is empty and has the lowest index that a read can return.
     let mut index = Index(1);
     if let Some(topic) = &mut subscriber.topic {
         let version = topic.current().await?;
@@ -153,7 +161,7 @@ async fn start(
         &mut messages,
     );
     responder.send(messages.into()).await?;
-    // The buffers stay reserved until the peer has taken the last chunk.
+    // Keep `_buffers` reserved until the peer has taken the last chunk.
     responder.ready().await?;
     Ok(subscriber)
 }
@@ -170,7 +178,7 @@ async fn admit(server: &Server, target: Target) -> Result<Subscriber, Status> {
         let remote = Some(Remote { datacenter: datacenter.clone(), token: context.token.clone() });
         return Ok(Subscriber {
             topic: service.map(|service| server.topics.subscribe(Key { service, remote })),
-            version: 0,
+            snapshot_version: 0,
             concealing_index: None,
             permissions: Arc::clone(&api.access().unrestricted),
             permissions_changed: Box::pin(std::future::pending()),
@@ -179,14 +187,16 @@ async fn admit(server: &Server, target: Target) -> Result<Subscriber, Status> {
 
     let mut read_index = None;
     if let Some(service) = &service {
-        // This read encodes nothing. Like any other, it waits while the server's state is not
-        // complete.
+        // Make an ordinary read, but do not encode its rows. Like any read, it waits until the
+        // server's state is complete. If the token may not see the service, the read's index does
+        // not reveal whether the service exists.
         let request =
             ServiceRequest { service_name: service.as_str().into(), ..ServiceRequest::default() };
         let response = api.read::<ServiceNodes>(&context, &request).await?;
         read_index = Some(response.meta.index);
     }
 
+    // Require no permission here, because `may_see` filters each instance.
     let permissions = api.authorize(&context, &[]).await?;
     let is_hidden = service
         .as_ref()
@@ -194,7 +204,7 @@ async fn admit(server: &Server, target: Target) -> Result<Subscriber, Status> {
     let permissions_changed = watch_permissions(server, context, Arc::clone(&permissions));
     Ok(Subscriber {
         topic: service.map(|service| server.topics.subscribe(Key { service, remote: None })),
-        version: 0,
+        snapshot_version: 0,
         concealing_index: if is_hidden { read_index } else { None },
         permissions,
         permissions_changed,
@@ -213,7 +223,8 @@ fn watch_permissions(
     let api = server.api.clone();
     Box::pin(async move {
         loop {
-            // For some tokens this wait ends at intervals, without a change.
+            // Some tokens can only be polled, so this wait may end without a change. Resolve the
+            // token again to find out.
             api.permissions_changed(&context, &permissions).await;
             let resolved = Box::pin(api.authorize(&context, &[])).await;
             let is_unchanged =
@@ -228,7 +239,7 @@ fn watch_permissions(
 impl Subscriber {
     /// Records that the snapshot is `version`, and returns the index to send with it.
     fn start_at(&mut self, version: &Version) -> Index {
-        self.version = version.number;
+        self.snapshot_version = version.number;
         self.concealing_index.unwrap_or(version.index)
     }
 
@@ -255,7 +266,7 @@ impl Subscriber {
                 }
             };
             let received = tokio::select! {
-                // A revoked token must not get another change.
+                // Poll the permissions first, so that a revoked token gets no further change.
                 biased;
                 () = &mut self.permissions_changed => {
                     return Status::new(Code::Aborted, "the token's permissions have changed");
@@ -264,8 +275,8 @@ impl Subscriber {
                 received = next => received,
             };
             let change = match received {
-                // The snapshot already had this one.
-                Ok(change) if change.version <= self.version => continue,
+                // The snapshot already included this change.
+                Ok(change) if change.version <= self.snapshot_version => continue,
                 Ok(change) => change,
                 Err(status) => return status,
             };
@@ -311,20 +322,22 @@ mod tests {
         SubscribeRequest { topic, key: key.into(), ..SubscribeRequest::default() }
     }
 
-    /// Returns a subscriber with [`RULES`] that has been sent the version `version` of `topic`.
-    fn subscriber_of(topic: &Topic, version: u64) -> Subscriber {
+    /// Returns a subscriber with [`RULES`] whose snapshot was the version `snapshot_version` of
+    /// `topic`.
+    fn subscriber_of(topic: &Topic, snapshot_version: u64) -> Subscriber {
         let policy = Policy { rules: Some(RULES.into()), ..Policy::default() };
         let permissions = AccessControl::default().compile(&Token::default(), &[], &[policy]);
         Subscriber {
             topic: Some(topic.subscribe()),
-            version,
+            snapshot_version,
             concealing_index: None,
             permissions: Arc::new(permissions.unwrap()),
             permissions_changed: Box::pin(pending()),
         }
     }
 
-    /// Publishes `count` versions of one instance on `node`, whose index and port are their number.
+    /// Publishes `count` versions of one instance on `node`. Version N has the index N and the port
+    /// N.
     fn publish_versions(topic: &Topic, node: &str, count: u32) {
         let mut version = Arc::new(Version::default());
         for number in 1..=count {
@@ -358,7 +371,7 @@ mod tests {
         let full = SubscribeRequest {
             token: "secret".into(),
             datacenter: "dc2".into(),
-            ..request(1, "web")
+            ..request(TOPIC_HEALTH, "web")
         };
         let Target { context, service } = Target::new(&full, PEER).unwrap();
         assert_eq!(service.unwrap().as_str(), "web");
@@ -370,14 +383,20 @@ mod tests {
 
     #[test]
     fn empty_token_and_datacenter_are_unset() {
-        let context = Target::new(&request(1, "web"), PEER).unwrap().context;
+        let context = Target::new(&request(TOPIC_HEALTH, "web"), PEER).unwrap().context;
         assert!(context.token.is_none());
         assert!(context.datacenter.is_none());
     }
 
     #[test]
     fn other_topics_and_unnamed_services_are_invalid() {
-        for refused in [request(0, "web"), request(3, "web"), request(1, ""), request(2, "")] {
+        // herald serves neither topic 0 nor topic 3.
+        for refused in [
+            request(0, "web"),
+            request(3, "web"),
+            request(TOPIC_HEALTH, ""),
+            request(TOPIC_MESH, ""),
+        ] {
             let status = Target::new(&refused, PEER).unwrap_err();
             assert_eq!(status.code, Code::InvalidArgument, "{refused:?}");
         }
@@ -385,15 +404,16 @@ mod tests {
 
     #[test]
     fn invalid_datacenter_is_unavailable() {
-        let refused = SubscribeRequest { datacenter: "dc 2".into(), ..request(1, "web") };
+        let refused =
+            SubscribeRequest { datacenter: "dc 2".into(), ..request(TOPIC_HEALTH, "web") };
         assert_eq!(Target::new(&refused, PEER).unwrap_err().code, Code::Unavailable);
     }
 
     #[test]
     fn proxies_peered_services_and_invalid_names_have_no_instances() {
         let subject = Some(Subject { name: "web".into(), peer: "far".into() });
-        let peered = SubscribeRequest { subject, ..request(1, "") };
-        for accepted in [request(2, "web"), peered, request(1, "a..b")] {
+        let peered = SubscribeRequest { subject, ..request(TOPIC_HEALTH, "") };
+        for accepted in [request(TOPIC_MESH, "web"), peered, request(TOPIC_HEALTH, "a..b")] {
             assert!(Target::new(&accepted, PEER).unwrap().service.is_none(), "{accepted:?}");
         }
     }
@@ -403,7 +423,7 @@ mod tests {
         let version = Version { number: 3, index: Index(9), rows: Vec::new() };
         let mut subscriber = subscriber_of(&Topic::new(), 0);
         assert_eq!(subscriber.start_at(&version), Index(9));
-        assert_eq!(subscriber.version, 3);
+        assert_eq!(subscriber.snapshot_version, 3);
 
         subscriber.concealing_index = Some(Index(4));
         assert_eq!(subscriber.start_at(&version), Index(4));
@@ -441,10 +461,11 @@ mod tests {
 
     #[tokio::test]
     async fn subscriber_may_fall_behind_by_32_changes() {
+        // `Unavailable` is the normal end here, because `follow_to_end` drops the topic.
         for (changes, sent, code) in [(32, 32, Code::Unavailable), (33, 0, Code::Aborted)] {
             let topic = Topic::new();
             let subscriber = subscriber_of(&topic, 1);
-            // The first version is the snapshot, and no change.
+            // The first version is the snapshot, which does not count as a change.
             publish_versions(&topic, "n1", 1 + changes);
 
             let followed = follow_to_end(topic, subscriber).await;

@@ -1,7 +1,9 @@
 //! Follows each service that has subscribers, and encodes its instances for all of them.
+//! The feed of one service is a topic. A topic publishes a [`Version`] with all instances whenever
+//! the service changes, and broadcasts the [`Change`] from the previous version.
 //!
-//! A service of this datacenter is read from the state. One of another datacenter is followed with
-//! blocking queries, which work whether that runs herald or Consul.
+//! A service of this datacenter is read from the server's state. A service of another datacenter is
+//! followed with blocking queries, which work whether that datacenter runs herald or Consul.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -27,7 +29,8 @@ use herald_wire::{CheckServiceNode, ServiceRequest};
 use crate::grpc::{self, Code, Status};
 use crate::messages::{Batch, Event, InstanceUpdate};
 
-/// By how many changes a subscriber may fall behind. The topic holds them until all have sent them.
+/// By how many changes a subscriber may fall behind. The topic holds a change until all subscribers
+/// have received it.
 const MAX_LAG: usize = 32;
 
 /// Identifies a topic.
@@ -49,14 +52,16 @@ pub(crate) struct Remote {
 #[derive(Clone)]
 pub(crate) struct Update {
     pub(crate) node: Arc<str>,
-    /// The service's name as it was registered. Unlike topics, ACL rules distinguish its case.
+    /// The service's name as it was registered. ACL rules are case-sensitive, whereas one topic
+    /// covers all spellings of a name.
     pub(crate) service: Arc<str>,
     encoded: Bytes,
 }
 
-/// An instance as subscribers have it.
+/// An instance in the encoded form that subscribers receive.
 pub(crate) struct Row {
     pub(crate) update: Update,
+    /// The instance's ID on its node.
     id: Box<str>,
     /// `None` if the instance is in another datacenter.
     source: Option<Source>,
@@ -84,7 +89,8 @@ pub(crate) struct Change {
     pub(crate) version: u64,
     pub(crate) index: Index,
     pub(crate) updates: Vec<Update>,
-    /// The message with all of `updates`.
+    /// The gRPC message with all of `updates`, which all subscribers that may see every update
+    /// share.
     pub(crate) frame: Bytes,
 }
 
@@ -101,7 +107,8 @@ pub(crate) struct Topic {
 /// The receiving side of a topic. A topic runs for as long as it has a subscription.
 pub(crate) struct Subscription {
     current: watch::Receiver<Current>,
-    /// Has every change after any version that [`Subscription::current`] returns.
+    /// Receives every change after the version that [`Subscription::current`] returns. It may also
+    /// receive changes that this version already includes.
     changes: broadcast::Receiver<Arc<Change>>,
 }
 
@@ -125,7 +132,8 @@ pub(crate) fn frame_change<'a>(index: Index, updates: impl Iterator<Item = &'a U
     let events: Vec<_> = updates.map(|update| update.to_event(index)).collect();
     let mut out = Vec::new();
     if events.len() > 1 {
-        // An agent's readers wake after each message, so what changed together must arrive together.
+        // Use one batch. An agent wakes its blocking queries after each message, so separate
+        // messages would show them half of a change.
         let batch = Event { index: index.0, batch: Some(Batch { events }), ..Event::default() };
         grpc::frame(&batch, &mut out);
     } else if let Some(event) = events.first() {
@@ -215,7 +223,8 @@ impl Topics {
     async fn remove_when_unused(&self, key: &Key, topic: &Topic) {
         loop {
             topic.current.closed().await;
-            // Subscribers are added under the lock, so look again while holding it.
+            // A subscriber may have joined since. Subscribers join under this lock, so check again
+            // while holding it.
             let mut running = self.running.lock();
             if topic.current.is_closed() {
                 running.remove(key);
@@ -236,6 +245,7 @@ impl Topics {
         let mut version = Arc::<Version>::default();
         loop {
             let state = self.reader.state();
+            // A restore replaces the whole state, so the agents have to subscribe again.
             if state.cluster.restored_at() != restored_at {
                 return Err(Status::new(Code::Aborted, "a snapshot was restored"));
             }
@@ -265,7 +275,7 @@ impl Topics {
             };
             let response = self.api.read::<ServiceNodes>(&context, &request).await?;
 
-            // A query with index 0 would not block.
+            // The next query waits for a change after this index, and would not block with 0.
             let index = response.meta.index.max(Index(1));
             if index < version.index {
                 let message = "the other datacenter has gone back to an earlier state";
@@ -296,9 +306,11 @@ impl Topic {
     /// Makes `rows` the version after `old`, and broadcasts how they differ.
     pub(crate) fn publish(&self, old: &Version, index: Index, rows: Vec<Arc<Row>>) -> Arc<Version> {
         let new = Arc::new(Version { number: old.number + 1, index, rows });
-        // This comes first, so that a subscriber that has missed the broadcast finds the new version.
+        // Store the version before the broadcast, so that a subscriber that joins too late for the
+        // broadcast finds the new version.
         self.current.send_modify(|current| *current = Ok(Arc::clone(&new)));
-        // Every subscriber gets the first version as its snapshot.
+        // The first version needs no broadcast: subscribers wait for it, and send it as their
+        // snapshot.
         if old.number == 0 {
             return new;
         }
@@ -365,8 +377,8 @@ impl Row {
         Update { encoded: removal.encode_to_vec().into(), ..self.update.clone() }
     }
 
-    /// Returns whether the row's node and its checks are still as they were encoded. The catalog
-    /// shares what has not changed, so comparing pointers is enough.
+    /// Returns whether the row's node and the node's checks are still as they were encoded. The
+    /// catalog keeps the same `Arc` for whatever has not changed, so comparing pointers is enough.
     fn is_node_unchanged(&self, entry: &NodeEntry) -> bool {
         let Some(source) = &self.source else {
             return false;
@@ -379,8 +391,9 @@ impl Row {
 
 /// Returns the service's instances. Rows of `old` are reused where nothing has changed.
 ///
-/// Instances on unreachable nodes are included: agents filter the rows themselves, so it is unknown
-/// whether a reader would be left with another one.
+/// Instances on nodes that the servers cannot reach are included. An ordinary read hides them only
+/// if a healthy instance remains in its result. Here the agents filter the rows themselves, so the
+/// server cannot tell whether one would remain.
 fn local_rows(
     state: &State,
     service: &ServiceName,
@@ -391,6 +404,7 @@ fn local_rows(
         return Vec::new();
     };
 
+    // Index the old rows by the pointer to their instance, which differs once the instance changes.
     let mut old_rows = HashMap::new();
     for row in &old.rows {
         if let Some(source) = &row.source {
@@ -448,6 +462,7 @@ mod tests {
         Registration { node, skip_node_update: false, service: None, checks: Vec::new() }
     }
 
+    /// Returns the registration of the instance `web-1` on a node at 10.0.0.1.
     fn web(node_name: &str, port: u16) -> Registration {
         let service = Service {
             id: "web-1".parse().unwrap(),
@@ -466,7 +481,8 @@ mod tests {
 
     /// Applies `registration`, and returns the version of `web` after `old`.
     fn register(writer: &mut Writer, registration: Registration, old: &Version) -> Version {
-        let command = Command::new(0, [Operation::from(registration)]);
+        let request_id = 0;
+        let command = Command::new(request_id, [Operation::from(registration)]);
         let index = writer.applied().next();
         let outcomes = writer.apply([(index, command)]).unwrap();
         assert!(matches!(outcomes[..], [Outcome::Applied { .. }]));
@@ -475,7 +491,8 @@ mod tests {
         Version { number: old.number + 1, index, rows }
     }
 
-    /// Registers `web` on `n1` and `n2`, applies `change`, and returns the nodes whose row is encoded again.
+    /// Registers `web` on `n1` and `n2`, applies `change`, and returns the nodes whose row is
+    /// encoded again.
     fn encoded_again(change: Registration) -> Vec<String> {
         let (mut writer, _reader) = open_server();
         let first = register(&mut writer, web("n1", 80), &Version::default());
