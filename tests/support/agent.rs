@@ -54,8 +54,9 @@ impl TestAgent {
         agent
     }
 
-    /// Waits until the catalog has the agent's node, with its `consul` service and its `serfHealth`
-    /// check. The leader writes those, and the agent then adds the node's metadata in a write of its own.
+    /// Waits until the catalog has the agent's node, with its `consul` service, its `serfHealth`
+    /// check and its metadata. The leader writes the service and the check. The agent then adds the
+    /// metadata in a separate write.
     pub(crate) async fn wait_until_registered(&self) {
         eventually(async || {
             let node = get(self.http_address(), "/v1/catalog/node/n1?stale=").await;
@@ -77,7 +78,8 @@ impl TestAgent {
         Self::try_named("n1", content).await
     }
 
-    /// Tries to start an agent with the given node name.
+    /// Tries to start an agent with the given node name, and with `content` as its configuration
+    /// file. DNS uses a free port unless `content` has a `ports` key.
     pub(crate) async fn try_named(name: &str, content: &str) -> Result<Self, StartError> {
         let directory = Directory::new();
         let file = directory.write("test.json", content);

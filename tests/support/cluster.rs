@@ -61,8 +61,9 @@ pub(crate) struct Server {
     /// The address on which HTTP and DNS listen, as set by the `-client` flag. It may differ from
     /// `ip`.
     pub(crate) client: Ipv4Addr,
-    /// This field is declared before `directory`, so that the process is dropped before its files
-    /// are removed.
+    /// The process, or `None` if it has not been started, or the test has killed it or seen it
+    /// exit. This field is declared before `directory`, so that the process is dropped before its
+    /// files are removed.
     process: Option<Process>,
     /// The server's files, which survive a restart.
     pub(crate) directory: Directory,
@@ -148,7 +149,7 @@ impl Server {
         self.arguments.extend(joins);
     }
 
-    /// Adds a flag, from the next start on. It overrides an earlier one of the same name.
+    /// Adds a flag, from the next start on. It overrides an earlier flag of the same name.
     pub(crate) fn add_flag(&mut self, flag: &str) {
         self.arguments.push(flag.to_owned());
     }
@@ -207,7 +208,8 @@ impl Server {
         let process = self.process.as_ref().expect("the server is running");
         process.signal(signal).unwrap();
 
-        // The threads stop one after another, and one that still runs could answer the next request.
+        // After SIGSTOP, wait until all threads have stopped. They stop one after another, and a
+        // thread that still runs could answer the next request.
         let deadline = herald_runtime::clock::monotonic() + Duration::from_secs(5);
         while signal == Signal::SIGSTOP
             && !is_stopped(process.id())
@@ -249,6 +251,8 @@ impl Server {
         loop {
             let bytes = std::fs::read(self.log_path()).unwrap_or_default();
             let log = String::from_utf8_lossy(&bytes).into_owned();
+            // The agent is starting if its last greeting comes after its last banner. A missing
+            // line is `None`, which is less than any position.
             let is_starting = log.rfind(GREETING) > log.rfind("==> herald agent running!")
                 && self.process.as_ref().is_some_and(Process::is_running);
             if !is_starting || herald_runtime::clock::monotonic() >= deadline {
@@ -354,7 +358,8 @@ impl Server {
         voters
     }
 
-    /// Returns the applied Raft index and the digest (a hash) of the catalog.
+    /// Returns the applied Raft index and the digest (a hash) of the catalog, or `None` if the
+    /// request fails.
     pub(crate) async fn digest(&self) -> Option<(u64, String)> {
         let digest = self.get("/v1/operator/catalog/digest").await.ok()?;
         Some((digest["Index"].as_u64()?, digest["Digest"].as_str()?.to_owned()))
@@ -512,6 +517,7 @@ impl TestCluster {
         for server in self.running() {
             leaders.push(server.leader().await);
         }
+        // Exactly one entry remains if all servers agree.
         leaders.dedup();
         let [leader] = &*leaders else {
             return None;
@@ -548,6 +554,7 @@ impl TestCluster {
             for server in self.running() {
                 digests.push(server.digest().await);
             }
+            // Exactly one entry remains if all servers agree.
             digests.dedup();
             common_index = match &*digests {
                 [Some((index, _))] => Some(*index),
@@ -559,7 +566,7 @@ impl TestCluster {
         common_index.expect("`wait_until` saw equal digests")
     }
 
-    /// Waits until every running server knows exactly these voters.
+    /// Waits until every running server knows exactly these voters. `names` must be sorted.
     pub(crate) async fn wait_for_voters(&self, names: &[&str]) {
         wait_until(async || {
             for server in self.running() {

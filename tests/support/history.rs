@@ -87,8 +87,11 @@ pub(crate) struct History(Mutex<Vec<Event>>);
 /// Numbers of operations, by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct OperationCounts {
+    /// Keys used.
     pub(crate) keys: usize,
+    /// Writes that were applied.
     pub(crate) writes: usize,
+    /// Successful reads in consistent mode.
     pub(crate) reads: usize,
     /// Successful reads that relied on the leader's lease.
     pub(crate) leased: usize,
@@ -130,6 +133,7 @@ impl History {
 
     /// Picks a random operation. No port is registered twice.
     fn random_operation(&self, random: &mut StdRng) -> Operation {
+        // The history grows with every call, so its length gives a new port each time.
         let port = u16::try_from(self.events().len() + 1)
             .expect("a key is retired long before ports run out");
         match random.random_range(0..10) {
@@ -175,6 +179,7 @@ impl History {
             return Ok(());
         }
 
+        // Reduce the history to what a person needs in order to see the violation.
         let shortest = (1..=events.len()).find(|end| !is_linearizable(&events[..*end], &keep));
         let prefix = events[..shortest.unwrap_or(events.len())].to_vec();
         Err(Violation { keep: shrink(&prefix, keep), events: prefix })
@@ -257,6 +262,7 @@ fn checker_step(
 /// Checks linearizability of only the operations in `keep`.
 fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
     let observed = observed_values(events, keep);
+    // The outcomes, by operation number. An operation that has not ended stays unknown.
     let mut outcomes = vec![OperationOutcome::Unknown; events.len()];
     for event in events {
         if let Event::Completed(number, outcome) = event {
@@ -270,6 +276,8 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
         checker_step(operation(events, number)?, outcomes[number], &observed)
     };
 
+    // The checker pairs calls with responses by process ID. Each operation is a process of its own,
+    // with the operation's number as the ID.
     let mut actions = Vec::new();
     let mut final_responses = Vec::new();
     for (position, event) in events.iter().enumerate() {
@@ -283,6 +291,7 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
                     final_responses.push((position, Action::Response(step)));
                 }
             }
+            // This operation's response is in `final_responses`.
             Event::Completed(_, OperationOutcome::Unknown) => {}
             Event::Completed(number, _) => {
                 if let Some(step) = to_step(*number) {
@@ -382,7 +391,8 @@ impl Keys {
     }
 }
 
-/// Runs one client, which issues operations sequentially while `keep_running` returns true.
+/// Runs the client `number`, which issues operations sequentially while `keep_running` returns
+/// true. `execute` performs one operation on the key whose name it is given.
 pub(crate) async fn client(
     number: usize,
     keys: &Keys,
@@ -393,9 +403,9 @@ pub(crate) async fn client(
     while keep_running() {
         let (key, history) = keys.current();
         let operation = history.random_operation(&mut random);
-        let position = history.record_call(operation, number);
+        let operation_number = history.record_call(operation, number);
         let outcome = execute(&mut random, &key, operation).await;
-        history.record_outcome(position, outcome);
+        history.record_outcome(operation_number, outcome);
     }
 }
 
@@ -422,6 +432,7 @@ fn check_both_read_modes(history: &History) -> Result<(), (&'static str, Violati
 /// read shows the violation.
 pub(crate) fn assert_linearizable(keys: &[Keys]) -> OperationCounts {
     for (key, history) in keys.iter().flat_map(Keys::all) {
+        // The search cannot be interrupted, so it runs on a thread that a timeout leaves behind.
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         std::thread::spawn(move || {
             let checked = check_both_read_modes(&history);

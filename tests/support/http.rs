@@ -115,6 +115,7 @@ impl Connection {
 
         let head = String::from_utf8(self.buffer.drain(..head_end + 4).collect()).unwrap();
         let mut lines = head.lines();
+        // The status line is `HTTP/1.1 CODE REASON`.
         let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
         let headers = lines
             .filter_map(|line| line.split_once(": "))
@@ -138,6 +139,7 @@ impl Connection {
             loop {
                 let size = usize::from_str_radix(&self.read_line().await, 16).unwrap();
                 body.extend(self.take(size).await);
+                // Skip the line break that follows each chunk.
                 self.read_line().await;
                 if size == 0 {
                     return body;

@@ -110,11 +110,13 @@ pub(crate) fn config() -> http::Config {
 impl InProcessApi {
     /// Starts with the defaults.
     pub(crate) async fn start() -> Self {
-        Self::start_with(config(), false).await
+        let development = false;
+        Self::start_with(config(), development).await
     }
 
     /// Starts with a custom configuration, optionally in development mode.
     pub(crate) async fn start_with(config: http::Config, development: bool) -> Self {
+        // Without a gossip pool there are no user events, so this channel has no sender.
         let (_, event_receiver) = broadcast::channel(1);
         Box::pin(Self::start_inner(config, development, None, event_receiver)).await
     }
@@ -123,7 +125,8 @@ impl InProcessApi {
     /// server if `membership` includes a WAN pool.
     pub(crate) async fn with_membership(membership: Membership) -> Self {
         let event_receiver = membership.lan.subscribe_events();
-        Box::pin(Self::start_inner(config(), false, Some(membership), event_receiver)).await
+        let development = false;
+        Box::pin(Self::start_inner(config(), development, Some(membership), event_receiver)).await
     }
 
     async fn start_inner(
@@ -186,6 +189,7 @@ async fn start_detached_local(
     let loopback = [127, 0, 0, 1].into();
     let name = "n1".parse().unwrap();
     let config = local::Config {
+        // The LAN and the WAN address are both `loopback`.
         node: local::node_entry(NodeId::random(), name, loopback, loopback, &Meta::default()),
         server: true,
         limits: local::Limits::default(),

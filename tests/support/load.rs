@@ -65,7 +65,8 @@ struct Shared {
     answers: AtomicU64,
     /// Number of successful reads of the catalog index.
     reads: AtomicU64,
-    /// Whether a registration goes to the next agent while its own agent is restarting.
+    /// Whether a registration that fails at a restarting agent is sent again to the next agent in
+    /// `targets`. If this is set, a registration that still fails violates an invariant.
     fails_over: bool,
     /// Number of registrations that failed.
     rejected: AtomicU64,
@@ -140,8 +141,9 @@ impl Load {
             let shared = || Arc::clone(&load.shared);
             load.tasks.spawn(register(shared(), server_index));
             load.tasks.spawn(resolve(shared(), server_index));
-            // One task makes stale reads, and one makes default-mode reads. A client agent passes
-            // stale reads to any server, so their index can go back when it changes servers.
+            // One task makes stale reads, and one makes default-mode reads. A client agent gets no
+            // task for stale reads: it passes them to any server, so their index can go back when
+            // it changes servers.
             if !server.is_client_agent {
                 load.tasks.spawn(read(shared(), server_index, ReadMode::Stale));
             }
@@ -179,6 +181,7 @@ impl Load {
     pub(crate) async fn roll(&self, cluster: &mut TestCluster) {
         let all: Vec<_> = (0..cluster.servers.len()).collect();
         for &index in &all {
+            // SIGUSR2 stops an agent for a restart, without making it leave the cluster.
             cluster.servers[index].signal(herald_testkit::Signal::SIGUSR2);
             cluster.servers[index].wait_for_exit().await;
             cluster.servers[index].start();
@@ -195,7 +198,8 @@ impl Load {
         assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 
-    /// Like `finish`, but only for the registrations from now on, because a restore has undone others.
+    /// Like `finish`, for a test that has restored a snapshot. The restore may have undone earlier
+    /// registrations, so only those acknowledged from now on are checked.
     pub(crate) async fn finish_after_restore(self, cluster: &TestCluster) {
         self.shared.acknowledged.lock().unwrap().clear();
         self.wait_for_progress(&(0..cluster.servers.len()).collect::<Vec<_>>()).await;
@@ -297,7 +301,7 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
     let target = &shared.targets[server_index];
     let next = &shared.targets[(server_index + 1) % shared.targets.len()];
     // The last generation of the server that has accepted a connection.
-    let mut listening = target.generation();
+    let mut listening_generation = target.generation();
     for number in 0_u64.. {
         tokio::time::sleep(INTERVAL).await;
         let generation = target.generation();
@@ -308,10 +312,13 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
         let name = format!("at-{}-{number}", target.name);
         let mut result = target.register(&name).await;
         if !matches!(result, Err(RequestError::Connect(..))) {
-            listening = generation;
+            listening_generation = generation;
         }
-        let is_restarting =
-            generation.is_none() || generation != listening || generation != target.generation();
+        // The server is down, or its new process does not listen yet, or it has stopped during the
+        // request.
+        let is_restarting = generation.is_none()
+            || generation != listening_generation
+            || generation != target.generation();
         let goes_to_next = shared.fails_over && is_restarting && result.is_err();
         if goes_to_next {
             result = next.register(&name).await;
@@ -327,6 +334,7 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
         }
 
         shared.acknowledged.lock().unwrap().insert(name.clone());
+        // The rest applies only to a write that `target` has acknowledged while it was up.
         if goes_to_next {
             continue;
         }
@@ -346,6 +354,7 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
 /// Resolves the steady service at one server in a loop.
 async fn resolve(shared: Arc<Shared>, server_index: usize) {
     let target = &shared.targets[server_index];
+    // The last generation of the server that has given a correct answer.
     let mut answered_generation = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -354,6 +363,7 @@ async fn resolve(shared: Arc<Shared>, server_index: usize) {
         };
         let problem = target.check_dns(STEADY, generation).await;
         match problem {
+            // `None` is also the result if the server has stopped, which is not an answer.
             None if target.generation() == Some(generation) => {
                 answered_generation = Some(generation);
                 shared.answers.fetch_add(1, Ordering::SeqCst);

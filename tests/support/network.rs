@@ -21,7 +21,7 @@ pub(crate) enum Partition {
     Full,
     /// Only gossip is dropped, in both directions.
     Gossip,
-    /// Inbound packets for a protocol and port are dropped.
+    /// Inbound packets for a protocol (`tcp` or `udp`) and a port number are dropped.
     Port(&'static str, &'static str),
 }
 
@@ -30,6 +30,7 @@ pub(crate) enum Partition {
 pub(crate) struct Network {
     /// The prefix of the namespace names, unique to this test.
     name: String,
+    /// The number of machines whose namespace has been created, and must be deleted on drop.
     machines: u8,
     original_namespace: File,
 }
@@ -137,7 +138,8 @@ impl Network {
         self.start(number, &[])
     }
 
-    /// Starts an agent on a machine. It joins the agents on lower-numbered machines.
+    /// Starts an agent on a machine, with `extra` flags. It joins the agents on machines 1 and 2,
+    /// as far as their numbers are lower than its own.
     pub(crate) fn start(&self, number: u8, extra: &[String]) -> Server {
         let directory = Directory::new();
         let name = format!("s{number}");
@@ -173,6 +175,7 @@ impl Network {
             Partition::Full | Partition::Gossip => &["input", "output"],
         };
         let packet_filters: &[&[&str]] = match partition {
+            // One rule without a filter matches every packet.
             Partition::Inbound | Partition::Full => &[&[]],
             Partition::Gossip => &[&["udp", "dport", "8301"], &["tcp", "dport", "8301"]],
             Partition::Port(protocol, port) => &[&[protocol, "dport", port]],
@@ -190,6 +193,7 @@ impl Network {
     /// position `index`. Gossip, and traffic from all other addresses, still reaches that server.
     pub(crate) fn partition_raft(&self, index: usize, others: &[Ipv4Addr]) {
         for other in others {
+            // A packet has 8300 as its source port if this server has opened the connection.
             for port in ["sport", "dport"] {
                 let rule = format!("add rule inet cut input ip saddr {other} tcp {port} 8300 drop");
                 nft(&self.machine(index), &[&rule]).unwrap();

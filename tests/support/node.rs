@@ -117,6 +117,7 @@ fn members(node: &herald_types::Node) -> Arc<[Member]> {
         port: 8301,
         tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
+        // The minimum, maximum and current protocol version of memberlist, then of Serf.
         versions: [1, 5, 2, 2, 5, 4],
     };
     [member].into()
@@ -152,6 +153,7 @@ impl Node {
 
         let name = "n1".parse().unwrap();
         let loopback = [127, 0, 0, 1].into();
+        // The LAN and the WAN address are both `loopback`.
         let node = local::node_entry(NodeId::random(), name, loopback, loopback, &Meta::default());
         start_leader_tasks(&node, &reader, &proposer, &tasks);
         let description = describe(&node);
@@ -214,14 +216,15 @@ impl Node {
         self.put_ok("/v1/agent/service/register", &body.to_string()).await;
     }
 
-    /// Returns the number of instances of a service that are eligible for DNS answers.
+    /// Returns the number of instances of a service that are eligible for DNS answers. Instances
+    /// with a warning count too.
     pub(crate) fn eligible_count(&self, service: &str) -> usize {
         let slot = self.reader.dns().service(service.as_bytes());
         let view = slot.and_then(|slot| slot.load().clone());
         // `view` holds the service's instances, prepared for DNS, and `all` is the list that is not
-        // filtered by tag. `false` means that `only_passing` is off, so instances with a warning
-        // are counted too.
-        view.map_or(0, |view| view.all.eligible(false).instances().len())
+        // filtered by tag.
+        let only_passing = false;
+        view.map_or(0, |view| view.all.eligible(only_passing).instances().len())
     }
 }
 

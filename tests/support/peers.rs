@@ -112,6 +112,7 @@ async fn accept_tls(stream: TcpStream, acceptor: Option<TlsAcceptor>) -> Option<
 
 /// Returns an address on which nothing listens.
 pub(crate) fn closed_port() -> SocketAddr {
+    // The kernel picks a free port, and dropping the listener closes it again.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap()
 }

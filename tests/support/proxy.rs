@@ -72,6 +72,7 @@ impl Proxy {
     /// Listens on a Unix socket.
     pub(crate) fn unix(path: &Path, agent: SocketAddr) -> Self {
         let listener = UnixListener::bind(path).unwrap();
+        // A Unix socket has no IP address, so the agent's address is only a placeholder here.
         let proxy = Self::new(agent);
         let tasks = proxy.tasks.clone();
         proxy.tasks.spawn(async move {

@@ -95,7 +95,7 @@ pub(crate) fn query(name: &str) -> Message {
     query
 }
 
-/// Sends a message over TCP.
+/// Sends a message over TCP, preceded by its length.
 pub(crate) async fn send(stream: &mut impl IoStream, message: &Message) -> io::Result<()> {
     let bytes = message.to_vec().unwrap();
     stream.write_u16(bytes.len().try_into().unwrap()).await?;

@@ -1,4 +1,5 @@
-//! A client of the streaming backend, as Consul's client agents are. `benches/load` uses it too.
+//! A gRPC client that subscribes to service health at a server, as Consul's client agents do with
+//! their streaming backend. `benches/load` uses it too.
 
 #![allow(dead_code, reason = "the benches use only some of these helpers")]
 
@@ -22,12 +23,13 @@ const PROTOCOL_BYTE: u8 = 8;
 /// The length of the prefix of a gRPC message: a compression flag and a `u32` length.
 const PREFIX_BYTES: usize = 5;
 
-/// A connection to a server port.
+/// An HTTP/2 connection to a server's RPC port.
 #[derive(Clone)]
 pub(crate) struct Channel(SendRequest<Bytes>);
 
 /// The responses to one call.
 pub(crate) struct Subscription {
+    /// The response headers. The trailers replace them when the body ends.
     headers: HeaderMap,
     body: RecvStream,
     buffer: BytesMut,
@@ -55,7 +57,8 @@ impl Channel {
         let mut stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         stream.write_u8(PROTOCOL_BYTE).await?;
-        // A subscription that is not read must not use up the window of the others.
+        // All subscriptions share the connection's flow-control window. Make it large (1 GiB), so
+        // that a subscription that is not read does not block the others.
         let mut builder = h2::client::Builder::new();
         let (sender, connection) =
             builder.initial_connection_window_size(1 << 30).handshake(stream).await?;
@@ -67,10 +70,12 @@ impl Channel {
         self.call(SUBSCRIBE_PATH, &request.encode_to_vec()).await
     }
 
+    /// Starts a gRPC call to `path`, with the encoded `message` as its only request.
     pub(crate) async fn call(&self, path: &str, message: &[u8]) -> Result<Subscription> {
         let head = Request::post(format!("http://server{path}"))
             .header("content-type", "application/grpc");
         let mut sender = self.0.clone().ready().await?;
+        // The flag marks the end of the request: `false` for the head, `true` for the message.
         let (response, mut stream) = sender.send_request(head.body(())?, false)?;
 
         // The flag 0 says that the message is not compressed.
@@ -92,6 +97,7 @@ impl Subscription {
             if let Some(message) = self.take_message() {
                 return Ok(Event::decode(&message[..])?);
             }
+            // The status is in the trailers, or in the headers if the response has no body.
             if self.headers.contains_key("grpc-status") {
                 let status = self.header("grpc-status").parse()?;
                 bail!(Ended(status, self.header("grpc-message").to_owned()));
