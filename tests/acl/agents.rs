@@ -17,7 +17,8 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
     let local_service = manage(&client, "GET /v1/agent/service/web", Value::Null).await;
     let local_path = format!("/v1/agent/service/web?hash={}", text(&local_service["ContentHash"]));
     let agents: Vec<&Server> = cluster.servers.iter().chain([&client]).collect();
-    // An index beyond the servers' would end each query after a second.
+    // The queries below need a current index. With an index beyond the servers' index, each would
+    // return after a second.
     let service = async || call(&client, ROOT, "GET /v1/catalog/service/web", "").await;
     wait_until(async || service().await.text().contains("web")).await;
     let index = service().await.index();
@@ -34,7 +35,8 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
         let mut connection = Connection::open((agent.ip, 8500).into()).await;
         let head = format!("GET {path}&token={} HTTP/1.1\r\nHost: localhost\r\n\r\n", token.secret);
         connection.send(head.as_bytes()).await;
-        // By the end of this request, the agent has accepted the token of the one before.
+        // This request is a barrier: by its end, the agent has accepted the token of the blocking
+        // query above.
         assert_eq!(status(agent, &token.secret, "GET /v1/agent/self").await, 200);
         waiting.push((connection, path));
     }
@@ -46,7 +48,7 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
         std::ops::ControlFlow::Continue(())
     });
     let delete = async {
-        // A reload writes a log line.
+        // Wait until the log stream has started. Each reload writes a line for it to receive.
         wait_until(async || {
             status(&client, ROOT, "PUT /v1/agent/reload").await == 200 && *has_started.borrow()
         })
@@ -56,6 +58,7 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
         }
         token.delete(&client).await;
     };
+    // This returns only if the deletion ends the log stream.
     drop(tokio::join!(stream, delete));
 
     for (mut connection, path) in waiting {
@@ -81,7 +84,7 @@ async fn expired_token_is_refused_on_every_agent() {
     let secret = text(&token["SecretID"]);
     let agents = [&cluster.servers[0], &client];
 
-    // The offsets are in seconds: one is before the expiry, and one after it.
+    // The token expires after 3,600 s. The clock offsets are in seconds too.
     for (offset, expected) in [("+3000", 200), ("+3700", 403)] {
         for agent in agents {
             set_clock_offset(agent, offset);
@@ -122,6 +125,7 @@ async fn new_server_gets_the_tokens_in_a_snapshot() {
     assert_eq!(status(second, &kept.secret, "GET /v1/kv/a?stale").await, 200);
     assert_eq!(status(second, &kept.secret, "PUT /v1/kv/a").await, 403);
     assert_eq!(status(second, &deleted.secret, "GET /v1/kv/a?stale").await, 403);
+    // The snapshot also records that the cluster has been bootstrapped.
     assert_eq!(status(second, "", "PUT /v1/acl/bootstrap").await, 403);
 }
 
@@ -157,6 +161,7 @@ async fn new_token_works_at_once_on_every_agent() {
     for _ in 0..10 {
         let token = grant(&client, "agent:read:* key:read:a").await;
         for agent in cluster.servers.iter().chain([&client]) {
+            // 404 means that the read is allowed and the key is missing.
             assert_eq!(status(agent, &token.secret, "GET /v1/kv/a?stale").await, 404);
             assert_eq!(status(agent, &token.secret, "GET /v1/agent/self").await, 200);
         }
@@ -168,7 +173,8 @@ async fn down_policy_decides_while_no_server_responds() {
     let mut cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
     let known = grant(&cluster.servers[0], "agent:read:*").await.secret;
     let mut clients = Vec::new();
-    // `expected` holds the statuses for a known and for an unknown token during the outage.
+    // `number` is the last byte of the agent's IP address. `expected` holds the statuses for a
+    // known and for an unknown token during the outage.
     for (number, policy, expected) in
         [(7, "extend-cache", [200, 403]), (8, "deny", [403, 403]), (9, "allow", [200, 200])]
     {
@@ -201,8 +207,10 @@ async fn agent_token_is_persisted_privately_and_shown_nowhere() {
     client.kill();
     client.start();
     wait_until_ready(&client).await;
+    // The default token has survived the restart: without it, the status would be 403.
     assert_eq!(status(&client, "", "GET /v1/kv/a").await, 404);
 
+    // Collect output in which a secret could leak, starting with a refusal.
     let mut shown =
         call(&client, "", &format!("PUT /v1/kv/a?token={}", token.secret), "").await.text();
     assert!(shown.contains(&token.accessor), "{shown}");
@@ -222,7 +230,8 @@ async fn agent_token_is_persisted_privately_and_shown_nowhere() {
         let group_and_others = path.metadata().unwrap().permissions().mode() & 0o077;
         assert_eq!(group_and_others, 0, "{}", path.display());
     }
-    // The agent's tokens, its journal, and the server's log.
+    // The secret is in the client agent's token file, in its file of registrations, and in the
+    // server's Raft log.
     assert!(files_with_secret.len() >= 3, "{files_with_secret:?}");
 }
 
@@ -268,12 +277,14 @@ async fn each_service_is_synced_with_its_own_token_and_leaves_nothing_behind() {
     register("web").await.delete(&client).await;
     deregister("web").await;
 
-    // Without an agent token, the token of the registration does.
+    // Without an agent token, the service is removed all the same.
     set_agent_token(&client, "agent", "").await;
     register("db").await;
     deregister("db").await;
 }
 
+/// The agent rejects an unknown `Host` header to prevent DNS rebinding, unless the request has a
+/// valid token. The agent's default token does not count, nor does the built-in token `anonymous`.
 #[tokio::test]
 async fn host_guard_lapses_only_for_a_valid_token_of_the_request() {
     let (_cluster, client) = start(1, "").await;

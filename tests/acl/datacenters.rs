@@ -49,7 +49,8 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
     wait_until(async || status(secondary, &deleted.secret, "GET /v1/kv/a").await == 403).await;
     kept.set_rules(primary, &rules("key:write:a")).await;
     wait_until(async || status(secondary, &kept.secret, "PUT /v1/kv/a").await == 200).await;
-    // A new secondary asks the primary about tokens, so the above does not show that it has copies.
+    // A new secondary asks the primary about tokens, so the requests above could succeed without
+    // replication. Wait until the secondary's own lists show the changes.
     let policy = format!("GET /v1/acl/policy/{}", kept.policy);
     wait_until(async || {
         let policies = call(secondary, ROOT, "GET /v1/acl/policies", "").await;
@@ -82,7 +83,8 @@ async fn weak_replication_token_damages_nothing_and_is_reported() {
     let secondary = &dc2.servers[0];
     let user = grant(primary, "key:write:a").await;
     let update_user = format!("PUT /v1/acl/token/{}", user.accessor);
-    // The secondary would ask the primary for a token that it lacks, but not for a list.
+    // The token list shows what has been replicated. A read of one token would not, because the
+    // secondary asks the primary for a token that it lacks.
     let copies = async || call(secondary, ROOT, "GET /v1/acl/tokens", "").await.text();
     wait_until(async || copies().await.contains(&user.accessor)).await;
     let none = grant(primary, "").await;
@@ -104,6 +106,7 @@ async fn weak_replication_token_damages_nothing_and_is_reported() {
         .await;
         assert!(copies().await.contains(&user.accessor), "{reason}");
         assert_eq!(status(secondary, &user.secret, "PUT /v1/kv/a").await, 200);
+        // With `acl:read`, secrets are listed as `<hidden>`. That text must not become a secret.
         assert_eq!(status(secondary, "<hidden>", "PUT /v1/kv/a").await, 403);
     }
 
@@ -114,6 +117,8 @@ async fn weak_replication_token_damages_nothing_and_is_reported() {
 
 #[tokio::test]
 async fn deletion_takes_effect_while_replication_fails() {
+    // The key `b` does not exist, so 404 means that a token is accepted. `without_primary` is the
+    // status for a valid global token once the primary is down.
     for (down_policy, without_primary) in [("extend-cache", 404), ("deny", 403)] {
         let settings = format!(r#"token_ttl = "1s" down_policy = "{down_policy}""#);
         let (mut dc1, dc2) = start_both_with(&settings).await;
@@ -127,6 +132,7 @@ async fn deletion_takes_effect_while_replication_fails() {
         let local = text(&manage(secondary, "PUT /v1/acl/token", body).await["SecretID"]);
         let read = async |secret| status(secondary, secret, "GET /v1/kv/b").await;
 
+        // Break replication. `herald status` then exits with 2, which means degraded.
         set_agent_token(secondary, "replication", UNKNOWN).await;
         let address = format!("-http-addr={}:8500", secondary.ip);
         let token = format!("-token={local}");
@@ -163,6 +169,7 @@ async fn restart_of_a_secondary_does_not_revive_a_deleted_token() {
     secondary.kill();
     deleted.delete(primary).await;
 
+    // Break replication, so that the secondary keeps its copy of the deleted token.
     secondary.add_flag(&format!(r#"-hcl=acl {{ tokens {{ replication = "{UNKNOWN}" }} }}"#));
     secondary.start();
 

@@ -1,4 +1,4 @@
-//! Indirect ways to a name that a token may not access.
+//! A token cannot reach a forbidden name in an indirect way.
 
 use super::*;
 
@@ -30,10 +30,12 @@ async fn service_neither_takes_nor_reads_the_check_of_another() {
     manage(&client, "PUT /v1/agent/check/fail/service:web:1?note=private", Value::Null).await;
     manage(&client, "PUT /v1/agent/check/pass/service:web:2", Value::Null).await;
     let token = grant(&client, "service:write:api").await;
-    // The default ID of this check is that of the first check of `web`.
+    // The check of the instance `web:1` gets the default ID `service:web:1`, which is also the ID
+    // of the first check of `web`.
     let colliding = json!({"ID": "web:1", "Name": "api", "Check": check});
     assert_eq!(send(&client, &token, REGISTER, colliding).await, 403);
 
+    // An alias check may follow `web`, but must not show the output of its checks.
     let alias = json!({"Name": "api", "Check": {"AliasService": "web"}});
     assert_eq!(send(&client, &token, REGISTER, alias).await, 200);
     let checks = async || call(&client, &token.secret, "GET /v1/agent/checks", "").await.text();
@@ -52,11 +54,14 @@ async fn each_step_of_a_transaction_is_authorized_after_the_steps_before_it() {
         json!({"Check": {"Verb": "set", "Check": definition}})
     };
 
+    // The second step adds a check to a service that only the first step creates.
     let service = json!({"ID": "web", "Service": "web"});
     let add = json!({"Service": {"Verb": "set", "Node": "a", "Service": service}});
     let web = grant(&client, "service:write:web").await;
     assert_eq!(send(&client, &web, "PUT /v1/txn", json!([add, check("a", "web")])).await, 200);
 
+    // The first step renames the node `a` to `b`. The second step then refers to the service `db`,
+    // which the token may not write.
     let rename =
         json!({"Node": {"Verb": "set", "Node": {"ID": id, "Node": "b", "Address": "10.0.0.1"}}});
     let nodes = grant(&client, "node:write:* service:write:web").await;
@@ -77,6 +82,7 @@ async fn nothing_hints_at_hidden_rows() {
     for agent in [&cluster.servers[0], &client] {
         let get =
             async |path: &str| call(agent, &token.secret, &format!("GET /v1/{path}"), "").await;
+        // `%` stands for a guess: `a` matches a hidden row, and `b` matches nothing.
         for path in ["kv/hidden/%?keys", "kv/hidden/%?recurse", "catalog/nodes?node-meta=rack:%"] {
             let hit = get(&path.replace('%', "a")).await;
             let miss = get(&path.replace('%', "b")).await;
@@ -95,6 +101,7 @@ async fn nothing_hints_at_hidden_rows() {
 #[tokio::test]
 async fn rate_limit_of_the_servers_is_not_an_outage() {
     let limit = r#"-hcl=limits { request_limits { mode = "enforcing" read_rate = 5 } }"#;
+    // If the client agent took the rate limit for an outage, this would admit the unknown token.
     let flag = acl_flag(r#"down_policy = "allow""#);
     let cluster = TestCluster::start_with(1, &[&flag, limit]).await;
     let client = cluster.client_with("c1", 9, &[&flag]);
@@ -130,6 +137,6 @@ async fn reader_of_a_node_adds_nothing_to_the_log_by_registering_it_unchanged() 
         }
     }
 
-    // The agents' own syncs may add a few entries.
+    // Either kind of request would have added 30 entries. The agents' own syncs may add a few.
     assert!(index_of_a_write(2).await < before + 30);
 }

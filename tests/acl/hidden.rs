@@ -1,8 +1,10 @@
 //! No response over HTTP or DNS depends on the names or contents of hidden objects.
 //!
-//! The cluster has one set of hidden objects and then another. Every request is sent in both states, with
-//! a right and with a wrong guess. All four responses must be equal, except that the Raft index may
-//! advance between the states. The RPC methods have a test of their own, in the api crate.
+//! The cluster has one set of hidden objects and then another. Every request is sent in both
+//! states, once with the name of the objects that exist (a right guess) and once with the name of
+//! the other set (a wrong guess). All four responses must be equal, except that the Raft index may
+//! advance between the states. The RPC methods have a test of their own, in
+//! `tests/methods/hidden.rs`.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +19,10 @@ struct Secrets {
     name: &'static str,
     /// The last byte of their addresses.
     host: &'static str,
+    /// The status of their checks.
     status: &'static str,
-    /// The address of a further node.
+    /// The address of a further hidden node. In one state it equals that of the visible node, which
+    /// must not affect a reverse lookup.
     other_address: &'static str,
 }
 
@@ -30,7 +34,8 @@ const STATES: [Secrets; 2] = [
 /// The address of the visible node. That node, and the other visible objects, are named `open`.
 const OPEN_ADDRESS: &str = "10.0.0.1";
 
-/// The routes whose responses are about the agent's clock, host or peers. They only must name nothing hidden.
+/// The routes whose responses are about the agent's clock, host or peers. Their bodies vary, so
+/// they are not compared, but they must not name a hidden object.
 const VOLATILE: [&str; 6] = [
     "/v1/agent/activity",
     "/v1/agent/host",
@@ -40,7 +45,9 @@ const VOLATILE: [&str; 6] = [
     "/v1/operator/summary",
 ];
 
-/// Requests besides the plain GET of every route, as `request | body`. No write among them may succeed.
+/// Requests besides the plain GET of every route, as `request | body`. No write among them may
+/// succeed. `$name` and `$host` stand for the guess, and `$query` and `$session` for the IDs of the
+/// hidden query and session.
 const REQUESTS: &str = r#"
 GET /v1/catalog/nodes?node-meta=secret:$name
 GET /v1/catalog/services?node-meta=secret:$name
@@ -105,6 +112,7 @@ fn templates() -> Vec<String> {
             }
         }
     }
+    // A route without a parameter has been added twice.
     templates.dedup();
     templates
 }
@@ -121,7 +129,8 @@ fn open_node() -> Value {
     json!({"Node": "open", "Address": OPEN_ADDRESS})
 }
 
-/// Creates the objects named `name` that are not in the catalog, and returns the ID of the query.
+/// Creates a local service on each agent, a key, an event and a prepared query, all named `name`.
+/// Returns the ID of the query.
 async fn create_others(agents: [&Server; 2], name: &str) -> String {
     let [server, _] = agents;
     for agent in agents {
@@ -153,7 +162,7 @@ impl Hidden {
         let service = json!({"Service": name, "Tags": [name]});
         register(server, node.clone(), name, service.clone(), status).await;
         register(server, open_node(), name, service, status).await;
-        // Instances of readable services, which only their node hides.
+        // Add instances of readable services. They are hidden only because their node is.
         let open = json!({"Service": "open", "Address": format!("10.8.0.{host}"), "Meta": {"secret": name}});
         register(server, node.clone(), "closed-open", open, status).await;
         register(server, node, "closed-spare", json!({"Service": "spare"}), status).await;
@@ -184,7 +193,8 @@ impl Hidden {
         manage(server, &format!("DELETE /v1/query/{}", self.query), Value::Null).await;
     }
 
-    /// Sends a request with the names of `guess`, and returns the response without what the request says.
+    /// Fills `template` with the values of `guess`, sends the request and returns the response. A
+    /// guessed name in the response is replaced by `$name`, since it may only echo the request.
     async fn observe(
         &self,
         agent: &Server,
@@ -219,8 +229,8 @@ impl Hidden {
         response
     }
 
-    /// Returns the response to each template without its index. Adds to `leaks` those that tell a right
-    /// guess from a wrong one.
+    /// Returns the response to each template, without its Raft index. Adds an entry to `leaks` for
+    /// each template whose response tells a right guess from a wrong one.
     async fn survey(
         &self,
         agent: &Server,
@@ -271,6 +281,8 @@ async fn removal_by_id_neither_counts_nor_names_hidden_nodes() {
         format!("{} {}", reply.status, reply.text().trim())
     };
 
+    // The response names the node from which the instance was removed. After the first removal,
+    // only the hidden instance is left.
     assert_eq!(remove("web").await, r#"200 "open""#);
     assert_eq!(remove("web").await, r#"200 """#);
 }
@@ -321,7 +333,8 @@ async fn hidden_objects_change_no_response() {
     }
     assert!(leaks.is_empty(), "{}", leaks.join("\n"));
 
-    // The tokens do see the visible objects, and the mark of a filtered result.
+    // The tokens do see the visible objects, and the header that marks a filtered result. The first
+    // survey is skipped, because its caller has no token.
     for survey in &after[1..] {
         let nodes = survey["GET /v1/catalog/nodes"].to_lowercase();
         assert!(nodes.contains(OPEN_ADDRESS) && nodes.contains("filtered-by-acls"), "{nodes}");

@@ -23,6 +23,7 @@ impl Issuer {
         self.key.public_key_pem()
     }
 
+    /// Returns the public key as a JSON Web Key Set (JWKS).
     fn jwks(&self) -> Value {
         let x = BASE64URL_NOPAD.encode(self.key.public_key_raw());
         json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": self.key_id, "x": x}]})
@@ -116,6 +117,7 @@ async fn binding_rule_fills_the_variable_of_a_templated_policy() {
     }
     manage(&client, line, rule("builtin/node", "vm-${value.team}")).await;
 
+    // For team `b`, only the new rule matches.
     let token = login(&client, &issuer.sign(&json!({"team": "b"}))).await.json();
     let register = async |node: &str| {
         let body = json!({"Node": node, "Address": "10.0.0.1"}).to_string();

@@ -39,7 +39,9 @@ pub(crate) fn acl_flag(settings: &str) -> String {
     format!("-hcl=acl {{ enabled = true {policy} {tokens} {settings} }}")
 }
 
-/// Starts `servers` servers and the client agent `c1`, all with `acl_flag(settings)`.
+/// Starts `servers` servers and the client agent `c1`, all with `acl_flag(settings)`. The servers
+/// are named `s1`, `s2` and so on. Here and elsewhere, the 9 after `c1` is the last byte of its IP
+/// address.
 async fn start(servers: u8, settings: &str) -> (TestCluster, Server) {
     let flag = acl_flag(settings);
     let cluster = TestCluster::start_with(servers, &[&flag]).await;
@@ -68,6 +70,7 @@ async fn status(agent: &Server, secret: &str, line: &str) -> u16 {
 }
 
 /// Sends a request that must succeed with the token [`ROOT`], and returns the JSON response.
+/// `Value::Null` stands for an empty request body, and for a response that is not JSON.
 async fn manage(agent: &Server, line: &str, body: Value) -> Value {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let reply = call(agent, ROOT, line, &body).await;
@@ -81,6 +84,7 @@ async fn metrics(agent: &Server, secret: &str) -> String {
 }
 
 /// Returns the rules that the dry run suggests for `token`, or an empty string if there are none.
+/// The dry run records what `default_policy = "deny"` would refuse while the policy is `allow`.
 async fn suggested_rules(agent: &Server, token: &Granted) -> String {
     let suggestions = manage(agent, "GET /v1/acl/dry-run", Value::Null).await;
     for suggestion in suggestions.as_array().unwrap() {
@@ -94,7 +98,9 @@ async fn suggested_rules(agent: &Server, token: &Granted) -> String {
 /// A token with one policy of its own.
 pub(crate) struct Granted {
     pub(crate) secret: String,
+    /// The token's accessor ID, which identifies it but does not authenticate.
     accessor: String,
+    /// The ID of the token's policy.
     policy: String,
 }
 
@@ -147,7 +153,7 @@ pub(crate) async fn grant(agent: &Server, permissions: &str) -> Granted {
     Granted::new(agent, &rules(permissions)).await
 }
 
-/// Sets one of the agent's own tokens.
+/// Sets one of the agent's own tokens. `kind` is its name, such as `agent`, `dns` or `default`.
 async fn set_agent_token(agent: &Server, kind: &str, secret: &str) {
     manage(agent, &format!("PUT /v1/agent/token/{kind}"), json!({"Token": secret})).await;
 }

@@ -13,6 +13,7 @@ async fn bootstrap_works_once_and_again_after_a_reset() {
     let first = text(&call(server, "", "PUT /v1/acl/bootstrap", "").await.json()["SecretID"]);
     let refusal = call(server, "", "PUT /v1/acl/bootstrap", "").await;
     assert_eq!(refusal.status, 403);
+    // The refusal names the reset index, which an operator must write to the reset file.
     let index: String = refusal.text().chars().filter(char::is_ascii_digit).collect();
 
     server.directory.write("data/acl-bootstrap-reset", &index);
@@ -27,6 +28,7 @@ async fn bootstrap_works_once_and_again_after_a_reset() {
 #[tokio::test]
 async fn invalid_object_gets_400_with_the_reason_and_changes_nothing() {
     let (cluster, client) = start(1, "").await;
+    // This is the ID of the built-in policy `global-management`.
     let management = "PUT /v1/acl/policy/00000000-0000-0000-0000-000000000001";
     let policy = |rules| json!({"Name": "p", "Rules": rules});
     let objects = async || {
@@ -36,6 +38,7 @@ async fn invalid_object_gets_400_with_the_reason_and_changes_nothing() {
     let before = objects().await;
 
     for (line, body, reason) in [
+        // The error gives the line of the syntax error.
         ("PUT /v1/acl/policy", policy("\nkey \"a\" { policy = "), "2:"),
         ("PUT /v1/acl/policy", policy(r#"keys "a" { policy = "read" }"#), "key"),
         ("PUT /v1/acl/policy", policy(r#"node "a" { policy = "list" }"#), "list"),
@@ -89,6 +92,7 @@ async fn roles_and_identities_grant_until_they_are_deleted_and_survive_a_restart
     cluster.servers[0].start();
     let server = &cluster.servers[0];
     wait_until_ready(server).await;
+    // The identity for `db` applies only in dc2.
     assert_eq!(allowed(server).await, [true, true, true, false]);
 
     manage(server, &format!("DELETE /v1/acl/policy/{}", keys.policy), Value::Null).await;
@@ -122,7 +126,9 @@ async fn weak_token_gains_no_secret_and_no_tree() {
     let miss = filter_by_secret(UNKNOWN).await;
     assert_eq!((hit.status, hit.body.len()), (miss.status, miss.body.len()));
 
+    // An accessor ID does not work as a secret.
     assert_eq!(status(&client, &weak.accessor, "GET /v1/kv/a").await, 403);
+    // The tree `app` contains `app/config`, which the token may only read.
     assert_eq!(status(&client, &weak.secret, "DELETE /v1/kv/app?recurse").await, 403);
     assert_eq!(status(&client, &weak.secret, "DELETE /v1/kv/other?recurse").await, 200);
 }
@@ -177,6 +183,7 @@ async fn transaction_reports_invalid_and_refused_operations_together() {
 
     let errors = reply["Errors"].as_array().unwrap();
     let positions: Value = errors.iter().map(|error| error["OpIndex"].clone()).collect();
+    // Only the operation at position 2 is both valid and allowed.
     assert_eq!(positions, json!([0, 1, 3]), "{reply}");
     assert_eq!(status(&client, ROOT, "GET /v1/kv/own").await, 404);
 }

@@ -8,8 +8,9 @@ use crate::support::network::Network;
 /// Three servers, of which one still has a token that the others have deleted.
 struct Deletion {
     cluster: TestCluster,
-    /// The position of that server.
+    /// The position in `cluster.servers` of the follower that still has the token.
     outdated: usize,
+    /// The secret of the deleted token.
     secret: String,
 }
 
@@ -23,6 +24,8 @@ impl Deletion {
             grant(leader, "key:write:a node:write:* event:write:* keyring:write agent:read:*")
                 .await;
         wait_until_ready(&cluster.servers[outdated]).await;
+        // The follower accepts the token: 404 means that the read is allowed and the key is
+        // missing.
         assert_eq!(status(&cluster.servers[outdated], &token.secret, "GET /v1/kv/a").await, 404);
 
         let servers: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
@@ -76,20 +79,21 @@ async fn deleted_token_does_not_come_back_at_a_client_agent() {
         assert_eq!(status(&client, secret, line).await, 403, "{line}");
     }
 
-    // A prepared query runs with its own token, so its result proves nothing about the caller's.
+    // A prepared query runs with its own token, so it succeeds for the deleted token too. The agent
+    // must not conclude from this that the deleted token is valid again.
     let query = json!({"Name": "servers", "Token": ROOT, "Service": {"Service": "consul"}});
     manage(&client, "POST /v1/query", query).await;
     let execute = "GET /v1/query/servers/execute";
     assert_eq!(status(&client, secret, execute).await, 200);
 
-    // Now the agent has only the outdated server.
+    // Leave the client agent with only the outdated server, which still has the token.
     for (position, server) in deletion.cluster.servers.iter_mut().enumerate() {
         if position != deletion.outdated {
             server.kill();
         }
     }
     wait_until(async || status(&client, ROOT, "GET /v1/kv/a?stale").await == 404).await;
-    // This endpoint accepts any token, which proves nothing about it.
+    // This endpoint accepts any token, so its success must not revive the deleted token either.
     assert_eq!(status(&client, secret, "GET /v1/status/peers").await, 200);
     for line in stale_requests {
         let status = status(&client, secret, line).await;

@@ -1,4 +1,5 @@
-//! What is recorded about callers: the dry run, the audit log and the history.
+//! What is recorded about callers: the dry run (the rules that `default_policy = "deny"` would
+//! require), the audit log and the history.
 
 use super::*;
 
@@ -6,7 +7,8 @@ use super::*;
 async fn suggested_rules_are_what_a_token_has_used() {
     let (_cluster, client) = start(1, r#"default_policy = "allow""#).await;
     let token = grant(&client, "key:read:known").await;
-    // The server decides the first two, and the client agent the third.
+    // The server authorizes the first two requests, and the client agent the third. The token's own
+    // rule covers the first request, so nothing is suggested for it.
     for (line, body) in
         [("GET /v1/kv/known", ""), ("PUT /v1/kv/app/a", "x"), ("GET /v1/agent/self", "")]
     {
@@ -58,7 +60,8 @@ async fn audit_log_and_history_name_the_author() {
     wait_until_ready(&client).await;
     let token = grant(&client, "node:write:vm service:write:db").await;
 
-    // The secret is given by mistake, where the accessor ID belongs.
+    // Give the secret where the accessor ID belongs, as a user might by mistake. The audit log must
+    // not record it.
     for agent in [&cluster.servers[0], &client] {
         manage(agent, &format!("DELETE /v1/acl/token/{}", token.secret), Value::Null).await;
     }
@@ -68,6 +71,7 @@ async fn audit_log_and_history_name_the_author() {
     assert_eq!(status(&client, &token.secret, "GET /v1/catalog/nodes").await, 200);
     assert_eq!(status(&client, &token.secret, "PUT /v1/kv/a").await, 403);
 
+    // The two writes have entries, and the read has none.
     let requests = wait_for_audit_entries(&client, &token, 2).await;
     assert_eq!(requests[0]["subject"], "/v1/catalog/register");
     assert_eq!(requests[0]["status"], 200);

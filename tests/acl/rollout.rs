@@ -7,7 +7,7 @@ use crate::support::cluster::SLOW_ELECTIONS;
 use crate::support::load::Load;
 
 /// No lookup and no write may fail. A client may retry a write at another agent only while its own
-/// is restarting.
+/// agent is restarting.
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_run_leads_to_default_deny_under_load() {
     let directory = Directory::new();
@@ -17,6 +17,7 @@ async fn dry_run_leads_to_default_deny_under_load() {
     let mut cluster = TestCluster::start_with(3, &[&flag, SLOW_ELECTIONS]).await;
     let client = cluster.client_with("c1", 9, &[&flag]);
     wait_until_ready(&client).await;
+    // As a member of `servers`, the client agent gets load and is restarted too.
     cluster.servers.push(client);
     let load = Load::start_for_restarts(&cluster).await;
 
@@ -26,7 +27,8 @@ async fn dry_run_leads_to_default_deny_under_load() {
     let bootstrap = json!({"BootstrapSecret": ROOT}).to_string();
     assert_eq!(call(first, "", "PUT /v1/acl/bootstrap", &bootstrap).await.status, 200);
 
-    // The load sends no token, so the agents' default token stands for that of an application.
+    // The load sends no token, so its requests use the agents' default token. That token plays the
+    // part of an application's token.
     let application = grant(first, "").await;
     for agent in &cluster.servers {
         for (kind, body) in [
@@ -40,11 +42,13 @@ async fn dry_run_leads_to_default_deny_under_load() {
     }
 
     let suggested = async || suggested_rules(first, &application).await;
-    // The review: the load keeps inventing names, which only a prefix can cover.
+    // Review the suggestions, as an operator would. The load keeps inventing names, so write prefix
+    // rules for those by hand. Then add the suggested rules until none is missing.
     wait_until(async || suggested().await.contains("service \"at-c1-")).await;
     let mut reviewed = rules("service:write:at-* node:write:node-at-* operator:read");
     wait_until(async || {
         application.set_rules(first, &reviewed).await;
+        // These are the three servers and the client agent.
         load.wait_for_progress(&[0, 1, 2, 3]).await;
         let missing = suggested().await;
         reviewed += &missing;
@@ -76,6 +80,7 @@ async fn dry_run_reports_what_an_agent_in_sync_would_need_after_a_restart() {
     };
     wait_until(is_reported).await;
 
+    // Clear the findings. The agent has nothing left to sync, but must report them again.
     manage(&client, "DELETE /v1/acl/dry-run", Value::Null).await;
 
     wait_until(is_reported).await;
@@ -84,12 +89,14 @@ async fn dry_run_reports_what_an_agent_in_sync_would_need_after_a_restart() {
 #[tokio::test]
 async fn dry_run_reports_more_services_than_fit_into_one_report() {
     let acl = acl_flag(r#"default_policy = "allow""#);
+    // One report holds at most 256 rules for a token.
     let services: Vec<_> =
         (0..300).map(|number| format!(r#"-hcl=service {{ name = "s{number}" }}"#)).collect();
     let mut flags: Vec<_> = services.iter().map(String::as_str).collect();
     flags.push(&acl);
     let cluster = TestCluster::start_with(1, &flags).await;
     let server = &cluster.servers[0];
+    // `s99` is the last of the names in sorted order.
     cluster.wait_for_addresses("s99", &[server.ip]).await;
 
     manage(server, "DELETE /v1/acl/dry-run", Value::Null).await;

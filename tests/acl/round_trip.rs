@@ -4,8 +4,9 @@
 use super::logins::Issuer;
 use super::*;
 
-/// The fields that the server sets. A request may have them.
+/// The fields that the server sets. A request may contain them without being refused.
 const SERVER_FIELDS: [&str; 4] = ["CreateIndex", "ModifyIndex", "Hash", "CreateTime"];
+/// The ID of the built-in policy `global-management`.
 const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 
 /// One type of object.
@@ -14,11 +15,11 @@ struct Case {
     path: &'static str,
     /// The field that identifies the object.
     id: &'static str,
-    /// The fields of the Go type.
+    /// The names of all fields of the Go type, separated by spaces.
     go_fields: &'static str,
     /// A value for each field that is stored.
     stored: Value,
-    /// A value for each field that is refused, at least beside the stored ones.
+    /// A value for each field that makes the server refuse a request when it is added to `stored`.
     refused: Value,
 }
 
@@ -104,6 +105,7 @@ async fn every_field_reads_back_or_is_refused() {
     let (mut cluster, client) = start(1, "").await;
     let mut created = Vec::new();
     for case in cases() {
+        // The case must account for every field of the Go type.
         for field in case.go_fields.split_whitespace() {
             let has_value = case.stored.get(field).or(case.refused.get(field)).is_some();
             assert!(has_value || field == case.id || SERVER_FIELDS.contains(&field), "{field}");

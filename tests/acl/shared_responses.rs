@@ -10,7 +10,10 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
+/// The number of random writes.
 const WRITES: usize = 50;
+/// The paths below `/v1/` that are read after each write. Each has a `?`, so that a parameter can
+/// be appended.
 const READS: [&str; 16] = [
     "catalog/nodes?",
     "catalog/nodes?node-meta=zone:a",
@@ -29,6 +32,7 @@ const READS: [&str; 16] = [
     "kv/a?recurse",
     "kv/?keys&separator=/",
 ];
+/// The sets of permissions that a token can have.
 const RULES: [&str; 5] = [
     "node:read:* service:read:* key:read:*",
     "node:read:n1 service:read:* key:read:a/1",
@@ -69,7 +73,7 @@ fn random_write(rng: &mut StdRng) -> WriteRequest {
     let kinds =
         ["node", "service", "service", "check", "check", "deregister", "key", "delete", "lock"];
     match pick(&kinds) {
-        // With the ID of another node, this renames that one.
+        // If another node has this ID, the registration renames that node.
         "node" => register(json!({
             "ID": pick(&["", "00000000-0000-4000-8000-0000000000aa"]),
             "Address": pick(&["10.0.0.1", "10.0.0.2"]),
@@ -90,6 +94,7 @@ fn random_write(rng: &mut StdRng) -> WriteRequest {
         }})),
         "deregister" => {
             let field = pick(&["ServiceID", "CheckID"]);
+            // An empty value deregisters the whole node.
             let value = pick(&["", id, "c1"]);
             WriteRequest {
                 line: "PUT /v1/catalog/deregister".to_owned(),
@@ -104,7 +109,8 @@ fn random_write(rng: &mut StdRng) -> WriteRequest {
             line: format!("DELETE /v1/kv/{}", pick(&[key, "a?recurse"])),
             body: Value::Null,
         },
-        // The deregistration of the node later ends the session, and releases or deletes its keys.
+        // For "lock", create a session, with which the caller then locks a key. A later
+        // deregistration of the node ends the session, and releases or deletes that key.
         _ => WriteRequest {
             line: "PUT /v1/session/create".to_owned(),
             body: json!({"Node": node, "Checks": [], "Behavior": pick(&["release", "delete"])}),
@@ -124,7 +130,9 @@ async fn read(agent: &Server, secret: &str, path: &str, encoding: &str) -> Strin
         body.clear();
         flate2::read::GzDecoder::new(&*reply.body).read_to_string(&mut body).unwrap();
     }
-    // A client agent adds this to errors, and orders the keys of an object differently.
+    // Remove two differences of a client agent: it adds this prefix to errors, and it orders the
+    // keys of an object differently. The length is kept, because parsing also discards the
+    // indentation of `?pretty`.
     body = body.replace("rpc error making call: ", "");
     if let Ok(value) = serde_json::from_str::<Value>(&body) {
         body = format!("{} {value}", body.len());
@@ -193,6 +201,7 @@ async fn cached_response_equals_a_fresh_encoding() {
         }
     }
 
+    // Make sure that the caches were used at all.
     for (agent, transport) in [(server, "http"), (server, "rpc"), (&client, "http")] {
         assert!(hits(agent, transport).await > 100, "{} {transport}", agent.name);
     }

@@ -1,4 +1,5 @@
-//! What a line at `DEBUG` tells about the request, call or loop that it belongs to.
+//! What a log line at `DEBUG` tells about the request, call or loop that it belongs to. These
+//! fields come from the enclosing tracing span.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;
@@ -42,6 +43,7 @@ async fn line_of_a_request_has_its_method_path_peer_and_accessor_but_no_secret()
         assert_eq!(status(server, "", &read).await, 200);
     }
     assert_eq!(status(server, &token.secret, "DELETE /v1/kv/a").await, 403);
+    // This unimplemented endpoint takes a secret in its path, which the log must not show.
     assert_eq!(status(server, "", &format!("GET /v1/acl/info/{}", token.secret)).await, 501);
 
     wait_for_line(server, &["status=501 method=GET path=/v1/acl/info/{id} "]).await;
@@ -106,14 +108,15 @@ async fn monitor_at_debug_sees_spans_while_the_log_at_info_has_none() {
     let is_streamed = |parts: &[&str]| count_lines(&streamed.borrow(), parts) > 0;
 
     let register = async {
-        // A request has a span once the monitor has attached.
+        // Requests get spans only once the monitor has attached, so repeat one until it shows.
         wait_until(async || {
             manage(&client, "GET /v1/agent/self", Value::Null).await;
             is_streamed(&[" method=GET path=/v1/agent/self peer=127.", " accessor="])
         })
         .await;
+        // The underscore makes the name an invalid host name, which causes the warning below.
         manage(&client, "PUT /v1/agent/service/register", json!({"Name": "no_host"})).await;
-        // This loop was running before the monitor attached.
+        // The sync loop has its span too, although it started before the monitor attached.
         wait_until(async || is_streamed(&["[DEBUG]", " task=sync call=Catalog.Register "])).await;
     };
     tokio::select! {
@@ -121,7 +124,8 @@ async fn monitor_at_debug_sees_spans_while_the_log_at_info_has_none() {
         () = register => {}
     }
 
-    // The registration has logged this line while the spans were enabled.
+    // The registration has logged this warning while the spans were enabled. Even so, the log at
+    // `INFO` must show no span fields.
     wait_for_line(&client, &["[WARN]", "the service name is not a valid host name"]).await;
     for agent in [&cluster.servers[0], &client] {
         let log = agent.log();

@@ -27,6 +27,7 @@ async fn changes_reach_the_catalog_with_their_callers_token_after_that_of_the_se
     let node = grant(&client, "node:write:c1 service:read:*").await;
     set_agent_token(&client, "agent", &node.secret).await;
 
+    // `expected` is the number of passing instances after the change.
     for (change, expected) in [
         ("service/maintenance/web?enable=true", 0),
         ("service/maintenance/web?enable=false", 1),
@@ -69,7 +70,8 @@ async fn change_that_the_servers_refuse_is_reported_as_failed() {
         "service/drain/web?enable=true",
         "maintenance?enable=true",
     ] {
-        // The agent waits only briefly for the servers, so on a busy machine a later call may be the first to fail.
+        // The agent waits only briefly for the servers' verdict. On a busy machine the first
+        // request may therefore succeed, so repeat it until it reports the refusal.
         let line = format!("PUT /v1/agent/{change}");
         wait_until(async || {
             let reply = call(&client, "", &line, "").await;
@@ -100,6 +102,7 @@ async fn restore_onto_new_servers_keeps_the_services_whose_tokens_they_have_refu
     };
     snapshot("save").await;
 
+    // The server starts again without its state, so it refuses the token of `web`.
     server.kill();
     std::fs::remove_dir_all(server.directory.0.join("data/raft")).unwrap();
     server.start();
@@ -111,7 +114,8 @@ async fn restore_onto_new_servers_keeps_the_services_whose_tokens_they_have_refu
 
     let instances = async || manage(server, "GET /v1/health/service/web", Value::Null).await;
     assert_eq!(instances().await.as_array().unwrap().len(), 1);
-    // The next regular full sync is a minute away.
+    // The restore itself must make the agent sync. The timeout rules out the next regular full
+    // sync, which is a minute away.
     let synced = wait_until(async || instances().await.to_string().contains("warning"));
     tokio::time::timeout(Duration::from_secs(30), synced).await.unwrap();
     assert_eq!(status(&client, &token.secret, "PUT /v1/agent/check/pass/service:web").await, 200);
@@ -128,6 +132,8 @@ async fn member_without_a_token_does_not_get_an_external_node() {
 
     let mut member = cluster.client_with("db", 9, &["-hcl=acl { enabled = true }"]);
 
+    // Wait until the leader has dealt with the member: it either refuses the name, or wrongly adds
+    // the member's check to the external node.
     let node_checks = async || manage(server, "GET /v1/health/node/db", Value::Null).await;
     wait_until(async || {
         server.log().contains("of another node") || node_checks().await != json!([])
@@ -142,6 +148,7 @@ async fn rebuilt_agent_gets_its_node_with_its_token() {
     let (cluster, mut client) = start(1, "").await;
     register_web(&client).await;
     client.kill();
+    // Without its data directory, the agent generates a new node ID.
     std::fs::remove_dir_all(client.directory.0.join("data")).unwrap();
 
     client.start();

@@ -1,5 +1,5 @@
-//! Runs the table in `permissions.txt` on a server and on a client agent, which uses the agent RPC,
-//! and a second table on DNS.
+//! Runs the table in `permissions.txt` on a server, and on a client agent, which forwards requests
+//! over the agent RPC. A second table, in this file, covers DNS.
 
 use std::collections::HashMap;
 
@@ -19,13 +19,15 @@ fn rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
     lines.map(|line| line.split('|').map(str::trim).collect())
 }
 
-/// Returns [`EVERYTHING`], with the access to the resource of `permission` one level below it.
+/// Returns [`EVERYTHING`], except for `permission`, whose access is lowered by one level: `write`
+/// becomes `read`, and `read` becomes `deny`.
 fn everything_but(permission: &str) -> String {
     let lower = if permission.contains(":write") {
         permission.replace(":write", ":read")
     } else {
         permission.replace(":read", ":deny")
     };
+    // Remove the rule of `EVERYTHING` that is for the same name, if there is one.
     let write = permission.replace(":read", ":write");
     let mut permissions: Vec<_> =
         EVERYTHING.split_whitespace().filter(|other| *other != write).collect();
@@ -52,6 +54,7 @@ impl Row {
         self.without.strip_prefix("hides ")
     }
 
+    /// Returns whether `reply` has the status that the row expects of an authorized request.
     fn is_accepted(&self, reply: &Reply) -> bool {
         if self.status == "any" {
             return !reply.text().contains("lacks permission");
@@ -160,6 +163,7 @@ impl Fixture<'_> {
         ] {
             let id = self.values.get(placeholder).map_or(UNKNOWN, String::as_str);
             let found = call(agent, ROOT, &format!("GET /v1/{get}/{id}"), "").await;
+            // An object without a name is recognized by its ID.
             let marker = body["Name"].as_str().unwrap_or(id);
             if found.status != 200 || !found.text().contains(&format!("\"{marker}\"")) {
                 let created = manage(agent, create, body).await;
@@ -265,7 +269,7 @@ async fn client_agent_enforces_the_table() {
     run_table(&client).await;
 }
 
-/// Another test keeps `openapi.json` in line with the routes.
+/// The endpoints are taken from `openapi.json`, which another test keeps in line with the routes.
 #[test]
 fn every_endpoint_has_a_row() {
     let api: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
@@ -282,12 +286,14 @@ fn every_endpoint_has_a_row() {
 
 #[tokio::test]
 async fn dns_reveals_what_its_token_may_read() {
+    // Extended DNS error 18 is "Prohibited".
     const HIDDEN: &str = "NXDOMAIN EDE18";
     const FOUND: &str = "NOERROR 10.0.0.1";
     let (cluster, client) = start(1, "").await;
     let vm =
         json!({"Node": "vm", "Address": "10.0.0.1", "Service": {"Service": "db", "Tags": ["t"]}});
     manage(&client, "PUT /v1/catalog/register", vm).await;
+    // The query `stored` has a token of its own, so it works whatever the DNS token may read.
     for (name, token) in [("plain", ""), ("stored", ROOT)] {
         let query = json!({"Name": name, "Token": token, "Service": {"Service": "db"}});
         manage(&client, "POST /v1/query", query).await;
@@ -298,7 +304,8 @@ async fn dns_reveals_what_its_token_may_read() {
         set_agent_token(agent, "dns", &token.secret).await;
     }
 
-    // Consecutive rows differ, so that no row can pass on the state of the one before.
+    // `service` and `node` are the expected answers for `db` and for `vm`. Consecutive rows differ,
+    // so that no row can pass on the state of the row before.
     for (permissions, service, node) in [
         ("service:read:db node:read:vm", FOUND, FOUND),
         ("service:read:*", HIDDEN, HIDDEN),
@@ -343,7 +350,8 @@ async fn dns_reveals_what_its_token_may_read() {
     }
 }
 
-/// Waits until the catalog's names fail. Those under `addr` reveal nothing, and must still resolve.
+/// Waits until names from the catalog fail with SERVFAIL. Names under `addr` only encode an address
+/// and reveal nothing, so they must still resolve.
 async fn wait_for_answers_without_token(agent: &Server) {
     let summary = async |question| query_summary(agent, question).await;
     wait_until(async || summary("db.service.consul A").await.starts_with("SERVFAIL")).await;

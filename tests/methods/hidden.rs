@@ -1,5 +1,6 @@
-//! After two histories that differ only in the names and contents of hidden objects, every method gives
-//! a caller the same response, including its Raft index.
+//! Two servers apply histories (sequences of writes) that differ only in the names and contents of
+//! hidden objects. Every method must then give a caller the same response at both servers,
+//! including its Raft index.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -28,6 +29,7 @@ async fn call(fixture: &Fixture, method: &str, token: &str, mut request: Value) 
     fixture.call(method, &body).await
 }
 
+/// Calls `method` with the management token, `root`. The call must succeed.
 async fn write(fixture: &Fixture, method: &str, request: Value) {
     call(fixture, method, "root", request).await.unwrap();
 }
@@ -52,6 +54,7 @@ async fn locate(fixture: &Fixture, node: &str, seconds: f64) {
     let vector = [seconds, 0., 0., 0., 0., 0., 0., 0.];
     let location = NodeCoordinate {
         node: node.parse().unwrap(),
+        // The numbers are the error, the adjustment and the height.
         coordinate: Coordinate::new(&vector, 0.1, 0.0, 0.0).unwrap(),
     };
     fixture.write(Operation::Coordinate(vec![location])).await;
@@ -64,12 +67,15 @@ async fn put_key_and_query(fixture: &Fixture, name: &str, service: &str) {
     write(fixture, "PreparedQuery.Apply", query).await;
 }
 
-/// Starts a server with the tokens `allowed` and `denied`, which may read the same objects by different
-/// rules, and with those objects.
+/// Starts a server with the visible objects, whose names start with `open`, and two tokens that may
+/// read them. The token `allowed` may read only names that start with `open`. The token `denied`
+/// may read all names except those that start with `closed`.
 async fn visible_history() -> Fixture {
     let fixture = start_server().await.with_acls();
+    // Make this server add a timestamp to every command.
     fixture.raft().set_timestamp_rule(|_| true);
-    // A refusal waits for the built-in objects, so that all later writes have the same indexes.
+    // The server refuses an unknown token only once it has stored its built-in ACL objects. Wait
+    // for that, so that all later writes get the same Raft indexes at both servers.
     let refused = call(&fixture, "KVS.Get", "unknown", json!({"Key": "a"})).await;
     refused.unwrap_err();
 
@@ -102,7 +108,8 @@ async fn add_hidden(fixture: &Fixture, names: &[&str], rng: &mut StdRng) {
     for &name in names {
         for (node, service) in [(name, name), (name, "open-web"), ("open-0", name)] {
             let mut instance = json!({"ID": format!("{name}-{service}"), "Service": service});
-            // The tags of a service are readable with it, on whichever node.
+            // Only hidden services get random tags. Whoever may read a service may also read its
+            // tags, even those of an instance on a hidden node.
             if service == name {
                 instance["Tags"] = json!(HIDDEN[..rng.random_range(0..=HIDDEN.len())]);
             }
@@ -120,6 +127,7 @@ async fn add_hidden(fixture: &Fixture, names: &[&str], rng: &mut StdRng) {
 /// Returns requests for `method` that guess at the hidden name `guess` in every position.
 fn requests(method: &str, guess: &str) -> Vec<Value> {
     let upper_case = guess.to_uppercase();
+    // Each pair is a node name, and the name of a service, key or query.
     let subjects = [
         (guess, guess),
         (&*upper_case, &*upper_case),
@@ -135,7 +143,9 @@ fn requests(method: &str, guess: &str) -> Vec<Value> {
             "Node": node, "Address": address(node), "ServiceName": name, "ServiceID": id, "Key": name,
             "Prefix": name, "QueryIDOrName": name, "State": "critical", "Source": {"Node": guess},
         });
+        // Each variant holds fields that are added to `request`, or that replace its fields.
         let variants = match method {
+            // Filter type 2 selects only passing instances.
             "Health.ServiceNodes" => json!([{}, {"HealthFilterType": 2}]),
             "Catalog.NodeServiceList" => json!([{}, {"Filter": format!("Service == `{name}`")}]),
             "Catalog.Register" => json!([
@@ -179,12 +189,14 @@ async fn observe(fixture: &Fixture, method: &str, token: &str, request: Value) -
         Err(error) => return Tree::Other(error.to_string().replace(accessor, "").into()),
     };
 
-    // A transaction has its refusals in its result.
+    // A transaction has its refusals in its result. They name the token's accessor ID, which
+    // differs between the servers, so overwrite it.
     let mut windows = bytes.windows(accessor.len());
     if let Some(start) = windows.position(|window| window == accessor.as_bytes()) {
         bytes[start..start + accessor.len()].fill(b'0');
     }
 
+    // The closure returns whether to keep a field.
     Tree::parse(&bytes).filtered(&|key, _| match key {
         "Time" | "Since" => false,
         "ID" => !method.starts_with("PreparedQuery."),
@@ -239,6 +251,7 @@ async fn hidden_values_do_not_count_towards_the_size_of_a_transaction() {
     let get = json!({"KV": {"Verb": "get", "DirEnt": {"Key": "closed"}}});
     let request = json!({"Ops": vec![get; 128]});
 
+    // For `root`, the 128 copies of the value exceed the size limit on a transaction's results.
     assert!(call(&fixture, "Txn.Read", "root", request.clone()).await.is_err());
     assert!(call(&fixture, "Txn.Read", "allowed", request).await.is_ok());
 }

@@ -14,7 +14,8 @@ async fn start_server() -> Fixture {
 }
 
 /// Returns the names of the methods that a server has even without ACLs. The `Callers` methods are
-/// left out: they use no replicated state, and their requests do not fit the common one of these tests.
+/// left out: they use no replicated state, and they do not accept the request that these tests send
+/// to every method.
 fn methods() -> Vec<&'static str> {
     let entries = fixture::METHODS.iter().chain(herald_reports::METHODS);
     entries.map(|(name, _)| *name).filter(|name| !name.starts_with("Callers.")).collect()

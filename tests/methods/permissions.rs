@@ -71,7 +71,8 @@ async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) ->
 }
 
 /// Starts a server that has the entries which `call` refers to. The tokens `safe`, `vault` and
-/// `other` may do everything, except with that name. The token `none` has no permission.
+/// `other` may do everything, except with the name that is also their secret. The token `both` may
+/// only read the node `safe` and the service `vault`. The token `none` has no permission.
 async fn fixture_with_acl() -> Fixture {
     let fixture = start_server().await;
     // Make this server add a timestamp to every command.
@@ -93,7 +94,7 @@ async fn fixture_with_acl() -> Fixture {
         });
         fixture.grant(name, &rules.join("\n")).await;
     }
-    // A refusal waits until the server has stored its built-in objects.
+    // Wait until the server has stored its built-in ACL objects, which it does before it refuses.
     call(&fixture, "KVS.Get", "none", Value::Null).await.unwrap_err();
     fixture
 }
@@ -144,7 +145,7 @@ async fn token_without_permissions_adds_nothing_to_the_log() {
         ("Catalog.Register", json!({"SkipNodeUpdate": true, "Service": null, "Check": null})),
     ] {
         let result = call(&fixture, method, "none", overrides).await;
-        // Success would confirm the name of the node.
+        // Only the registration must fail, because its success would confirm that the node exists.
         assert_eq!(result.is_ok(), method != "Catalog.Register", "{method}");
         assert_eq!(reader.applied(), applied, "{method}");
     }
@@ -179,8 +180,10 @@ async fn no_read_reveals_a_forbidden_name() {
 #[tokio::test]
 async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
     let fixture = fixture_with_acl().await;
+    // Enable the newest kinds of command, as in a cluster whose servers are all up to date.
     let format = Format { kind: LATEST_KIND, release: "test".into() };
-    let command = Command::new(1, [cluster::Operation::SetFormat(format)]);
+    let request_id = 1;
+    let command = Command::new(request_id, [cluster::Operation::SetFormat(format)]);
     let context = RequestContext::default();
     let proposal = fixture.raft().propose(&context, command);
     proposal.await.unwrap();
@@ -189,9 +192,13 @@ async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
     let is_restarting = || fixture.reader().state().cluster.is_restarting("safe");
     let assert_strangers_fail = async |method, until: u64| {
         for (token, mut fields, error) in [
+            // The token may not write the node.
             ("safe", json!({}), "Permission denied"),
+            // The token may write another spelling of the node's name.
             ("capital", json!({"Node": "SAFE"}), "Invalid restart"),
+            // The token may write the node `mine`, but the request has the ID of `safe`.
             ("safe", json!({"Node": "mine"}), "Invalid restart"),
+            // The token may write the node, but the ID is wrong.
             ("other", json!({"ID": "00000000-0000-4000-8000-000000000002"}), "Invalid restart"),
         ] {
             fields["Until"] = until.into();
@@ -204,6 +211,7 @@ async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
     assert!(!is_restarting());
     let reply = call(&fixture, "Restart.Register", "other", Value::Null).await;
     let until: u64 = wire::decode(&reply.unwrap()).unwrap();
+    // `until` is the end of the restart's grace period, in milliseconds. It lasts at most 30 s.
     assert!(until <= herald_runtime::clock::timestamp().0 + 30_000);
 
     assert_strangers_fail("Restart.Deregister", until).await;
@@ -221,7 +229,8 @@ async fn registration_that_waits_for_its_node_name_cannot_take_another_node() {
         "Check": {"CheckID": "serfHealth", "Status": "passing"},
     });
     call(&fixture, "Catalog.Register", "other", mine).await.unwrap();
-    // The request has the ID of `safe`, so it waits until the live agent of `mine` has gone.
+    // This request has the name `mine` but the ID of `safe`, so it waits until the live agent of
+    // `mine` has gone. It would then rename the node `safe`, which its token may not write.
     let with_foreign_id = json!({
         "Node": "mine", "SkipNodeUpdate": true, "Service": {"Service": "web"}, "Check": null,
     });
@@ -242,8 +251,9 @@ async fn registration_that_waits_for_its_node_name_cannot_take_another_node() {
 async fn no_write_changes_a_forbidden_entry() {
     let fixture = fixture_with_acl().await;
     let applied = fixture.reader().applied();
-    // Each token is the one name that its holder may not write. Either of the two names suffices
-    // for removing an instance.
+    // The tokens `safe` and `vault` may write everything but that name. Write access to either the
+    // node or the service suffices for removing an instance, so those cases use `both`, which may
+    // write neither.
     for (method, token, overrides) in [
         ("Catalog.Register", "safe", json!({"Address": "10.0.0.2"})),
         ("Catalog.Register", "vault", Value::Null),

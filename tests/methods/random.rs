@@ -62,6 +62,8 @@ proptest! {
 async fn huge_list_of_tiny_entries_is_rejected_before_allocating() {
     // Build the msgpack for `{"Checks": [nil, nil, …]}`.
     let count: u32 = 1_000_000;
+    // 0x81 is a map with one entry, 0xa6 a string of 6 bytes, 0xdd an array with a 32-bit length,
+    // and 0xc0 is nil.
     let mut body = vec![0x81, 0xa6];
     body.extend_from_slice(b"Checks");
     body.push(0xdd);
