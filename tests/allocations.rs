@@ -71,6 +71,7 @@ impl Handler for Echo {
 
 /// Builds a query for `name` and the numeric `record_type`, with ID 7 and the RD bit set.
 fn query(name: &str, record_type: u8) -> Vec<u8> {
+    // The header has two bytes each for the ID, the flags and the four section counts.
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(u8::try_from(label.len()).unwrap());
@@ -82,7 +83,7 @@ fn query(name: &str, record_type: u8) -> Vec<u8> {
 }
 
 /// Builds what a DNS responder reads: default settings, and a catalog in which `web` has ten
-/// instances, each on its own node.
+/// instances, each on its own node. Five nodes are in zone `a`, and five in zone `b`.
 fn sources() -> Sources {
     let (mut writer, catalog) = open_server();
     for number in 1..=10 {
@@ -113,7 +114,8 @@ fn sources() -> Sources {
             checks: Vec::new(),
         };
         let operations = vec![Operation::Register(Box::new(registration))];
-        let command = Command::new(0, operations);
+        let request_id = 0;
+        let command = Command::new(request_id, operations);
         writer.apply(vec![(writer.applied().next(), command)]).unwrap();
     }
     let options = Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap());
@@ -182,7 +184,8 @@ fn count_allocations<H: Handler>(
     let client = UdpSocket::bind("127.0.0.1:0").unwrap();
     client.connect(target).unwrap();
     client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    // A wildcard has another worker for IPv6, which allocates while it starts.
+    // A wildcard listener has another worker for IPv6, which allocates while it starts. Warm that
+    // worker up too, so that its start is over before counting begins.
     if handle.addresses().iter().any(std::net::SocketAddr::is_ipv6)
         && let Ok(ipv6_client) = UdpSocket::bind("[::1]:0")
     {
@@ -219,7 +222,7 @@ fn zone_aware_answer_does_not_allocate() {
     let mut options = Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap());
     options.routing.mode = LocalityMode::Zone;
     options.routing.own = Locality::new("eu", "a").map(Arc::new);
-    // Only the five instances of a zone then make an answer of five.
+    // Allow all ten instances in an answer, so that an answer of five shows that the zone was used.
     options.udp_answer_limit = 10;
     sources.settings.store(Arc::new(Settings::new(options).unwrap()));
     let responder = move || Responder::new(sources.clone());
@@ -230,15 +233,19 @@ fn zone_aware_answer_does_not_allocate() {
     assert_eq!(allocations, 0, "zone-aware");
 }
 
-/// Covers what a worker does for the callers and for an outlet, until its buffer is full and beyond.
+/// Covers the tap, through which a DNS worker records its answers for the statistics on callers and
+/// for a live stream of queries. Nothing reads the records, so the case of a full buffer is covered
+/// too.
 fn tap_does_not_allocate() {
     let tap = Tap::default();
     let producer = tap.producer();
+    // The stream selects names that start with `w`, from any client and with any status.
     let _tail = tap.tail(herald_dns_tap::Filter::parse("w*", "", "").unwrap());
     tap.count_callers();
     let mut answer = query("web.service.consul", TYPE_A);
     answer[2] = QR_BIT | AA_BIT;
     let record = |number: usize| {
+        // Each answer goes to another client address.
         let client = (std::net::Ipv4Addr::from_bits(number.try_into().unwrap()), 53).into();
         let sent = Sent { message: &answer, client: &client, arrived: Duration::ZERO };
         producer.batch().unwrap().record(sent, Duration::ZERO);
@@ -252,16 +259,18 @@ fn tap_does_not_allocate() {
     assert_eq!(change.allocations + change.reallocations, 0, "tap");
 }
 
-/// Covers answers to public addresses, below and above the limit. The queries of the other cases
-/// come from loopback, which is exempt.
+/// Covers answers to public addresses, below and above the rate limit. The queries of the other
+/// cases come from loopback, which is exempt.
 fn rate_limit_does_not_allocate() {
     let limiter = ResponseLimiter::new(sources().settings);
     let mut answer = query("web.service.consul", TYPE_A);
+    // Counts the answers to one client that the limit truncates. `third_byte` selects its network.
     let mut count_limited = |third_byte| {
         let client = [198, 51, third_byte, 7].into();
         let outcomes = (0..COUNTED).filter_map(|_| limiter.limit(client, &mut answer));
         outcomes.count()
     };
+    // Warm up with another network, so that the measured network starts below the limit.
     count_limited(100);
 
     let region = Region::new(ALLOCATOR);

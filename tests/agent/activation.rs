@@ -19,7 +19,8 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/socket_pa
 /// A dedicated address, so that no other program holds a port on it.
 const HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 88);
 
-/// A DNS query for `web.service.consul A`, in wire format.
+/// A DNS query for `web.service.consul A`, in wire format: a 12-byte header (ID 0x1234, RD set, one
+/// question), then the name, the type and the class.
 const QUERY: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x03web\x07service\x06consul\0\0\x01\0\x01";
 
 /// The running `socket_parent.py`, which holds the DNS and HTTP sockets and starts agents on
@@ -66,6 +67,7 @@ impl Parent {
             "-serf-wan-port=0",
             "-server-port=0",
         ]);
+        // The parent starts an agent for each line of arguments, and prints its process ID.
         let line = format!("{arguments}\n");
         self.input.write_all(line.as_bytes()).await.unwrap();
         self.line().await.parse().unwrap()

@@ -23,6 +23,7 @@ impl Pair {
         let path = format!("/v1/agent/join/{}", pair.server.lan());
         let joined = put(pair.client.http_address(), &path, "").await;
         assert_eq!(joined.status, 200, "{}", joined.text());
+        // Wait until the client agent reaches the server, and then until it is in the catalog.
         eventually(async || pair.get_from_client("catalog/node/c1").await.status == 200).await;
         eventually(async || {
             let checks = pair.get_from_server("health/node/c1").await;

@@ -372,6 +372,8 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
         let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
         // The first byte selects the protocol. 0 selects RPC calls.
         stream.write_all(&[0]).await.unwrap();
+        // The server sends nothing, so the read ends before the timeout only if the server closes
+        // the connection.
         let read = tokio::time::timeout(Duration::from_secs(1), stream.read_u8());
         read.await.is_ok()
     };

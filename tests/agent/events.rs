@@ -45,6 +45,7 @@ fn id(number: u8) -> String {
 impl Node {
     /// Passes `event` to the node as if it had arrived by gossip.
     fn deliver(&self, event: UserEvent) {
+        // `send` returns the number of receivers, and the node is the only one.
         assert_eq!(self.event_sender.send(event).unwrap(), 1);
     }
 
@@ -152,6 +153,7 @@ async fn event_list_blocks_while_index_matches_the_newest_event() {
     // A query returns immediately if its index differs from the current one. With the current
     // index, it returns after the timeout.
     let other = node.get("/v1/event/list?index=4000").await;
+    // Each pair is the number of events and the index.
     assert_eq!((other.json().as_array().unwrap().len(), other.index()), (3, 3));
     let same = node.get("/v1/event/list?name=one&index=3&wait=10ms").await;
     assert_eq!((same.json().as_array().unwrap().len(), same.index()), (2, 3));

@@ -66,6 +66,7 @@ async fn services_and_check_results_survive_a_restart() {
     let checks = get(http, "/v1/agent/checks").await.json();
     assert_eq!(checks["alive"]["Status"], "passing");
     assert_eq!(checks["alive"]["Output"], "well");
+    // The check `late` has had no update, so it keeps its initial status.
     assert_eq!(checks["late"]["Status"], "critical");
     assert_eq!(checks["_node_maintenance"]["Notes"], "disks");
     kill(agent).await;
@@ -146,6 +147,7 @@ async fn acknowledged_registrations_survive_a_kill() {
     let lost: Vec<_> = acknowledged.iter().filter(|id| !restored.contains(id)).collect();
     assert!(lost.is_empty(), "lost {lost:?} of {}", acknowledged.len());
     let checks = get(http, "/v1/agent/checks").await.json();
+    // Each service has been restored together with its one check.
     assert_eq!(checks.as_object().unwrap().len(), restored.len());
     kill(agent).await;
 }
@@ -168,8 +170,8 @@ async fn put_until_killed(http: SocketAddr, path: &str, body: &str) -> Option<u1
 #[tokio::test]
 async fn registration_fails_without_effect_when_the_disk_is_full() {
     let directory = Directory::new();
-    // Limit files to 64 KiB, and ignore SIGXFSZ so that a larger write fails instead of killing the
-    // agent.
+    // Limit files to 64 KiB (128 blocks of 512 bytes), and ignore SIGXFSZ so that a larger write
+    // fails instead of killing the agent.
     let script =
         format!("#!/bin/sh\ntrap '' XFSZ\nulimit -f 128\nexec {} \"$@\"\n", program().display());
     let limited = directory.write("limited", &script);
@@ -206,6 +208,7 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
 
     // Restart without the file size limit. The rejected registration now succeeds.
     let (agent, http) = start(program(), &directory).await;
+    // The first accepted service has been deregistered above.
     let mut expected = accepted.split_off(1);
     expected.push("z".to_owned());
     assert_eq!(service_ids(http).await, expected);

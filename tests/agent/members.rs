@@ -89,6 +89,7 @@ async fn remote_datacenter_names_resolve_and_unknown_ones_are_nxdomain() {
 
 #[tokio::test]
 async fn startup_fails_if_no_join_target_is_reachable() {
+    // Nothing listens on port 1.
     let join = r#"{"start_join": ["127.0.0.1:1"]}"#;
     let error = TestAgent::try_with_config(join).await.err().unwrap().to_string();
     let error_prefix = "cannot join the LAN pool: 127.0.0.1:1: ";
@@ -137,6 +138,7 @@ async fn client_rejoins_after_all_known_servers_are_replaced() {
 
     let address = ([127, 0, 0, 1], second.port("HTTP")).into();
     eventually(async || {
+        // Status 1 is alive.
         let members = get(address, "/v1/agent/members").await.json();
         members[0]["Name"] == "c1" && members[0]["Status"] == 1
     })
@@ -281,6 +283,7 @@ async fn debug_config_shows_gossip_settings_and_hides_the_key() {
     let debug_config: &Value = &agent_self.json()["DebugConfig"];
     assert_eq!(debug_config["EncryptKey"], "hidden");
     assert_eq!(debug_config["RetryJoinMaxAttemptsLAN"], 3);
+    // This is the default in development mode.
     assert_eq!(debug_config["GossipLANProbeInterval"], "100ms");
     agent.stop().await;
 }

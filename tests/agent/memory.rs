@@ -43,7 +43,8 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
     assert_eq!(stored["Status"], "critical");
     assert_eq!(stored["Output"], "xxxx");
 
-    // Maintenance mode can still be enabled, but its notes are cut to 256 bytes.
+    // Maintenance mode can still be enabled, but its notes are cut to 256 bytes. Its check sorts
+    // first in the list.
     let maintenance = json!({"CheckID": "_node_maintenance", "Name": "m", "Notes": long});
     assert_eq!(register(json!({"Check": maintenance})).await, 200);
     let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
@@ -73,8 +74,8 @@ async fn status_of_a_check_reaches_a_full_catalog_although_its_service_update_is
 async fn unread_responses_use_bounded_memory() {
     let mut config = config();
     config.max_response_bytes = 2 << 20;
-    // `false` turns development mode off.
-    let api = InProcessApi::start_with(config, false).await;
+    let development = false;
+    let api = InProcessApi::start_with(config, development).await;
     // Store 8 MiB in total, which is more than the sockets of the client and the server can buffer.
     let value = "v".repeat(524_288);
     for key in 0..16 {

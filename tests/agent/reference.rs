@@ -13,6 +13,7 @@ use herald_testkit::Directory;
 
 #[tokio::test]
 async fn metrics_page_is_current() {
+    // The table row of each metric, with the columns of `headings` below.
     let mut metrics: BTreeMap<String, [String; 4]> = BTreeMap::new();
     for (role, server) in [("servers", true), ("client agents", false)] {
         let directory = Directory::new();

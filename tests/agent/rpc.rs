@@ -41,7 +41,7 @@ async fn ping(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Vec<u8> {
 }
 
 /// Pings over TLS as a client that trusts `authority` and presents the named client certificate, if
-/// any.
+/// any. The result is empty if the handshake fails or the server closes the connection.
 async fn ping_over_tls(
     agent: &TestAgent,
     authority: &TestCa,
@@ -148,6 +148,7 @@ async fn verify_incoming_accepts_only_clients_signed_by_the_ca() {
     // The client trusts the server's CA, but presents a certificate from another CA.
     std::fs::copy(authority.path("ca.pem"), other_ca.path("ca.pem")).unwrap();
     assert_eq!(ping_over_tls(&agent, &other_ca, Some("client")).await, b"");
+    // Plaintext is rejected too.
     let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
     assert_eq!(ping(&mut stream).await, b"");
 
@@ -164,6 +165,7 @@ async fn three_hundred_agents_behind_one_address_are_served_at_default_settings(
     for _ in 0..300 {
         let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
         assert_eq!(ping(&mut stream).await, PONG);
+        // Keep the connection open, so that it counts towards the limit for one address.
         streams.push(stream);
     }
     drop(streams);

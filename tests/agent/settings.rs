@@ -25,6 +25,7 @@ async fn ui_directory_is_served_but_nothing_outside_it() {
     assert_eq!(script.text(), "script");
     assert_eq!(script.header("Content-Type"), Some("text/javascript; charset=utf-8"));
     let absolute = format!("/ui/{}", outside.to_str().unwrap().replace('/', "%2F"));
+    // A path that is not a file gets `index.html`.
     for path in ["/ui/", "/ui/dc1/services"] {
         assert_eq!(get(address, path).await.text(), "home", "{path}");
     }
@@ -45,7 +46,7 @@ async fn configured_timeouts_close_slow_and_idle_connections() {
     idle.send(b"GET /v1/agent/checks HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
     assert_eq!(idle.reply().await.unwrap().status, 200);
     assert!(idle.is_closed().await);
-    // The default would allow ten seconds.
+    // The default header timeout is 10 s, so a response within 8 s shows that the setting applies.
     let reply = slow.reply_within(std::time::Duration::from_secs(8)).await;
     assert_eq!(reply.unwrap().status, 408);
     agent.stop().await;

@@ -74,6 +74,7 @@ mod metrics {
                 "herald_dns_questions_total{transport=\"udp\",type=\"AAAA\"} 1",
                 "herald_dns_questions_total{transport=\"udp\",type=\"PTR\"} 1",
                 "herald_dns_questions_total{transport=\"tcp\",type=\"A\"} 1",
+                // RCODE 0 is NOERROR, and 3 is NXDOMAIN, for the service `no`.
                 "herald_dns_answers_total{transport=\"udp\",rcode=\"0\"} 5",
                 "herald_dns_answers_total{transport=\"udp\",rcode=\"3\"} 1",
                 "herald_dns_answers_total{transport=\"tcp\",rcode=\"0\"} 1",
@@ -153,7 +154,8 @@ mod metrics {
         let expected = ["Counters", "Gauges", "Points", "Samples", "Timestamp"];
         assert_eq!(keys, expected);
         let timestamp = metrics_json["Timestamp"].as_str().unwrap();
-        assert!(timestamp.ends_with(" +0000 UTC") && timestamp.len() == 29);
+        let example = "2024-01-31 12:00:00 +0000 UTC";
+        assert!(timestamp.ends_with(" +0000 UTC") && timestamp.len() == example.len());
 
         let find_metric = |list: &str, name: &str| {
             let rows = metrics_json[list].as_array().unwrap();
@@ -244,6 +246,7 @@ mod metrics {
                 _ => panic!("{line} is not a valid {kind} sample"),
             }
         }
+        // The minimum number of families keeps a nearly empty text from passing.
         assert!(histogram_complete && families.len() > 30);
     }
 
@@ -388,8 +391,8 @@ mod monitor {
             write_timeout: Duration::from_secs(600), // Do not time out on a busy machine.
             ..in_process::config()
         };
-        // `false` turns development mode off.
-        let api = InProcessApi::start_with(config, false).await;
+        let development = false;
+        let api = InProcessApi::start_with(config, development).await;
         let mut slow = LogStream::open(api.address, "").await;
         slow.read_until("\r\n\r\n").await;
         let mut fast = LogStream::open(api.address, "").await;
@@ -457,6 +460,7 @@ mod monitor {
         assert_eq!((reply.status, &*reply.text()), (429, text));
         assert_eq!(reply.header("Retry-After"), Some("1"));
 
+        // Close a stream from 127.0.0.1, the address that `LogStream::open` uses.
         streams.remove(0);
         let can_open = async || {
             let mut stream = LogStream::open(api.address, "").await;
@@ -484,6 +488,7 @@ mod monitor {
             stream.read_until("\r\n\r\n").await;
         }
 
+        // The underscore makes the name an invalid host name, which causes a warning.
         let body = r#"{"Name": "no_host"}"#;
         let reply = put(local(http), "/v1/agent/service/register", body).await;
         assert_eq!(reply.status, 200);
@@ -491,7 +496,8 @@ mod monitor {
         info.read_until(line).await;
         trace.read_until(line).await;
 
-        // A connection that sends garbage is only logged at trace level.
+        // A connection that sends garbage is only logged at trace level. The bytes are the length
+        // prefix 1 and a message of one byte.
         let mut connection = Connection::open(local(dns)).await;
         connection.send(&[0, 1, 0]).await;
         trace.read_until("[TRACE] dns: DNS connection closed").await;
@@ -558,6 +564,7 @@ mod host_info {
 
     #[tokio::test]
     async fn one_consul_version_is_reported_everywhere() {
+        // Each entry is a path below `/v1/`, and a JSON pointer to the version in its response.
         const PLACES: [(&str, &str); 8] = [
             ("agent/self", "/Config/Version"),
             ("agent/self", "/DebugConfig/Version"),

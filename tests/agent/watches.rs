@@ -15,6 +15,7 @@ use crate::support::peers::{Identity, Peer, http_response};
 
 /// Adds a handler to `watch` that appends its input to the file `name`.
 fn with_recording_handler(mut watch: Value, directory: &Directory, name: &str) -> Value {
+    // The shell gets the path of the file as `$0`.
     watch["args"] = json!(["sh", "-c", "cat >>$0", directory.0.join(name)]);
     watch
 }
@@ -34,7 +35,8 @@ async fn start(watches: Value) -> TestAgent {
 
 async fn write(agent: &TestAgent, key: &str, value: &str) {
     let keys = KvClient::new(agent.http.clone(), Vec::new());
-    let written = keys.put(key, value.as_bytes(), 0, Condition::Always).await;
+    let flags = 0;
+    let written = keys.put(key, value.as_bytes(), flags, Condition::Always).await;
     assert!(written.unwrap());
 }
 
@@ -95,6 +97,7 @@ async fn catalog_watches_do_not_count_against_the_http_connection_limit() {
     let definitions = watches
         .clone()
         .map(|(watch, _)| with_recording_handler(watch.clone(), &directory, &name(&watch)));
+    // There are four watches, but only two connections are allowed.
     let config = json!({"watches": definitions, "limits": {"http_max_conns_per_client": 2}});
     let agent = TestAgent::with_config(&config.to_string()).await;
     for (watch, _) in &watches {
@@ -209,6 +212,7 @@ async fn watches_run_on_an_agent_without_http() {
     let directory = Directory::new();
     let watch =
         with_recording_handler(json!({"type": "service", "service": "web"}), &directory, "seen");
+    // Port -1 disables a listener, and port 0 selects a free port.
     let config = json!({"watches": [watch], "service": {"name": "web", "port": 81},
         "ports": {"http": -1, "dns": -1, "serf_lan": 0, "serf_wan": 0, "server": 0}});
     let file = directory.write("agent.json", &config.to_string());
@@ -243,6 +247,7 @@ async fn bad_definitions_are_rejected_with_file_and_line() {
     let finished = herald(&["validate", file.to_str().unwrap()]).await;
 
     assert_eq!(finished.code, 1);
+    // Each case is one line of the file.
     for (line, (_, reason)) in (1..).zip(cases) {
         let location = format!("w.hcl:{line}: ");
         let is_reported = |message: &str| message.contains(&location) && message.contains(reason);

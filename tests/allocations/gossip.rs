@@ -86,8 +86,9 @@ pub(super) fn acking_a_ping_does_not_allocate() {
         actions.packets().count()
     };
 
+    // Make `node-2` a known member.
     receive(alive, 1);
-    // The first acks also piggyback pending broadcasts.
+    // Warm up until the pending broadcasts, which the first acks carry, have all been sent.
     assert_eq!(receive(ping, 100), 1);
 
     let stats = measure(|| assert_eq!(receive(ping, COUNTED), 1));
@@ -112,6 +113,7 @@ pub(super) fn probe_does_not_allocate() {
         versions: Versions::OWN,
     });
 
+    // `None` is gossip without encryption.
     for key_length in [None, Some(16), Some(24), Some(32)] {
         let key = key_length.map(|length| Key::new(&vec![7; length]).unwrap());
         let keyring = Arc::new(ArcSwapOption::from_pointee(key.map(Keyring::new)));
@@ -119,6 +121,7 @@ pub(super) fn probe_does_not_allocate() {
             let mut codec = PacketCodec::new(settings(label), keyring.clone());
             let mut payload = Vec::new();
             let mut datagram = Vec::new();
+            // Seals and opens each of the three messages `count` times.
             let mut probe = |count| {
                 for message in [ping, ack, alive].iter().cycle().take(3 * count) {
                     payload.clear();
@@ -182,6 +185,7 @@ pub(super) fn hostile_input_allocates_little() {
         let allocated = change.bytes_allocated;
         assert!(allocated <= limit, "{id}: {allocated} of {limit} bytes");
     }
+    // Make sure that the loop has not skipped nearly all vectors.
     assert!(rejected > 20, "{rejected}");
 }
 
@@ -195,6 +199,7 @@ pub(super) fn push_pull_header_does_not_preallocate() {
     header.extend_from_slice(b"\xa4Join\xc3\x80\x80\x80");
     let change = measure(|| {
         let mut assembler = Assembler::new(settings(""), None);
+        // `Ok(None)` means that the message is still incomplete.
         assert_eq!(assembler.push(&header), Ok(None));
         assert!(StreamMessage::decode(&header).is_err());
     });
@@ -215,6 +220,7 @@ pub(super) fn compound_does_not_allocate() {
         for _ in 0..count {
             payload.clear();
             append_compound(parts.iter().copied(), &mut payload);
+            // `true` adds a checksum.
             codec.seal(&payload, true, &mut datagram);
             let mut opened = 0;
             codec.open(&datagram, &mut |_| opened += 1).unwrap();

@@ -59,6 +59,7 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
         // A name with an explicit datacenter does not fail over. The answer is empty, and extended
         // DNS error 0 (`EDE0`) carries the reason.
         assert_eq!(query_summary(agent, "web.service.dc1.consul A").await, "NOERROR EDE0");
+        // No datacenter has an instance with the tag `v2`.
         assert_eq!(query_summary(agent, "v2.web.service.consul A").await, "NXDOMAIN");
         let explained = agent.get("/v1/dns/explain?name=web.service.consul").await.unwrap();
         assert!(explained["Notes"].to_string().contains("has failed over to dc2"), "{explained}");
@@ -123,6 +124,7 @@ async fn prepared_query_tries_datacenters_in_order() {
         format!("{nodes} in {datacenter} after {}", result["Failovers"])
     };
 
+    // Without any instance, the result is that of the last datacenter that responded.
     assert_eq!(execute_query().await, "0 in dc3 after 2");
     assert_eq!(query_summary(&client, "q.query.consul A").await, "NXDOMAIN");
     put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
@@ -130,6 +132,7 @@ async fn prepared_query_tries_datacenters_in_order() {
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     assert_eq!(execute_query().await, "1 in dc2 after 1");
 
+    // A frozen server accepts connections, but never responds.
     dc2.servers[0].signal(nix::sys::signal::Signal::SIGSTOP);
     assert_eq!(execute_query().await, "1 in dc3 after 2");
     assert_eq!(

@@ -29,6 +29,7 @@ async fn remote_read_retries_on_the_next_server() {
             wait_until(async || client.metric("herald_http_blocking_queries").await == Some(1))
                 .await;
             dc2.servers[position].signal(signal);
+            // A new read must succeed as well as the blocking query that was in flight.
             server.get("/v1/catalog/nodes?dc=dc2&stale").await.unwrap();
             wait_until(async || dc2.servers[other].put("/v1/kv/k", &json!("new")).await.is_ok())
                 .await;
@@ -59,6 +60,7 @@ async fn forwarded_write_does_not_loop_if_the_remote_address_now_belongs_to_anot
     successor.put(&join_path, &Value::Null).await.unwrap();
     wait_until(async || {
         let datacenters = successor.get("/v1/catalog/datacenters").await.unwrap();
+        // These are dc1, dc4 and the dead dc2.
         datacenters.as_array().unwrap().len() == 3
     })
     .await;
@@ -148,6 +150,7 @@ async fn one_of_two_failed() -> (TestCluster, TestCluster) {
 #[tokio::test]
 async fn failed_datacenter_is_remembered_across_restarts_until_force_leave() {
     let (mut dc1, _dc2) = one_of_two_failed().await;
+    // The second restart shows that a failed member restored from disk is saved again.
     for _ in 0..2 {
         restart(&mut dc1).await;
         assert_eq!(query_summary(&dc1.servers[0], KNOWN_SERVICE).await, "SERVFAIL EDE22");

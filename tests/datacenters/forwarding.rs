@@ -17,6 +17,7 @@ async fn queries_reads_and_writes_reach_the_named_datacenter() {
     put_web(remote, 2, "passing", Value::Null).await;
     let query = json!({"Name": "q", "Service": {"Service": "web"}});
     client.http().send_json(Method::POST, "/v1/query?dc=dc2", &query).await.unwrap();
+    // Wait until dc2's server is in its catalog, since the sessions below are created on its node.
     wait_until(async || remote.addresses("consul").await.len() == 1).await;
 
     for agent in [&dc1.servers[0], &client] {

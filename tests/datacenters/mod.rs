@@ -43,7 +43,8 @@ async fn join(clusters: &[&TestCluster]) {
     }
 }
 
-/// Starts a client agent of dc1, and waits until it reaches a server.
+/// Starts the client agent `c1` in dc1, and waits until it reaches a server. The last byte of its
+/// IP address is 19, above those of dc1's servers.
 async fn client(dc1: &TestCluster, flags: &[&str]) -> Server {
     let client = dc1.client_with("c1", 19, flags);
     wait_until(async || !client.leader().await.is_empty()).await;
@@ -60,7 +61,7 @@ async fn put_web(server: &Server, number: u8, status: &str, meta: Value) {
 }
 
 /// Summarises a response as its RCODE, its record data and its extended DNS error codes, such as
-/// `NOERROR 10.2.0.1 EDE3`.
+/// `NOERROR 10.2.0.1 EDE3`. The data of an SRV record is its priority, weight, port and target.
 fn summary(answer: &Answer) -> String {
     let mut parts = vec![dig::mnemonic(answer.code())];
     parts.extend(answer.data());

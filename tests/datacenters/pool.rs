@@ -110,6 +110,7 @@ async fn keyring_operations_skip_remote_datacenters_if_there_is_no_tls() {
     );
 
     let listed = pools(&dc2.servers[0]).await;
+    // dc2's server has the new key in the WAN pool, which it shares with dc1, but not on its LAN.
     assert_eq!(listed[..2], ["WAN: 2", "dc2: 1"]);
     assert!(
         listed[2].starts_with("dc1: not queried, because keys are sent only over TLS"),

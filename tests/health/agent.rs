@@ -278,6 +278,7 @@ async fn alias_check_mirrors_a_local_service() {
 #[tokio::test]
 async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
     let agent = TestAgent::start().await;
+    // This is too long to be a node name.
     let too_long = "x".repeat(300);
     for (id, node, service) in
         [("of-node", "n2", ""), ("of-service", "n2", "db1"), ("no-name", too_long.as_str(), "")]
@@ -376,6 +377,8 @@ async fn check_from_the_api_shows_only_the_status_line_of_an_unrelated_host() {
     wait_for_check(&agent, "file", "200 OK Output: secret").await;
 
     let hidden = "200 OK (the body is not shown unless check_allowed_networks includes this host)";
+    // The body is shown for loopback, for an address of one of this machine's interfaces, for the
+    // address of the check's own service, and for `check_allowed_networks`.
     for (id, url, expected) in [
         ("loopback", "127.0.0.1/", "200 OK Output: secret"),
         ("interface", "10.78.0.254/", "200 OK Output: secret"),
@@ -384,7 +387,8 @@ async fn check_from_the_api_shows_only_the_status_line_of_an_unrelated_host() {
         ("unrelated", "198.51.100.7/", hidden),
         ("away", "198.51.100.7/away", "is not followed"),
         ("around", "198.51.100.7/around", "stopped after 5 redirects"),
-        // A check from a file loses its trust when a client replaces it.
+        // The check `file` showed the body above because it came from a file. It no longer does
+        // once a client has replaced it.
         ("file", "198.51.100.7/other", hidden),
     ] {
         let definition = json!({"CheckID": id, "HTTP": format!("http://{url}"), "Interval": "1s"});

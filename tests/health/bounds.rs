@@ -39,6 +39,7 @@ impl Node {
         let name = "n1".parse().unwrap();
         let loopback = [127, 0, 0, 1].into();
         let config = local::Config {
+            // The LAN and the WAN address are both `loopback`.
             node: local::node_entry(id, name, loopback, loopback, &Meta::default()),
             server: true,
             limits,
@@ -49,7 +50,8 @@ impl Node {
         Self { local, metrics, tasks }
     }
 
-    /// Registers a check that runs every second.
+    /// Registers a check that runs every second. Its timeout is so long that a hanging run lasts
+    /// for the whole test.
     async fn register_check(&self, id: &str, configure: impl FnOnce(&mut CheckSettings)) {
         let mut settings = CheckSettings {
             interval: Duration::from_secs(1),

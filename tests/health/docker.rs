@@ -78,6 +78,7 @@ fn reply(request: &str) -> Vec<u8> {
             let id = format!("{}-{}", body["Cmd"][0], body["Cmd"][1]).replace('"', "");
             http_response("201 Created", &format!("{{\"Id\":\"{id}\"}}")).into()
         }
+        // Starts the command, and streams its output.
         ("POST", path) if path.starts_with("/exec/") => {
             let output = path.trim_start_matches("/exec/").split('-').next().unwrap();
             let mut bytes = b"HTTP/1.1 200 OK\r\n\
@@ -92,6 +93,7 @@ fn reply(request: &str) -> Vec<u8> {
             }
             bytes
         }
+        // Inspects the finished command.
         ("GET", path) => {
             let code = path.trim_end_matches("/json").rsplit('-').next().unwrap();
             http_response("200 OK", &format!("{{\"Running\":false,\"ExitCode\":{code}}}")).into()

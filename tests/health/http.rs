@@ -165,6 +165,7 @@ async fn endless_body_is_read_only_up_to_the_output_limit() {
 
     assert_eq!(result.status, Status::Passing);
     assert!(result.output.ends_with(&"x".repeat(4_096)));
+    // Besides the body, the output has only the request's URL and the status line.
     assert!(result.output.len() < 4_200);
     // The check closes the connection instead of reading to the end.
     closed_receiver.recv().await.unwrap();

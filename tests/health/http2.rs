@@ -58,6 +58,7 @@ async fn serve_call(
     // The field is omitted if the name is empty.
     let service = call.get(7..).unwrap_or_default();
 
+    // The boolean of `send_response` and `send_data` says whether the frame ends the stream.
     let head = Response::builder().header("content-type", "application/grpc");
     match outcome_for(service) {
         Outcome::ServingStatus(status) => {

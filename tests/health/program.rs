@@ -70,6 +70,7 @@ async fn a_program_that_is_missing_is_critical() {
 async fn long_output_is_truncated_to_its_tail() {
     let result = run(shell("yes x | head -c 100000; echo end; exit 1")).await;
     assert_eq!(result.status, Status::Warning);
+    // The total is 100,000 bytes from `yes`, and 4 from `echo end`.
     let head = "Captured 4096 of 100004 bytes\n...\n";
     assert!(result.output.starts_with(head), "{}", result.output);
     assert!(result.output.ends_with("x\nend\n"));
@@ -91,6 +92,7 @@ async fn scripts_do_not_inherit_the_agents_tokens_and_sockets() {
         "NOTIFY_SOCKET",
     ];
     let mut variables: Vec<_> = withheld.iter().map(|name| (*name, "1")).collect();
+    // This variable is inherited, so it shows when the script has run.
     variables.push(("CONSUL_HTTP_ADDR", "here"));
     let flags = ["-dev", "-enable-script-checks"];
     let agent = AgentProcess::start_with_env(crate::cli::program(), &flags, &variables).await;
@@ -159,6 +161,7 @@ async fn checks_get_a_clean_environment_and_watch_handlers_one_without_the_agent
         ("HERALD_LOCAL_CONFIG", "{}", false, false),
     ];
     let variables = cases.map(|(name, value, _, _)| (name, value));
+    // Listing a variable passes it to checks, unless it holds one of the agent's secrets.
     let config = json!({"check_env_vars": ["LISTED", "CONSUL_HTTP_TOKEN"]});
 
     let output = run_in_agent("env | cut -d= -f1", config, &variables).await;

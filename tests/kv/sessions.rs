@@ -43,6 +43,7 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
         (json!({"Checks": null}), "NodeChecks", json!([])),
         (json!({"NodeChecks": [], "Checks": health}), "Checks", health.clone()),
     ] {
+        // Session IDs are case-insensitive.
         let id = create_session(address, body.clone()).await.to_uppercase();
         let info = send(address, &format!("GET session/info/{id}"), "").await.json();
         assert_eq!(info[0][field], expected, "{body}");
@@ -64,6 +65,7 @@ async fn invalid_session_is_rejected() {
     agent.put("/v1/agent/check/register", json!({"Name": "bad", "TTL": "1h"})).await;
     // Wait until the new check, which starts as critical, is in the catalog next to `serfHealth`.
     eventually(async || send(address, "GET health/node/n1", "").await.json()[1].is_object()).await;
+    // The message gives the rejected TTL in nanoseconds.
     let ttl_error = "500 Invalid Session TTL '1000000', must be between [100ms=24h0m0s]";
     for (body, expected) in [
         (json!({"TTL": "1ms"}), ttl_error),
@@ -172,8 +174,9 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
     agent.stop().await;
 }
 
-/// Returns a registration of the node `node`, whose service `esm` has the session checks `first` and
-/// `second`. Each follows the sessions of its own name.
+/// Returns a registration of the node `node`, whose service `esm` has the session checks `first`
+/// and `second`. A session check is passing while its node has a session with the check's
+/// `SessionName`, whatever `status` the registration gives. The node ID is always the same.
 fn node_with_session_checks(node: &str, status: &str) -> Value {
     let checks = ["first", "second"].map(|name| {
         json!({
@@ -197,11 +200,13 @@ async fn session_check_statuses(agent: &TestAgent) -> [Value; 2] {
 async fn session_check_passes_while_a_session_of_its_name_exists() {
     let agent = agent(json!({})).await;
     let address = agent.http_address();
+    // Creates a session named `name` on `node`, which depends on `checks`.
     let create = async |node: &str, name: &str, checks: &[&str]| {
         create_session(address, json!({"Node": node, "Name": name, "NodeChecks": checks})).await
     };
     let destroy = async |id: &str| send(address, &format!("PUT session/destroy/{id}"), "").await;
     agent.register_in_catalog(node_with_session_checks("x", "passing")).await;
+    // A session on another node does not count.
     create("n1", "first", &[]).await;
     assert_eq!(session_check_statuses(&agent).await, ["critical"; 2]);
 
@@ -210,14 +215,17 @@ async fn session_check_passes_while_a_session_of_its_name_exists() {
     let (woken, first) =
         tokio::join!(send(address, &blocking, ""), create("x", "first", &["first"]));
     assert_eq!(woken.json()[0]["Checks"][0]["Status"], "passing");
+    // The check `second` is still critical.
     assert!(agent.query("esm.service.consul A").await.data().is_empty());
     create("x", "second", &["first"]).await;
     assert_eq!(agent.query("esm.service.consul A").await.data(), ["10.0.0.9"]);
 
+    // The check `first` keeps passing while another session of that name exists.
     let twin = create("x", "first", &[]).await;
     destroy(&first).await;
     assert_eq!(session_check_statuses(&agent).await, ["passing"; 2]);
-    // The first check turns critical, which invalidates the session of the second.
+    // The check `first` turns critical. That invalidates the session `second`, which depends on it,
+    // so the check `second` turns critical too.
     destroy(&twin).await;
     assert_eq!(session_check_statuses(&agent).await, ["critical"; 2]);
     assert!(agent.query("esm.service.consul A").await.data().is_empty());
@@ -232,10 +240,12 @@ async fn session_check_follows_its_session_through_registrations() {
     create_session(address, json!({"Node": "x", "Name": "first", "NodeChecks": ["first"]})).await;
     create_session(address, json!({"Node": "x", "Name": "second", "NodeChecks": []})).await;
 
-    // Only the first session depends on its check.
+    // Registering the checks as critical invalidates only the session `first`, because only that
+    // session depends on its check.
     agent.register_in_catalog(node_with_session_checks("x", "critical")).await;
     assert_eq!(session_check_statuses(&agent).await, ["critical", "passing"]);
 
+    // The same node ID with another name renames the node, which leaves it without sessions.
     let mut renamed = node_with_session_checks("y", "");
     renamed["Checks"] = json!([]);
     agent.register_in_catalog(renamed).await;

@@ -13,10 +13,12 @@ fn node_op(verb: &str, index: u64) -> Value {
     json!({"Node": {"Verb": verb, "Node": node}})
 }
 
+/// Builds a transaction operation on a service of the node `x`.
 fn service_op(verb: &str, service: &Value) -> Value {
     json!({"Service": {"Verb": verb, "Node": "x", "Service": service}})
 }
 
+/// Builds a transaction operation on the check `c` of the service `s`, on the node `x`.
 fn check_op(verb: &str) -> Value {
     json!({"Check": {"Verb": verb, "Check": {"Node": "x", "CheckID": "c", "ServiceID": "s"}}})
 }
@@ -25,6 +27,7 @@ fn check_op(verb: &str) -> Value {
 async fn operations_see_earlier_writes_and_share_one_raft_index() {
     let api = InProcessApi::start().await;
     let address = api.address;
+    // A CAS without an index creates the service, since it does not exist yet.
     let service = service_op("cas", &json!({"ID": "s", "Service": "web"}));
     let keys =
         [("set", "a/1"), ("get-or-empty", "b"), ("check-not-exists", "b"), ("get-tree", "a/")];
@@ -163,6 +166,8 @@ async fn durations_of_a_check_are_taken_under_their_older_names() {
 
     let reply = transact(api.address, &[node_op("set", 0), set]).await;
 
+    // `IntervalDuration` is the older name of `Interval`. If both names are given, as for the
+    // timeout, the current name wins.
     let stored = &reply.json()["Results"][1]["Check"]["Definition"];
     assert_eq!(*stored, json!({"TCP": "a:1", "Interval": "5s", "Timeout": "2s"}));
 }

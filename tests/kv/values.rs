@@ -31,12 +31,14 @@ async fn keys_can_be_read_as_json_raw_values_or_listings() {
     ] {
         assert_eq!(status_and_text(address, line, "").await, expected, "{line}");
     }
+    // The keys with the prefix `d` are, in order: `d`, `d-x`, `d/`, `d/a` and `d/b/c`.
     assert_eq!(send(address, "GET kv/d?recurse", "").await.json()[4]["Key"], "d/b/c");
     let raw = send(address, "GET kv/d?raw", "").await;
     assert_eq!(raw.header("Content-Security-Policy"), Some("sandbox"));
     assert_eq!(raw.header("X-Consul-Default-Acl-Policy"), Some("allow"));
     assert!(send(address, "GET kv/x", "").await.index() >= 1);
 
+    // The flags are `u64::MAX`.
     send(address, "PUT kv/e?flags=18446744073709551615", "").await;
     let reply = send(address, "GET kv/e", "").await;
     let index = reply.index();
@@ -64,11 +66,14 @@ async fn cas_write_succeeds_only_at_the_matching_index() {
     assert_eq!(status_and_text(address, "PUT kv/k?cas=0", "1").await, "200 true");
     let index = send(address, "GET kv/k", "").await.index();
     for (line, expected) in [
+        // Index 0 matches only a missing key, and any other index only an existing key.
         ("PUT kv/k?cas=0", "false"),
         ("PUT kv/other?cas=5", "false"),
         ("DELETE kv/k?cas=0", "false"),
+        // Deleting a missing key succeeds at any index.
         ("DELETE kv/other?cas=5", "true"),
         (&format!("PUT kv/k?cas={index}"), "true"),
+        // The write above has changed the key's index.
         (&format!("DELETE kv/k?cas={index}"), "false"),
     ] {
         assert_eq!(send(address, line, "2").await.text(), expected, "{line}");
@@ -81,6 +86,7 @@ async fn keys_with_empty_or_dot_segments_are_distinct() {
     let api = InProcessApi::start().await;
     let address = api.address;
     let keys = ["/a/b", "a/./b", "a//b", "a/b", "a/b/.", "a/c/../b"];
+    // Escape the slashes, so that these segments are part of the key and not of the URL's path.
     let line = |method: &str, key: &str| format!("{method} kv/{}?raw", key.replace('/', "%2F"));
     for key in keys {
         assert_eq!(status_and_text(address, &line("PUT", key), key).await, "200 true");
@@ -95,6 +101,7 @@ async fn keys_with_empty_or_dot_segments_are_distinct() {
     assert_eq!(set.json()["Results"][0]["KV"]["Key"], "a//b");
     assert_eq!(status_and_text(address, "DELETE kv/a%2F%2F?recurse", "").await, "200 true");
     assert_eq!(status_and_text(address, "GET kv/a/b?raw", "").await, "200 a/b");
+    // With unescaped slashes, a read is redirected to the normalized path.
     assert_eq!(send(address, "GET kv/a//b", "").await.status, 301);
 }
 
@@ -128,7 +135,8 @@ async fn invalid_write_is_rejected_and_changes_nothing() {
         ("PUT kv/a%00", "400 Invalid key"),
         ("PUT kv/a%ff", "400 path is not UTF-8"),
         (&format!("PUT kv/{longest_key}k"), "400 Invalid key: it has 4097 bytes, at most 4096"),
-        // This request is valid, but deletes a key that does not exist.
+        // This request is valid. `recurse=0` is not recursive, so it deletes only the missing key
+        // `k`, and not the longest key, which starts with `k`.
         ("DELETE kv/k?recurse=0", "200 true"),
     ] {
         let actual = status_and_text(address, line, "").await;
