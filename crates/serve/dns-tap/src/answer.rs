@@ -19,10 +19,17 @@ pub(crate) const HEADER_BYTES: usize = 12;
 
 // The offsets of the 16-bit fields in a header (RFC 1035 §4.1.1).
 const FLAGS_OFFSET: usize = 2;
+const QUESTION_COUNT_OFFSET: usize = 4;
 const ANSWER_COUNT_OFFSET: usize = 6;
 
 /// The flag TC in the flags of a header.
 const TRUNCATED_FLAG: u16 = 0x0200;
+/// The flag AA in the first byte of the flags.
+const AUTHORITATIVE_BIT: u8 = 0x04;
+/// The flag RA in the second byte of the flags.
+const RECURSION_AVAILABLE_BIT: u8 = 0x80;
+/// The RCODE in the second byte of the flags.
+const RCODE_MASK: u8 = 0x0f;
 
 /// The largest RCODE that fits into a header.
 const MAX_RCODE: u8 = 15;
@@ -30,7 +37,7 @@ const MAX_RCODE: u8 = 15;
 /// Maximum size of a name (RFC 1035 §2.3.4).
 pub(crate) const MAX_NAME_BYTES: usize = 255;
 
-/// An answer that a server has sent.
+/// An answer as the DNS server hands it to the tap, just after sending it.
 #[derive(Clone, Copy, Debug)]
 pub struct Sent<'a> {
     /// The encoded answer.
@@ -41,7 +48,7 @@ pub struct Sent<'a> {
     pub arrived: Duration,
 }
 
-/// An answer, with its client and its timing.
+/// The tap's record of an answer: a [`Sent`] with its transport and its latency.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer<'a> {
     pub(crate) message: &'a [u8],
@@ -56,25 +63,26 @@ pub(crate) struct Answer<'a> {
 /// Returns the RCODE in the header of `message`.
 #[inline]
 pub(crate) fn rcode(message: &[u8]) -> u8 {
-    message.get(3).map_or(0, |flags| flags & 0x0f)
+    message.get(FLAGS_OFFSET + 1).map_or(0, |flags| flags & RCODE_MASK)
 }
 
 /// Returns whether `message` has the flag AA, as the answers from herald's own zones do.
 #[inline]
 pub(crate) fn is_authoritative(message: &[u8]) -> bool {
-    message.get(2).is_some_and(|flags| flags & 0x04 != 0)
+    message.get(FLAGS_OFFSET).is_some_and(|flags| flags & AUTHORITATIVE_BIT != 0)
 }
 
 /// Returns whether `message` has the flag RA.
 pub(crate) fn is_recursion_available(message: &[u8]) -> bool {
-    message.get(3).is_some_and(|flags| flags & 0x80 != 0)
+    message.get(FLAGS_OFFSET + 1).is_some_and(|flags| flags & RECURSION_AVAILABLE_BIT != 0)
 }
 
-/// Returns the name in the question of `message` in wire format, or nothing if it has no question.
+/// Returns the name in the question of `message`, in wire format. The result is empty if the
+/// message has no question, or ends within the name.
 #[inline]
 pub(crate) fn question_name(message: &[u8]) -> &[u8] {
-    // The byte at 5 is the low byte of the number of questions.
-    if message.len() < HEADER_BYTES || message[5] != 1 {
+    // Only the low byte of the number of questions is read.
+    if message.len() < HEADER_BYTES || message[QUESTION_COUNT_OFFSET + 1] != 1 {
         return &[];
     }
     let question = &message[HEADER_BYTES..];
@@ -82,6 +90,7 @@ pub(crate) fn question_name(message: &[u8]) -> &[u8] {
     while let Some(length @ 1..) = question.get(end) {
         end += 1 + usize::from(*length);
     }
+    // `end` is now the position of the root label, or is out of range if the name is truncated.
     question.get(..=end).unwrap_or_default()
 }
 
@@ -147,8 +156,9 @@ pub enum FilterError {
 }
 
 impl Filter {
-    /// Parses a pattern for the name with `*` and `?`, an address or a network, and a status such as
-    /// `nxdomain`. An empty one selects all.
+    /// Parses the three conditions of a filter. `name` is a pattern with the wildcards `*` and `?`,
+    /// `client` is an address or a network, and `status` is an RCODE such as `nxdomain`. An empty
+    /// condition matches every answer.
     ///
     /// # Errors
     /// One of them is invalid.
@@ -196,7 +206,9 @@ fn parse_status(status: &str) -> Option<u8> {
     (0..=MAX_RCODE).find(|rcode| status_name(*rcode).eq_ignore_ascii_case(status))
 }
 
-/// Matches the labels, joined with dots. This runs on a worker, so it does not allocate.
+/// Returns whether `pattern` matches the name `wire`, whose labels are joined with dots.
+///
+/// The DNS server's UDP workers call this for each answer that they send, so it does not allocate.
 fn matches_name(pattern: &WildMatch, wire: &[u8]) -> bool {
     // Each label gets a dot before it, and the first dot is skipped.
     let dotted = labels(wire).flat_map(|label| b".".iter().chain(label)).skip(1);
@@ -204,6 +216,8 @@ fn matches_name(pattern: &WildMatch, wire: &[u8]) -> bool {
     let mut text = [0; MAX_NAME_BYTES];
     let mut length = 0;
     for byte in dotted.take(MAX_NAME_BYTES) {
+        // Replacing each byte outside ASCII keeps the text valid UTF-8, with one character per
+        // byte.
         text[length] = if byte.is_ascii() { byte.to_ascii_lowercase() } else { b'?' };
         length += 1;
     }
@@ -302,6 +316,8 @@ mod tests {
 
     #[test]
     fn rcode_and_authority_are_read_from_their_own_bits() {
+        // Each input is an ID and the flags, with either only the bits in question or all others
+        // set.
         assert_eq!(rcode(&[0xff, 0xff, 0xff, 0xf0]), 0);
         assert_eq!(rcode(&[0, 0, 0, 0x0f]), 15);
         assert!(is_authoritative(&[0, 0, 0x04, 0]));
@@ -314,11 +330,12 @@ mod tests {
     fn question_name_is_empty_unless_there_is_a_whole_one() {
         let mut message = response(FOUND, "web.consul");
         assert_eq!(question_name(&message), b"\x03web\x06consul\0");
-        assert_eq!(question_name(&message[..24]), b"\x03web\x06consul\0");
-        for length in 0..24 {
+        let name_end = HEADER_BYTES + wire_name("web.consul").len();
+        assert_eq!(question_name(&message[..name_end]), b"\x03web\x06consul\0");
+        for length in 0..name_end {
             assert!(question_name(&message[..length]).is_empty(), "{length}");
         }
-        message[5] = 0;
+        message[QUESTION_COUNT_OFFSET + 1] = 0;
         assert!(question_name(&message).is_empty());
     }
 
@@ -409,9 +426,11 @@ mod tests {
 
     #[test]
     fn line_shows_truncation_the_status_and_extended_errors() {
-        let mut message = response(RECURSED | 0x0202, "web");
-        // An OPT record with the extended error 3, "Stale Answer" (RFC 8914 §2).
+        let servfail = 2;
+        let mut message = response(RECURSED | TRUNCATED_FLAG | servfail, "web");
+        // The low byte of the number of additional records.
         message[11] = 1;
+        // An OPT record with the extended error 3, "Stale Answer" (RFC 8914 §2).
         message.extend(b"\0\0\x29\x04\xd0\0\0\0\0\0\x09\0\x0f\0\x05\0\x03old");
         let line = Line::from(answer(&message));
         assert!(line.truncated);
@@ -422,9 +441,10 @@ mod tests {
     #[test]
     fn unknown_type_is_shown_by_number_and_a_missing_question_has_none() {
         let mut message = response(FOUND, "web");
-        message[17..19].copy_from_slice(&65_280_u16.to_be_bytes());
+        let type_offset = HEADER_BYTES + wire_name("web").len();
+        message[type_offset..][..2].copy_from_slice(&65_280_u16.to_be_bytes());
         assert_eq!(Line::from(answer(&message)).record_type, "TYPE65280");
-        assert_eq!(Line::from(answer(&message[..12])).record_type, "");
+        assert_eq!(Line::from(answer(&message[..HEADER_BYTES])).record_type, "");
     }
 
     proptest! {

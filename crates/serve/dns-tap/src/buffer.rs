@@ -1,7 +1,8 @@
 //! The buffers between the threads that send answers and the task that passes them on.
 //!
-//! A shard has two buffers. The task holds the lock of only one at a time, and only to swap it, so a
-//! worker always gets the other.
+//! A buffer holds copies of answers for the outlets, and counts of queries for the callers. Each
+//! worker thread has a [`Shard`] of two buffers. The task locks only one of them at a time, and
+//! only to swap it for an empty buffer, so the worker can always lock the other.
 
 use std::hash::BuildHasher as _;
 use std::net::IpAddr;
@@ -13,8 +14,8 @@ use tokio::sync::Notify;
 
 use crate::answer::{Answer, MAX_NAME_BYTES, question_name, rcode};
 
-/// Maximum size of the messages and names in a buffer, and maximum number of its answers and counts. The
-/// task is woken at an eighth of any of these.
+/// The limits of one buffer: the bytes of its messages and names, the number of its answers, and
+/// the number of its counts. The task is woken once a buffer exceeds an eighth of any limit.
 const MAX_BYTES: usize = 2 << 20;
 const MAX_ANSWERS: usize = 16_384;
 const MAX_COUNTS: usize = 7_168;
@@ -29,7 +30,8 @@ pub(crate) struct Buffer {
     bytes: Vec<u8>,
     /// Each answer without its message, and the position of that message in `bytes`.
     answers: Vec<(Range<usize>, Answer<'static>)>,
-    /// By [`CountKey`]. A `HashMap` would have to allocate the name in each key.
+    /// The counts, hashed by their [`CountKey`]. A `HashMap` would need an allocated name in each
+    /// key.
     counts: HashTable<Count>,
     hasher: DefaultHashBuilder,
     /// Answers that did not fit.
@@ -59,7 +61,8 @@ struct CountKey<'a> {
 }
 
 impl Count {
-    /// Returns the key of this count. `bytes` are those of its buffer.
+    /// Returns the key of this count. `bytes` is the field `bytes` of the buffer that holds the
+    /// count.
     fn key<'a>(&self, bytes: &'a [u8]) -> CountKey<'a> {
         let name = &bytes[self.name.clone()];
         CountKey { name, client: self.client, is_missing: self.is_missing }
@@ -97,6 +100,7 @@ impl Buffer {
         let has_space = self.answers.len() < MAX_ANSWERS && self.bytes.len() < MAX_BYTES / 4 * 3;
         if has_space && let Some(range) = self.store(answer.message) {
             let Answer { client, transport, time, micros, .. } = answer;
+            // Only the first answer of a buffer allocates.
             self.answers.reserve_exact(MAX_ANSWERS - self.answers.len());
             self.answers.push((range, Answer { message: &[], client, transport, time, micros }));
         } else {
@@ -105,8 +109,8 @@ impl Buffer {
         self.wake_if_filling(wake);
     }
 
-    /// Counts the query of `client` that `message` answers. Signals `wake` if a new count leaves the
-    /// buffer filling up.
+    /// Counts the query of `client` that `message` answers. Signals `wake` if the query needs a new
+    /// count and the buffer is filling up.
     pub(crate) fn count(&mut self, message: &[u8], client: IpAddr, wake: &Notify) {
         // Some resolvers randomize the case of a name.
         let name = question_name(message);
@@ -129,6 +133,7 @@ impl Buffer {
         }
 
         let is_added = self.add_count(hash, key);
+        // Only a lost count for an existing name makes the report of callers incomplete.
         if !is_added && !key.is_missing {
             self.uncounted += 1;
         }
@@ -177,7 +182,7 @@ impl Buffer {
     }
 }
 
-/// The buffers of one producer.
+/// The two buffers of one producer.
 #[derive(Debug, Default)]
 pub(crate) struct Shard(pub(crate) [Mutex<Buffer>; 2]);
 

@@ -1,8 +1,8 @@
 //! Who calls whom: each agent counts its clients' queries by service, and reports the counts that have
 //! changed to the [`Leader`], which adds them up for the datacenter.
 //!
-//! The counts are not replicated. A report has the agent's totals, so it can be repeated, and an agent
-//! that meets a new leader reports everything again.
+//! The counts are not replicated. A report carries the agent's totals rather than increments, so
+//! sending it twice does no harm. An agent that meets a new leader reports all its totals again.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -22,8 +22,9 @@ use crate::config::Config;
 /// What a name in the catalog's domain asks for.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Called {
-    /// A service: its name in lower case, escaped. A prepared query is `NAME.query`, and a name in another
-    /// datacenter is the whole name without the domain.
+    /// A service, with the name under which its callers are counted, in lower case and escaped. For
+    /// a prepared query, that name is `NAME.query`. For a service in another datacenter, it is the
+    /// whole name of the question without the domain.
     Service(String),
     /// Something else, such as a node.
     Other,
@@ -42,6 +43,7 @@ pub trait Leader: Send + Sync + 'static {
     fn submit(&self, report: Report) -> Submission<'_>;
 }
 
+/// Returns what a name in wire format asks for, or `None` if it is outside the catalog's domain.
 type Classify = Box<dyn Fn(&[u8]) -> Option<Called> + Send + Sync>;
 
 /// The queries of one client for one name.
@@ -50,13 +52,13 @@ struct Total {
     queries: u64,
     /// Milliseconds since the Unix epoch.
     last_seen: u64,
-    /// The round of counting that last changed it.
+    /// The value of `Totals::round` when this total last changed.
     round: u64,
 }
 
 #[derive(Debug)]
 struct Totals {
-    /// The number of buffers that have been added.
+    /// The current round. Each buffer whose counts are added is one round.
     round: u64,
     /// By name and client.
     table: Table<(String, IpAddr), Total>,
@@ -81,7 +83,7 @@ struct Progress {
 #[derive(derive_more::Debug)]
 pub(crate) struct Callers {
     totals: Mutex<Totals>,
-    /// The lock is held for a whole report.
+    /// The lock is held for a whole report, so that reports do not overlap.
     progress: tokio::sync::Mutex<Progress>,
     /// When counting began, in milliseconds since the Unix epoch.
     since: u64,
@@ -120,6 +122,8 @@ impl Callers {
 
         for (wire, count) in counts {
             let name = match (self.classify)(wire) {
+                // A missing name in the domain is counted under its full name, whatever it asks
+                // for.
                 Some(_) if count.is_missing => escape_name(wire),
                 Some(Called::Service(name)) => name,
                 Some(Called::Other) | None => continue,
@@ -153,7 +157,8 @@ impl Callers {
     pub(crate) async fn report(&self, has_dropped: bool) -> Result<(), ReportError> {
         let mut progress = self.progress.lock().await;
         let is_incomplete = has_dropped || self.totals.lock().table.is_full();
-        // A second pass follows if the first finds a new leader.
+        // If the first pass finds a new table, it resets the progress, and the second pass sends
+        // all totals to that table.
         for _ in 0..2 {
             let Changes { round, rows } = self.changes(progress.round);
             let table_id = self.submit(&rows, is_incomplete, progress.table_id).await?;
@@ -166,8 +171,8 @@ impl Callers {
         Ok(())
     }
 
-    /// Sends `rows` in as many reports as they need, and returns the ID of the leader's table. Stops as
-    /// soon as that differs from `known_table_id`.
+    /// Sends `rows` in as many reports as they need, and returns the ID of the leader's table.
+    /// Stops as soon as the leader returns an ID other than `known_table_id`.
     async fn submit(
         &self,
         rows: &[Reported],
@@ -176,10 +181,11 @@ impl Callers {
     ) -> Result<u64, ReportError> {
         let mut chunks: Vec<&[Reported]> = rows.chunks(MAX_REPORT_ROWS).collect();
         if chunks.is_empty() {
-            // An empty report shows the leader that this agent counts.
+            // An empty report shows the leader that this agent is still counting callers.
             chunks.push(&[]);
         }
-        // One report may fail, as during an election.
+        // The lifetime is how long the leader regards this agent as reporting. It spans several
+        // intervals, because a report may fail, as during an election.
         let lifetime_seconds = 3 * self.report_interval.as_secs() + 5;
 
         for chunk in chunks {
@@ -208,7 +214,8 @@ mod tests {
     use crate::fixtures::{FOUND, MISSING, response};
     use crate::{Tap, Transport};
 
-    /// What the leader has received, and the ID of its table. Without one, there is no leader.
+    /// What the leader has received, and the ID of its table. If `table` is `None`, there is no
+    /// leader and every report fails.
     struct Inbox {
         table: Option<u64>,
         reports: Vec<Report>,
@@ -251,6 +258,7 @@ mod tests {
             agent
         }
 
+        /// Records an answer to the client whose IPv4 address is the number `client`.
         fn answer(&self, flags: u16, name: &str, client: u32) {
             let address = SocketAddr::from((client.to_be_bytes(), 53));
             self.tap.record(&response(flags, name), address, Transport::Udp, Duration::ZERO);
@@ -299,6 +307,7 @@ mod tests {
         let reports = Agent::new(1_000).await.report().await;
         assert_eq!(reports.len(), 1);
         assert_eq!(reports[0].node, "n1");
+        // The default interval is 10 s, and the lifetime is in milliseconds.
         assert_eq!(reports[0].lifetime, 35_000);
         assert!(reports[0].rows.is_empty());
         assert!(!reports[0].is_incomplete);

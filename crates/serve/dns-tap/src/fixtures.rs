@@ -8,9 +8,10 @@ use std::time::Duration;
 use crate::answer::Answer;
 use crate::dnstap::encoder::Encoder;
 use crate::outlet::{Format, Outlet};
-use crate::{Filter, Line, Tail, Transport};
+use crate::{Filter, Line, NO_SAMPLING, Tail, Transport};
 
-// The flags of a response (RFC 1035 §4.1.1).
+// The flags of a response (RFC 1035 §4.1.1): AA with NOERROR, AA with NXDOMAIN, and RA with
+// NOERROR.
 pub(crate) const FOUND: u16 = 0x8400;
 pub(crate) const MISSING: u16 = 0x8403;
 pub(crate) const RECURSED: u16 = 0x8080;
@@ -48,7 +49,7 @@ pub(crate) fn answer(message: &[u8]) -> Answer<'_> {
 
 /// Returns both ends of an outlet that selects all answers, and that no tap writes to.
 pub(crate) fn unfiltered(format: Format) -> (Outlet, Tail) {
-    let (outlet, queue) = Outlet::new(Filter::default(), format, 1);
+    let (outlet, queue) = Outlet::new(Filter::default(), format, NO_SAMPLING);
     (outlet, Tail::new(Arc::default(), queue))
 }
 

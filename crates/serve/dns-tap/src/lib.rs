@@ -1,12 +1,15 @@
 //! Observes the answers that DNS sends: for `herald dns tail`, the query log and dnstap, and to count
 //! which clients call which services.
 //!
-//! 1. After sending a batch, a DNS worker offers each answer to its [`Producer`]. That copies the answers
-//!    that an outlet wants into a `buffer`, and counts equal questions of one client there.
+//! An *outlet* is one destination of answers: a running `herald dns tail`, the query log or dnstap.
+//! Its reading end is a [`Tail`]. A *worker* is a thread of the DNS server that answers over UDP.
+//!
+//! 1. After sending a batch, a worker offers each answer to its [`Producer`]. The producer copies
+//!    the answers that an outlet wants into a `buffer`, and counts each client's questions there.
 //! 2. A task swaps the buffers for empty ones. It formats the copies for each `outlet`, and adds the
 //!    counts to the agent's [`callers`].
 //! 3. Each outlet has a bounded queue, from which an HTTP response, the `query_log` or `dnstap` takes
-//!    them. The callers are reported to the leader, which adds them up.
+//!    the formatted answers. The counts are reported to the leader, which adds them up.
 //!
 //! # Invariants
 //!
@@ -56,8 +59,11 @@ pub use self::tail::Tail;
 /// How long an answer may wait in a buffer that is not filling up, while an outlet is open.
 const OUTLET_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same while only callers are counted.
+/// How long a count may wait in a buffer that is not filling up, while no outlet is open.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The `sample` of an outlet that writes every answer that it selects.
+const NO_SAMPLING: u64 = 1;
 
 /// The tap of one agent. Clones share it. The default has no metrics, and nothing empties its buffers.
 #[derive(Clone, Debug, Default)]
@@ -83,8 +89,9 @@ impl Tap {
         tap
     }
 
-    /// Opens the configured outlets, and counts callers for `leader` if that is configured. `classify`
-    /// returns what the name of a question in wire format refers to.
+    /// Opens the configured outlets. If `config` enables it, also counts callers and reports them
+    /// to `leader`. `classify` returns what the name of a question in wire format asks for, or
+    /// `None` if the name is outside the catalog's domain.
     ///
     /// # Errors
     /// The query log cannot be opened.
@@ -107,7 +114,7 @@ impl Tap {
         }
         if let Some(socket) = config.socket.clone() {
             let identity = config.identity.clone().unwrap_or_else(|| node.to_string());
-            let tail = self.open(Filter::default(), Format::Dnstap(identity), 1);
+            let tail = self.open(Filter::default(), Format::Dnstap(identity), NO_SAMPLING);
             tasks.spawn_named("dnstap", dnstap::send(tail, socket));
         }
         if config.counts_callers {
@@ -123,7 +130,7 @@ impl Tap {
     /// Makes the producers count callers.
     pub fn count_callers(&self) {
         self.0.is_counting.store(true, Ordering::Relaxed);
-        // An empty change still activates the tap.
+        // The outlets stay as they are, but `change_outlets` also recomputes `is_active`.
         self.0.change_outlets(|_| {});
     }
 
@@ -152,7 +159,8 @@ impl Tap {
         Producer::new(Arc::clone(&self.0), shard)
     }
 
-    /// Records an answer that a task has just sent to `client`.
+    /// Records an answer that an async task has just sent to `client`. Unlike a [`Producer`], this
+    /// may wait for a lock.
     #[inline]
     pub fn record(
         &self,
@@ -172,7 +180,7 @@ impl Tap {
 
     /// Returns a stream of the answers that `filter` selects, as lines of JSON.
     pub fn tail(&self, filter: Filter) -> Tail {
-        self.open(filter, Format::Json, 1)
+        self.open(filter, Format::Json, NO_SAMPLING)
     }
 
     fn open(&self, filter: Filter, format: Format, sample: u64) -> Tail {
@@ -185,6 +193,7 @@ impl Tap {
     async fn run(self) {
         loop {
             let interval = if !self.is_active() {
+                // Sleep until `wake` signals that the tap has become active.
                 Duration::MAX
             } else if self.0.outlets.load().is_empty() {
                 COUNT_INTERVAL
@@ -285,6 +294,7 @@ mod tests {
         let sent = Sent { message: &message, client: &CLIENT, arrived: Duration::ZERO };
         tap.producer().batch().unwrap().record(sent, Duration::ZERO);
         record(&tap, "db");
+        // The later drains must not deliver an answer again.
         for _ in 0..3 {
             tap.drain().await;
         }
@@ -308,6 +318,7 @@ mod tests {
         let tap = Tap::default();
         let mut tail = tap.tail(Filter::default());
         record(&tap, "web");
+        // This answer is as large as a whole buffer, so it does not fit after the first.
         tap.record(&vec![0; 2 << 20], CLIENT, Transport::Tcp, Duration::ZERO);
         tap.drain().await;
         assert_eq!(take_names(&mut tail), ["web", r#"{"Lost":1}"#]);
@@ -319,7 +330,8 @@ mod tests {
         let tasks = Tasks::new();
         let tap = Tap::new(open_server().1, &Metrics::new(), &tasks);
         let mut tail = tap.tail(Filter::default());
-        // The second answer arrives when the wake-up for the new tail has been used.
+        // Opening the tail wakes the task, which may pass the first answer on early. Only the
+        // interval passes the second answer on.
         for name in ["web", "db"] {
             record(&tap, name);
             let chunk = tokio::time::timeout(Duration::from_millis(110), tail.next()).await;

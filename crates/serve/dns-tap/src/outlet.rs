@@ -8,8 +8,9 @@ use tokio::sync::mpsc;
 use crate::answer::{Answer, Filter, Line, LossNotice};
 use crate::dnstap::encoder::Encoder;
 
-/// The size from which a chunk of formatted answers is queued, and the number of chunks in a queue.
+/// A chunk of formatted answers is complete once it reaches this size.
 const CHUNK_BYTES: usize = 64 << 10;
+/// The capacity of an outlet's queue.
 const MAX_CHUNKS: usize = 64;
 
 /// How an outlet writes an answer.
@@ -28,7 +29,7 @@ pub(crate) struct Chunk {
     pub(crate) answers: u64,
 }
 
-/// The writing end of an outlet. Only the tap's task uses its counters.
+/// The writing end of an outlet. Only a drain uses its counters, and drains do not overlap.
 #[derive(Debug)]
 pub(crate) struct Outlet {
     pub(crate) filter: Filter,
@@ -67,7 +68,9 @@ impl Outlet {
         self.queue.is_closed()
     }
 
-    /// Queues those of `answers` that the outlet selects. `lost` more did not fit into their buffer.
+    /// Queues those of `answers` that the outlet selects. `lost` is the number of further answers
+    /// that did not fit into their buffer. Those, and the answers that do not fit into the queue,
+    /// are added to the metric `dropped`.
     pub(crate) fn send<'a>(
         &self,
         answers: impl Iterator<Item = Answer<'a>>,
@@ -96,7 +99,8 @@ impl Outlet {
         dropped.inc_by(total_lost);
     }
 
-    /// Returns whether `answer` passes the filter and the sampling, which this advances.
+    /// Returns whether `answer` passes the filter and is in the sample. Each answer that passes the
+    /// filter advances the sampling.
     fn admit(&self, answer: &Answer<'_>) -> bool {
         if !self.filter.selects(answer.message, answer.client.ip()) {
             return false;
@@ -164,6 +168,7 @@ mod tests {
     fn full_queue_drops_answers_and_reports_them_once_before_the_next() {
         let (outlet, mut tail) = unfiltered(Format::Json);
         let dropped = Counter::default();
+        // Each call makes one chunk, and the queue holds 64.
         for _ in 0..66 {
             send(&outlet, "web", &dropped);
         }

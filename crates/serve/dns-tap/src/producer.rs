@@ -33,14 +33,16 @@ impl Producer {
         Some(Batch { shared: &self.shared, buffer })
     }
 
+    /// Locks whichever buffer is free, after an attempt on buffer 0 has failed.
     #[cold]
     fn lock_any(&self) -> Option<MutexGuard<'_, Buffer>> {
-        // The task may move from one buffer to the other between two attempts.
+        // The draining task may move from one buffer to the other between two attempts, so each
+        // buffer gets a second attempt.
         [1, 0, 1].into_iter().find_map(|index| self.shard.0[index].try_lock())
     }
 }
 
-/// A buffer that is being written.
+/// A locked buffer, into which a worker records the answers of one batch.
 #[derive(Debug)]
 pub struct Batch<'a> {
     shared: &'a Shared,
@@ -123,7 +125,7 @@ mod tests {
         tap.producer()
     }
 
-    /// Records `message` once for each of the IPv4 addresses `clients`.
+    /// Records `message` once for each of `clients`, which are IPv4 addresses as numbers.
     fn record(producer: &Producer, message: &[u8], clients: Range<u32>) {
         let mut batch = producer.batch().unwrap();
         for number in clients {
@@ -143,6 +145,7 @@ mod tests {
     fn count_ignores_the_case_of_the_name_the_port_and_the_records() {
         let producer = counting_producer();
         let mut other = response(FOUND, "WEB.Consul");
+        // These bytes stand for a further record.
         other.extend([7; 16]);
         for (message, port) in [(response(FOUND, "web.consul"), 1), (other, 2)] {
             let client = SocketAddr::new(CLIENT.ip(), port);
@@ -193,6 +196,7 @@ mod tests {
     fn only_authoritative_answers_are_counted() {
         let producer = counting_producer();
         record(&producer, &response(RECURSED, "example.com"), 0..1);
+        // This has the flag AA, but is one byte shorter than a header.
         record(&producer, &response(FOUND, "web")[..11], 0..1);
         assert!(drain(&producer).counts.is_empty());
     }
@@ -200,6 +204,8 @@ mod tests {
     #[test]
     fn missing_names_leave_half_of_the_counts_to_services() {
         let producer = counting_producer();
+        // A buffer holds 7,168 counts. The flood gets half of them, and `web` has two clients more
+        // than the other half.
         record(&producer, &response(MISSING, "flood"), 0..5_000);
         record(&producer, &response(FOUND, "web"), 0..3_586);
         let drained = drain(&producer);
@@ -215,6 +221,8 @@ mod tests {
         let _tail = tap.tail(Filter::parse("web", "", "").unwrap());
         let producer = tap.producer();
         let arrived = Duration::from_micros(100);
+        // The third answer was sent before its query arrived, and the latency of the fourth exceeds
+        // 32 bits.
         for (name, sent_micros) in [("web", 130), ("db", 140), ("web", 50), ("web", 1 << 40)] {
             let time = Duration::from_micros(sent_micros);
             let sent = Sent { message: &response(FOUND, name), client: &CLIENT, arrived };
@@ -241,6 +249,8 @@ mod tests {
     fn large_answers_leave_a_quarter_of_the_buffer_to_counts() {
         let producer = counting_producer();
         let _tail = Tap(Arc::clone(&producer.shared)).tail(Filter::default());
+        // 48 answers of 32 KiB fill three quarters of the buffer. The 49th and the answer for `web`
+        // are lost, but `web` is still counted.
         record(&producer, &vec![0; 32 << 10], 0..49);
         record(&producer, &response(FOUND, "web"), 1..2);
         let drained = drain(&producer);
@@ -251,10 +261,12 @@ mod tests {
 
     #[test]
     fn task_is_woken_above_an_eighth_of_the_answers_or_bytes() {
+        // 2,048 answers are an eighth of 16,384, and 8 answers of 32 KiB are an eighth of 2 MiB.
         for (bytes, answers) in [(16, 2_048), (32 << 10, 8)] {
             let tap = Tap::default();
             let _tail = tap.tail(Filter::default());
             let producer = tap.producer();
+            // Opening the tail has woken the task.
             assert!(take_wake(&producer));
             let message = vec![0; bytes];
             record(&producer, &message, 0..answers);
@@ -267,7 +279,9 @@ mod tests {
     #[test]
     fn task_is_woken_above_an_eighth_of_the_counts() {
         let producer = counting_producer();
+        // Starting to count has woken the task.
         assert!(take_wake(&producer));
+        // 896 counts are an eighth of 7,168.
         record(&producer, &response(FOUND, "web"), 0..896);
         assert!(!take_wake(&producer));
         record(&producer, &response(FOUND, "web"), 896..897);

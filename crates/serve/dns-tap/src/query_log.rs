@@ -17,14 +17,15 @@ pub(crate) fn open_log(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
-/// Appends the lines of `tail` to a file. It is opened for each write, so it can be rotated by renaming.
+/// Appends the lines of `tail` to the file at `path`. The file is opened for each write, so that it
+/// can be rotated by renaming.
 pub(crate) async fn write_log(mut tail: Tail, path: PathBuf) {
     let mut failure_log = FailureLog::default();
     loop {
         let Chunk { bytes, answers } = tail.next().await;
         let file = path.clone();
         let write = spawn_blocking(move || open_log(&file)?.write_all(&bytes));
-        // The task itself fails only while the agent is stopping.
+        // `spawn_blocking` itself fails only while the agent is stopping.
         let written = write.await.unwrap_or(Ok(()));
         match written {
             Ok(()) => failure_log.succeeded(|| {

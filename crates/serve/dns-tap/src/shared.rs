@@ -30,13 +30,17 @@ pub(crate) struct Shared {
     pub(crate) outlets: ArcSwap<Vec<Arc<Outlet>>>,
     /// One for each UDP worker.
     pub(crate) shards: Mutex<Vec<Arc<Shard>>>,
-    /// For the answers that tasks send: over TCP, and from the slow path.
+    /// The shard that all async tasks share, for their answers over TCP and for those that needed
+    /// another server. Tasks may wait for a lock, so they use only its first buffer.
     pub(crate) common: Shard,
     /// The empty buffer for the next swap. Its lock is held while buffers are drained.
     pub(crate) spare: Mutex<Buffer>,
     /// Signalled when a buffer is filling up, or the outlets have changed.
     pub(crate) wake: Notify,
+    /// `None` unless the tap was started with the counting of callers.
     pub(crate) callers: Mutex<Option<Arc<Callers>>>,
+    /// Gives access to the kernel's table of answers, which `change_outlets` empties. `None` in a
+    /// default tap.
     pub(crate) catalog: Option<Reader>,
     /// Answers that an outlet has missed.
     pub(crate) dropped: Counter,
@@ -61,6 +65,7 @@ impl Shared {
         time: Duration,
     ) {
         let Sent { message, client, arrived } = sent;
+        // Only answers from herald's own zones, which have the flag AA, can be about a service.
         if self.is_counting.load(Ordering::Relaxed)
             && message.len() >= HEADER_BYTES
             && is_authoritative(message)
@@ -82,7 +87,8 @@ impl Shared {
     /// Applies `change` to the list of outlets, and updates the flags that the workers read.
     pub(crate) fn change_outlets(&self, change: impl FnOnce(&mut Vec<Arc<Outlet>>)) {
         let apply = || {
-            // This lock serializes the changes.
+            // The list of shards is not used here. Its lock is held to serialize changes of the
+            // outlets.
             let _shards = self.shards.lock();
             let mut outlets = Vec::clone(&self.outlets.load());
             change(&mut outlets);
@@ -91,7 +97,8 @@ impl Shared {
             self.outlets.store(Arc::new(outlets));
             self.is_active.store(is_active, Ordering::Relaxed);
         };
-        // The tap does not see the answers that the kernel sends, so remove them from its table.
+        // The tap does not see the answers that the kernel sends, so remove all of them (`None`)
+        // from the kernel's table.
         match self.catalog.as_ref().and_then(|catalog| catalog.dns().copies.get()) {
             Some(copies) => copies.invalidate(None, Box::new(apply)),
             None => apply(),

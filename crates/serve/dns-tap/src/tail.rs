@@ -28,7 +28,8 @@ impl Tail {
 
     /// Waits for the next chunk.
     pub(crate) async fn next(&mut self) -> Chunk {
-        // The tap keeps the sender for as long as this exists.
+        // `recv` never returns `None`, because the tap keeps the sender for as long as this tail
+        // exists.
         self.queue.recv().await.unwrap_or_default()
     }
 
@@ -40,6 +41,7 @@ impl Tail {
 
 impl Drop for Tail {
     fn drop(&mut self) {
+        // Closing the queue marks this tail's outlet as the one to remove.
         self.queue.close();
         self.shared.change_outlets(|outlets| outlets.retain(|outlet| !outlet.is_closed()));
     }

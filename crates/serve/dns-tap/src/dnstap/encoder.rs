@@ -23,7 +23,7 @@ const TCP: u32 = 2;
 const AUTH_RESPONSE: u32 = 2;
 const CLIENT_RESPONSE: u32 = 6;
 
-/// Encodes `Dnstap` messages, and reuses its memory for the next one.
+/// The protobuf message `Dnstap`. One value encodes many answers, so that its memory is reused.
 #[derive(prost::Message)]
 pub(crate) struct Encoder {
     #[prost(string, required, tag = "1")]
@@ -35,8 +35,10 @@ pub(crate) struct Encoder {
     kind: u32,
 }
 
+/// The protobuf message `Message`, which describes one answer.
 #[derive(prost::Message)]
 struct Message {
+    /// [`AUTH_RESPONSE`] or [`CLIENT_RESPONSE`].
     #[prost(uint32, required, tag = "1")]
     kind: u32,
     /// [`INET`] or [`INET6`].
@@ -103,12 +105,14 @@ mod tests {
     use crate::fixtures::{FOUND, RECURSED, answer, frame, response};
 
     fn decoded(sent: Answer<'_>) -> Message {
+        // A frame starts with its length in 4 bytes.
         Encoder::decode(&frame(sent)[4..]).unwrap().message
     }
 
     #[test]
     fn frame_has_its_length_and_the_fields_of_dnstap() {
         let expected: &[&[u8]] = &[
+            // The length of the frame, the identity, and the tag and length of `message`.
             b"\0\0\0\x24",
             b"\x0a\x02n1",
             b"\x72\x1c",
@@ -118,6 +122,7 @@ mod tests {
             b"\x22\x04\x0a\0\0\x01\x30\xe9\x29",
             // One second, and 500,000,000 nanoseconds.
             b"\x60\x01\x6d\x00\x65\xcd\x1d",
+            // The DNS response, and then the type MESSAGE.
             b"\x72\x04\0\0\x84\0",
             b"\x78\x01",
         ];
@@ -126,6 +131,7 @@ mod tests {
 
     #[test]
     fn only_an_answer_of_a_recursor_is_a_client_response() {
+        // 6 is CLIENT_RESPONSE, and 2 is AUTH_RESPONSE. 0x8005 is a REFUSED without AA or RA.
         for (flags, kind) in [(RECURSED, 6), (FOUND, 2), (FOUND | RECURSED, 2), (0x8005, 2)] {
             assert_eq!(decoded(answer(&response(flags, "web"))).kind, kind, "{flags:#x}");
         }
@@ -133,6 +139,7 @@ mod tests {
 
     #[test]
     fn family_and_protocol_follow_the_client() {
+        // The family 1 is INET, the family 2 is INET6, and the protocol 2 is TCP.
         for (address, family, address_bytes) in
             [("[fd00::1]:1", 2, 16), ("[::ffff:10.0.0.1]:1", 1, 4)]
         {

@@ -20,7 +20,7 @@ use crate::tail::Tail;
 const CONTENT_TYPE_BYTES: u32 = 22;
 const CONTENT_TYPE: &[u8; CONTENT_TYPE_BYTES as usize] = b"protobuf:dnstap.Dnstap";
 
-/// A control frame starts with this, in the place of a data frame's length.
+/// A control frame starts with this value, where a data frame starts with its length.
 const ESCAPE: u32 = 0;
 
 /// The type of the field of a control frame that holds the content type.
@@ -62,7 +62,8 @@ async fn connect(socket: &str) -> io::Result<Box<dyn IoStream>> {
     } else {
         Box::new(TcpStream::connect(socket).await?)
     };
-    // Readers drop a writer that begins with START, as a file does.
+    // The handshake is needed: readers disconnect a writer that begins with START, as a dnstap file
+    // does.
     stream.write_all(&control_frame(READY)).await?;
     read_accept(&mut stream).await?;
     stream.write_all(&control_frame(START)).await?;
@@ -88,7 +89,8 @@ async fn forward(tail: &mut Tail, stream: &mut Box<dyn IoStream>) -> io::Result<
     loop {
         let chunk = tokio::select! {
             chunk = tail.next() => chunk,
-            // A reader sends nothing more. Noticing its end now saves the next chunk.
+            // A reader sends nothing after ACCEPT, so this read ends when the connection closes.
+            // Noticing that now keeps the next chunk from being lost.
             _ = stream.read_u8() => return Err(io::Error::other("the reader has closed the connection")),
         };
         if let Err(error) = stream.write_all(&chunk.bytes).await {
@@ -100,7 +102,7 @@ async fn forward(tail: &mut Tail, stream: &mut Box<dyn IoStream>) -> io::Result<
 
 /// Returns a control frame with one field, the content type.
 fn control_frame(kind: u32) -> Vec<u8> {
-    // The length covers the three words that follow it, and the content type.
+    // The length covers the three 4-byte words that follow it, and the content type.
     let length = 3 * 4 + CONTENT_TYPE_BYTES;
     let words = [ESCAPE, length, kind, CONTENT_TYPE_FIELD, CONTENT_TYPE_BYTES];
     let mut frame = words.map(u32::to_be_bytes).concat();
@@ -136,6 +138,7 @@ mod tests {
     async fn reply(stream: &mut impl IoStream, header: [u32; 3]) {
         expect_bytes(stream, READY_FRAME).await;
         let mut bytes = header.map(u32::to_be_bytes).concat();
+        // Pad the frame to its stated length, which excludes the 8 bytes of escape and length.
         bytes.resize(bytes.len().max(8 + header[1] as usize), 0);
         stream.write_all(&bytes).await.unwrap();
     }
@@ -145,6 +148,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let refused = Some("the reader has not accepted the stream");
+        // Each header is an escape, a length and a type. The type 1 is ACCEPT.
         for (header, expected) in [
             ([0, 4, 1], None),
             ([0, 512, 1], None),
@@ -173,7 +177,7 @@ mod tests {
         let reader = async {
             for name in ["web", "db"] {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                reply(&mut stream, [0, 34, 1]).await;
+                reply(&mut stream, [ESCAPE, 34, ACCEPT]).await;
                 expect_bytes(&mut stream, START_FRAME).await;
                 let message = response(FOUND, name);
                 outlet.send(once(answer(&message)), 0, &Counter::default());
