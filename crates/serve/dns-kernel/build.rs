@@ -19,7 +19,8 @@ fn main() {
     let status = Command::new(clang)
         .args(["-target", target])
         .args([
-            // Later instruction sets let the compiler make 32-bit writes to the stack; see `SET`.
+            // Later instruction sets let the compiler make 32-bit writes to the stack, which older
+            // verifiers reject. See `SET` in `answer.bpf.c`.
             "-mcpu=v2",
             "-O2",
             "-fno-strict-aliasing",

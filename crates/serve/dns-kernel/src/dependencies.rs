@@ -15,7 +15,8 @@ pub(crate) struct DependencyIndex {
 }
 
 impl DependencyIndex {
-    /// Replaces the names that `question` depends on. Without names, it is forgotten.
+    /// Replaces the names that `question` depends on. If `names` is empty, the question is
+    /// forgotten.
     pub(crate) fn set(&mut self, question: &Question, names: Dependencies) {
         self.remove(question);
         for name in &names {
@@ -42,7 +43,8 @@ impl DependencyIndex {
         true
     }
 
-    /// Returns the questions that depend on any of `names`, some perhaps repeatedly, or all for `None`.
+    /// Returns the questions that depend on any of `names`, or all questions if `names` is `None`.
+    /// A question appears once for each of the names that it depends on.
     pub(crate) fn dependents(&self, names: Option<&[Box<[u8]>]>) -> Vec<Question> {
         let Some(names) = names else {
             return self.by_question.keys().copied().collect();

@@ -23,7 +23,7 @@ pub enum StartError {
         /// The message of the kernel, or of the library that calls it.
         reason: String,
     },
-    /// The thread cannot be spawned.
+    /// The thread that renews the answers cannot be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
 }

@@ -1,11 +1,13 @@
 //! Decides which questions are asked often enough to be answered in the kernel.
+//!
+//! An *interval* is the time between two refreshes of the kernel's table.
 
 use std::collections::HashMap;
 
 use crate::layout::Question;
 
-/// Queries per interval from which a question is answered in the kernel. Rarer ones are not worth the
-/// renewals.
+/// A question becomes frequent once it has this many queries in one interval. For a rarer question,
+/// recomputing the answers in each interval is not worth the work.
 const MIN_QUERIES: u32 = 4;
 /// Intervals without a query after which a question is dropped.
 const MAX_IDLE_INTERVALS: u32 = 8;
@@ -18,7 +20,8 @@ pub(crate) struct FrequentQuestions {
 }
 
 impl FrequentQuestions {
-    /// Counts an interval as idle for every question, until its queries are recorded.
+    /// Adds an idle interval to every question. [`Self::record`] then resets the number for the
+    /// questions that were asked in that interval.
     pub(crate) fn end_interval(&mut self) {
         for idle in self.idle_intervals.values_mut() {
             *idle += 1;

@@ -1,15 +1,16 @@
 //! Answers frequently used DNS names in the Linux kernel, before the queries reach a socket.
 //!
-//! A tc program (`answer.bpf.c`) counts the questions that arrive on an interface, and answers those
-//! that it finds in a table. Four times a second, a thread takes the counts, has a DNS `Responder`
-//! answer the frequent questions in several orders, and puts these answers into the table.
+//! A BPF program on the kernel's traffic control (tc) hook, `answer.bpf.c`, counts the questions
+//! that arrive on an interface, and answers those that it finds in a table. Four times a second, a
+//! thread takes the counts and fills the table. For each frequent question, it has a DNS
+//! `Responder` compute several answers, so that the order of the records varies.
 //!
 //! The program needs the Cargo feature `bpf`, Linux 6.6, `CAP_BPF` and `CAP_NET_ADMIN`.
 //!
 //! # Invariants
 //!
-//! - An answer leaves the table before the socket would answer with a change of its name or of the
-//!   settings.
+//! - An answer is removed from the table before a change of its services, its nodes or the settings
+//!   shows in the answers from the agent's sockets.
 //! - An answer expires within a second, so a frozen agent stops answering. The program is detached
 //!   when the process ends, however it ends.
 //! - A packet that is not answered continues unchanged.
@@ -32,8 +33,9 @@ use herald_runtime::task::Tasks;
 
 pub use self::error::StartError;
 
-/// Has the kernel answer on `interfaces` for the DNS server `dns`, from its `sources`, until `tasks`
-/// stop. Does nothing without interfaces. If it is not possible, logs why.
+/// Makes the kernel answer the queries that arrive on `interfaces` for the DNS server `dns`, until
+/// `tasks` stop. The answers are computed from `sources`. Does nothing if `interfaces` is empty. If
+/// the kernel cannot answer, logs why.
 pub fn start(
     interfaces: &[String],
     dns: &Handle,
@@ -48,7 +50,7 @@ pub fn start(
     let started = table::start(interfaces, dns, sources, metrics, tasks);
     #[cfg(not(feature = "bpf"))]
     let started: Result<(), StartError> = {
-        // Only the program needs these.
+        // Without the feature `bpf`, these arguments would be unused.
         drop((dns, sources, metrics, tasks));
         Err(StartError::NotBuilt)
     };

@@ -21,7 +21,7 @@ pub(crate) struct Program {
     pub(crate) answers: HashMap<MapData, Question, Answers>,
     /// The number of queries for each question since its count was reset.
     pub(crate) demand: HashMap<MapData, Question, u32>,
-    /// The addresses on which the program answers.
+    /// The addresses on which the program answers. This is a set: the values are unused.
     pub(crate) listeners: HashMap<MapData, Listener, u32>,
     /// The number of answers sent, by position in [`crate::layout::QUERY_TYPES`].
     pub(crate) answered: PerCpuArray<MapData, u64>,
@@ -74,6 +74,7 @@ fn check_interface(name: &str) -> Result<(), StartError> {
     match hardware_type {
         Some(ARPHRD_ETHER | ARPHRD_LOOPBACK) => Ok(()),
         None if entries.is_empty() => Err(StartError::NoInterface(name.to_owned())),
+        // The interface has another type, or no link-layer address at all.
         _ => Err(StartError::InterfaceType(name.to_owned())),
     }
 }
@@ -90,7 +91,8 @@ fn describe(mut error: &dyn Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
-    // The verifier's log ends with its objection, and then with statistics.
+    // The outermost error contains the verifier's log. The objection is the last line before the
+    // statistics, which start with "verification time".
     match text.split_once("\nverification time").and_then(|(log, _)| log.lines().last()) {
         Some(objection) => format!("{error}: {objection}"),
         None => error.to_string(),
