@@ -10,7 +10,7 @@ use herald_types::{Meta, MetaError, NameError, ServiceName, Weights, source};
 
 use crate::objects::{PREFIX, Port, Service};
 
-/// The value of the metadata that marks what the sync has registered.
+/// The value of the metadata key `external-source` on everything that the sync registers.
 pub(crate) const SOURCE: &str = "kubernetes";
 
 /// What all instances of a Service have in common.
@@ -25,7 +25,7 @@ pub(crate) struct Template {
 /// What decides whether a Service is synced if it has no valid `sync` annotation.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SyncContext {
-    /// Whether Services are synced without asking for it.
+    /// Whether a Service is synced even if it has no `sync` annotation.
     pub(crate) sync_all: bool,
     /// Whether the catalog has this Service.
     pub(crate) is_registered: bool,
@@ -40,12 +40,13 @@ pub(crate) struct Settings<'a> {
     pub(crate) ignored: Vec<InvalidAnnotation>,
 }
 
-/// The port of a Service's instances.
+/// The main port of a Service's instances: the one in the `port` annotation, or else the Service's
+/// first port.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum DefaultPort<'a> {
     /// One of the Service's ports.
     Declared(&'a Port),
-    /// A number that is none of its ports, and is used as it is.
+    /// A number from the annotation that matches none of the Service's ports. It is used as it is.
     Fixed(u16),
     /// The Service has no ports.
     None,
@@ -81,7 +82,8 @@ impl<'a> Settings<'a> {
         let metadata = &service.metadata;
         let annotations = &metadata.annotations.0;
 
-        // A valid `sync` annotation overrides this below. An invalid one must not remove a Service.
+        // A valid `sync` annotation overrides this value below. So the second condition only
+        // matters for an invalid annotation, which must not remove a registered Service.
         let is_synced = (context.sync_all && metadata.namespace != "kube-system")
             || (context.is_registered && annotations.contains_key("sync"));
         let template = Template {
@@ -104,7 +106,8 @@ impl<'a> Settings<'a> {
             }
         }
 
-        // The other annotations of such a Service have no effect anyway.
+        // If a Service is not synced, only its `sync` annotation has any effect, so the others are
+        // not worth a warning.
         if !settings.is_synced {
             settings.ignored.retain(|annotation| annotation.key == "sync");
         }
@@ -142,7 +145,7 @@ pub(crate) fn service_name(service: &Service) -> String {
 }
 
 fn default_name(service: &Service) -> String {
-    // A dot between the two would be read as a tag.
+    // The separator is not a dot, because DNS would read the part before a dot as a tag.
     format!("{}-{}", service.metadata.name, service.metadata.namespace)
 }
 
@@ -163,7 +166,8 @@ fn parse_bool(text: &str) -> Result<bool, Reason> {
 
 fn parse_weight(text: &str) -> Result<u16, Reason> {
     let number = text.parse().map_err(|_| Reason::Weight)?;
-    let weights = Weights::validated(number, 1).map_err(|_| Reason::Weight)?;
+    let warning_weight = 1;
+    let weights = Weights::validated(number, warning_weight).map_err(|_| Reason::Weight)?;
     Ok(weights.passing)
 }
 
@@ -179,7 +183,8 @@ fn parse_port<'a>(service: &'a Service, text: &str) -> Result<DefaultPort<'a>, R
     }
 }
 
-/// Parses a number whose prefix may give its base, as consul-k8s does for a port.
+/// Parses a number whose prefix may give its base, as consul-k8s does for a port. As in Go, a
+/// leading 0 alone means octal.
 fn parse_go_integer(text: &str) -> Option<u16> {
     let text = text.to_ascii_lowercase();
     for (prefix, radix) in [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)] {
@@ -190,7 +195,8 @@ fn parse_go_integer(text: &str) -> Option<u16> {
     text.parse().ok()
 }
 
-/// Adds an entry, unless the sync sets its key. After an error, `meta` is unchanged.
+/// Adds an entry to `meta`, unless `key` is one that the sync has already set. After an error,
+/// `meta` is unchanged.
 fn add_meta(meta: &mut BTreeMap<String, String>, key: &str, value: &str) -> Result<(), Reason> {
     let mut extended = meta.clone();
     extended.entry(key.to_owned()).or_insert_with(|| value.to_owned());

@@ -16,8 +16,9 @@ use crate::annotations::{SOURCE, Template};
 use crate::mapping::{Health, Instance, Instances, Locality, NamedPort, TERMINATING, key_of};
 use crate::objects::Key;
 
-/// Maximum number of changes in one transaction. Each takes three of its 128 operations, and the
-/// lock and the node take one each.
+/// Maximum number of changes in one transaction. A transaction may have 128 operations. The check
+/// of the lock and the creation of the node take one each, and a change takes up to three: the
+/// instance, its check and its drain.
 pub(crate) const MAX_CHANGES: usize = 42;
 /// The `wait` of a blocking query.
 const WAIT: Duration = Duration::from_secs(60);
@@ -89,8 +90,8 @@ struct FailedOperation {
     what: String,
 }
 
-/// The instances of a node. They are parsed one at a time, since all their maps together would
-/// double the memory of the sync.
+/// The instances of a node, as raw JSON. They are parsed one at a time, because parsing all of them
+/// at once would double the memory of the sync.
 #[derive(Deserialize)]
 struct NodeServices {
     #[serde(rename = "Services", default, deserialize_with = "or_default")]
@@ -116,7 +117,9 @@ pub(crate) enum WriteError {
 pub(crate) struct Catalog {
     pub(crate) client: HttpClient,
     pub(crate) node: String,
+    /// The KV key of the lock.
     pub(crate) lock: String,
+    /// The ID of the session that holds the lock.
     pub(crate) session: String,
 }
 
@@ -143,10 +146,12 @@ impl Catalog {
             // A row that cannot be read differs from every wanted instance, so it is replaced.
             let ServiceRow { name, tags, meta, weights, address, port, ports, locality } =
                 serde_json::from_slice(row.get().as_bytes()).unwrap_or_default();
-            // So does an instance without a check, since no wanted one has an empty output.
+            // An instance without a check gets an empty output. No wanted instance has that, so
+            // this one is replaced too.
             let health = health_by_id.remove(&id).unwrap_or(Health::new(Status::Critical, ""));
 
-            // Instances of one Service are adjacent, and share their template.
+            // The IDs are sorted, so the instances of one Service are adjacent and can share one
+            // template.
             let template = Template { name, tags, meta, weight: weights.passing };
             if template != *shared_template {
                 shared_template = Arc::new(template);
@@ -165,7 +170,8 @@ impl Catalog {
         Ok(Some(by_service))
     }
 
-    /// Returns the index of the node's checks once it differs from `index`, or after a minute.
+    /// Waits until the index of the node's checks differs from `index`, or for a minute, and
+    /// returns the current index. Returns 0 if the response has no index.
     pub(crate) async fn wait_for_change(&self, index: u64) -> Result<u64, RequestError> {
         // The request must not time out while the server blocks.
         let mut client = self.client.clone();
@@ -211,7 +217,8 @@ impl Catalog {
 
         match self.client.put("/v1/txn", &operations.into()).await {
             Ok(_) => Ok(()),
-            // Only these statuses prove that nothing was written.
+            // Only Bad Request, Forbidden, Conflict and Content Too Large prove that nothing was
+            // written.
             Err(RequestError::Status { status, text })
                 if matches!(status.as_u16(), 400 | 403 | 409 | 413) =>
             {
@@ -278,8 +285,11 @@ fn check_operation(node: &str, id: &str, health: &Health) -> Value {
 }
 
 /// Returns the operation that drains the instance `id` if its pod is terminating, and otherwise
-/// ends the drain. Without a drain, the guard (`dns-min-healthy`) would take a pod's termination
-/// for a failure of its check, and keep it in DNS.
+/// ends the drain.
+///
+/// A drain is a critical check that marks an instance as removed on purpose. Without it, the guard
+/// `dns-min-healthy`, which keeps failing instances in DNS while too few are healthy, would take
+/// the termination for a failure and keep the pod in DNS.
 fn drain_operation(node: &str, id: &str, health: &Health) -> Value {
     let verb = if *health == TERMINATING { "set" } else { "delete" };
     let Health { status, output: reason } = TERMINATING;

@@ -1,4 +1,7 @@
-//! A copy of a cluster's Services, slices and nodes, kept current by listing and then watching each kind.
+//! A copy of a cluster's Services, slices (`EndpointSlice` objects) and nodes.
+//!
+//! These are the three *kinds* of objects. The copy *follows* a kind by listing its objects and
+//! then watching them for changes. It is *complete* while it follows all three.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,14 +25,15 @@ use crate::objects::{Key, Metadata, Node, Service, Slice};
 
 /// How often each kind is listed again. A watch can miss changes without saying so.
 const LIST_INTERVAL: Duration = Duration::from_secs(300);
-/// The server ends a watch after this time. One that lasts [`WATCH_GRACE`] longer has lost its connection.
+/// The server ends a watch after this time.
 const WATCH_TIME: Duration = Duration::from_secs(60);
+/// A watch that outlasts [`WATCH_TIME`] by this much is assumed to have lost its connection.
 const WATCH_GRACE: Duration = Duration::from_secs(10);
 /// Minimum time between the starts of two watches.
 const MIN_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The delays before a kind is listed again after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
-/// How long the watches after a list must work to count as a recovery.
+/// How long the watches after a list must run without an error before the backoff is reset.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 /// How often a wait checks whether the copy is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,7 +48,8 @@ const KINDS: [&str; 3] = [Service::PATH, Slice::PATH, Node::PATH];
 pub struct ApiServer {
     /// Its client, with the CA to trust.
     pub client: HttpClient,
-    /// The file with the bearer token. It is read for each request, since Kubernetes replaces it.
+    /// The file with the bearer token. It is read for each request, since Kubernetes rotates the
+    /// token.
     pub token_file: PathBuf,
 }
 
@@ -83,7 +88,8 @@ impl Objects {
         KINDS.iter().all(|kind| self.current.contains(kind))
     }
 
-    /// Returns the time of the oldest of the kinds' last lists, or `None` until all have been listed.
+    /// Returns when the least recently listed kind was listed, or `None` until all kinds have been
+    /// listed.
     pub(crate) fn oldest_list(&self) -> Option<Instant> {
         if self.listed.len() < KINDS.len() {
             return None;
@@ -91,7 +97,8 @@ impl Objects {
         self.listed.values().min().copied()
     }
 
-    /// Stores or removes the slice `name` of `service`, and marks that as dirty if it has changed.
+    /// Stores the slice `name` of `service`, or removes it if `slice` is `None`. Marks the Service
+    /// as dirty if that is a change.
     fn replace_slice(&mut self, service: Key, name: String, slice: Option<Slice>) {
         let slices = self.slices.entry(service.clone()).or_default();
         let has_changed = replace(slices, name, slice);
@@ -204,8 +211,8 @@ impl Kind for Node {
             return;
         }
 
-        // The endpoints of any Service take their region from their node. Only a node port also
-        // takes its address.
+        // The instances of any Service take their region from their node. Only those of a
+        // `NodePort` Service also take the node's address.
         for (service_key, service) in &objects.services {
             if has_new_region || service.spec.kind == "NodePort" {
                 objects.dirty.insert(service_key.clone());
@@ -214,7 +221,8 @@ impl Kind for Node {
     }
 }
 
-/// The object of any event. Only an error has a message.
+/// The fields that are read from the object of every watch event. Only the object of an `ERROR`
+/// event has a message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 struct Versioned {
@@ -224,7 +232,8 @@ struct Versioned {
     message: String,
 }
 
-/// A position in the history of a kind, and in a list with several pages.
+/// The metadata that says where to continue: `version` for the next watch, and `next_page` for the
+/// next request of a list. `next_page` is empty on the last page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 struct Position {
@@ -272,7 +281,8 @@ impl Cluster {
         }
     }
 
-    /// Lists everything again. A watch that has silently lost its connection still looks current.
+    /// Makes every kind be listed again, and leaves the copy incomplete until then. This rules out
+    /// a stale copy: a watch that has silently lost its connection still looks current.
     pub(crate) fn refresh(&self) {
         self.objects.lock().current.clear();
         self.outdated.notify_waiters();
@@ -302,6 +312,7 @@ impl Cluster {
         }
     }
 
+    /// Lists and watches the kind `K` over and over, with a backoff after each failure.
     async fn follow_kind<K: Kind>(&self, api: &ApiServer) -> Infallible {
         let mut retry = Retry::new(BACKOFF);
         loop {
@@ -348,6 +359,7 @@ impl Cluster {
         };
 
         let mut objects = self.objects.lock();
+        // A stored object that is not in the list has been deleted.
         for key in K::keys(&objects) {
             updates.entry(key).or_insert(None);
         }
@@ -369,7 +381,8 @@ impl Cluster {
         let listed_at = clock::now();
         while listed_at.elapsed() < LIST_INTERVAL {
             let watch = timeout(WATCH_TIME + WATCH_GRACE, self.watch::<K>(api, &mut version));
-            // The pause keeps a server that ends each watch at once from causing a busy loop.
+            // Each watch takes at least `MIN_WATCH_INTERVAL`, or a server that ends watches at once
+            // would cause a busy loop.
             let (ended, ()) = tokio::join!(watch, sleep(MIN_WATCH_INTERVAL));
             let Ok(result) = ended else {
                 return Err(ReadError::Watch("the server is silent".to_owned()));
@@ -379,7 +392,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Applies the events after `version`, and advances it, until the server ends the watch.
+    /// Applies the events after `version` until the server ends the watch. Advances `version` with
+    /// each event.
     async fn watch<K: Kind>(&self, api: &ApiServer, version: &mut String) -> Result<(), ReadError> {
         let path = format!(
             "{}?watch=1&allowWatchBookmarks=true&timeoutSeconds={}&resourceVersion={}",

@@ -75,10 +75,10 @@ impl Reply {
 /// A request that the [`FakeServer`] has received.
 #[derive(Clone)]
 pub(crate) struct Received {
-    /// With the query.
+    /// The path, including the query string.
     pub(crate) path: String,
     pub(crate) authorization: Option<String>,
-    /// `null` if the request has none.
+    /// The JSON body, or `null` if the request has none.
     pub(crate) body: Value,
 }
 

@@ -1,12 +1,12 @@
 //! Syncs the Services of a Kubernetes cluster into the catalog, for `herald sync kubernetes`.
 //!
-//! Each replica keeps a copy of the `cluster`, and competes for a lock. In the holder of the lock,
-//! the `writer` turns each Service into instances (`annotations`, `mapping`), and sends the
-//! difference to the `catalog`.
+//! Each replica is one process of the sync. It keeps a copy of the `cluster`, and competes with the
+//! others for a lock. In the replica that holds the lock, the `writer` turns each Service into
+//! instances (`annotations`, `mapping`), and sends the difference to the `catalog`.
 //!
 //! # Invariants
 //!
-//! - The sync owns one node, which is named after its cluster, and touches no other.
+//! - The sync owns one node of the catalog, which is named after the cluster, and touches no other.
 //! - Each write checks the lock, so a replica that has lost it changes nothing.
 //! - While Kubernetes or herald is unreachable, nothing is removed.
 
@@ -46,7 +46,8 @@ pub use self::cluster::ApiServer;
 use self::cluster::Cluster;
 use self::writer::Writer;
 
-/// The TTL of the lock's session. Another replica takes over from a killed one after at most twice this.
+/// The TTL of the lock's session. If the holder of the lock is killed, another replica takes over
+/// after at most twice this time.
 const TTL: Duration = Duration::from_secs(10);
 /// How long a replica that cannot read Kubernetes keeps the lock.
 const MAX_OUTAGE: Duration = Duration::from_secs(20);
@@ -177,6 +178,8 @@ impl Replica {
         loop {
             let Err(error) = Box::pin(self.lead(sync_all)).await;
             let was_active = self.is_active.swap(false, Ordering::Relaxed);
+            // The replica has been syncing, so this is a new failure. Log it even if it has the
+            // same cause as the last one.
             if was_active {
                 failure_log.reset();
             }
@@ -193,8 +196,8 @@ impl Replica {
         // A replica that cannot read Kubernetes must leave the lock to one that can.
         self.cluster.wait_until_complete().await;
 
-        // Writes check the lock, so no lock-delay is needed, and the health of an agent does not
-        // matter.
+        // Each write checks the lock, so the session needs neither a lock-delay, which would hold
+        // up the next holder, nor a tie to an agent's health checks.
         let body = json!({
             "Name": self.node.as_str(),
             "TTL": format!("{}s", TTL.as_secs()),
@@ -219,6 +222,8 @@ impl Replica {
         sync_all: bool,
     ) -> Result<Infallible, LeadError> {
         self.acquire(session).await?;
+        // This replica's copy may have gone stale unnoticed, so list everything again before
+        // writing.
         self.cluster.refresh();
         self.is_active.store(true, Ordering::Relaxed);
         tracing::info!("syncing to the node {}", self.node);
@@ -230,7 +235,8 @@ impl Replica {
             session: session.to_owned(),
         };
         loop {
-            // A new writer reads the catalog, which settles an unknown outcome.
+            // After a write with an unknown outcome, a new writer starts by reading the catalog,
+            // which shows whether the write was applied.
             match Writer::new(&catalog, &self.cluster, sync_all).run().await {
                 error @ WriteError::LockLost(_) => return Err(LeadError::Write(error)),
                 error => tracing::warn!("cannot write to the catalog, will retry: {error}"),
@@ -248,12 +254,15 @@ impl Replica {
             let read = kv.get(&self.lock, blocking).await?;
             let is_free = read.content.is_none_or(|entry| entry.session.is_none());
             if is_free {
-                let is_acquired = kv.put(&self.lock, b"", 0, Condition::Acquire(session)).await?;
+                let flags = 0;
+                let is_acquired =
+                    kv.put(&self.lock, b"", flags, Condition::Acquire(session)).await?;
                 if is_acquired {
                     return Ok(());
                 }
             }
 
+            // Log only after the first read.
             if blocking.is_none() {
                 tracing::info!("another replica is syncing, so this one stands by");
             }

@@ -1,4 +1,4 @@
-//! Turns a Service and its slices into instances.
+//! Turns a Service and its slices (`EndpointSlice` objects) into instances of the catalog.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,11 +16,12 @@ use crate::objects::{Conditions, Endpoint, Ingress, Key, Node, Port, Service, Sl
 
 /// The controller that makes slices from a Service's selector.
 const SELECTOR_CONTROLLER: &str = "endpointslice-controller.k8s.io";
-/// Maximum number of named ports of an instance. More would not fit into a full transaction.
+/// Maximum number of named ports of an instance. With more, a transaction that is full of such
+/// instances would be too large.
 const MAX_NAMED_PORTS: usize = 64;
-/// The name of a port that an annotation gives by its number, as in consul-k8s.
+/// The name of a [`DefaultPort::Fixed`] port, as in consul-k8s.
 const FIXED_PORT_NAME: &str = "default";
-/// Maximum length of the service name in the tag of a skipped Service's marker.
+/// Maximum length of the tag, a service name, on the instance that [`skipped`] returns.
 const MAX_MARKER_TAG_CHARS: usize = 63;
 
 /// An instance with its check.
@@ -56,7 +57,8 @@ pub(crate) struct Locality {
     pub(crate) zone: String,
 }
 
-/// The result of an instance's check. A better one compares as less.
+/// The result of an instance's check. A better status compares as less, so the minimum is the best
+/// health.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Health {
     pub(crate) status: Status,
@@ -79,7 +81,9 @@ pub(crate) const NO_ENDPOINT: Health = Health::new(Status::Critical, "The Servic
 pub(crate) const TERMINATING: Health = Health::new(Status::Critical, "The pod is terminating");
 
 fn endpoint_health(conditions: &Conditions) -> Health {
-    // With `publishNotReadyAddresses`, an endpoint is always ready, even while it terminates.
+    // Termination is tested first, because with `publishNotReadyAddresses` an endpoint is always
+    // ready, even while it terminates. A condition that is missing does not count against the
+    // endpoint.
     if conditions.terminating {
         TERMINATING
     } else if conditions.ready == Some(false) {
@@ -91,7 +95,7 @@ fn endpoint_health(conditions: &Conditions) -> Health {
     }
 }
 
-/// Returns the Service that an instance belongs to. Its ID starts with `NAMESPACE:NAME:`.
+/// Returns the Service that the instance `id` belongs to. An ID starts with `NAMESPACE:NAME:`.
 pub(crate) fn key_of(id: &str) -> Key {
     let mut parts = id.split(':');
     let namespace = parts.next().unwrap_or_default();
@@ -99,7 +103,8 @@ pub(crate) fn key_of(id: &str) -> Key {
     Key::new(namespace, name)
 }
 
-/// Returns the marker: the instance that tells operators why `service` is not registered.
+/// Returns the *marker* of a Service that cannot be registered: a single instance without an
+/// address, whose check tells operators the `reason`.
 pub(crate) fn skipped(service: &Service, reason: &str) -> Instances {
     let key = service.metadata.key();
     let tag = annotations::service_name(service).chars().take(MAX_MARKER_TAG_CHARS).collect();
@@ -136,6 +141,7 @@ pub(crate) fn instances(
     let mapper = Mapper { service, settings, objects };
     let mut instances = Instances::new();
     for instance in mapper.instances() {
+        // Skip an instance whose address is empty.
         if Address::from_text(&instance.address).is_none() {
             continue;
         }
@@ -158,8 +164,8 @@ pub(crate) fn has_abandoned_slices(service: &Service, objects: &Objects) -> bool
     slices.values().any(|slice| is_abandoned(service, slice))
 }
 
-/// A Service that loses its selector keeps the slices that were made from it, in which deleted pods
-/// stay ready.
+/// Returns whether `slice` was made from a selector that `service` no longer has. Kubernetes keeps
+/// such a slice but stops updating it, so deleted pods stay ready in it.
 fn is_abandoned(service: &Service, slice: &Slice) -> bool {
     service.spec.selector.is_empty() && slice.metadata.labels.manager == SELECTOR_CONTROLLER
 }
@@ -172,7 +178,7 @@ struct Mapper<'a> {
 }
 
 impl Mapper<'_> {
-    /// Returns each instance, perhaps more than once.
+    /// Returns the instances. The same address and port may occur more than once.
     fn instances(&self) -> Vec<Instance> {
         let spec = &self.service.spec;
         // As in consul-k8s, external IPs replace the addresses of any type of Service.
@@ -190,7 +196,8 @@ impl Mapper<'_> {
         }
     }
 
-    /// Returns an instance for each of `addresses`, which stand for the whole Service.
+    /// Returns an instance for each of `addresses`, at the Service's own port. Each address reaches
+    /// the Service as a whole, not a single endpoint.
     fn at_service_port<'t>(&self, addresses: impl IntoIterator<Item = &'t str>) -> Vec<Instance> {
         let health = if self.service.spec.kind == "ExternalName" {
             Health::new(Status::Passing, "An external name is not checked")
@@ -226,7 +233,9 @@ impl Mapper<'_> {
     fn at_endpoints(&self) -> Vec<Instance> {
         let mut instances = Vec::new();
         for slice in self.slices() {
-            // A named target port differs between pods, and the ports of a slice are in no particular order.
+            // Each slice gets its own base, because a named target port may have different numbers
+            // in different pods. The ports of a slice are in no particular order, so they are
+            // matched by name.
             let mut base = self.base(|port| target_port(slice, port).unwrap_or(0));
             if matches!(self.settings.port, DefaultPort::None)
                 && let Some(first) = slice.ports.first()
@@ -235,7 +244,7 @@ impl Mapper<'_> {
             }
 
             for endpoint in &slice.endpoints {
-                // All addresses of an endpoint are the same pod.
+                // All addresses of an endpoint belong to the same pod, so the first is enough.
                 if let Some(address) = endpoint.addresses.first() {
                     instances.push(self.of_endpoint(&base, endpoint, address));
                 }
@@ -244,7 +253,7 @@ impl Mapper<'_> {
         instances
     }
 
-    /// Returns the slices that are current and have the default port.
+    /// Returns the Service's slices that are not abandoned and serve the default port.
     fn slices(&self) -> impl Iterator<Item = &Slice> {
         let by_name = self.objects.slices.get(&self.service.metadata.key());
         by_name
@@ -265,11 +274,13 @@ impl Mapper<'_> {
     }
 
     fn node(&self, endpoint: &Endpoint) -> Option<&Node> {
+        // Nodes have no namespace.
         self.objects.nodes.get(&Key::new("", &endpoint.node))
     }
 
-    /// Returns an instance without an address, from which the others are copied. `number` returns
-    /// where clients reach a port of the Service, or 0 if they do not.
+    /// Returns an instance without an address, from which the Service's instances are copied.
+    /// `number` maps a port of the Service to the number at which clients reach it, or to 0 if they
+    /// cannot reach it.
     fn base(&self, number: impl Fn(&Port) -> u16) -> Instance {
         let (default_name, default_number) = match self.settings.port {
             DefaultPort::Declared(port) => (port_name(port), number(port)),
@@ -305,7 +316,8 @@ impl Mapper<'_> {
 
     /// Returns `base` at `address`, with the health and the locality of `endpoint`.
     fn of_endpoint(&self, base: &Instance, endpoint: &Endpoint, address: &str) -> Instance {
-        // Zones match only within a region, and an endpoint states just its zone.
+        // A locality needs a region, because zones are compared only within a region. An endpoint
+        // states just its zone, so the region comes from its node.
         let region = self.node(endpoint).map(|node| node.metadata.labels.region.clone());
         let locality = Locality { region: region.unwrap_or_default(), zone: endpoint.zone.clone() };
         let is_known = locality != Locality::default();

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use herald_http_client::response::or_default;
 
-/// The prefix of the annotations, which are those of consul-k8s.
+/// The prefix of the annotations that the sync reads. They are the same as those of consul-k8s.
 pub(crate) const PREFIX: &str = "consul.hashicorp.com/service-";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -26,10 +26,13 @@ pub(crate) struct Metadata {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Labels {
+    /// On a slice, the name of its Service.
     #[serde(rename = "kubernetes.io/service-name", deserialize_with = "or_default")]
     pub(crate) service: String,
+    /// On a slice, the controller that maintains it.
     #[serde(rename = "endpointslice.kubernetes.io/managed-by", deserialize_with = "or_default")]
     pub(crate) manager: String,
+    /// On a node, its region.
     #[serde(rename = "topology.kubernetes.io/region", deserialize_with = "or_default")]
     pub(crate) region: String,
 }
@@ -121,6 +124,7 @@ pub(crate) struct Endpoint {
     pub(crate) zone: String,
 }
 
+/// The state of an endpoint. `None` means unknown, which the sync treats like `true`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Conditions {
@@ -155,8 +159,8 @@ pub(crate) struct NodeAddress {
     pub(crate) address: String,
 }
 
-/// The annotations that start with [`PREFIX`], by the rest of their keys. The others are dropped,
-/// because they can be large.
+/// The annotations whose keys start with [`PREFIX`], with that prefix removed. Other annotations
+/// are dropped, because they can be large.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "BTreeMap<String, String>")]
 pub(crate) struct Annotations(pub(crate) BTreeMap<String, String>);
@@ -171,8 +175,8 @@ impl From<BTreeMap<String, String>> for Annotations {
     }
 }
 
-/// A port's number, or 0 if it is missing or out of range. One invalid object must not make a whole
-/// list unreadable.
+/// A port's number, or 0 if it is missing or out of range. Such a number is not an error, because
+/// one invalid object must not make a whole list unreadable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "i64")]
 pub(crate) struct PortNumber(pub(crate) u16);

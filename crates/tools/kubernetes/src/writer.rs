@@ -1,6 +1,11 @@
 //! Writes the difference between the cluster's Services and the catalog.
 //!
-//! **Invariant**: nothing is written until all kinds have been listed and the catalog has been read.
+//! The writer works in *rounds*. A round plans the changes of the *dirty* Services, whose instances
+//! may have changed, and writes them. Meanwhile the writer keeps reading the catalog, to notice
+//! changes that it has not made itself.
+//!
+//! **Invariant**: nothing is written until all Services, slices and nodes have been listed and the
+//! catalog has been read.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
@@ -19,20 +24,21 @@ use crate::cluster::{Cluster, Objects};
 use crate::mapping::{self, Instances, NO_ENDPOINT};
 use crate::objects::Key;
 
-/// How long an address must be in no slice before it is removed. When a Service gets another port, its ready
-/// pods move between slices, and are in none for a moment.
+/// How long an address must be missing from all slices before its instance is removed. When a
+/// Service gets another port, its ready pods move between slices, and are in none for a moment.
 const GRACE: Duration = Duration::from_secs(2);
 /// The delays after failed reads of the catalog.
 const READ_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
-/// How long a Service that the servers have rejected is left alone.
+/// How long the writer waits before it retries a Service that herald's servers have rejected.
 const REJECTION_DELAY: Duration = Duration::from_secs(30);
-/// Each write causes another read of the catalog. The pause between two reads is this many times as
-/// long as a read takes, but at least [`MIN_READ_PAUSE`] and at most [`MAX_READ_PAUSE`].
+/// Each write changes the node and so causes another read of the catalog. To limit that load, the
+/// pause between two reads is this many times as long as the last read took, but at least
+/// [`MIN_READ_PAUSE`] and at most [`MAX_READ_PAUSE`].
 const READ_PAUSE_FACTOR: u32 = 50;
 const MIN_READ_PAUSE: Duration = Duration::from_secs(1);
 const MAX_READ_PAUSE: Duration = Duration::from_secs(30);
-/// A round takes no more Services once it has this many changes, so that it writes nothing that has
-/// long been outdated.
+/// A round takes no more Services once it has this many changes. In a longer round, the last
+/// changes could be long outdated by the time that they are written.
 const ROUND_CHANGES: usize = 8 * MAX_CHANGES;
 /// The warning about a Service with abandoned slices.
 const ABANDONED: &str =
@@ -126,7 +132,7 @@ impl State {
 /// What the catalog should have for one Service.
 #[derive(Default)]
 struct Desired {
-    /// `None` if the Service is not synced.
+    /// `None` if the Service is deleted, is not synced, or cannot be mapped to instances.
     instances: Option<Instances>,
     /// Why the Service cannot be registered, if so.
     skip_reason: Option<String>,
@@ -137,7 +143,8 @@ struct Desired {
 struct Plan {
     /// The changes of each Service that has some.
     changes: BTreeMap<Key, Vec<Change>>,
-    /// When more changes are due without an event.
+    /// When the next grace period or rejection ends, which needs a round even if the cluster does
+    /// not change.
     next_due: Option<Instant>,
 }
 
@@ -145,9 +152,9 @@ struct Plan {
 pub(crate) struct Writer<'a> {
     catalog: &'a Catalog,
     cluster: &'a Cluster,
-    /// Whether Services are synced without asking for it.
+    /// Whether a Service is synced even if it has no `sync` annotation.
     sync_all: bool,
-    /// Locked before the cluster's objects where both are needed.
+    /// Where both locks are needed, this one is taken before that of the cluster's objects.
     state: Mutex<State>,
 }
 
@@ -164,7 +171,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Reads the catalog whenever the node changes, which repairs a restore or a removal by hand.
+    /// Reads the catalog whenever the sync's node changes. That way the writer notices and repairs
+    /// what a restored snapshot or an operator has changed.
     async fn read_changes(&self) -> Infallible {
         let mut index = 0;
         let mut retry = Retry::new(READ_BACKOFF);
@@ -191,6 +199,7 @@ impl<'a> Writer<'a> {
     ) -> Result<Duration, herald_http_client::RequestError> {
         let new_index = self.catalog.wait_for_change(*index).await?;
 
+        // From here on, `touched` collects the Services whose writes overlap this read.
         self.state.lock().touched.clear();
         let started = clock::now();
         let found = self.catalog.read().await?;
@@ -208,7 +217,8 @@ impl<'a> Writer<'a> {
         let mut found = read.unwrap_or_default();
         let mut expected = state.written.take().unwrap_or_default();
 
-        // The read may have missed a write that overlapped it, so what was written counts.
+        // The read may have missed a write that overlapped it. For those Services, trust what was
+        // written instead of what was read.
         for key in &state.touched {
             found.insert(key.clone(), expected.remove(key).unwrap_or_default());
         }
@@ -239,7 +249,7 @@ impl<'a> Writer<'a> {
 
             let all: Vec<_> = changes.values().flatten().cloned().collect();
             let result = match self.write(&all).await {
-                // One Service must not hold up the others.
+                // One rejected Service must not hold up the others.
                 Err(WriteError::Rejected(_)) => self.write_each(changes).await,
                 result => result,
             };
@@ -251,7 +261,8 @@ impl<'a> Writer<'a> {
 
     /// Writes each Service on its own, after the servers have rejected them together.
     async fn write_each(&self, planned: BTreeMap<Key, Vec<Change>>) -> Result<(), WriteError> {
-        // The cause may be that somebody has just removed the node.
+        // The cause may be that somebody has just removed the node, so the next write creates it
+        // again.
         self.state.lock().node = NodeState::Missing;
         for (key, changes) in planned {
             match self.write(&changes).await {
@@ -267,7 +278,9 @@ impl<'a> Writer<'a> {
         tracing::warn!("the servers have rejected the Service {key}: {reason}");
         let rejection = Rejection { reason, retry_at: clock::now() + REJECTION_DELAY };
         let earlier = self.state.lock().rejected.insert(key.clone(), rejection);
-        // The next round reports the rejection in the catalog, unless that report is what has failed.
+        // Make the Service dirty, so that the next round writes a marker with the reason. If the
+        // Service had already been rejected, the write that has just failed was that round, and it
+        // is not repeated before the retry is due.
         if earlier.is_none() {
             self.cluster.objects.lock().dirty.insert(key);
         }
@@ -310,7 +323,7 @@ impl<'a> Writer<'a> {
         Plan { changes: planned, next_due: state.next_due() }
     }
 
-    /// Maps one Service, and logs what is wrong with it.
+    /// Returns what the catalog should have for the Service `key`, and logs new warnings about it.
     fn desired(&self, state: &mut State, objects: &Objects, key: &Key) -> Desired {
         let Some(service) = objects.services.get(key) else {
             // The warnings about a deleted Service are forgotten.
@@ -365,17 +378,21 @@ impl<'a> Writer<'a> {
         if let Some(reason) = &skip_reason
             && let Some(service) = objects.services.get(key)
         {
+            // Add nothing new for this Service, except the marker that tells operators why.
             keep_accepted(&mut wanted, written);
             wanted.extend(mapping::skipped(service, reason));
         }
 
-        // The loss of an endpoint is written only after its grace period.
+        // The loss of an endpoint is written only after its grace period. The periods are collected
+        // anew, so an endpoint that has returned no longer has one.
         let earlier_ends = state.grace_ends.remove(key).unwrap_or_default();
         let mut grace_ends = HashMap::new();
         let mut changes = Vec::new();
         for (id, instance) in difference(written, &wanted) {
-            // The marker of a skipped Service has no address.
+            // The marker of a skipped Service has no address, and gets no grace period.
             let had_endpoint = written.get(&id).is_some_and(|old| !old.address.is_empty());
+            // The instance is to be removed, or it is an address of the whole Service, such as a
+            // load balancer, that has lost its last endpoint.
             let is_lost = instance.as_ref().is_none_or(|new| new.health == NO_ENDPOINT);
             let deadline = earlier_ends.get(&id).copied().unwrap_or(now + GRACE);
             if is_synced && had_endpoint && is_lost && now < deadline {

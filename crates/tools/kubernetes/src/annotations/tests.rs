@@ -84,6 +84,7 @@ fn port_number_may_have_the_base_prefixes_of_go() {
 #[test]
 fn port_is_one_of_the_service_or_else_any_positive_number() {
     let web = service("web", &[]);
+    // The fixture's port `admin` has the number 81.
     for text in ["admin", "81"] {
         let found = parse_port(&web, text);
         assert!(matches!(found, Ok(DefaultPort::Declared(port)) if port.name == "admin"), "{text}");

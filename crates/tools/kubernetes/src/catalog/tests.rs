@@ -49,6 +49,7 @@ async fn transaction_checks_the_lock_first() {
 
 #[tokio::test]
 async fn missing_node_is_created_before_its_instances() {
+    // The node is the operation after the check of the lock.
     let node = &operations(None, NodeState::Missing).await[1]["Node"]["Node"];
     assert_eq!(node["Node"], "k8s");
     assert_eq!(node["Meta"]["external-source"], "kubernetes");
@@ -77,6 +78,7 @@ async fn only_a_terminating_pod_is_drained() {
 async fn written_instance_reads_back_unchanged() {
     let written = instance(Health::new(Status::Warning, "slow"));
     let sent = operations(Some(written.clone()), NodeState::Exists).await;
+    // Serve the check (operation 2) and the instance (operation 1) back as the catalog's content.
     let checks = json!([sent[2]["Check"]["Check"]]);
     let node = json!({"Services": {ID: sent[1]["Service"]["Service"]}});
 

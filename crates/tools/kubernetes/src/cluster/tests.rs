@@ -127,6 +127,7 @@ async fn wait_for_a_state_counts_from_when_it_began() {
         cluster.objects.lock().mark_complete();
     };
     tokio::join!(complete, cluster.wait_until_complete_is(true, Duration::from_secs(20)));
+    // About 5 s until the copy is complete, and 20 s from then on.
     assert_eq!(start.elapsed().as_secs(), 25);
 }
 
@@ -215,8 +216,8 @@ fn empty_list() -> Reply {
     Reply::ok(&json!({"metadata": {"resourceVersion": "1"}}))
 }
 
-/// Follows the Services of a server that gives `replies`, and returns the second of each list
-/// within the first `seconds`.
+/// Follows the Services of a server that gives `replies`, for `seconds`. Returns the time of each
+/// list request, in whole seconds since the start.
 async fn seconds_of_lists(replies: Vec<Reply>, seconds: u64) -> Vec<u64> {
     let server = FakeServer::start(replies);
     let directory = Directory::new();
@@ -229,6 +230,7 @@ async fn seconds_of_lists(replies: Vec<Reply>, seconds: u64) -> Vec<u64> {
         for second in 0..seconds {
             let requests = server.received();
             let lists = requests.iter().filter(|request| request.path.contains("?limit="));
+            // Each list that is new since the last count gets the current second.
             times.resize(lists.count(), second);
             sleep(Duration::from_secs(1)).await;
         }
@@ -243,6 +245,7 @@ async fn seconds_of_lists(replies: Vec<Reply>, seconds: u64) -> Vec<u64> {
 #[tokio::test(start_paused = true)]
 async fn failed_lists_back_off_up_to_15_seconds() {
     let times = seconds_of_lists(vec![unavailable(); 7], 50).await;
+    // The delays are 1, 2, 4, 8, 15 and 15 s.
     assert_eq!(times, [0, 1, 3, 7, 15, 30, 45]);
 }
 
@@ -263,6 +266,7 @@ async fn working_watches_reset_the_backoff() {
 
     let times = seconds_of_lists(replies, 22).await;
 
-    // The ninth watch fails, and ends at second 16.
+    // The list at second 7 succeeds. The ninth watch fails and ends at second 16, and the delays
+    // after it start again at 1 s.
     assert_eq!(times, [0, 1, 3, 7, 17, 19]);
 }

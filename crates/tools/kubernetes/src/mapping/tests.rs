@@ -65,8 +65,8 @@ fn map(kind: &str, annotations: &[(&str, &str)], slices: &[Value]) -> Vec<String
     describe(&map_service(&service(kind, annotations), slices))
 }
 
-/// Returns a slice that serves `http` at `port` and `admin` at 9. Each endpoint is an address and
-/// its conditions, and runs on `k1`.
+/// Returns a slice that serves `http` at `port` and `admin` at 9, and has a third port that is out
+/// of range. Each endpoint is an address and its conditions, and runs on `k1`.
 fn slice(port: u16, endpoints: &[(&str, Value)]) -> Value {
     let endpoints: Vec<_> = endpoints
         .iter()
@@ -117,6 +117,7 @@ fn slices_are_merged_and_the_best_state_wins() {
         map("ClusterIP", &[], &slices),
         ["10.1.0.1:8080 passing", "10.1.0.2:8080 critical", "10.1.0.3:9090 passing"]
     );
+    // The port `admin` by its name, by its number in the Service, and as a fixed number.
     for port in ["admin", "81", "9"] {
         assert_eq!(map("ClusterIP", &[("port", port)], &slices[1..]), ["10.1.0.3:9 passing"]);
     }
@@ -209,6 +210,7 @@ fn ports_of_the_service_are_named_with_the_default_first() {
             .collect()
     };
     assert_eq!(ports("ClusterIP", &[]), ["http 8080 true", "admin 9 false"]);
+    // `admin` has no node port.
     assert_eq!(ports("NodePort", &[]), ["http 30080 true"]);
     assert_eq!(ports("LoadBalancer", &[("port", "admin")]), ["admin 81 true", "http 80 false"]);
     assert_eq!(
@@ -222,11 +224,13 @@ fn service_without_a_selector_ignores_the_slices_of_its_former_selector() {
     let mut slices = [slice(8080, &[("10.1.0.1", json!({}))])];
     let mut service = service("ClusterIP", &[]);
     service.spec.selector.clear();
+    // A slice that the selector's controller has not made still counts.
     assert_eq!(map_service(&service, &slices).len(), 1);
 
     slices[0]["metadata"] =
         json!({"labels": {"endpointslice.kubernetes.io/managed-by": SELECTOR_CONTROLLER}});
     assert!(map_service(&service, &slices).is_empty());
+    // `map` builds a Service that has its selector.
     assert_eq!(map("ClusterIP", &[], &slices).len(), 1);
 }
 
@@ -258,6 +262,7 @@ fn service_without_ports_takes_the_first_of_each_slice() {
     let mut service = service("ClusterIP", &[]);
     service.spec.ports.clear();
     let found = map_service(&service, &[slice(8080, &[("10.1.0.1", json!({}))])]);
+    // The first port of the slice is `admin`, at 9.
     assert_eq!(describe(&found), ["10.1.0.1:9 passing"]);
 }
 

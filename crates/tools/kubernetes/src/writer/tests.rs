@@ -5,6 +5,8 @@ use crate::fixture::{FakeServer, Reply, key, service, slice};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SYNCED: &[(&str, &str)] = &[("sync", "true")];
+/// Only Services with the annotation `sync` are synced.
+const SYNC_ALL: bool = false;
 
 /// A cluster whose Service `web` has the endpoint 10.1.0.1, and a catalog.
 struct Fixture {
@@ -31,9 +33,9 @@ impl Fixture {
         self.cluster.objects.lock().put_slice(name, slice(name, addresses));
     }
 
-    /// Returns a writer that has found the catalog empty.
+    /// Returns a writer whose first read has found no node in the catalog.
     fn writer(&self) -> Writer<'_> {
-        let writer = Writer::new(&self.catalog, &self.cluster, false);
+        let writer = Writer::new(&self.catalog, &self.cluster, SYNC_ALL);
         writer.apply_read(None);
         writer
     }
@@ -64,7 +66,7 @@ fn due_in(delay: Duration) -> Plan {
 #[tokio::test]
 async fn nothing_is_written_before_the_catalog_is_read_and_all_kinds_are_listed() {
     let fixture = Fixture::new(Vec::new());
-    let writer = Writer::new(&fixture.catalog, &fixture.cluster, false);
+    let writer = Writer::new(&fixture.catalog, &fixture.cluster, SYNC_ALL);
     assert!(write_round(&writer).await.is_empty());
 
     writer.apply_read(None);
@@ -84,6 +86,7 @@ async fn only_the_difference_is_written_and_the_node_only_once() {
     fixture.set_endpoints("web", &["10.1.0.1", "10.1.0.2"]);
     assert_eq!(write_round(&writer).await, ["set web:10.1.0.2:8080"]);
     let received = fixture.server.received();
+    // A transaction that creates the node does so in the operation after the check of the lock.
     assert!(received[0].body[1]["Node"].is_object());
     assert!(received[1].body[1]["Node"].is_null());
 }
@@ -218,6 +221,7 @@ async fn rejected_service_keeps_its_instances_and_is_tried_again_after_30_second
 
 #[tokio::test]
 async fn rejected_service_holds_up_no_other_and_a_lost_lock_ends_the_writer() {
+    // Operation 0 is the check of the lock. A failure of any other is a rejection.
     let denied = Reply::failed_operation(2, "denied");
     let accepted = Reply::ok(&serde_json::json!({}));
     let lost = Reply::failed_operation(0, "other session");
@@ -231,6 +235,7 @@ async fn rejected_service_holds_up_no_other_and_a_lost_lock_ends_the_writer() {
 
     assert!(writer.state.lock().is_registered(&key("web")));
     assert!(!writer.state.lock().is_registered(&key("api")));
+    // The operations of the fourth write are the lock, the marker, and the marker's check.
     let marker = &fixture.server.received()[3].body[2]["Check"]["Check"];
     assert_eq!(marker["Output"], "Service shop/api is not registered: denied");
 }
@@ -244,6 +249,7 @@ async fn round_ends_after_eight_full_transactions() {
     fixture.annotate("api", SYNCED);
     fixture.set_endpoints("api", &addresses.iter().map(String::as_str).collect::<Vec<_>>());
     let writer = fixture.writer();
+    // `api` sorts first and fills the round, so `web` has to wait for the next.
     assert_eq!(write_round(&writer).await.len(), addresses.len());
     assert_eq!(fixture.server.received().len(), 8);
     assert_eq!(write_round(&writer).await, ["set web:10.1.0.1:8080"]);
