@@ -19,13 +19,15 @@ const MAX_SAMPLES: usize = 60;
 pub struct Counts {
     /// DNS queries over UDP.
     pub queries: u64,
-    /// Entries added to the history. `None` on a client agent, which has no history.
+    /// Entries added to the catalog's history of changes. `None` on a client agent, which has no
+    /// history.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes: Option<u64>,
 }
 
 impl Counts {
-    /// Returns the increase since `start`, which is zero for a total that has gone back.
+    /// Returns the increase since `start`. If a total has decreased, as after a restore, its
+    /// increase is zero.
     fn since(self, start: Self) -> Self {
         let changes = match (start.changes, self.changes) {
             (Some(start), Some(end)) => Some(end.saturating_sub(start)),
@@ -100,7 +102,7 @@ mod tests {
 
         current.lock().changes = Some(103);
         tokio::time::sleep(Duration::from_secs(61)).await;
-        // A restore takes the history back.
+        // Restoring a snapshot lowers the total.
         current.lock().changes = Some(50);
 
         let changes: Vec<_> = activity.minutes().iter().map(|minute| minute.changes).collect();

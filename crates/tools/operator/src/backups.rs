@@ -1,7 +1,8 @@
 //! Saves snapshots on a schedule, and deletes old ones.
 //!
-//! Every server that has a directory saves its own, so the backups do not move with the leadership.
-//! A file is named `NODE-TIME.snap`, and several servers may share a directory.
+//! Every server that has a snapshot directory saves its own snapshots, so the backups stay in one
+//! place when the leader changes. A file is named `NODE-TIME.snap`, and several servers may share a
+//! directory.
 //!
 //! **Invariant**: a file gets its name only once it is synced and has been read back, and an old file
 //! is deleted only after that. A server without a leader saves nothing, since outdated backups would
@@ -76,6 +77,7 @@ pub fn start(
     tasks.spawn_named("backups", async move {
         loop {
             let current = config.borrow_and_update().clone();
+            // Report no schedule, until `run` finds one in the current configuration.
             api.set_backup(None);
             metrics.interval.set(0);
             tokio::select! {
@@ -91,7 +93,7 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
     let Some(path) = config.dir.clone() else {
         return std::future::pending().await;
     };
-    // 0 would mean that there is no schedule.
+    // An interval below a second is reported as 1, because 0 means that there is no schedule.
     metrics.interval.set(whole_seconds(config.interval).max(1));
     let directory = Directory { path, prefix: file_prefix(node) };
 
@@ -99,11 +101,13 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
     let started = clock::since_epoch();
     let listed = directory.clone();
     let last_modified = blocking(move || listed.last_modified()).await.ok();
+    // A file from the future, after the clock has gone back, counts as saved just now.
     let mut last_success = last_modified.map(|modified| modified.min(started));
     // Empty unless the last attempt has failed.
     let mut last_error = String::new();
 
     loop {
+        // Without any snapshot, the time until a backup is overdue counts from the start.
         let age = clock::since_epoch().saturating_sub(last_success.unwrap_or(started));
         let reported_success = last_success.unwrap_or(Duration::ZERO);
         metrics.last_success.set(whole_seconds(reported_success));
@@ -121,7 +125,8 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
             retry_delay(config.interval)
         };
         tokio::time::sleep(delay).await;
-        // A server that has just started has no leader yet, which is no failure.
+        // A server that has just started has no leader yet, which should not count as a failure. If
+        // no leader appears in time, `save` fails below.
         drop(timeout(LEADER_TIMEOUT, wait_for_leader(api)).await);
 
         match save(api, directory.clone(), config.retain).await {
@@ -154,7 +159,8 @@ async fn wait_for_leader(api: &Api) {
     }
 }
 
-/// Returns the prefix of the file names of `node`. A node name may contain any character.
+/// Returns the prefix of the file names of `node`. A node name may contain any character, so those
+/// that are unsafe in a file name become `_`.
 fn file_prefix(node: &str) -> String {
     let is_unsafe =
         |character: char| !character.is_ascii_alphanumeric() && !".-".contains(character);
@@ -179,6 +185,7 @@ fn retry_delay(interval: Duration) -> Duration {
     RETRY_DELAY.min(interval)
 }
 
+/// Saves this server's current state on a thread of low priority, and returns the file's path.
 async fn save(api: &Api, directory: Directory, retain: usize) -> io::Result<PathBuf> {
     let (state, term) = api.state_for_backup().await.map_err(io::Error::other)?;
     archive::spawn(move || directory.save(&state, term, retain))?.await?
@@ -204,11 +211,13 @@ impl Directory {
         let path = self.path.join(format!("{}{time}{EXTENSION}", self.prefix));
         private_file::replace_with(&path, |file, temporary| {
             archive::write(state, term, file)?;
-            // The records are not decoded, which would double the server's memory.
+            // Only the compression is verified. Decoding the records would double the server's
+            // memory.
             archive::verify_compression(File::open(temporary)?)
         })?;
 
-        // The new file stays even if the clock has gone back, so that it sorts before the others.
+        // The new file is excluded from the deletion, because it sorts as the oldest if the clock
+        // has gone back. It is one of the `retain` files that remain.
         let mut others = self.list(EXTENSION)?;
         others.retain(|other| *other != path);
         for outdated in others.iter().rev().skip(retain - 1) {
@@ -236,7 +245,8 @@ impl Directory {
         else {
             return false;
         };
-        // The prefix of `s1` is also that of `s1-b`, and operators keep files of their own here.
+        // The prefix is not enough: the files of a server `s1-b` also start with that of `s1`, and
+        // operators keep files of their own here.
         time.len() == TIME_LENGTH
             && time.chars().all(|character| character.is_ascii_digit() || "T.Z".contains(character))
     }
@@ -254,6 +264,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
     const HOUR: Duration = Duration::from_secs(3_600);
+    const TERM: u64 = 1;
 
     fn directory_at(path: PathBuf) -> Directory {
         Directory { path, prefix: file_prefix("s1") }
@@ -262,6 +273,7 @@ mod tests {
     #[test]
     fn only_this_servers_oldest_snapshots_are_deleted() {
         let folder = herald_testkit::Directory::new();
+        // The newest snapshot of `s1`, a snapshot of the server `s1-b`, and an operator's own file.
         let kept = [
             "s1-20200103T000000.000Z.snap",
             "s1-b-20200101T000000.000Z.snap",
@@ -273,9 +285,11 @@ mod tests {
         }
         let directory = Directory { path: folder.0.clone(), prefix: "s1-".to_owned() };
 
-        let saved = directory.save(&State::default(), 1, 2).unwrap();
+        let retain = 2;
+        let saved = directory.save(&State::default(), TERM, retain).unwrap();
 
-        archive::read(File::open(saved).unwrap(), 1_000).unwrap().decode().unwrap();
+        let max_state_bytes = 1_000;
+        archive::read(File::open(saved).unwrap(), max_state_bytes).unwrap().decode().unwrap();
         assert!(kept.iter().all(|name| folder.0.join(name).exists()));
         assert!(!deleted.iter().any(|name| folder.0.join(name).exists()));
     }
@@ -311,7 +325,8 @@ mod tests {
         folder.write("s1-99990101T000000.000Z.snap", "");
         let directory = directory_at(folder.0.clone());
 
-        let saved = directory.save(&State::default(), 1, 1).unwrap();
+        let retain = 1;
+        let saved = directory.save(&State::default(), TERM, retain).unwrap();
 
         assert_eq!(directory.list(EXTENSION).unwrap(), [saved]);
     }
@@ -322,7 +337,8 @@ mod tests {
         let folder = herald_testkit::Directory::new();
         let directory = directory_at(folder.0.join("a/b"));
 
-        let saved = directory.save(&State::default(), 1, 1).unwrap();
+        let retain = 1;
+        let saved = directory.save(&State::default(), TERM, retain).unwrap();
 
         assert_eq!(directory.path.metadata().unwrap().mode() & 0o777, 0o700);
         assert_eq!(saved.metadata().unwrap().mode() & 0o777, 0o600);

@@ -1,7 +1,8 @@
 //! Monitors the free space of a server's Raft directory, and records the format of its data.
 //!
-//! The file `format` holds the format's number and the release that introduced it, such as
-//! `34 0.2.0`. An earlier release cannot read the log to find that out.
+//! The file `format` holds the format's number (its *kind*) and the release that introduced it,
+//! such as `34 0.2.0`. The file lets an earlier release, which cannot read the log, name the
+//! release that is needed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,12 +25,12 @@ const FORMAT_FILE: &str = "format";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of polls between two warnings that this server is outside the cluster.
 const POLLS_PER_WARNING: u32 = 120;
-/// The number of polls before the first such warning. A server that catches up sees configurations
-/// from before it was added.
+/// The number of polls before the first such warning. The delay avoids a false alarm: a new server
+/// that catches up with the log sees Raft configurations from before it was added.
 const POLLS_BEFORE_WARNING: u32 = 20;
 const MIB: u64 = 1_024 * 1_024;
-/// The default reserve, unless the disk is small. The log alone can grow by half of this before it is
-/// compacted.
+/// The default of the reserve, which is the space that is kept free. A small disk gets less. The
+/// log alone can grow by half of this before it is compacted.
 const DEFAULT_RESERVE_BYTES: u64 = 256 * MIB;
 
 keys! {
@@ -98,8 +99,9 @@ pub struct Dependencies {
     pub raft: Raft,
 }
 
-/// Starts to monitor `directory`, which is `None` if the server keeps its log in memory. Also warns
-/// once a minute while the server is not in the Raft configuration.
+/// Starts to monitor `directory`, and to warn once a minute while the server is not in the Raft
+/// configuration. Does neither if `directory` is `None`, which means that the server keeps its log
+/// in memory.
 pub fn start(
     config: Config,
     directory: Option<PathBuf>,

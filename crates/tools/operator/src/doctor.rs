@@ -29,10 +29,12 @@ const MAX_NAMES: usize = 5;
 const MAX_CLOCK_OFFSET_MILLIS: u64 = 1_000;
 /// Below this limit, an agent accepts fewer connections than it does by default.
 const MIN_DESCRIPTORS: u64 = 4_096;
-/// Every write waits for a sync, and so does a vote, which must fit into an election timeout.
+/// A disk sync (fsync) that takes longer is reported. Every write waits for a sync. So does a Raft
+/// vote, which must be complete within an election timeout.
 const MAX_SYNC_TIME: Duration = Duration::from_millis(25);
-/// Number of syncs of which the median is taken, and the size of the write before each.
+/// The number of syncs that are timed. Their median is reported.
 const SYNC_SAMPLES: usize = 5;
+/// The size of the write before each timed sync.
 const SYNC_BYTES: usize = 4_096;
 const SECONDS_PER_DAY: i64 = 24 * 3_600;
 /// How long before its expiry a certificate is reported.
@@ -125,8 +127,9 @@ impl Doctor {
         findings
     }
 
-    /// Pings live members over both transports. Gossip falls back from one to the other, so a port
-    /// that is closed for just one of them goes unnoticed until failures are misjudged.
+    /// Pings live members over UDP and TCP. Gossip falls back from one transport to the other, so a
+    /// port that is closed for just one of them goes unnoticed until gossip misjudges which members
+    /// have failed.
     async fn check_gossip(&self) -> Vec<Finding> {
         let members = self.lan.members();
         let others = members
@@ -163,7 +166,7 @@ struct PingResult<'a> {
     tcp: bool,
 }
 
-/// Judges one transport. `has_responded` selects its part of each result.
+/// Returns the finding for one transport. `has_responded` reads that transport's field of a result.
 fn judge_transport(
     transport: &str,
     results: &[PingResult<'_>],
@@ -287,7 +290,8 @@ fn check_problems(server: &ServerReport) -> impl Iterator<Item = Finding> {
         .map(|problem| Status::Warning.finding("Raft", &problem.text, &problem.fix))
 }
 
-/// Fails only if the newest backup of any server is overdue. Errors of single servers are warnings.
+/// Checks the scheduled snapshots. The result is a failure only if the most recent snapshot among
+/// all servers is overdue. If a server merely cannot save, it is a warning.
 fn check_backups(servers: &[&ServerReport]) -> Finding {
     const CHECK: &str = "backup";
     let backups = servers
@@ -317,11 +321,11 @@ fn check_backups(servers: &[&ServerReport]) -> Finding {
     status.finding(CHECK, text, "make sure that snapshots.dir is writable and has space")
 }
 
-/// Returns `None` if the limit cannot be read.
+/// Checks this process's use of file descriptors. Returns `None` if their limit cannot be read.
 fn check_descriptors() -> Option<Finding> {
-    let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+    let (soft_limit, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     let open = fs::read_dir("/dev/fd").map_or(0, Iterator::count) as u64;
-    Some(judge_descriptors(open, limit))
+    Some(judge_descriptors(open, soft_limit))
 }
 
 fn judge_descriptors(open: u64, limit: u64) -> Finding {
@@ -375,7 +379,8 @@ fn check_sync(measured: io::Result<Duration>) -> Finding {
     }
 }
 
-/// Judges a certificate that expires at `expiry`. Both times are in seconds since the Unix epoch.
+/// Judges a certificate that expires at `expiry`. `expiry` and `now` are in seconds since the Unix
+/// epoch.
 fn check_certificate(protocol: Protocol, expiry: i64, now: u64) -> Finding {
     let check = format!("certificate for {}", <&str>::from(protocol));
     let seconds_left = expiry.saturating_sub_unsigned(now);

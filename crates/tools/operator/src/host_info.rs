@@ -113,6 +113,7 @@ fn processor(block: &str) -> Value {
         "stepping": number(block, "stepping"),
         "physicalId": field(block, "physical id"),
         "coreId": field(block, "core id"),
+        // Each entry describes one logical CPU.
         "cores": 1,
         "modelName": field(block, "model name"),
         "mhz": field(block, "cpu MHz").parse::<f64>().unwrap_or(0.0),
@@ -214,7 +215,8 @@ fn file_system(path: &Path) -> String {
     let path = fs::canonicalize(path).unwrap_or_else(|_| PathBuf::from(path));
     let mut mounts = Vec::<MountEntry>::from_file("/proc/mounts").unwrap_or_default();
     mounts.retain(|mount| path.starts_with(&mount.fs_file));
-    // Of two mounts at the same point, the later one hides the other.
+    // The deepest mount point holds the path. Of two mounts at the same point, the later hides the
+    // earlier, and `max_by_key` returns the later.
     let depth = |mount_point: &str| Path::new(mount_point).components().count();
     let closest = mounts.into_iter().max_by_key(|mount| depth(&mount.fs_file));
     closest.map_or_else(String::new, |mount| mount.fs_vfstype)
@@ -253,6 +255,7 @@ mod tests {
         let memory = memory(text);
         assert_eq!(memory["total"], 1000 * 1024);
         assert_eq!(memory["available"], 500 * 1024);
+        // 1000 in total, less 100 free, 50 of buffers, and 300 and 50 of caches.
         assert_eq!(memory["used"], 500 * 1024);
         assert_eq!(memory["usedPercent"], 50.0);
         assert_eq!(memory["swapTotal"], 0);

@@ -69,7 +69,8 @@ fn max_descriptors() -> f64 {
 }
 
 fn open_descriptors() -> f64 {
-    // Before Linux 6.2, `Process::fd_count` includes `.` and `..`.
+    // The entries are counted here, because `Process::fd_count` of procfs includes `.` and `..`
+    // before Linux 6.2.
     let entries = std::fs::read_dir("/proc/self/fd").map_err(Into::into);
     // Exclude the descriptor used to read the directory.
     sample(entries.map(|entries| entries.count() as u64)) - 1.0
@@ -94,6 +95,7 @@ fn cpu_seconds() -> f64 {
 fn start_seconds() -> f64 {
     let since_boot = from_stat(|stat| stat.starttime) / system_constant(SysconfVar::CLK_TCK);
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    // `btime` is the time of the boot, in seconds since the Unix epoch.
     let boot = stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok());
     boot.unwrap_or(f64::NAN) + since_boot
 }

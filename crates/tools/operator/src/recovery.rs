@@ -5,7 +5,8 @@
 //! with the most recent log then continues alone under a new cluster ID, as after
 //! `herald operator raft recover`. The others move their logs aside and join it as new servers.
 //!
-//! **Invariant**: no log changes before all listed servers have been heard, so all choose the same one.
+//! **Invariant**: no server changes its log before it has heard from all listed servers, so all of
+//! them choose the same log.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,10 +26,12 @@ const FILE: &str = "peers.json";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of polls between two attempts to join the missing servers.
 const POLLS_PER_JOIN: u32 = 25;
-/// How long a server still announces its position after it has chosen, for those that are slower.
+/// How long a server keeps announcing its position after it has chosen a log, so that slower
+/// servers can still choose.
 const ANNOUNCEMENT_GRACE: Duration = Duration::from_secs(60);
 
-/// The term and index of a log's last entry; zero without a log.
+/// The term and index of a log's last entry. Both are zero on a server without a log. Positions
+/// compare by term first, so a greater one is a more recent log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     term: u64,
@@ -62,7 +65,7 @@ struct Candidate {
 /// The recovery failed. `peers.json` stays, so the next start tries again.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// The file is unusable, for this reason.
+    /// The file at this path is unusable, for this reason.
     #[error("recovery failed to parse {0}: {1}")]
     File(PathBuf, #[source] PeersFileError),
     /// The log cannot be opened or changed.
@@ -130,8 +133,9 @@ impl Recovery {
         paths.filter(|path| path.try_exists().unwrap_or(true)).collect()
     }
 
-    /// Reads the first of `files`, if there is one, for the server `own_id`, whose log is in
-    /// `directory`. This does blocking I/O.
+    /// Reads the first of `files` for the server `own_id`, whose log is in `directory`. Returns
+    /// `None` if there are no files, which means that no recovery was asked for. This does blocking
+    /// I/O.
     ///
     /// # Errors
     /// [`RecoveryError::File`].
@@ -157,13 +161,15 @@ impl Recovery {
     pub async fn run(self, membership: &Membership, tasks: &Tasks) -> Result<(), RecoveryError> {
         tracing::warn!("found {FILE} file, recovering Raft configuration...");
         let mut server = match StoppedServer::open(&self.directory).await {
+            // A server without a log still takes part, because the others wait for its position.
             Err(RecoverError::Missing(_) | RecoverError::NoMembership) => None,
             opened => Some(opened?),
         };
         let position = server.as_ref().map(Position::of).unwrap_or_default();
         let chosen = self.choose(membership, position).await;
 
-        // A later recovery must not take this position for a current one.
+        // Withdraw the position after the grace period, or a later recovery would take it for a
+        // current one.
         let pools = membership.clone();
         tasks.spawn(async move {
             tokio::time::sleep(ANNOUNCEMENT_GRACE).await;
@@ -178,7 +184,7 @@ impl Recovery {
         let log_directory = prepared?;
 
         for mut file in self.files {
-            // A file beside the log has moved with it.
+            // If the log was moved aside, the `peers.json` in its directory has moved with it.
             if file.starts_with(&self.directory) {
                 file = log_directory.join(FILE);
             }
@@ -201,7 +207,7 @@ impl Recovery {
         server: Option<&mut StoppedServer>,
         chosen: Candidate,
     ) -> Result<PathBuf, RecoverError> {
-        // None of the listed servers has a log.
+        // If even the most recent position is zero, none of the listed servers has a log.
         if chosen.position == Position::default() {
             return Err(RecoverError::Missing(self.directory.clone()));
         }
@@ -211,12 +217,13 @@ impl Recovery {
         if chosen.id != self.own_id {
             return server.move_aside();
         }
-        server.force_new_cluster(None).await?;
+        let discard_from = None;
+        server.force_new_cluster(discard_from).await?;
         Ok(self.directory.clone())
     }
 
-    /// Announces this server's position, waits for those of all listed servers, and returns the one
-    /// with the most recent log.
+    /// Announces this server's position, waits for the positions of all listed servers, and returns
+    /// the server with the most recent log.
     async fn choose(&self, membership: &Membership, position: Position) -> Candidate {
         drop(membership.set_tag(tags::RECOVERY, &position.to_tag()).await);
 
@@ -246,7 +253,8 @@ impl Recovery {
                     "waiting for {hosts} to start with the same {FILE}; list only the servers that \
                      survive"
                 );
-                // The file has no gossip ports, but servers usually share theirs.
+                // The file has no gossip ports, but all servers usually use the same one, so try
+                // this server's.
                 let port = lan.address().port();
                 let targets =
                     missing_hosts.iter().map(|host| format!("{host}:{port}")).collect_vec();
@@ -284,7 +292,7 @@ fn parse_entries(text: &[u8]) -> serde_json::Result<Vec<Entry>> {
     entries.into_iter().map(serde_json::from_value).collect()
 }
 
-/// Returns the host of `address`, or `None` unless that is a host and a port.
+/// Returns the host of `address`, or `None` if `address` is not of the form `host:port`.
 fn host_of(address: &str) -> Option<&str> {
     let (host, port) = address.rsplit_once(':')?;
     let is_bare_ipv6 = host.contains(':') && !host.starts_with('[');

@@ -1,8 +1,8 @@
 //! Pushes the metrics to `StatsD` and `DogStatsD` over UDP.
 //!
-//! The registry is read at an interval, so no request pays for this. A gauge is sent as it is, a
-//! counter as its increase, and a histogram as the mean of its new values, with a sample rate that
-//! makes the receiver count all of them.
+//! The metrics are read at an interval, so no request pays for sending them. A gauge is sent as it
+//! is, and a counter as its increase. A histogram is sent as one value, the mean of its N new
+//! values, with the sample rate 1/N, so that the receiver counts N values.
 
 use std::collections::HashMap;
 use std::io;
@@ -57,7 +57,7 @@ fn address(field: &mut Field<'_>) -> Option<Option<String>> {
 /// One receiver.
 struct Sink {
     address: String,
-    /// The tags of every metric, or `None` if the receiver knows no tags.
+    /// The tags to add to every metric, or `None` for plain `StatsD`, which does not support tags.
     tags: Option<Vec<String>>,
     /// The values of counters and histograms at the last transmission, by name and labels.
     totals: HashMap<String, f64>,
@@ -148,7 +148,8 @@ impl Sink {
     fn send(&mut self, client: &StatsdClient, family: &Family) {
         // Timers are in milliseconds.
         let scale = if family.name.ends_with("_seconds") { 1_000.0 } else { 1.0 };
-        // A histogram's sum precedes its count.
+        // The increase of a histogram's `_sum` sample. It is kept for the `_count` sample, which
+        // follows it.
         let mut sum = 0.0;
         for sample in family.samples.iter().filter(|sample| sample.suffix != "_bucket") {
             // A receiver that knows no tags gets the values of the labels as part of the name.
@@ -161,6 +162,7 @@ impl Sink {
                 }
                 labels = &[];
             }
+            // The key of this sample in `totals`.
             let series = format!("{name}{}{labels:?}", sample.suffix);
 
             match family.kind {
@@ -168,6 +170,7 @@ impl Sink {
                     sum = self.record_total(series, sample.value);
                 }
                 Kind::Histogram => {
+                    // This is the `_count` sample.
                     let count = self.record_total(series, sample.value);
                     if count > 0.0 {
                         let mean = sum / count * scale;
@@ -279,6 +282,7 @@ mod tests {
         let mut sink = sink(None);
         assert_eq!(lines(&mut sink, &histogram("size", 30.0, 2.0)), ["size:15|ms|@0.5"]);
         assert!(lines(&mut sink, &histogram("size", 30.0, 2.0)).is_empty());
+        // The 4 new values add up to 400.
         assert_eq!(lines(&mut sink, &histogram("size", 430.0, 6.0)), ["size:100|ms|@0.25"]);
     }
 

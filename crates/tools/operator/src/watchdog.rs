@@ -1,7 +1,8 @@
 //! Feeds systemd's watchdog for as long as the agent is not stuck.
 //!
-//! A restart cures a stuck thread. It does not cure a full or slow disk, a restore or a lost quorum,
-//! and would only interrupt DNS, so none of those stops the feed.
+//! If the feeding stops, systemd restarts the agent, which cures a stuck thread. A restart does not
+//! help with a full or slow disk, a running restore or a lost quorum, and would only interrupt DNS.
+//! So the feeding continues in those cases.
 
 use herald_raft::Raft;
 use herald_runtime::activation::notify;
@@ -10,8 +11,9 @@ use herald_runtime::task::Tasks;
 /// How often the watchdog is fed within its timeout.
 const FEEDS_PER_TIMEOUT: u32 = 10;
 
-/// Starts the feed if the service manager expects one. It runs on the agent's main runtime, so it
-/// also stops if that is stuck. `raft` is `None` on a client agent.
+/// Starts to feed the watchdog if the service manager expects that. The task runs on the agent's
+/// main runtime, so the feeding also stops if that runtime is stuck. `raft` is `None` on a client
+/// agent.
 pub fn start(raft: Option<Raft>, tasks: &Tasks) {
     let Some(timeout) = notify::watchdog_timeout() else {
         return;

@@ -12,6 +12,7 @@ fn with_backup(name: &str, backup: Backup) -> ServerReport {
     ServerReport { backup: Some(backup), ..server(name) }
 }
 
+/// Returns a backup saved at `last_success`, in milliseconds since the Unix epoch. 0 means never.
 fn saved_at(last_success: u64) -> Backup {
     Backup { last_success, ..Backup::default() }
 }
@@ -25,7 +26,8 @@ fn voters(count: usize, other: Option<ServerHealth>) -> Summary {
     Summary { health: Some(health), ..Summary::default() }
 }
 
-/// Returns the status and the text. A finding has a fix exactly if something is wrong.
+/// Returns the status and the text of `finding`. Also asserts that it has a fix exactly if
+/// something is wrong.
 fn verdict(finding: Finding) -> String {
     let Finding { status, text, fix, .. } = finding;
     assert_eq!(fix.is_empty(), status == Status::Ok, "{text}");
@@ -199,6 +201,7 @@ fn certificate_is_reported_from_14_days_before_its_expiry() {
         assert_eq!(finding.check, "certificate for https");
         assert_eq!(verdict(finding), expected);
     }
+    // With one second left, the certificate has not expired yet.
     assert_eq!(check_certificate(Protocol::Rpc, 6, 5).status, Status::Warning);
 }
 
