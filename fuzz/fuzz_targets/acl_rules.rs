@@ -13,6 +13,8 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
     let mut rules = parsed.rules;
     assert_eq!(rule::parse(&print(&rules)).unwrap().rules, rules);
 
+    // Treat the rules that allow something as the permissions that a token needs. The policy
+    // suggested for them must grant each one.
     rules.retain(|rule| rule.access != Access::Deny);
     let policy = Policy { rules: Some(print(&suggest_rules(&rules))), ..Policy::default() };
     let permissions = AccessControl::default().compile(&Token::default(), &[], &[policy]).unwrap();

@@ -1,7 +1,8 @@
 //! Fuzzes a restore: the archive, and the records of a snapshot of Consul inside it.
 //!
-//! The first byte says which layer the rest is. The target adds the layers around that one, with
-//! correct checksums. `raft_log` fuzzes the records of herald's own snapshots.
+//! The first byte says which layer of an archive the rest of the input is: `g` for the gzip file,
+//! `t` for the tar file inside it, or `s` for the state inside that. The target adds the outer
+//! layers, with correct checksums. `raft_log` fuzzes the records of herald's own snapshots.
 
 #![no_main]
 
@@ -38,7 +39,9 @@ fn restore(archive: &[u8]) -> Option<Contents> {
     let contents = read(archive, MAX_STATE_BYTES).ok()?;
     assert!(contents.state.len() as u64 <= MAX_STATE_BYTES);
     verify_compression(archive).expect("an archive that can be read is complete");
+    // The loss of even the last byte must be noticed.
     assert!(read(&archive[..archive.len() - 1], MAX_STATE_BYTES).is_err());
+    // `Foreign` means that herald has not written the state, which is then read as Consul's.
     if matches!(contents.decode(), Err(ArchiveError::Foreign)) {
         drop(herald_import::convert_for_restore(&contents));
     }
@@ -50,7 +53,8 @@ fn repair_headers(tar: &[u8]) -> Vec<u8> {
     let mut repaired = tar.to_vec();
     for block in repaired.chunks_exact_mut(TAR_BLOCK_BYTES) {
         if block[MAGIC_OFFSET..].starts_with(b"ustar") {
-            // The sum counts its own field as spaces.
+            // The checksum is the sum of the block's bytes, with spaces in the 8 bytes of its own
+            // field. It is written as six octal digits and a NUL.
             block[CHECKSUM_OFFSET..][..8].fill(b' ');
             let sum: u32 = block.iter().copied().map(u32::from).sum();
             block[CHECKSUM_OFFSET..][..7].copy_from_slice(format!("{sum:06o}\0").as_bytes());

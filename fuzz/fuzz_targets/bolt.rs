@@ -14,7 +14,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Ok(position) = data.import() else {
         return;
     };
-    // BoltDB grows its file ahead of the pages in use.
+    // BoltDB grows its file ahead of the pages in use, so trailing zeros must not change the
+    // result.
     file.extend([0; 512]);
     data.write("raft.db", &file);
     assert_eq!(data.import().expect("unused pages do not matter"), position);

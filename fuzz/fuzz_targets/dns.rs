@@ -69,6 +69,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 
     let is_query = query.len() >= HEADER_BYTES && query[2] & RESPONSE_FLAG == 0;
+    // The responder drops exactly the inputs that are not queries.
     assert_eq!(reply != Action::Drop, is_query);
     let length = match reply {
         Action::Send(length) => length,
@@ -93,5 +94,6 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 fn udp_size(query: &[u8]) -> u16 {
     let candidates = query.windows(4).filter(|bytes| bytes[..2] == [0, 41]);
     let sizes = candidates.map(|bytes| u16::from_be_bytes([bytes[2], bytes[3]]));
+    // Every client accepts 512 bytes, with or without EDNS.
     sizes.fold(512, u16::max)
 }

@@ -23,6 +23,7 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
     evaluate(text, &check);
 });
 
+/// Evaluates `text` on `row` if it parses, and checks that its negation gives the opposite result.
 fn evaluate<R: Row>(text: &str, row: &R) {
     let Ok(filter) = Filter::parse(text, R::KIND) else {
         return;

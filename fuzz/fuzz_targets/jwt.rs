@@ -30,6 +30,7 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
     let Some(config) = trusting_config(settings) else {
         return;
     };
+    // Use the third line as a whole JWT, to fuzz the parser. `KEY` has not signed it.
     assert!(!is_accepted(&config, claims));
 
     let message = [header, claims].map(|part| BASE64URL_NOPAD.encode(part.as_bytes())).join(".");
@@ -37,18 +38,22 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
     if !is_accepted(&config, &format!("{message}.{signature}")) {
         return;
     }
+    // An accepted JWT names the algorithm of `KEY`, and is refused without its signature.
     assert_eq!(serde_json::from_str::<Value>(header).unwrap()["alg"], "EdDSA");
     assert!(!is_accepted(&config, &format!("{message}.")));
-    // Padding leaves the claims as they are, but not the signed text.
+    // Base64 padding does not change the decoded claims, but it changes the text that is signed.
     assert!(!is_accepted(&config, &format!("{message}=.{signature}")));
 });
 
-/// Validates `text` as it is, and then with `KEY` as its only source of keys.
+/// Returns the configuration `text` with `KEY` as its only source of keys, or `None` if that is
+/// invalid.
 fn trusting_config(text: &str) -> Option<JwtConfig> {
     let mut settings: Map<String, Value> = serde_json::from_str(text).ok()?;
+    // Fuzz the validation of the unchanged settings too.
     drop(JwtConfig::new(&AnyValue(settings.clone().into())));
 
-    // Names are matched in any case.
+    // Remove the other sources of keys: URLs and public keys. The names of settings are matched in
+    // any case.
     settings.retain(|name, _| {
         let folded = name.to_lowercase();
         !folded.contains("url") && !folded.contains("pub")

@@ -26,7 +26,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 /// Returns the length of the first value in `input`, as the scanner finds it if it gets one more byte
 /// at a time.
 fn scanned_length(input: &[u8]) -> Option<usize> {
-    let mut scanner = Scanner::new(1, input.len());
+    let value_count = 1;
+    let mut scanner = Scanner::new(value_count, input.len());
     for end in 0..=input.len() {
         match scanner.advance(&input[..end]) {
             Ok(Some(length)) => return Some(length),

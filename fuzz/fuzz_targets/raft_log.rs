@@ -42,6 +42,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 /// Recomputes the length and the checksum of a frame with the layout
 /// `{…, length u32, body, crc32c u32}`. `length_at` is the offset of the length field.
 fn repair(frame: &mut [u8], length_at: usize) {
+    // The length and the checksum take 4 bytes each.
     if let Some(length) = frame.len().checked_sub(length_at + 8) {
         frame[length_at..][..4].copy_from_slice(&u32::try_from(length).unwrap().to_le_bytes());
         let (covered, checksum) = frame.split_last_chunk_mut().unwrap();
@@ -79,6 +80,7 @@ fn restore(bytes: &mut [u8]) {
     }
 }
 
+/// Asserts that `state` is the same after it has been written to a snapshot and read back.
 fn assert_survives_restart(state: &State) {
     let mut bytes = Vec::new();
     snapshot::write(state, &mut bytes).unwrap();

@@ -1,7 +1,8 @@
 //! Fuzzes the import of a log in Consul's format `wal`.
 //!
-//! The input is the list of segments, which is a `BoltDB` file of `LIST_BYTES`, and then the file of
-//! the first segment. Checksums are recomputed, so that mutations reach what they protect.
+//! The first `LIST_BYTES` of the input are the `BoltDB` file that lists the segments. The rest is
+//! the file of the first segment. Checksums are recomputed, so that mutations reach what they
+//! protect.
 
 #![no_main]
 
@@ -32,12 +33,15 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
-/// Recomputes the checksum in each commit frame, unless it is 0. That one stands for a torn write.
+/// Recomputes the checksum in each commit frame, which covers the bytes since the previous commit
+/// frame. A checksum of 0 is left as it is, so that the fuzzer can produce a torn write.
 fn repair_commits(segment: &mut [u8]) {
     let mut write_start = 0;
     let mut offset = SEGMENT_HEADER_BYTES;
     while offset + FRAME_HEADER_BYTES <= segment.len() {
-        // This is the checksum in a commit frame, and the length of the body in any other.
+        // A frame header has the type in its first byte and a number in its last four. The number
+        // is the checksum in a commit frame. In any other frame it is the length of the body, which
+        // is padded to a multiple of 8.
         let number = u32::from_le_bytes(segment[offset + 4..offset + 8].try_into().unwrap());
         if segment[offset] != COMMIT_FRAME {
             offset += FRAME_HEADER_BYTES + (number as usize).next_multiple_of(8);

@@ -36,7 +36,8 @@ impl DataDir {
 
 /// Recomputes the checksum (FNV-1a) of the meta page at the start of a `BoltDB` file.
 pub fn repair_meta_page(file: &mut [u8]) {
-    // The page header has 16 bytes. The fields and their checksum of 8 bytes follow it.
+    // The page header has 16 bytes. It is followed by 56 bytes of fields, and their checksum of 8
+    // bytes.
     let Some(meta) = file.get_mut(16..80) else {
         return;
     };

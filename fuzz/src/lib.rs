@@ -40,7 +40,7 @@ struct Host {
 }
 
 /// Builds the registration of instance `number` of the service `name` on `host`. `number` also
-/// selects the status of the check.
+/// selects the status of the check. With an empty `address`, the instance has that of its node.
 fn register(host: Host, name: &str, number: usize, address: &str) -> Operation {
     let id = format!("{name}-{number}");
     let meta = Meta::from_pairs([("rack".to_owned(), "7".to_owned())]);
