@@ -88,7 +88,9 @@ async fn static_cname_resolves_into_the_catalog() {
     let agent = agent(json!({}), &[("ring", "ring.corp")]).await;
     let cases = [
         ("svc.corp A", "NOERROR 1 10.0.0.1"),
+        // `web` has no IPv6 address, so the answer ends with the SOA of `service.consul.`.
         ("svc.corp AAAA", "NOERROR 1 service.consul."),
+        // One CNAME, and then an SRV record with the priority 1, the weight 1 and the port 80.
         ("svc.corp SRV", "NOERROR 1 1 1 80 0a000001.addr.dc1.consul."),
         ("svc.corp CNAME", "NOERROR 0 web.service.consul."),
         ("query.corp A", "NOERROR 1 10.0.0.1"),
@@ -160,6 +162,7 @@ async fn srv_target_is_the_nodes_host_name() {
 #[tokio::test]
 async fn long_cname_chain_resolves_completely_or_fails() {
     let agent = agent(json!({}), &[]).await;
+    // The chain from `cN` has N + 1 CNAMEs, and an answer may have at most 32.
     let cases = [("c9.corp A", "NOERROR 10 192.0.2.80"), ("c39.corp A", "SERVFAIL 0")];
     assert_answers(&agent, &cases).await;
 
@@ -249,6 +252,7 @@ async fn cname_with_unresolvable_target_is_servfail() {
         // Extended DNS Error 22 is "No Reachable Authority".
         assert_eq!(errors, [(22, String::new())]);
 
+        // A query for the CNAME itself succeeds, because the agent need not resolve the target.
         let alias = agent.query("db.service.consul CNAME").await;
         assert_eq!(alias.code(), ResponseCode::NoError);
         agent.stop().await;
@@ -260,6 +264,7 @@ async fn pending_cname_does_not_block_later_tcp_queries() {
     let agent = with_recursors(&[scripted(|_| None).await], "60s").await;
     let mut stream = TcpStream::connect(agent.dns()).await.unwrap();
 
+    // `out.corp` is a CNAME to an external name, so its answer waits for the silent recursor.
     for name in ["out.corp.", "web.service.consul."] {
         send(&mut stream, &query(name)).await.unwrap();
     }

@@ -80,6 +80,7 @@ async fn instance_is_omitted_while_critical_or_in_maintenance() {
     let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports(), [8001, 8002, 8003], "a warning instance is still returned");
 
+    // All three instances are on the agent's node, so its maintenance removes them all.
     agent.put("/v1/agent/maintenance?enable=true", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
@@ -168,6 +169,7 @@ mod rfc2308 {
             assert!(is_nxdomain(&answer) && answer.has_soa(), "{question}: {answer}");
         }
 
+        // These names exist, but have no records of the queried type.
         for question in ["web.service.consul AAAA", "web.service.consul MX", "n1.node.consul SRV"] {
             let answer = agent.query(question).await;
             assert!(is_nodata(&answer) && answer.has_soa(), "{question}: {answer}");
@@ -203,6 +205,8 @@ mod rfc8020 {
 
         // `inner.consul` exists because it is an ancestor of the alternative domain.
         assert!(is_nodata(&agent.query("inner.consul A").await));
+        // The first label encodes the IPv4 address 10.0.0.1, so the answer to this query is
+        // negative.
         let answer = agent.query("0a000001.addr.web.consul AAAA").await;
         assert_eq!(answer.message.authorities[0].name.to_ascii(), "consul.");
         agent.stop().await;
@@ -358,6 +362,7 @@ async fn enable_truncate_sets_the_tc_bit() {
 async fn pipelined_questions_over_tcp_are_all_answered() {
     let agent = TestAgent::start().await;
     register_web(&agent).await;
+    // The three instances have SRV and A records, and no records of the other types.
     let kinds = ["SRV", "A", "AAAA", "TXT", "MX"];
     let questions: Vec<Question> = (0..50)
         .map(|number| plain(&format!("web.service.consul {}", kinds[number % kinds.len()])))
@@ -392,6 +397,7 @@ async fn dns_config_settings_affect_responses() {
     assert_eq!(answer.message.answers[0].ttl, 11);
 
     let answer = agent.query("none.service.two.example A").await;
+    // The TTL of a negative answer is `soa.min_ttl`.
     let soa = answer.message.authorities.first().unwrap();
     let owner = soa.name.to_ascii();
     assert_eq!((soa.ttl, &*owner), (7, "service.two.example."));
@@ -486,6 +492,7 @@ async fn dns_worker_threads_get_higher_priority_where_permitted() {
     // Find out on a throwaway thread whether this process may raise its priority.
     let probe = std::thread::spawn(|| rustix::process::nice(-3).is_ok());
     let may_raise_priority = probe.join().unwrap();
+    // A lower nice value is a higher priority, and -20 is the lowest value that Linux allows.
     let expected = if may_raise_priority { (base_niceness - 3).max(-20) } else { base_niceness };
 
     // Other tests run agents in this process too, but none of them sets a `worker_priority` of 3.

@@ -13,6 +13,12 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 
+// The Extended DNS Error codes (RFC 8914) that these tests expect.
+const OTHER_ERROR: u16 = 0;
+const STALE_ANSWER: u16 = 3;
+const NOT_READY: u16 = 14;
+const NO_REACHABLE_AUTHORITY: u16 = 22;
+
 /// A server `n1` and a client agent `c1` in the same gossip pool.
 pub(super) struct Pair {
     pub(super) server: TestAgent,
@@ -35,6 +41,7 @@ impl Pair {
         Self::with_configs(config.clone(), config).await
     }
 
+    /// Starts each agent with its own configuration, and waits until the client has joined.
     pub(super) async fn with_configs(server_config: Value, mut client_config: Value) -> Self {
         let server = TestAgent::with_config(&server_config.to_string()).await;
         server.wait_until_registered().await;
@@ -55,6 +62,7 @@ impl Pair {
         [&self.server, &self.client]
     }
 
+    /// Registers `service` in the server's catalog, on a node with this name and address.
     pub(super) async fn register(&self, node: &str, address: &str, service: Value) {
         let body = json!({"Node": node, "Address": address, "Service": service});
         self.server.register_in_catalog(body).await;
@@ -92,8 +100,7 @@ fn code(answer: &Answer) -> String {
     dig::mnemonic(answer.code())
 }
 
-/// Returns the Extended DNS Error codes (RFC 8914). These tests expect 0 (Other), 3 (Stale Answer),
-/// 14 (Not Ready) and 22 (No Reachable Authority).
+/// Returns the Extended DNS Error codes (RFC 8914) in `answer`.
 fn errors(answer: &Answer) -> Vec<u16> {
     let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
     errors.map(|(code, _)| code).collect()
@@ -178,6 +185,7 @@ async fn concurrent_first_queries_share_one_read() {
     }
 
     let after = pair.metric("herald_views_reads_total").await;
+    // The 100 queries have caused exactly one read.
     assert!((after - before - 1.0).abs() < 0.1, "{before} {after}");
     pair.stop().await;
 }
@@ -207,7 +215,7 @@ async fn client_sees_changes_made_at_the_server() {
     pair.wait_for_records(question, &[]).await;
     // The only remaining instance is critical, so the answer is empty and has an extended error.
     let answer = pair.client.query(question).await;
-    assert_eq!((code(&answer).as_str(), errors(&answer)), ("NOERROR", vec![0]));
+    assert_eq!((code(&answer).as_str(), errors(&answer)), ("NOERROR", vec![OTHER_ERROR]));
 
     pair.server.put("/v1/catalog/deregister", json!({"Node": "web1"})).await;
     eventually(async || code(&pair.client.query(question).await) == "NXDOMAIN").await;
@@ -228,19 +236,19 @@ async fn cached_names_are_served_stale_without_servers() {
     eventually(async || {
         let answer = client.query("web.service.consul A").await;
         assert_eq!(answer.data(), ["10.0.0.1"]);
-        errors(&answer) == [3]
+        errors(&answer) == [STALE_ANSWER]
     })
     .await;
     for question in ["1.0.0.10.in-addr.arpa PTR", "web1.node.consul A", "web.service.consul SRV"] {
         let answer = client.query(question).await;
-        assert_eq!((answer.data().len(), errors(&answer)), (1, vec![3]), "{question}");
+        assert_eq!((answer.data().len(), errors(&answer)), (1, vec![STALE_ANSWER]), "{question}");
     }
 
     // A name that was never cached may exist, so it must not be NXDOMAIN.
     for question in ["other.service.consul A", "other.node.consul A", "9.0.0.10.in-addr.arpa PTR"] {
         let answer = client.query(question).await;
         let actual = (code(&answer), errors(&answer));
-        assert_eq!(actual, ("SERVFAIL".to_owned(), vec![14]), "{question}");
+        assert_eq!(actual, ("SERVFAIL".to_owned(), vec![NOT_READY]), "{question}");
     }
     client.stop().await;
 }
@@ -265,6 +273,7 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
         for answer in &answers {
             match code(answer).as_str() {
                 "NXDOMAIN" => nxdomain_count += 1,
+                // A name that exceeds the rate of lookups fails.
                 other => assert_eq!(other, "SERVFAIL"),
             }
         }
@@ -294,7 +303,7 @@ async fn every_answer_is_current_if_allow_stale_is_off() {
     server.stop().await;
     let answer = client.query("web.service.consul SRV").await;
     let actual = (code(&answer), errors(&answer));
-    assert_eq!(actual, ("SERVFAIL".to_owned(), vec![22]));
+    assert_eq!(actual, ("SERVFAIL".to_owned(), vec![NO_REACHABLE_AUTHORITY]));
     client.stop().await;
 }
 

@@ -125,6 +125,7 @@ async fn negative_answers_have_the_right_rcode_and_soa() {
             &["status: NOERROR", "ANSWER: 0, AUTHORITY: 1", "service.consul. 0 IN SOA ns.consul."],
         ),
         ("example.com A", &["status: REFUSED"]),
+        // `-c CH` queries the class CHAOS instead of IN.
         ("web.service.consul A -c CH", &["status: REFUSED"]),
     ])
     .await;
@@ -136,6 +137,7 @@ async fn edns_options_are_honoured() {
     assert_dig_output(&[
         ("+noedns web.service.consul A", &["ADDITIONAL: 0"]),
         ("+bufsize=600 web.service.consul SRV", &["; EDNS: version: 0, flags:; udp: 1232"]),
+        // `+noednsneg` keeps `dig` from retrying with EDNS version 0.
         ("+edns=1 +noednsneg web.service.consul A", &["status: BADVERS"]),
         ("+dnssec web.service.consul A", &["; EDNS: version: 0, flags:; udp: 1232"]),
     ])

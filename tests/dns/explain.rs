@@ -109,7 +109,8 @@ impl Fixture {
     fn register(&mut self, node: Node, service: Service, checks: Vec<Check>) {
         let registration =
             Registration { node, skip_node_update: false, service: Some(service), checks };
-        let command = Command::new(0, vec![Operation::Register(Box::new(registration))]);
+        let request_id = 0;
+        let command = Command::new(request_id, vec![Operation::Register(Box::new(registration))]);
         let index = self.writer.applied().next();
         self.writer.apply(vec![(index, command)]).unwrap();
     }
@@ -297,6 +298,7 @@ mod reasons {
         let explanation = fixture.explain("web.service.consul MX").await;
         assert_eq!(explanation.records.answer.len(), 1);
         let instances = explanation.instances.unwrap();
+        // Both instances count as included, although the answer has a CNAME to only one of them.
         assert_eq!(instances.included, 2);
         assert_eq!(instances.shown[0].reason, "CNAME a.example.net");
         assert_eq!(explanation.answers[OVER_TCP].limit, None);
@@ -321,6 +323,7 @@ mod reasons {
     #[tokio::test]
     async fn unencodable_address_is_reported() {
         let mut fixture = Fixture::new();
+        // A label may have at most 63 bytes.
         let long = format!("{}.example", "x".repeat(64));
         fixture.register(node("n1", "10.0.0.1"), web("long", &[], &long), Vec::new());
         let (_, excluded) = fixture.instances("web.service.consul A").await;
@@ -394,6 +397,7 @@ mod limits {
 
         let instances = fixture.explain("web.service.consul A").await.instances.unwrap();
         assert_eq!((instances.registered, instances.included), (1_001, 1_001));
+        // An explanation lists at most 1,000 instances.
         assert_eq!(instances.shown.len(), 1_000);
     }
 }
@@ -542,6 +546,8 @@ www.example A | static zone | SERVFAIL | zone example.
             transport: Transport::Tcp,
             source: ([127, 0, 0, 1], 5353).into(),
         };
+        // The responder writes its response into the same buffer, so give it the size of the
+        // largest message.
         buffer.resize(65_535, 0);
         Responder::new(fixture.sources.clone()).handle(&received, &mut buffer);
         assert_eq!(fixture.sources.unencodable.get(), 1);
@@ -630,6 +636,7 @@ async fn explain_endpoint_returns_every_field() {
 
     let instances = &explained["Instances"];
     assert_eq!(instances["Registered"], json!(6));
+    // Three instances have the tag `v2`, but two of them share the address 10.0.0.2.
     assert_eq!(instances["Included"], json!(2));
     let last = json!({
         "Node": "f", "ID": "web-6", "Address": "10.0.0.6", "Port": 80, "Included": true,
@@ -659,11 +666,13 @@ async fn invalid_parameter_is_rejected_and_quoted_in_the_error() {
         assert_eq!((reply.status, reply.text().as_str()), (400, text), "{query}");
     }
 
+    // In a message, each of these labels takes 2 bytes and the root takes 1.
     let name = "x.".repeat(200);
     let reply = get(agent.http_address(), &format!("/v1/dns/explain?name={name}")).await;
     assert_eq!(reply.status, 400);
     assert!(reply.text().ends_with("takes 401 bytes, at most 255 are allowed"));
 
+    // A type may be given by its number. 65 is the number of HTTPS.
     let reply = get(agent.http_address(), "/v1/dns/explain?name=consul&type=TYPE65").await;
     assert_eq!(reply.json()["Type"], json!("HTTPS"));
     agent.stop().await;

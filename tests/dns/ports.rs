@@ -24,6 +24,8 @@ async fn named_port_is_served_until_it_is_removed() {
         }
     }
 
+    // Register the instance again, without named ports. If no instance has the port `grpc`, the
+    // agent ignores the first label of the name below, and returns the only port.
     pair.client.register(json!({"Name": "api", "Port": 8080})).await;
 
     for agent in pair.both() {
@@ -50,6 +52,8 @@ async fn named_ports_are_returned_and_can_be_sent_again() {
     assert_eq!(service["Port"], 8080);
     assert_eq!(service["Ports"], ports);
 
+    // A registration may have `Port` beside `Ports`, as the returned service does. But `Port` must
+    // then be the default port, so 9090 is rejected.
     pair.register("y", "10.0.0.2", service.clone()).await;
     service["Port"] = 9090.into();
     let body = json!({"Node": "z", "Address": "10.0.0.3", "Service": service});

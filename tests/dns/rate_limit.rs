@@ -1,5 +1,5 @@
-//! Limits on UDP answers to public addresses. `tests/e2e/test_resolvers.py` repeats the rate limit's test
-//! behind real resolvers.
+//! Limits on UDP answers to public addresses. `tests/e2e/test_resolvers.py` tests the rate limit
+//! again behind real resolvers.
 
 use std::fmt::Write as _;
 
@@ -20,7 +20,9 @@ use crate::support::network::Network;
 const ADDRESSES: usize = 100;
 /// The size of an A record whose name is compressed.
 const A_RECORD_BYTES: usize = 16;
-/// A name that a worker answers, and one from a static zone, which the slow path answers.
+/// One name for each of the two ways in which the agent answers. A worker thread answers the
+/// service's name directly. It passes the name in the static zone to the slow path, a pool of
+/// asynchronous tasks.
 const NAMES: [&str; 2] = ["web.service.consul.", "www.example."];
 
 /// Starts an agent with [`NAMES`], whose configuration is in `directory`.
@@ -95,6 +97,8 @@ async fn set_limit(agent: &TestAgent, directory: &Directory, limit: serde_json::
 #[tokio::test]
 #[ignore = "needs root and ip"]
 async fn answers_over_the_rate_limit_are_truncated_and_none_is_dropped() {
+    // While this network exists, the test can send from the addresses below. The agent takes
+    // 198.51.100.7 and 203.0.113.7 for public clients, and 10.9.9.9 for a private one.
     let _network = Network::with_foreign_addresses("rate");
     let directory = Directory::new();
     let agent = start(&directory).await;
@@ -103,9 +107,11 @@ async fn answers_over_the_rate_limit_are_truncated_and_none_is_dropped() {
     let mut total = 0;
     for (source, name) in [("198.51.100.7", NAMES[0]), ("203.0.113.7", NAMES[1])] {
         let limited = count_limited(&agent, source, name).await;
-        // Each network starts with its own burst of two answers.
+        // Each network starts with its own burst of two full answers, so at most 198 of the 200 are
+        // limited. A network gets two more full answers for each second that the queries take.
         assert!((100..=198).contains(&limited), "{name}: {limited}");
         total += limited;
+        // Private addresses are exempt from the limit.
         assert_eq!(count_limited(&agent, "10.9.9.9", name).await, 0);
     }
     let metrics = get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await;
@@ -136,6 +142,7 @@ async fn answers_to_other_networks_fit_1232_bytes_even_from_static_zones() {
     for name in NAMES {
         assert_eq!(count_addresses(&agent, "127.0.0.1", name).await, ADDRESSES);
         let count = count_addresses(&agent, "198.51.100.7", name).await;
+        // The client offers 4,096 bytes, but gets only the records that fit in 1,232 bytes.
         assert!((70..=1_232 / A_RECORD_BYTES).contains(&count), "{name}: {count}");
     }
     agent.stop().await;

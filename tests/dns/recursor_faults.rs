@@ -81,6 +81,7 @@ async fn recursor_is_still_tried_first_after_one_timeout() {
     let agent = agent_with_recursors(&[first, public_recursor().await], json!({})).await;
 
     let lost = agent.query_over(Transport::Tcp, plain("lost.example A")).await;
+    // Only the first recursor returns this address, so the agent has still tried it first.
     assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
     assert_eq!(negative_ttl(&lost), 5, "NXDOMAIN from a fallback recursor has a short TTL");
     agent.stop().await;
@@ -202,9 +203,9 @@ async fn tcp_client_reaches_a_tcp_only_recursor() {
     herald_runtime::task::Tasks::new().spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            // To find out whether an unresponsive recursor is back, the agent sends it two probe
-            // queries. It abandons one as soon as the other is answered, so receiving and sending
-            // may fail.
+            // To find out whether an unresponsive recursor is back, the agent sends the recursor
+            // two probe queries. As soon as one probe is answered, the agent abandons the other. So
+            // receiving and sending may fail here.
             if let Ok(query) = receive(&mut stream).await {
                 drop(send(&mut stream, &addresses(&query, &INTERNAL_ADDRESS)).await);
             }
@@ -276,6 +277,7 @@ async fn identical_queries_share_one_lookup() {
     .await;
     let agent = agent_with_recursors(&[recursor], json!({"recursor_timeout": "60s"})).await;
 
+    // All these queries arrive while the recursor delays its first response.
     let questions = vec![plain("db.example A"); 20];
     let answers = send_pipelined(agent.dns(), &questions, TIMEOUT).await.unwrap();
 
@@ -298,6 +300,8 @@ async fn a_recursor_may_be_a_host_name_or_a_template() {
 
 #[tokio::test]
 async fn cached_ttls_are_capped() {
+    // The recursor's TTLs are one day. By default, the agent caps a positive TTL at one hour and a
+    // negative TTL at 30 s. A cap of 48 h leaves the positive TTL as it is.
     let limits = json!({"recursor_max_ttl": "48h", "recursor_max_negative_ttl": "7s"});
     for (config, expected_positive_ttl, expected_negative_ttl) in
         [(json!({}), 3_600, 30), (limits, DAY, 7)]
@@ -353,6 +357,7 @@ async fn cached_addresses_are_rotated() {
     let agent = agent_with_recursors(&[recursor], json!({})).await;
 
     let mut first_addresses = BTreeSet::new();
+    // Query often enough that each of the two addresses comes first at least once.
     for _ in 0..40 {
         let answer = agent.query("db.example A").await;
         first_addresses.insert(answer.message.answers[0].data.to_string());

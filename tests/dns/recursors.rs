@@ -17,6 +17,7 @@ use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::eventually;
 use crate::support::http::{get, request};
 
+/// The records with which each of the recursor's zones begins. They set the TTL to 300 s.
 const APEX: &str = "$TTL 300\n@ SOA ns.example. host.example. 1 1 1 1 60\n@ NS ns.example.\n";
 /// The metric that counts the lookups that the cache has answered.
 const CACHE_HITS: &str = r#"recursor_lookups_total{outcome="cached"}"#;
@@ -100,6 +101,7 @@ async fn positive_and_negative_answers_are_relayed_then_cached() {
 
             assert_eq!(answer.code(), code, "{answer}");
             assert_eq!(answer.data(), data, "{answer}");
+            // Only a negative answer has an SOA record.
             assert_eq!(answer.has_soa(), data.is_empty(), "{answer}");
             let message = &answer.message;
             assert!(message.recursion_available);
@@ -155,22 +157,27 @@ async fn worker_answers_a_cached_name_as_the_slow_path_did() {
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(agent.dns()).await.unwrap();
 
+    // Try every combination of the five flags.
     for flags in 0..32 {
         for suffix in ["oNe.Example", "alias.example", "few.example", "none.example"] {
-            // Each name is new, so that its first answer comes from the slow path.
+            // Each name is new, so its first answer comes from the slow path, the pool of tasks
+            // that queries recursors. A worker thread then gives the second answer directly from
+            // the cache.
             let query = query_with_flags(&format!("n{flags}.{suffix}."), flags);
 
             let first = exchange(&socket, &query).await;
             let cached = exchange(&socket, &query).await;
 
             assert_eq!(first, cached, "{query}");
-            // That comparison ignores the letter case of names and the TTL of records.
+            // The comparison of two messages ignores the letter case of names and the TTL of
+            // records, so check these separately.
             assert_eq!(first.queries[0].name.to_ascii(), cached.queries[0].name.to_ascii());
             for record in first.all_sections().chain(cached.all_sections()) {
                 assert!((1..=300).contains(&record.ttl));
             }
         }
     }
+    // Each of the 32 × 4 names was answered from the cache once.
     assert_eq!(metric_sum(&agent, CACHE_HITS).await, 128);
 
     // The cached addresses are rotated, so each of the three eventually comes first.
@@ -215,6 +222,7 @@ async fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
         assert!(answer.message.truncation);
         assert!(answer.bytes <= max_bytes);
         assert!(answer.data().len() > 10);
+        // The response has EDNS only if the query had it.
         assert_eq!(answer.message.edns.is_some(), max_bytes > 512);
     }
 
@@ -239,6 +247,7 @@ async fn query_fails_over_from_silent_and_refusing_recursors() {
         assert_eq!(answer.data(), ["192.0.2.7"]);
     }
 
+    // Only the first of the three queries has waited for the silent recursor.
     let timeouts = metric_sum(&agent, "recursor_timeouts_total").await;
     assert_eq!(timeouts, 1, "the unresponsive recursor is demoted");
     for agent in [agent, refusing, upstream] {
@@ -358,6 +367,7 @@ async fn recursors_can_be_added_changed_and_removed_by_a_reload() {
     directory.write("c.json", "{}");
     let agent = TestAgent::with_config_dir(&directory).await;
 
+    // Without recursors, the agent refuses the query and returns no data.
     for (recursors, data) in
         [(vec![first.dns()], "192.0.2.1"), (vec![second.dns()], "192.0.2.2"), (vec![], "")]
     {

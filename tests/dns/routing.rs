@@ -1,5 +1,8 @@
 //! A service's own TTL, zone-aware answers and the guard, at a server and at a client agent.
 //!
+//! The guard keeps recently failed instances in answers while too few instances are healthy. A
+//! service turns the guard on by stating a minimum in its metadata `dns-min-healthy`.
+//!
 //! The instance `ZN` is the `N`th of the zone `Z`. It has the node `nZN` and the address
 //! `10.Z.0.N`, and the clients of that zone have addresses in `127.Z.0.0/16`. Zones 1 and 2 are in
 //! the region `eu`.
@@ -22,6 +25,7 @@ use crate::support::eventually;
 use crate::support::http::request;
 
 const WEB: &str = "web.service.consul";
+/// Three instances in each of the three zones.
 const ALL: [u8; 9] = [11, 12, 13, 21, 22, 23, 31, 32, 33];
 
 /// Registers instances of `web` with this status and metadata. The first of each zone has the tag
@@ -51,6 +55,7 @@ async fn create_query(pair: &Pair, query: Value) {
 
 /// Starts both agents with the settings `locality` and the networks of the three zones.
 async fn with_zones(mut locality: Value) -> Pair {
+    // The longest match counts, so the /14 leaves 127.0.0.0/16 and 127.3.0.0/16 to zone 3.
     locality["networks"] =
         json!({"127.0.0.0/14": "us/z3", "127.1.0.0/16": "eu/z1", "127.2.0.0/16": "eu/z2"});
     locality["trusted_resolvers"] = json!(["127.2.0.53/32"]);
@@ -136,6 +141,7 @@ async fn shortest_stated_ttl_applies_to_every_name_of_the_service() {
     ];
     create_query(&pair, json!({"Name": "plain", "Service": {"Service": "web"}})).await;
 
+    // While no instance states a TTL in its metadata, the prefix `w*` in `service_ttl` applies.
     register(&pair.server, &[11], "passing", &json!({})).await;
     wait_for_ttl(&pair, &names, 9).await;
 
@@ -143,7 +149,7 @@ async fn shortest_stated_ttl_applies_to_every_name_of_the_service() {
     wait_for_ttl(&pair, &names, 30).await;
     wait_for_transferred_ttl(&pair.server, 30).await;
 
-    // An instance that is in no answer counts too.
+    // The TTL of a critical instance counts too, although that instance is in no answer.
     register(&pair.server, &[13], "critical", &json!({"dns-ttl": "5s"})).await;
     wait_for_ttl(&pair, &names, 5).await;
     wait_for_transferred_ttl(&pair.server, 5).await;
@@ -162,6 +168,8 @@ async fn operator_overrides_and_limits_a_stated_ttl() {
     let query = json!({"Name": "own", "Service": {"Service": "web"}, "DNS": {"TTL": "7s"}});
     create_query(&pair, query).await;
 
+    // Both services state 2 h. `service_ttl_max` limits the TTL of `web`, and an exact name in
+    // `service_ttl` overrides the TTL of `db`. The prepared query has a TTL of its own.
     wait_for_ttl(&pair, &["web.service.consul A"], 60).await;
     wait_for_ttl(&pair, &["db.service.consul A"], 2).await;
     wait_for_ttl(&pair, &["own.query.consul A"], 7).await;
@@ -175,6 +183,7 @@ async fn invalid_hints_are_ignored_and_explained() {
     register(&pair.server, &[11, 12, 21], "passing", &meta).await;
     register(&pair.server, &[21], "critical", &meta).await;
 
+    // With valid hints, the guard would keep the instance 21, and the TTL would not be 0.
     wait_for_instances(&pair, WEB, 2, &[11, 12]).await;
     wait_for_ttl(&pair, &["web.service.consul A"], 0).await;
     for agent in pair.both() {
@@ -191,8 +200,11 @@ async fn answer_widens_from_the_zone_to_the_region_to_all_and_back() {
     register(&pair.server, &ALL, "passing", &meta).await;
     wait_for_instances(&pair, WEB, 1, &[11, 12, 13]).await;
     wait_for_instances(&pair, WEB, 3, &[31, 32, 33]).await;
+    // There is no zone 9, so this client cannot be located.
     wait_for_instances(&pair, WEB, 9, &ALL).await;
 
+    // A zone or a region serves its clients alone only while 70% of its instances are healthy. Zone
+    // 1 now has 2 of 3, which is too few, and the region `eu` has 5 of 6.
     register(&pair.server, &[11], "critical", &meta).await;
     wait_for_instances(&pair, WEB, 1, &[12, 13, 21, 22, 23]).await;
     wait_for_instances(&pair, WEB, 2, &[21, 22, 23]).await;
@@ -200,6 +212,7 @@ async fn answer_widens_from_the_zone_to_the_region_to_all_and_back() {
     assert!(out.contains("is in eu/z1, and gets the instances of its region"), "{out}");
     assert!(out.contains("locality: us/z3"), "{out}");
 
+    // The region now has 4 of 6, which is too few as well.
     register(&pair.server, &[12], "critical", &meta).await;
     wait_for_instances(&pair, WEB, 1, &[13, 21, 22, 23, 31, 32, 33]).await;
 
@@ -223,7 +236,8 @@ async fn locality_applies_after_tags_and_never_empties_an_answer() {
 
     wait_for_instances(&pair, "other.web.service.consul", 1, &[12, 13]).await;
     wait_for_instances(&pair, "any.other.web.service.consul", 1, &[12, 13]).await;
-    // One instance is too few for a zone, and for the region `us`.
+    // A zone or a region needs two instances to serve its clients alone. Only one instance in each
+    // zone has the tag `first`. That makes two in the region `eu`, but one in `us`.
     wait_for_instances(&pair, "first.web.service.consul", 1, &[11, 21]).await;
     wait_for_instances(&pair, "first.web.service.consul", 3, &[11, 21, 31]).await;
 
@@ -239,6 +253,7 @@ async fn locality_applies_after_tags_and_never_empties_an_answer() {
 async fn srv_records_are_zone_aware_only_on_request() {
     let pair = with_zones(json!({})).await;
     let query = edns_query(WEB, RecordType::SRV);
+    // The first three of `ALL` are the instances of zone 1, where the client is.
     for (mode, expected) in [("zone", &ALL[..]), ("zone+srv", &ALL[..3])] {
         register(&pair.server, &ALL, "passing", &json!({"dns-locality": mode})).await;
         for agent in pair.both() {
@@ -252,12 +267,16 @@ async fn srv_records_are_zone_aware_only_on_request() {
 /// Queries `web` from the address `resolver`, with the client subnet `subnet`/24.
 async fn query_with_subnet(agent: &TestAgent, resolver: &str, subnet: &str) -> Message {
     let mut query = edns_query(WEB, RecordType::A);
-    let option = EdnsOption::Subnet(ClientSubnet::new(subnet.parse().unwrap(), 24, 0));
+    let source_prefix = 24;
+    let no_scope = 0;
+    let option =
+        EdnsOption::Subnet(ClientSubnet::new(subnet.parse().unwrap(), source_prefix, no_scope));
     query.edns.as_mut().unwrap().options_mut().insert(option);
     exchange(agent, resolver, &query).await
 }
 
-/// Returns the scope prefix length of the client subnet that `response` echoes.
+/// Returns the scope prefix length of the client subnet that `response` echoes. A resolver may
+/// reuse the answer for clients that share this many leading bits, so 0 means for all clients.
 fn scope_prefix(response: &Message) -> u8 {
     let edns = response.edns.as_ref().unwrap();
     let Some(EdnsOption::Subnet(echoed)) = edns.option(EdnsCode::Subnet) else {
@@ -273,10 +292,12 @@ async fn client_subnet_counts_from_trusted_resolvers_and_is_echoed_with_its_scop
     let untrusted = "127.2.0.54";
 
     register(&pair.server, &ALL, "passing", &json!({})).await;
+    // The service is not zone-aware yet, so every client gets the same answer.
     let response = query_with_subnet(&pair.server, trusted, "127.1.0.0").await;
     assert_eq!(instances(&response), ALL);
     assert_eq!(scope_prefix(&response), 0);
 
+    // The hint of one instance makes the whole service zone-aware.
     register(&pair.server, &[33], "passing", &json!({"dns-locality": "zone"})).await;
     wait_for_instances(&pair, WEB, 1, &[11, 12, 13]).await;
     for agent in pair.both() {
@@ -289,6 +310,7 @@ async fn client_subnet_counts_from_trusted_resolvers_and_is_echoed_with_its_scop
         assert_eq!(instances(&response), ALL);
         assert_eq!(scope_prefix(&response), 24);
 
+        // The subnet from an untrusted resolver is ignored. The resolver itself is in zone 2.
         let response = query_with_subnet(agent, untrusted, "127.1.0.0").await;
         assert_eq!(instances(&response), [21, 22, 23]);
         assert_eq!(scope_prefix(&response), 0);
@@ -329,6 +351,8 @@ async fn guard_keeps_the_last_instances_to_fail() {
     register(&pair.server, &[14], "critical", &meta).await;
     wait_for_instances(&pair, WEB, 1, &[11, 12, 13]).await;
 
+    // 50% of four instances is two. After each failure, these two are 11 and 12: each is either
+    // still healthy or among the last to fail.
     for failed in [13, 11, 12] {
         register(&pair.server, &[failed], "critical", &meta).await;
         // A client agent orders failures as it learns of them, so wait until it knows of this one.
@@ -358,6 +382,7 @@ async fn guard_keeps_the_last_instances_to_fail() {
     assert!(pair.metric("herald_dns_guarded_services").await > 0.0);
     assert!(pair.metric(r#"herald_dns_guarded_answers_total{transport="udp"}"#).await > 0.0);
 
+    // 50% of the remaining three instances rounds up to two, so the guard now keeps 13 as well.
     pair.server.put("/v1/catalog/deregister", json!({"Node": "n12"})).await;
     wait_for_instances(&pair, WEB, 1, &[11, 13]).await;
     pair.stop().await;
@@ -372,6 +397,7 @@ async fn guard_ends_with_its_hold() {
 
     register(&pair.server, &[11, 12], "critical", &meta).await;
 
+    // The guard keeps both instances at first, and drops them 3 s after their failure.
     assert_eq!(pair.server.query("web.service.consul A").await.data().len(), 2);
     wait_for_instances(&pair, WEB, 1, &[]).await;
     pair.stop().await;
@@ -407,6 +433,8 @@ async fn guarded_instances_count_as_unhealthy_for_their_zone() {
 
     register(&pair.server, &[11], "critical", &meta).await;
 
+    // The guard keeps the instance 11, but zone 1 still counts only 2 of 3 as healthy. So its
+    // clients get the six instances of the region.
     wait_for_instances(&pair, WEB, 1, &ALL[..6]).await;
     wait_for_instances(&pair, WEB, 2, &[21, 22, 23]).await;
     pair.stop().await;
@@ -445,6 +473,8 @@ async fn guard_keeps_no_instance_that_was_never_healthy() {
         pair.server.register_in_catalog(registration).await;
     };
 
+    // The guard may keep only the instance on `failed`. The instance on `new` has never been
+    // healthy, and the one on `moved` has not been healthy at its current address.
     register_at("failed", "10.1.0.1", "passing", "").await;
     register_at("failed", "10.1.0.1", "critical", "").await;
     // The first result of a check changes its output, but not its status.
@@ -460,6 +490,7 @@ async fn guard_keeps_no_instance_that_was_never_healthy() {
     register_at("new", "10.1.0.2", "passing", "").await;
     wait_for_instances(&pair, WEB, 1, &[11, 12]).await;
     register_at("new", "10.1.0.2", "critical", "").await;
+    // Once this instance appears in the answer, an agent has also seen the failure before it.
     register_at("later", "10.1.0.5", "passing", "").await;
     wait_for_instances(&pair, WEB, 1, &[11, 12, 15]).await;
     pair.stop().await;
@@ -474,6 +505,7 @@ async fn guard_keeps_an_instance_on_a_dead_machine_only_if_there_is_no_other() {
     register(&pair.server, &[11], "critical", &meta).await;
     wait_for_instances(&pair, WEB, 1, &[12]).await;
 
+    // The machine of the instance 12 dies. Although 12 fails last, the guard prefers 11.
     let check =
         json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
     let registration = json!({"Node": "n12", "SkipNodeUpdate": true, "Check": check});
@@ -509,6 +541,8 @@ async fn guard_reveals_no_hidden_node_and_keeps_no_instance_that_was_not_served(
 
     register(&agent, &[12, 13, 21], "critical", &meta).await;
 
+    // The guard keeps 12. It does not keep 21, whose node the DNS token may not read, or 13, which
+    // `only_passing` had excluded before it failed.
     assert_eq!(instances(&agent.query("web.service.consul A").await.message), [11, 12]);
     agent.stop().await;
 }
@@ -522,6 +556,7 @@ async fn instances_with_host_names_are_zone_aware() {
     }
 
     let query = edns_query(WEB, RecordType::A);
+    // An answer has a CNAME to only one instance. Repeat, so that a random choice cannot pass.
     for zone in [1, 2].repeat(10) {
         let message = exchange(&pair.server, &format!("127.{zone}.0.9"), &query).await;
         assert_eq!(message.answers[0].data.to_string(), format!("z{zone}.example."));

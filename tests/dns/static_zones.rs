@@ -84,10 +84,14 @@ async fn wildcard_applies_to_every_type_but_only_to_nonexistent_names() {
     let agent = serve(&Directory::new()).await;
     assert_eq!(agent.query("a.b.wild.example A").await.data(), ["192.0.2.1"]);
     for (question, code) in [
+        // The wildcard matches, but has no AAAA record.
         ("any.wild.example AAAA", ResponseCode::NoError),
+        // These two names exist, the second only as the parent of `leaf`. So no wildcard applies.
         ("host.wild.example A", ResponseCode::NoError),
         ("empty.wild.example A", ResponseCode::NoError),
+        // `*.hollow` matches. It has no records, and exists only as the parent of `leaf`.
         ("any.hollow.example A", ResponseCode::NoError),
+        // `*.wild` does not apply below another name that exists.
         ("below.host.wild.example A", ResponseCode::NXDomain),
         ("other.empty.wild.example A", ResponseCode::NXDomain),
     ] {
@@ -133,6 +137,7 @@ async fn truncated_answer_has_its_opt_record_and_no_trailing_bytes() {
     for size in 600..620 {
         let answer = agent.query_over(Transport::Udp, question.clone().with_edns(size)).await;
         assert!(answer.message.truncation && answer.message.edns.is_some());
+        // Trailing bytes would be missing from the message when it is encoded again.
         assert_eq!(answer.bytes, answer.message.to_vec().unwrap().len());
         assert!(answer.bytes <= size.into());
     }

@@ -1,4 +1,5 @@
-//! The query log, its live tail, and the callers of services. `tests/e2e/test_routing.py` tests dnstap.
+//! The query log, its live tail, and the callers of services. A caller is a client address that
+//! queries a service's name. `tests/e2e/test_routing.py` tests dnstap.
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -17,10 +18,11 @@ use crate::support::http::{get, request};
 struct Tail(Lines<BufReader<TcpStream>>);
 
 impl Tail {
-    /// Returns once the agent records its answers for this stream.
+    /// Opens a stream of the answers that match the URL query string `filter`. The stream has every
+    /// answer that the agent gives after this function returns.
     async fn open(agent: &TestAgent, filter: &str) -> Self {
         let mut stream = TcpStream::connect(agent.http_address()).await.unwrap();
-        // HTTP/1.0 has no chunks.
+        // Use HTTP/1.0, so that the body is not chunked and can be read line by line.
         let request =
             format!("GET /v1/agent/dns/queries?{filter} HTTP/1.0\r\nHost: localhost\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -56,7 +58,8 @@ async fn ask_from(agent: &TestAgent, source: &str, labels: &[&[u8]]) {
     tokio::time::timeout(TIMEOUT, socket.recv(&mut [0; 512])).await.unwrap().unwrap();
 }
 
-/// Returns the name, the client, the node, the services and the count of each caller.
+/// Returns one line for each caller. It has the queried name, the caller's address, the node and
+/// the services that the catalog has at that address, and the number of queries.
 async fn callers(agent: &TestAgent, query: &str) -> Vec<String> {
     let list = get(agent.http_address(), &format!("/v1/dns/callers?{query}")).await.json();
     let mut rows = Vec::new();
@@ -79,7 +82,8 @@ async fn tail_describes_the_answers_of_every_path() {
     pair.register("n2", "10.0.0.2", json!({"Service": "web"})).await;
     for agent in pair.both() {
         let mut tail = Tail::open(agent, "").await;
-        // A client agent answers the first of these on its slow path.
+        // A client agent must fetch the service for the first query, so it answers that query on
+        // its asynchronous slow path. It answers the other two from memory.
         for transport in [Transport::Udp, Transport::Udp, Transport::Tcp] {
             let answer =
                 agent.query_over(transport, "WEB.service.consul SRV".parse().unwrap()).await;
@@ -117,12 +121,14 @@ async fn each_tail_has_its_own_filter_and_names_are_escaped() {
     ask_from(&agent, "127.0.0.1", &[b"a"]).await;
     ask_from(&agent, "127.0.0.2", &[b"consul"]).await;
     ask_from(&agent, "127.3.0.1", &[b"b"]).await;
+    // This label has a terminal escape sequence, a line break, a dot, a quote and a non-ASCII byte.
     ask_from(&agent, "127.0.0.2", &[b"\x1b[2J\n.\"\xff"]).await;
 
     for (tail, label) in &mut tails {
         assert_eq!(tail.next().await["Name"], format!("{label}.service.consul"));
     }
 
+    // Invalid filters are rejected.
     for filter in [
         "status=bad",
         "client=10.0.0.0/33",
@@ -146,6 +152,7 @@ async fn query_log_is_sampled_and_survives_rotation() {
         log.matches(r#""Name":"web.service.consul""#).count()
     };
 
+    // The first round ends by renaming the file, so the agent must create a new one in the second.
     for _ in 0..2 {
         for _ in 0..20 {
             agent.query("web.service.consul A").await;
@@ -156,6 +163,7 @@ async fn query_log_is_sampled_and_survives_rotation() {
     }
     agent.stop().await;
 
+    // An agent does not start if it cannot create the file.
     let config = json!({"dns_config": {"query_log": {"file": directory.0.join("missing/log")}}});
     let error = TestAgent::try_with_config(&config.to_string()).await.err().unwrap().to_string();
     assert!(error.contains("dns_config.query_log.file"), "{error}");
@@ -177,6 +185,7 @@ async fn callers_are_added_up_across_agents_and_named() {
     ask_from(&pair.client, "127.4.0.2", &[b"_web", b"_tcp"]).await;
 
     for agent in pair.both() {
+        // `shop-1` has queried `web` twice at each of the two agents, once with a tag.
         let expected = ["web 127.4.0.1 shop-1 [shop] 4", "web 127.4.0.2 docker-1 [cart] 1"];
         eventually(async || callers(agent, "service=web").await == expected).await;
         eventually(async || {
@@ -187,6 +196,7 @@ async fn callers_are_added_up_across_agents_and_named() {
 
     let out = run_cli(&pair.client, "dns callers web").await.out;
     assert!(out.contains("shop-1"), "{out}");
+    // The queries for `cart` have no row, because the command asks only about `web`.
     assert!(!out.contains("cart  127"), "{out}");
     assert!(out.contains("Counted by 2 of 2 agents"), "{out}");
     pair.stop().await;
@@ -209,6 +219,7 @@ async fn flood_of_missing_names_displaces_no_caller() {
     .await;
     assert!(!run_cli(&agent, "dns callers").await.out.contains("Callers may be missing"));
 
+    // More callers of an existing service than `max_entries` do fill the table.
     for number in 0..40 {
         ask_from(&agent, &format!("127.5.0.{number}"), &[b"consul"]).await;
     }
@@ -246,7 +257,8 @@ async fn callers_are_those_of_the_agents_whose_log_the_token_may_read() {
     })
     .await;
 
-    // The token may read the log of the client agent, but not that of the server.
+    // The token may read the log of the client agent, but not that of the server, so only one query
+    // counts. It may not read the catalog either, so the caller's node and services are empty.
     let visible = callers(&pair.client, &format!("service=shop&token={secret}")).await;
     assert_eq!(visible, ["shop 127.4.0.1  [] 1"]);
     let headers = [("X-Consul-Token", secret)];

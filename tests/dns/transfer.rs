@@ -76,6 +76,8 @@ async fn serial_starts_at_the_current_time_and_counts_zone_changes() {
 
 #[tokio::test]
 async fn transfer_is_refused_to_unlisted_addresses_and_by_client_agents() {
+    // The cases are a server without `allow`, a server that allows other addresses, and a client
+    // agent.
     for config in [
         json!({}),
         json!({"dns_config": {"transfer": {"allow": ["192.0.2.0/24"]}}}),
@@ -150,6 +152,7 @@ async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
             let Notify { message, serial, sender } = receive_notify(&socket).await;
             socket.send_to(&message.into_response().to_vec().unwrap(), sender).await.unwrap();
             notify_count += 1;
+            // Each of the 50 registrations raises the serial by one, so this is the last NOTIFY.
             if serial == current + 50 {
                 return;
             }
@@ -180,6 +183,7 @@ async fn zone_has_only_what_the_dns_token_may_read() {
         agent.register_in_catalog(registration).await;
     }
 
+    // The policy below allows the first two of these, and hides the other three.
     let names = ["web.service", "10.0.0.1", "vault.service", "b.node", "10.0.0.2"];
     let names_in_zone = async || -> Vec<&'static str> {
         let zone = transfer(&agent).await.to_string();
