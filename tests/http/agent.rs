@@ -122,6 +122,7 @@ mod services {
 
         node.register(body("a")).await;
         node.put_ok(&format!("{path}=false"), &body("b").to_string()).await;
+        // A value that is not a boolean counts as false.
         node.put_ok(&format!("{path}=junk"), &body("c").to_string()).await;
         assert_eq!(check_ids().await, ["a", "b", "c"]);
 
@@ -144,6 +145,7 @@ mod services {
         assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
         assert_eq!(node.get("/v1/health/service/web").await.text(), "[]");
 
+        // The slash need not be escaped. This path names the same instance, which is now gone.
         let path = "/v1/agent/service/deregister/scope/web%201";
         let text = r#"Unknown service ID "scope/web 1". Ensure that the service ID is passed, not the service name."#;
         assert_rejected(&node, path, "", 404, text).await;
@@ -227,6 +229,7 @@ mod checks {
     async fn ttl_updates_affect_dns_immediately() {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
+        // A check that is registered without a status starts as critical.
         assert_eq!(node.eligible_count("web"), 0);
 
         for (path, status, eligible) in [
@@ -270,6 +273,7 @@ mod checks {
     #[tokio::test]
     async fn http_and_tcp_checks_start_with_their_registered_status() {
         let node = Node::start().await;
+        // With such a long interval, neither check runs during the test.
         node.register(json!({"Name": "web", "Checks": [
             {"HTTP": "http://127.0.0.1:1/", "Interval": "1000h", "Status": "passing"},
             {"TCP": "127.0.0.1:1", "Interval": "1000h", "Status": "warning"},
@@ -471,6 +475,7 @@ mod agent_info {
         assert_eq!(agent["Config"]["Version"], "2.1.0");
         assert_eq!(agent["Member"]["Name"], "n1");
         assert_eq!(agent["Meta"], json!({"consul-network-segment": ""}));
+        // A network coordinate has eight dimensions.
         assert_eq!(agent["Coord"]["Vec"].as_array().unwrap().len(), 8);
         assert_eq!(agent["Stats"]["consul"]["server"], "true");
         assert_eq!(
@@ -491,6 +496,7 @@ mod agent_info {
     #[tokio::test]
     async fn members_are_listed_by_pool() {
         let node = Node::start().await;
+        // In the expected member, the `Status` 1 means alive.
         let members = node.get("/v1/agent/members?segment=_all").await.json();
         assert_eq!(
             members,

@@ -81,6 +81,7 @@ mod general_rules {
         assert_eq!(reply.header("Content-Encoding"), None);
         assert_eq!(reply.text(), "[\"dc1\"]");
 
+        // This value is just long enough to be compressed.
         let value = "v".repeat(1_400);
         request(api.address, "PUT", "/v1/kv/a", &[], &value).await;
         // The second read is answered from the cache. Metrics are never cached.
@@ -180,6 +181,7 @@ mod general_rules {
         }
 
         let mut connection = Connection::open(api.address).await;
+        // This request has an invalid `Host` header, and a second `Host` header.
         let text = "GET /v1/status/leader HTTP/1.1\r\nHost: <evil>:99999\r\nHost: two\r\n\r\n";
         connection.send(text.as_bytes()).await;
         assert_eq!(connection.reply().await.unwrap().status, 400);
@@ -212,6 +214,7 @@ mod general_rules {
         for (header, status) in [
             (("Sec-Fetch-Site", "cross-site"), 403),
             (("Origin", "http://evil.example"), 403),
+            // This is the origin of the API itself.
             (("Origin", "http://localhost"), 200),
         ] {
             let body = r#"{"Node": "x"}"#;
@@ -237,6 +240,7 @@ mod general_rules {
             "Bad request: Invalid query parameter: \"ns\" - Namespaces are a Consul Enterprise feature"
         );
 
+        // Unlike the parameter, the header is rejected even if it names the default namespace.
         let header = [("X-Consul-Namespace", "default")];
         let reply = request(api.address, "GET", "/v1/catalog/nodes", &header, "").await;
         assert_eq!(reply.status, 400);
@@ -279,7 +283,9 @@ mod reads {
         for (query, text) in [
             ("index=abc", "Invalid index"),
             ("index=-1", "Invalid index"),
+            // This is one more than `u64::MAX`.
             ("index=18446744073709551616", "Invalid index"),
+            // A duration needs a unit.
             ("wait=5", "Invalid wait time"),
             ("max_stale=zz", "Invalid max_stale value \"zz\""),
             ("stale&consistent", "Cannot specify ?stale with ?consistent, conflicting semantics."),
@@ -331,6 +337,7 @@ mod reads {
             assert_eq!((reply.status, reply.text().as_str()), (200, body), "{path}");
             assert!(reply.index() >= 1);
 
+            // A name that is too long to be registered is unknown as well, and not an error.
             let overlong_name_path = path.replace("nope", &"x".repeat(300));
             assert_eq!(get(api.address, &overlong_name_path).await.text(), body);
         }
@@ -440,6 +447,7 @@ mod catalog {
         assert_eq!(row["NodeMeta"], Value::Null);
         assert_eq!(row["TaggedAddresses"], Value::Null);
         assert!(row.get("ServiceTaggedAddresses").is_none());
+        // Weights that are both zero count as absent, so the defaults apply.
         assert_eq!(row["ServiceWeights"], json!({"Passing": 1, "Warning": 1}));
         assert_eq!(row["ServiceID"], "web");
         assert_eq!(row["ServicePort"], 0);
@@ -474,6 +482,7 @@ mod catalog {
             .collect();
 
         assert_eq!(catalog_order, health_order);
+        // Instances are sorted by node name, ignoring letter case, and then by ID.
         let expected = [("a", "1"), ("a", "9"), ("b", "1"), ("b", "2"), ("B2", "1")];
         assert_eq!(catalog_order, expected.map(|(node, id)| (json!(node), json!(id))));
     }
@@ -498,9 +507,11 @@ mod catalog {
 
         assert_eq!(ids("tag=v1").await, "123");
         assert_eq!(ids("tag=v1&tag=BLUE").await, "1");
+        // The instance 2 has a warning, and the node of the instance 3 has a critical check.
         assert_eq!(ids("passing").await, "1");
         assert_eq!(ids("passing=1&tag=none").await, "");
         assert_eq!(ids("passing=false&near=_agent").await, "123");
+        // A key without a colon matches only the empty value, which `ssd` has and `rack` has not.
         assert_eq!(ids("node-meta=rack:9&node-meta=ssd").await, "3");
         assert_eq!(ids("node-meta=rack").await, "");
 
@@ -560,8 +571,10 @@ mod bad_input {
             ("{\"Node\":", "Request decode failed: unexpected EOF"),
             ("[]", "Request decode failed: expected an object, got a list"),
             ("{a}", "Request decode failed: key must be a string"),
+            // These objects are nested 10,000 deep.
             (&"{\"Node\":".repeat(10_000), "field Node.Node.Node"),
             (&body_with(r#""Service":{"Port":NaN}"#), "field Service.Port: "),
+            // `\ud800` is half of a surrogate pair, and so no character.
             (&body_with(r#""Service":{"Service":"\ud800"}"#), "field Service.Service: "),
         ])
         .await;
@@ -613,6 +626,7 @@ mod bad_input {
             (&with_service_name(""), "service name is empty"),
             (&with_service_name("../x"), "label of 0 bytes"),
             (&with_service_name(&"x".repeat(64)), "label of 64 bytes, 1 to 63 are allowed"),
+            // 91 labels of one byte and the 90 dots between them make 181 bytes.
             (&with_service_name(&["x"; 91].join(".")), "181 bytes, at most 180 are allowed"),
             (&with_check(r#""Status":"bogus""#), "\"bogus\" is none of passing, warning, critical"),
             (&with_check(r#""Node":"b""#), "check node \"b\" does not match node \"a\""),
@@ -687,6 +701,7 @@ mod blocking {
         let mut waiting = start_blocking_query(api.address, &path).await;
 
         register(api.address, web("a", "1", &[], "passing")).await;
+        // The registration of another service must not wake the query either.
         let mut other = web("z", "9", &[], "passing");
         other["Service"]["Service"] = json!("other");
         register(api.address, other).await;
@@ -711,6 +726,7 @@ mod blocking {
         assert_eq!((reply.status, reply.index()), (200, index));
         assert!(started.elapsed() >= Duration::from_millis(400));
 
+        // A query for an index that the catalog has not reached returns the current index.
         let future_index_path = format!("/v1/catalog/services?index={}&wait=50ms", index + 1000);
         assert_eq!(get(api.address, &future_index_path).await.index(), index);
 

@@ -51,6 +51,7 @@ mod unread_bodies {
         let api = InProcessApi::start().await;
         let mut connection = Connection::open(api.address).await;
         for (target, fields, status) in REQUESTS {
+            // The body has the chunks `{}` and a space, followed by the final empty chunk.
             let chunked = format!(
                 "{target} HTTP/1.1\r\nHost: localhost\r\n{fields}Transfer-Encoding: chunked\r\n\r\n\
                  2\r\n{{}}\r\n1\r\n \r\n0\r\n\r\n"
@@ -262,6 +263,7 @@ mod watches {
         let list = async || get(api.address, "/v1/catalog/services").await.text();
         let before = list().await;
 
+        // `web` has no tags to rotate, so only the three tags of `db` can show these two changes.
         register(api.address, "n", "web-2", &[]).await;
         register(api.address, "n", "web-3", &[]).await;
 

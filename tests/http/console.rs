@@ -112,6 +112,7 @@ async fn overview_counts_instances_and_groups_faults() {
 
     let summary = read(&agent, "catalog-overview").await;
     assert_eq!(summary["Nodes"], json!([{"Total": 4, "Passing": 3, "Warning": 0, "Critical": 1}]));
+    // The services are in the same order as above.
     assert_eq!(column(&summary["Services"], "Critical"), [0, 2, 0, 1]);
 }
 
@@ -157,6 +158,7 @@ async fn overview_is_truncated_and_reports_totals() {
     assert!(overview.to_string().len() < 50_000);
 
     let printed = run_cli(&agent, "status").await.out;
+    // Of the 210 causes and 210 services, the command prints 20 and 200.
     assert!(printed.contains("\nand 190 more\n"));
     assert!(printed.ends_with("\nand 10 more\n"));
 }
@@ -187,6 +189,7 @@ async fn history_filters_by_service_node_kind_and_time() {
     assert_eq!(texts("service=mail").await, ["mail on a was registered"]);
     let registered = ["web on c was registered", "Node c was registered"];
     assert_eq!(texts("node=c&kind=registration").await, registered);
+    // These two times lie before and after all changes.
     assert!(texts("until=1").await.is_empty());
     assert!(texts("since=99999999999999").await.is_empty());
 
@@ -241,6 +244,7 @@ web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
     let expected = template
         .replace("LEADER", leader.as_str().unwrap())
         .replace("VERSION", env!("CARGO_PKG_VERSION"));
+    // The exit code 3 reports an outage.
     assert_eq!((finished.code, mask_times(&finished.out)), (3, expected));
 }
 
@@ -298,6 +302,7 @@ TTTTTTTTTTTTTTTTTTTT  mail     mail on a: check mail turned critical  passing  c
 ";
     assert_eq!((finished.code, mask_times(&finished.out).as_str()), (0, expected));
 
+    // No change is older than an hour.
     run_cli(&agent, "history -until=1h -format=json").await.assert_output(0, "[]\n", "");
 
     let limited = run_cli(&agent, "history -limit=1").await;

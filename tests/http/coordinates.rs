@@ -34,7 +34,7 @@ async fn update_coordinate(address: SocketAddr, coordinate: &Value) -> Reply {
     put(address, "/v1/coordinate/update", &coordinate.to_string()).await
 }
 
-/// Updates a node's coordinate and waits until it is visible.
+/// Updates a node's coordinate, and waits until a read returns the new coordinate.
 async fn update_and_wait(address: SocketAddr, coordinate: &Value) {
     let reply = update_coordinate(address, coordinate).await;
     assert_eq!((reply.status, reply.body.len()), (200, 0));
@@ -220,6 +220,7 @@ mod near {
     #[tokio::test]
     async fn checks_by_state_are_sorted_by_node_distance() {
         let api = four_nodes().await;
+        // Each node has two checks, so it appears twice.
         let reply = get(api.address, "/v1/health/state/passing?near=b").await;
         assert_eq!(nodes(&reply), "b b d d a a c c");
         let any = get(api.address, "/v1/health/state/any").await;
@@ -239,6 +240,7 @@ mod near {
     #[tokio::test]
     async fn order_is_unchanged_if_the_near_node_has_no_coordinate() {
         let api = four_nodes().await;
+        // `_agent` stands for the agent's own node `n1`, which this catalog does not have.
         for near in ["c", "nobody", "_agent", "", "a%20b", "%00"] {
             let path = format!("/v1/health/service/web?near={near}");
             let reply = get(api.address, &path).await;

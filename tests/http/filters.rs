@@ -71,6 +71,7 @@ async fn health_of_a_service_is_filtered_by_node_service_and_checks() {
         ("Checks.Status == critical", &["n-b"]),
         // A condition on `Checks` holds if any one of the instance's checks satisfies it.
         ("Checks.Status != critical", &["n-a", "n-b"]),
+        // So this filter means that all of the instance's checks are passing.
         ("not Checks.Status != passing", &["n-a"]),
         ("Node.Datacenter == dc1 and Service.Port == 80", &["n-a", "n-b"]),
         ("Service.ID matches `-v[13]$`", &["n-a"]),
@@ -342,7 +343,8 @@ async fn filtered_blocking_query_wakes_on_every_matching_change() {
 #[tokio::test]
 async fn filter_length_limit_is_exact() {
     let http_config = herald_http::Config { header_timeout: Duration::from_secs(60), ..config() };
-    let api = InProcessApi::start_with(http_config, false).await;
+    let development = false;
+    let api = InProcessApi::start_with(http_config, development).await;
     populate(api.address).await;
 
     // Pad the filter with spaces to exactly 8,192 bytes.
@@ -359,6 +361,7 @@ async fn filter_length_limit_is_exact() {
 async fn members_are_filtered_by_name_status_and_tags() {
     let agent = TestAgent::start().await;
     for (filter, count) in [
+        // The only member is a server. Its role is `consul`, and the status 1 means alive.
         ("Tags.role == consul and Status == 1", 1),
         ("Name matches `^n\\d$` and dc in Tags", 1),
         ("Tags.role == node", 0),
@@ -369,6 +372,7 @@ async fn members_are_filtered_by_name_status_and_tags() {
         assert_eq!(members.as_array().unwrap().len(), count, "{filter}");
     }
 
+    // A member has no field `Node`.
     let unknown = get(agent.http_address(), "/v1/agent/members?filter=Node==a").await;
     assert_eq!(unknown.status, 400);
     agent.stop().await;

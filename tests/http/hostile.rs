@@ -12,10 +12,13 @@ const ODD_VALUES: [&str; 9] = [
     "",
     "0",
     "-1",
+    // `u64::MAX`, and the longest duration in whole hours that Go can represent.
     "18446744073709551615",
     "2562047h",
+    // A NUL, and a byte that is not UTF-8.
     "%00",
     "%ff",
+    // An emoji and a right-to-left override.
     "%F0%9F%A6%80.%E2%80%AE",
     "a%0d%0aX-Injected:%201%0d%0a%0d%0a%3Cb%3E",
 ];
@@ -50,7 +53,8 @@ fn targets(openapi: &Value, path: &str, operation: &Value, value: &str) -> Vec<S
         let definition = resolve_parameter(openapi, parameter);
         let name = definition["name"].as_str().unwrap();
         if definition["in"] == "query" {
-            // The first `wait` counts. The second keeps a valid index from blocking the request.
+            // The final `wait` keeps a valid `index` from blocking the request. If `name` is itself
+            // `wait`, the odd value still applies, because the first occurrence counts.
             targets.push(format!("{valid_path}?{name}={value}&wait=1ms"));
         }
     }
@@ -90,6 +94,8 @@ async fn odd_parameters_get_a_response_without_injected_content_from_every_endpo
         }
     }
 
+    // Guard against passing because few operations were found, and check that the agent still
+    // works.
     assert!(request_count > 1_000, "{request_count}");
     assert_eq!(put(agent.http_address(), "/v1/kv/a", "b").await.json(), true);
     agent.stop().await;
@@ -121,6 +127,7 @@ async fn service_names_that_machines_look_up_on_their_own_are_reserved() {
         assert_eq!(instances.json(), json!([]));
     }
 
+    // A name that only begins with a reserved name is accepted.
     agent.register(json!({"Name": "wpad-files"})).await;
     agent.stop().await;
 

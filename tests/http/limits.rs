@@ -20,7 +20,8 @@ const MAX_BODY_BYTES: usize = 2 * 1024 * 1024;
 async fn start_with_limits(configure: impl FnOnce(&mut Config)) -> InProcessApi {
     let mut config = config();
     configure(&mut config);
-    InProcessApi::start_with(config, false).await
+    let development = false;
+    InProcessApi::start_with(config, development).await
 }
 
 async fn assert_still_serving(api: &InProcessApi) {
@@ -37,6 +38,7 @@ fn limit_hit_once(api: &InProcessApi, limit: &str) -> bool {
 
 /// Returns 64 KiB of spaces as one chunk of a chunked body.
 fn chunk_of_64_kib() -> String {
+    // A chunk begins with its size in hexadecimal.
     format!("10000\r\n{}\r\n", " ".repeat(0x10000))
 }
 
@@ -79,6 +81,7 @@ async fn endless_chunked_body_is_413() {
     let head = "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n";
     connection.send(head.as_bytes()).await;
     let chunk = chunk_of_64_kib();
+    // Send far more than the limit, until the server closes the connection.
     for _ in 0..100 {
         if !connection.send(chunk.as_bytes()).await {
             break;
@@ -131,6 +134,7 @@ async fn a_huge_header_is_431() {
 async fn a_slow_body_is_408() {
     let api = start_with_limits(|config| config.body_timeout = Duration::from_millis(50)).await;
     let mut connection = Connection::open(api.address).await;
+    // Only the first of the 33 announced bytes is sent.
     let text =
         "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nContent-Length: 33\r\n\r\n{";
     connection.send(text.as_bytes()).await;
@@ -182,6 +186,7 @@ async fn connections_over_the_limits_are_rejected() {
     assert_eq!((reply.status, reply.header("Retry-After")), (429, Some("1")));
     assert!(third.is_closed().await);
 
+    // Once the server has seen `second` close, only `first` is left, and there is room for another.
     drop(second);
     crate::support::eventually(async || {
         api.metrics.to_openmetrics().contains("herald_http_connections 1")
@@ -234,6 +239,7 @@ async fn log_line_about_a_rejected_connection_names_the_setting() {
     wait_until(async || server.get("/v1/agent/self").await.is_ok()).await;
 
     let address = (server.ip, 8500).into();
+    // The limit is one connection, so the server rejects at least one of these.
     let _open = [Connection::open(address).await, Connection::open(address).await];
     wait_until(async || server.log().contains("limits.http_max_conns_per_client")).await;
 }
@@ -263,11 +269,13 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
     let limited = Config { max_total_body_bytes: 100, ..config() };
-    let api = InProcessApi::start_with(limited, false).await;
+    let development = false;
+    let api = InProcessApi::start_with(limited, development).await;
+    // One such body is within the limit, but two are not.
     let body = "x".repeat(60);
 
-    // Raft evaluates this rule for each write. So it blocks the first request while its body is
-    // still in memory, until `release` is dropped.
+    // The timestamp rule serves only as a hook, because Raft calls it for each write. The rule
+    // blocks until `release` is dropped, which keeps the first request's body in memory.
     let entered = Arc::new(Notify::new());
     let (release, released) = mpsc::sync_channel::<()>(0);
     let entered_in_rule = Arc::clone(&entered);

@@ -1,5 +1,8 @@
 //! Passthrough fields are service fields that herald stores but does not use, such as the service
 //! mesh settings. They must be returned exactly as they were registered.
+//!
+//! The last tests cover neighbouring behaviour: named ports, how the agent reports the service
+//! mesh, and addresses that are neither IP addresses nor host names.
 
 use serde_json::{Value, json};
 
@@ -44,7 +47,8 @@ async fn passthrough_fields_are_returned_as_registered() {
     let mesh = &usage["Usage"]["dc1"]["ConnectServiceInstances"];
     assert_eq!(mesh["connect-native"], 1, "{usage}");
 
-    // Fields that were not registered stay absent.
+    // Of the fields that were not registered, `Meta` is null, `Connect` is empty, and the others
+    // are omitted.
     let returned = first_row(&api, "/v1/health/service/db").await["Service"].clone();
     assert_eq!(returned["Meta"], Value::Null);
     assert_eq!(returned["Connect"], json!({}));
@@ -134,11 +138,13 @@ async fn agent_reports_service_mesh_as_disabled() {
     let agent = TestAgent::start().await;
     let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
     assert_eq!(agent_self["DebugConfig"]["ConnectEnabled"], false);
+    // The port -1 means disabled.
     assert_eq!(agent_self["DebugConfig"]["GRPCPort"], -1);
     agent.stop().await;
 }
 
-/// Kratos registers the URL of each endpoint under its scheme, and its clients dial these URLs.
+/// The Go framework Kratos registers the URL of each endpoint as a tagged address, with the URL's
+/// scheme as the tag. Its clients connect to these URLs.
 #[tokio::test]
 async fn kratos_service_is_registered_and_found() {
     let agent = TestAgent::start().await;
@@ -164,6 +170,8 @@ async fn kratos_service_is_registered_and_found() {
 #[tokio::test]
 async fn node_address_that_is_no_host_name_is_omitted_from_dns() {
     let agent = TestAgent::start().await;
+    // The first address is no host name, because it has a colon. `esm` stands for consul-esm, a
+    // program that runs without an agent.
     for (node, address) in [("esm", "esm-consul-esm:1"), ("db", "db.example.com")] {
         let service = json!({"Service": "web", "Port": 80});
         agent

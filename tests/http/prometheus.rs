@@ -107,6 +107,7 @@ async fn parameters_select_the_instances() {
         ("", "a b c n1"),
         ("stale&dc=dc1", "a b c n1"),
         ("service=WEB&service=web", "a b"),
+        // The groups are sorted by service, so the instance of `db` comes first.
         ("service=web&service=db&service=missing", "c a b"),
         ("service=missing", ""),
         ("service=no..name", ""),

@@ -102,6 +102,7 @@ async fn query_crud_works_on_server_and_client() {
             },
             "CreateIndex": listed.index(), "ModifyIndex": listed.index(),
         });
+        // IDs and names are case-insensitive, so use another letter case for both.
         let path = format!("/{}", id.to_uppercase());
         assert_eq!(listed.json(), json!([expected_query]));
         assert_eq!(read(agent, &path).await.json(), json!([expected_query]));
@@ -140,6 +141,7 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
         ("all", json!({}), &[1, 2, 3][..]),
         ("passing", json!({"OnlyPassing": true}), &[1, 2]),
         ("ignoring", json!({"OnlyPassing": true, "IgnoreCheckIDs": ["up"]}), &[1, 2, 3, 4]),
+        // `!` excludes a tag. Of the instances with `eu`, 1 is the primary and 4 is critical.
         ("with.tags", json!({"Tags": ["EU", "!primary"]}), &[3]),
         ("rack", json!({"NodeMeta": {"rack": "1"}}), &[1, 3]),
         ("zone", json!({"ServiceMeta": {"zone": "us"}}), &[2]),
@@ -205,6 +207,8 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
         .await;
     // Repeat, so that a random order cannot pass by chance.
     for _ in 0..8 {
+        // The query `far` sorts by distance from `e2`, and `own` by distance from the queried
+        // agent.
         assert_eq!(order(&client, "/far/execute?limit=3").await, [2, 3, 1]);
         assert_eq!(order(&client, "/own/execute?limit=1").await, [9]);
         assert_eq!(order(&client, "/far/execute?limit=1&near=e3").await, [3]);
@@ -276,6 +280,7 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
         r#"instances of service "db" that the query "geo-db-eu" selects: 2"#
     );
     assert_eq!(explanation["TTL"], json!({"Seconds": 60, "Source": "DNS.TTL of the query"}));
+    // The instances 1 and 3 have the tag `eu` and are not critical.
     assert_eq!(explanation["Answers"][0]["Records"], 2);
 
     let metrics = get(server.http_address(), "/v1/agent/metrics?format=prometheus").await;
@@ -349,6 +354,7 @@ async fn invalid_definition_is_rejected_and_changes_nothing() {
         assert!(reply.text().contains(error), "{error}: {}", reply.text());
     }
     for method in ["PUT", "DELETE"] {
+        // These methods take only an ID, so the name of the existing query finds nothing.
         let reply = send(&server, method, "/taken", &db_query("new", json!({}))).await;
         assert_eq!(reply.text(), "Cannot modify non-existent prepared query: 'taken'");
     }

@@ -32,6 +32,7 @@ const VOLATILE: [&str; 6] = ["/self", "/host", "/version", "/metrics", "/digest"
 /// Patterns of text that differs from run to run, and their replacements.
 static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
     let masks = [
+        // An index of 0 is not masked.
         (r#"(?i)(index"?[:= ])[1-9]\d*"#, "${1}N"),
         (r"127\.\d+\.\d+\.", "127.x.x."),
         (r#""(ContentHash|build|impl|herald[^"]*)":"[^"]*""#, r#""$1":"…""#),
@@ -191,8 +192,10 @@ fn write_msgpack(value: &Value, writer: &mut Writer<'_>) {
 
 /// Formats a msgpack value like JSON, with keys in wire order.
 fn format_msgpack(reader: &mut Reader<'_>) -> String {
-    // The first byte of a msgpack value gives its type.
+    // The first byte of a msgpack value gives its type. The arms are nil, booleans, floats,
+    // strings, arrays, maps and integers, in this order.
     match reader.remaining()[0] {
+        // `nil` is called here to consume the byte.
         0xc0 if reader.nil() => "null".to_owned(),
         0xc2 | 0xc3 => reader.boolean().unwrap().to_string(),
         0xcb => format!("{:?}", reader.float().unwrap()),

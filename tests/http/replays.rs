@@ -84,6 +84,7 @@ mod prometheus {
         let waiting = watch(address, format!("{SERVICES}&index={}", before.index()));
         agent.put("/v1/agent/service/deregister/web-1", Value::Null).await;
         agent.put("/v1/agent/service/deregister/web-2", Value::Null).await;
+        // The query may wake after the first deregistration, so repeat it until `web` is gone.
         let mut after = await_wakeup(waiting).await;
         while after.json().get("web").is_some() {
             let waiting = watch(address, format!("{SERVICES}&index={}", after.index()));

@@ -1,13 +1,13 @@
-//! Every field of Consul's objects, through every endpoint that writes it. A field reads back as it was
-//! written, or else the request is refused or a warning is logged. What herald returns can be sent to it
-//! again, and survives a restore.
+//! Writes every field of Consul's objects through every endpoint that can write the field. A field
+//! reads back as it was written, or else the request is refused or a warning is logged. An object
+//! that herald returns can be sent to herald again, and survives a restore.
 //!
-//! Each line of a table has the path of a field, what must happen to it, and its value: JSON, or the name
-//! of a type for [`generate`].
+//! Each line of a table has the path of a field, the expected outcome, and a value. The value is
+//! JSON, or the name of a type for [`generate`]. The outcomes are:
 //!
-//! - `stored`: it reads back.
+//! - `stored`: the field reads back as it was written.
 //! - `reported`: the request is refused, or a warning names the field.
-//! - `derived`: herald determines the value, so that of a request means nothing.
+//! - `derived`: herald determines the value itself, so the value in a request has no effect.
 //!
 //! Source: the types of Consul 1.22 and of its Go library 1.34. `tests/acl` covers the objects of ACLs.
 
@@ -214,7 +214,7 @@ impl Endpoint {
         let set = |field: &str| json!([{field: {"Verb": "set", field: object}}]);
         let (line, body) = match self {
             Self::CatalogNode => {
-                // A registration has another name for this field.
+                // A catalog registration calls the node's `Meta` field `NodeMeta`.
                 let meta = object.as_object_mut().unwrap().remove("Meta");
                 object["NodeMeta"] = meta.unwrap_or_default();
                 ("PUT catalog/register".to_owned(), object)
@@ -229,6 +229,7 @@ impl Endpoint {
             }
             Self::AgentService => ("PUT agent/service/register".to_owned(), object),
             Self::Session => ("PUT session/create".to_owned(), object),
+            // A query with an ID updates the existing query, and one without creates a query.
             Self::Query => match object["ID"].as_str() {
                 Some(id) => (format!("PUT query/{id}"), object.clone()),
                 None => ("POST query".to_owned(), object),
@@ -269,6 +270,7 @@ impl Endpoint {
         let fields = object.as_object_mut().unwrap();
         fields.remove("CreateIndex");
         fields.remove("ModifyIndex");
+        // Each write creates another session.
         if self == Self::Session {
             fields.remove("ID");
         }
@@ -276,7 +278,8 @@ impl Endpoint {
     }
 }
 
-/// Returns the value that a table describes. `number` makes it differ from that of every other case.
+/// Returns the value that `description`, the last column of a table, stands for. `number` is the
+/// number of the test case, and makes generated values differ between cases.
 fn generate(description: &str, number: usize, session: &str) -> Value {
     let text = format!("Ab \"<é>\\{number}");
     match description {
@@ -337,6 +340,7 @@ impl Fixture {
         let http_port = agent.ports().0;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, http_port));
 
+        // The tables refer to the node `host`, the service `owner` and the check `alive`.
         let host = json!({
             "Node": "host", "Address": "10.0.0.1", "Service": {"Service": "owner"},
             "Check": {"CheckID": "alive", "Status": "passing"},
@@ -371,6 +375,7 @@ impl Fixture {
         }
         assert_eq!(reply.status, 200, "{endpoint:?} {line}: {}", reply.text());
 
+        // Sessions and prepared queries get their IDs from herald. Other objects are read by name.
         let id = generated_id(&reply).unwrap_or(name);
         let returned = endpoint.read(self.address, &id).await;
         match outcome {
@@ -381,7 +386,7 @@ impl Fixture {
             _ => assert_eq!(outcome, "derived"),
         }
 
-        // What herald returns can be written again, and then reads back the same.
+        // The returned object can be written again, and then reads back the same.
         let reply = endpoint.write(self.address, returned.clone()).await;
         assert_eq!(reply.status, 200, "{endpoint:?} {returned}: {}", reply.text());
         let id = generated_id(&reply).unwrap_or(id);
