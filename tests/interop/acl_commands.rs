@@ -1,5 +1,5 @@
-//! Consul's `acl`, `login` and `logout` commands work with a herald server, and herald's own print
-//! the same.
+//! Consul's `acl`, `login` and `logout` commands work with a herald server, and herald's commands
+//! print the same output. `site.ok` runs a command of herald, and `run_consul` one of Consul.
 
 use super::agents::consul;
 use crate::cli::acl::{Site, field};
@@ -39,7 +39,7 @@ async fn consul_commands_manage_objects_that_both_programs_print_alike() {
         let read = format!("acl {kind} read {selector}");
         assert_eq!(site.ok(&format!("{read} -meta")).await, created);
 
-        // Each program sends back what it has read, with one change.
+        // To update an object, each program reads it and sends it back with one change.
         let update = format!("acl {kind} update {selector} -description");
         let updated = site.ok(&format!("{update} by-herald")).await;
         assert_eq!(run_consul(&site, &read).await, updated);
@@ -73,6 +73,7 @@ async fn consul_commands_manage_objects_that_both_programs_print_alike() {
         site.run(logout_binary, "", "logout -token-file sink").await.assert_output(0, "", "");
     }
 
+    // Delete in reverse order, because later objects refer to earlier ones.
     for (kind, selector) in selectors.iter().rev() {
         let deleted = run_consul(&site, &format!("acl {kind} delete {selector}")).await;
         assert!(deleted.ends_with(" deleted successfully\n"), "{deleted}");

@@ -22,7 +22,7 @@ const SERF: &str = "serf";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The LAN gossip port. All agents can use the same one, because each has its own address.
-pub(super) const PORT: u16 = 8301;
+pub(super) const GOSSIP_PORT: u16 = 8301;
 
 /// Returns the gossip timers for the herald and Consul agents. They match those of
 /// `serf agent -profile=local`, so that failures are detected within seconds.
@@ -36,7 +36,8 @@ fn gossip_timers() -> Value {
 /// The fields that Consul has had since 1.10.
 const LATER_FIELDS: [&str; 5] = ["ExposedPort", "Interval", "Mode", "ServiceSocketPath", "Timeout"];
 
-/// Removes the [`LATER_FIELDS`] at any depth if they are empty, as they are for 1.8's agents.
+/// Removes the [`LATER_FIELDS`] at any depth if they are empty or zero, so that a response of
+/// herald can be compared with one of Consul 1.8.
 pub(super) fn without_later_fields(value: Value) -> Value {
     match value {
         Value::Array(rows) => rows.into_iter().map(without_later_fields).collect(),
@@ -62,7 +63,7 @@ pub(super) type Statuses = BTreeMap<String, String>;
 pub(super) trait Agent {
     /// Returns the status of each member.
     async fn statuses(&self) -> Statuses;
-    /// Returns a member's tags.
+    /// Returns a member's tags, or `None` if the agent knows no member with this name.
     async fn tags(&self, name: &str) -> Option<BTreeMap<String, String>>;
     /// Returns the path of the serf snapshot, where the agent persists its peers.
     fn snapshot(&self) -> PathBuf;
@@ -101,7 +102,8 @@ pub(super) async fn wait_until_forgotten(agent: &impl Agent, name: &str) {
 /// rejoins that member after `kill -9`.
 ///
 /// Consul and serf flush their snapshot only when they next write to it. To cause such writes, this
-/// function keeps firing user events through the agent `herald`, which must be in the same pool.
+/// function keeps firing user events through the agent `herald`. That agent must be in the same
+/// pool, and may be `agent` itself.
 pub(super) async fn wait_until_persisted(agent: &impl Agent, name: &str, herald: &HttpAgent) {
     let line = format!("alive: {name} ");
     let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
@@ -184,6 +186,7 @@ impl HttpAgent {
         self.wait_until_ready().await;
     }
 
+    /// Waits until the agent accepts HTTP connections.
     async fn wait_until_ready(&self) {
         let wait = tokio::time::timeout(WAIT_TIMEOUT, async {
             while tokio::net::TcpStream::connect(self.http()).await.is_err() {
@@ -291,7 +294,7 @@ impl SerfAgent {
             "agent".to_owned(),
             "-profile=local".to_owned(),
             format!("-node={name}"),
-            format!("-bind={address}:{PORT}"),
+            format!("-bind={address}:{GOSSIP_PORT}"),
             format!("-rpc-addr={address}:7373"),
             "-snapshot=snapshot".to_owned(),
         ];

@@ -16,7 +16,8 @@ async fn pair() -> (HttpAgent, HttpAgent) {
     let joined = client.join(server.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     wait_for_status(&server, "h", "alive").await;
-    // An unknown node is a successful response too, with the body `null`.
+    // Wait until the client has synced its node, which adds the tagged addresses. The status alone
+    // does not show this, because an unknown node also gives 200, with the body `null`.
     eventually(async || {
         let node = client.get("/v1/catalog/node/h").await;
         node.status == 200 && node.json()["Node"]["TaggedAddresses"].is_object()
@@ -115,8 +116,9 @@ async fn herald_client_registrations_reach_a_consul_server() {
 async fn herald_client_forwards_blocking_queries_and_errors_of_a_consul_server() {
     let (server, client) = pair().await;
     let mut first = client.get("/v1/health/service/db").await;
-    // Consul gives a missing service the index of the whole catalog, which rises until both agents
-    // have registered themselves. So the query may return early, but only with a higher index.
+    // Start a query that stays blocked for 500 ms. Consul gives a missing service the index of the
+    // whole catalog, and that index rises until both agents have registered themselves. So a query
+    // may return early, but only with a higher index. In that case, start another.
     let waiting = loop {
         let path = format!("/v1/health/service/db?index={}&wait=60s", first.index());
         let client = &client;
@@ -142,6 +144,7 @@ async fn herald_client_forwards_blocking_queries_and_errors_of_a_consul_server()
     assert!(woken.index() > first.index());
     assert_eq!(woken.json()[0]["Service"]["Port"], 5432);
 
+    // The server rejects a check of an unknown service, and the client passes on the error.
     let orphan = json!({
         "Node": "x", "Address": "10.0.0.1",
         "Check": {"Name": "lost", "ServiceID": "nothing", "Status": "passing"}

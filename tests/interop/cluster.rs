@@ -115,7 +115,9 @@ async fn rejected_service_does_not_stop_the_sync_of_a_consul_client() {
     assert_eq!(client.put(path, &web).await.status, 200);
     wait_until(async || !resolve(&server, "web").await.is_empty()).await;
 
-    // Consul accepts these names, and sends its services before its checks.
+    // A Consul agent accepts these names, but herald's servers reject them. The agent syncs its
+    // services before its checks, so the rejections could keep the failed check below from reaching
+    // the server.
     for reserved in ["consul", "wpad"] {
         register(&client, reserved).await;
     }

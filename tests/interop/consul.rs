@@ -100,7 +100,7 @@ async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
     assert_eq!(columns[..5], expected, "{row}");
 
     // The client must have saved the server in its serf snapshot, so that it rejoins when it
-    // restarts.
+    // restarts. The client is also the herald agent that fires events during the wait.
     wait_until_persisted(&client, "s", &client).await;
     client.process.kill().unwrap();
     wait_for_status(&server, "h", "failed").await;
@@ -145,6 +145,7 @@ async fn consul_server_that_joins_a_herald_pool_is_rejected() {
     assert_eq!(client.join(herald.address).await.code, 0);
     wait_for_status(&herald, "c", "alive").await;
 
+    // The exit code of the join does not matter, only its effect on both pools.
     let _ = server.join(herald.address).await;
 
     // herald counts and logs the rejection, and loses none of its members because of it.

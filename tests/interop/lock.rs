@@ -25,10 +25,12 @@ async fn herald_lock_and_consul_lock_exclude_each_other_and_pass_the_lock_betwee
                 holders.push(start(binary).wait_for_line("held").await);
             }
 
+            // No slot is free, so a contender with a timeout gives up.
             let flags = format!("-n={limit} -timeout=100ms");
             let timed_out = finish(lock(waiting, address, &flags, "echo ran")).await;
             timed_out.assert_output(1, "", TIMED_OUT);
 
+            // A contender without a timeout gets the slot that the first holder releases.
             let contender = start(waiting).wait_for_line("Attempting lock acquisition").await;
             assert_eq!(holders.remove(0).finish().await.code, 0);
             holders.push(contender.wait_for_line("held").await);

@@ -29,9 +29,12 @@ const TEXTS: [&str; 16] = [
     "BA",
     "a-b.c_0",
     "a\nb\n",
+    // A space and a vertical tab.
     " \u{b}",
     "éaÉ",
+    // A Greek letter and an Arabic digit.
     "α٣",
+    // The Kelvin sign, which matches `k` if letter case is ignored.
     "\u{212a}",
     "[a&:]",
     "{1,2}<~\\",

@@ -19,9 +19,9 @@ use crate::support::loopback;
 use crate::support::proxy::TestCa;
 
 /// The RPC port.
-const PORT: u16 = 8300;
+const RPC_PORT: u16 = 8300;
 /// The server name in certificates.
-const NAME: &str = "server.dc1.consul";
+const SERVER_NAME: &str = "server.dc1.consul";
 /// The timeout of one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// An empty msgpack map.
@@ -41,7 +41,7 @@ impl Fixture {
     fn new(server: HttpAgent, config: PoolConfig) -> Self {
         let tasks = Tasks::new();
         Self {
-            address: (server.address, PORT).into(),
+            address: (server.address, RPC_PORT).into(),
             server,
             pool: Pool::new(config, &Metrics::new(), &tasks),
             _tasks: tasks,
@@ -221,6 +221,7 @@ async fn blocking_query_returns_on_a_change() {
 
         fixture.register("web2").await;
 
+        // The three layers are the end of the set, a panic of the task, and an error of the call.
         let response = calls.join_next().await.unwrap().unwrap().unwrap();
         let woken = instances(&response);
         assert!(woken.index > index, "{index} {}", woken.index);
@@ -280,7 +281,7 @@ async fn calls_fail_when_the_server_is_killed_and_resume_when_it_returns() {
 
 /// Returns the default configuration of a pool, with TLS.
 fn with_tls(config: &TlsConfig) -> PoolConfig {
-    PoolConfig { tls: Some(Tls::load(config, NAME).unwrap()), ..PoolConfig::default() }
+    PoolConfig { tls: Some(Tls::load(config, SERVER_NAME).unwrap()), ..PoolConfig::default() }
 }
 
 #[tokio::test]
@@ -288,7 +289,7 @@ fn with_tls(config: &TlsConfig) -> PoolConfig {
 async fn tls_calls_succeed_only_with_a_trusted_ca() {
     let authority = TestCa::new();
     let other_ca = TestCa::new();
-    authority.sign(NAME);
+    authority.sign(SERVER_NAME);
     authority.sign("client");
     let file = |name: &str| authority.path(name);
     let config = TlsConfig {
@@ -302,7 +303,8 @@ async fn tls_calls_succeed_only_with_a_trusted_ca() {
     let strict = with_tls(&config);
     let wrong_ca = with_tls(&TlsConfig { ca_file: Some(other_ca.path("ca.pem")), ..config });
     let extra = json!({
-        "cert_file": file(&format!("{NAME}.pem")), "key_file": file(&format!("{NAME}.key")),
+        "cert_file": file(&format!("{SERVER_NAME}.pem")),
+        "key_file": file(&format!("{SERVER_NAME}.key")),
         "ca_file": file("ca.pem"), "verify_incoming": true, "verify_outgoing": true,
     });
 

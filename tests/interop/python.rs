@@ -35,6 +35,7 @@ async fn run_client_script(name: &str) {
     let out = String::from_utf8_lossy(&output.stdout);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{out}{error}");
+    // The script prints the number of its groups of tests, which shows that none was skipped.
     assert_eq!(out, "18 groups passed\n");
     agent.stop().await;
 }

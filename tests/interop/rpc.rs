@@ -69,6 +69,7 @@ async fn joined_pair(server: Value, mut agent: Value) -> Pair {
     Pair { server, agent }
 }
 
+/// Starts the server `h`, which is herald, or Consul in a control run.
 async fn start_server(address: Ipv4Addr, extra: Value) -> HttpAgent {
     if !is_control() {
         return HttpAgent::herald("h", address, Role::Server, extra).await;
@@ -157,6 +158,7 @@ struct ComparableReply<'a> {
 }
 
 fn comparable(reply: &Reply) -> ComparableReply<'_> {
+    // A body that is not JSON, such as an error, is compared as text.
     let body = serde_json::from_slice(&reply.body).unwrap_or_else(|_| json!(reply.text()));
     ComparableReply {
         status: reply.status,

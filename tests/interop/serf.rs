@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use serde_json::json;
 
 use super::agents::{
-    Agent as _, HttpAgent, PORT, Role, SerfAgent, wait_for_status, wait_until_forgotten,
+    Agent as _, GOSSIP_PORT, HttpAgent, Role, SerfAgent, wait_for_status, wait_until_forgotten,
     wait_until_persisted,
 };
 use crate::support::eventually;
@@ -71,6 +71,8 @@ async fn killed_serf_agent_is_marked_failed_and_is_alive_again_after_a_restart()
 #[ignore = "needs serf"]
 async fn killed_herald_agent_is_marked_failed_and_is_alive_again_after_a_restart() {
     let (mut herald, serf) = pair(json!({}), &[]).await;
+    // herald must have saved the serf agent in its snapshot, so that it rejoins when it restarts.
+    // The last argument is the agent that fires events during the wait.
     wait_until_persisted(&herald, "s", &herald).await;
 
     herald.process.kill().unwrap();
@@ -86,7 +88,7 @@ async fn killed_herald_agent_is_marked_failed_and_is_alive_again_after_a_restart
 async fn leave_is_seen_by_the_other_side() {
     let (herald, serf) = pair(json!({}), &[]).await;
     let second = SerfAgent::start("t", loopback(3), &[]).await;
-    let target = format!("{}:{PORT}", herald.address);
+    let target = format!("{}:{GOSSIP_PORT}", herald.address);
     let joined = second.run(&["join", &target], &[]).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     wait_for_status(&herald, "t", "alive").await;
@@ -102,7 +104,7 @@ async fn leave_is_seen_by_the_other_side() {
 #[ignore = "needs serf"]
 async fn force_leave_works_from_either_side() {
     let (herald, mut serf) = pair(json!({}), &[]).await;
-    let target = format!("-join={}:{PORT}", herald.address);
+    let target = format!("-join={}:{GOSSIP_PORT}", herald.address);
     let mut second = SerfAgent::start("t", loopback(3), &[&target]).await;
     wait_for_status(&serf, "t", "alive").await;
     second.process.kill().unwrap();
@@ -162,12 +164,14 @@ async fn encrypted_pool_can_be_joined_only_with_its_key() {
     let flag = format!("-encrypt={}", KEYS[0]);
     let (herald, serf) = pair(encrypted, &[&flag]).await;
 
+    // One agent has the wrong key, and the other has none.
     for (number, extra) in [(3, json!({"encrypt": KEYS[1]})), (4, json!({}))] {
         let other = HttpAgent::herald("other", loopback(number), Role::Client, extra).await;
         let rejected = other.join(serf.address).await;
         assert_eq!(rejected.code, 1, "{}", rejected.out);
         let rejected = other.join(herald.address).await;
         assert_eq!(rejected.code, 1, "{}", rejected.out);
+        // The agent knows only itself.
         assert_eq!(other.statuses().await.len(), 1);
     }
 
@@ -222,5 +226,6 @@ async fn serf_can_estimate_the_round_trip_time_to_herald() {
     eventually(async || serf.run(&["rtt", "s", "h"], &[]).await.code == 0).await;
     let reached = serf.run(&["reachability"], &[]).await;
     assert!(reached.out.contains("Successfully"), "{}", reached.out);
+    // Dropping the agent stops it, so keep it until here.
     drop(herald);
 }

@@ -4,7 +4,9 @@
 
 use serde_json::{Value, json};
 
-use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, Statuses, wait_for_status};
+use super::agents::{
+    Agent as _, GOSSIP_PORT, HttpAgent, Role, SerfAgent, Statuses, wait_for_status,
+};
 use crate::support::cluster::wait_until;
 use crate::support::loopback;
 
@@ -54,7 +56,7 @@ async fn killed_consul_agent_is_omitted_from_answers_while_members_and_catalog_s
     let second = consul_client("c2", 3).await;
     // Use serf's slowest timers, with which a suspect member is declared dead only after half a
     // minute.
-    let join = format!("-join={}:{PORT}", server.address);
+    let join = format!("-join={}:{GOSSIP_PORT}", server.address);
     let serf = SerfAgent::start("s", loopback(4), &[&join, "-profile=wan"]).await;
     wait_for_instances(&second, 2).await;
     for name in ["c1", "c2", "s"] {

@@ -29,7 +29,8 @@ async fn unsupported_methods_fail_immediately() {
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"})).await;
     let no_body = Value::Null;
 
-    // Agents poll these, and would log an error each time.
+    // herald answers these with an empty list instead of an error. Agents poll them, and would log
+    // an error each time.
     for path in ["/v1/config/service-defaults", "/v1/connect/intentions"] {
         let reply = request_with_deadline(&pair, "GET", path, &no_body).await;
         assert_eq!((reply.status, reply.json()), (200, json!([])), "{path}");
@@ -106,6 +107,7 @@ async fn errors_have_consuls_messages() {
     let text = "rpc error making call: Must provide node";
     assert_rejected("PUT", "/v1/catalog/deregister", &json!({}), text).await;
 
+    // This coordinate has one dimension instead of eight.
     let body = json!({"Node": "c", "Coord": {"Vec": [0.0], "Error": 1.0}});
     let text = "rpc error making call: incompatible coordinate";
     assert_rejected("PUT", "/v1/coordinate/update", &body, text).await;

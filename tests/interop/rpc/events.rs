@@ -32,6 +32,7 @@ async fn events_go_both_ways() {
     assert_eq!(wait_for_event(&pair.server, "deploy").await, "bm93");
     assert_eq!(wait_for_event(&pair.agent, "deploy").await, "bm93");
 
+    // The node filter is the regular expression `^c$`. The event has no payload.
     let path = "/v1/event/fire/drain?node=%5Ec$";
     let fired = pair.agent.put(path, &Value::Null).await;
     assert_eq!(fired.status, 200, "{}", fired.text());

@@ -20,6 +20,7 @@ async fn agent_forwards_keys_sessions_and_transactions() {
 
     let id = create_session(address, json!({"TTL": "1h", "Behavior": "delete"})).await;
     assert!(try_acquire(address, "a/lock", &id).await);
+    // With `cas=0`, a write succeeds only if the key does not exist yet.
     assert_eq!(status_and_text(address, "PUT kv/a/b/c?flags=7&cas=0", "v").await, "200 true");
     assert_eq!(status_and_text(address, "PUT kv/a/b/c?cas=0", "w").await, "200 false");
     assert_eq!(send(address, &format!("PUT session/renew/{id}"), "").await.json()[0]["Node"], "c");
@@ -32,6 +33,7 @@ async fn agent_forwards_keys_sessions_and_transactions() {
         json!({"Service": {"Verb": "set", "Node": "x", "Service": {"ID": "s", "Service": "s"}}});
     let check = json!({"Check": {"Verb": "set", "Check": {"Node": "x", "CheckID": "c"}}});
     let written = transact(address, &[node, service, check, kv_op("set", "t")]).await.json();
+    // The third result is that of the check, which is critical because it was given no status.
     assert_eq!(written["Results"][2]["Check"]["Status"], "critical", "{written}");
     let read = transact(address, &[kv_op("get", "t")]).await.json();
     // "dg==" is "v" in base64, the value that `kv_op` sets.

@@ -158,6 +158,8 @@ async fn agent_resyncs_everything_to_a_server_that_lost_its_catalog() {
     register(&pair, 1).await;
     let question = "web.service.consul A";
     pair.wait_for_records(question, &["10.1.0.1"]).await;
+    // Wait until each side has saved the other in its serf snapshot, so that they find each other
+    // after the restart. The last argument is the agent that fires events during the wait.
     wait_until_persisted(&pair.server, "c", &pair.server).await;
     wait_until_persisted(&pair.agent, "h", &pair.server).await;
 

@@ -84,6 +84,7 @@ async fn connection_survives_keepalive_pings() {
     assert_eq!((reply.status, reply.index()), (200, index));
     assert!(started.elapsed() >= Duration::from_secs(42));
     let log = pair.agent.process.log();
+    // The agent would have logged a failed keepalive ping.
     assert!(!log.contains("keepalive"), "{log}");
 }
 
@@ -168,6 +169,7 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     pair.wait_for_count("db", "", 1).await;
     wait_within(10, "the agent has synced all services", async || {
         let node = pair.agent.get("/v1/catalog/node/c").await.json();
+        // The services are `web`, its sidecar proxy and `db`.
         node["Services"].as_object().unwrap().len() == 3
     })
     .await;
@@ -202,7 +204,8 @@ async fn services_resync_when_herald_replaces_a_consul_server() {
 #[tokio::test]
 #[ignore = "needs Consul"]
 async fn agent_responds_with_429_if_it_exceeds_the_servers_rate_limit() {
-    // Consul 1.8.7 servers lack the setting, but their agents have one with the same error.
+    // Consul 1.8.7 servers lack `request_limits`. So a control run sets the agent's own rate limit,
+    // which causes the same error.
     let pair = if is_control() {
         pair_with(json!({}), json!({"limits": {"rpc_rate": 1, "rpc_max_burst": 10}})).await
     } else {

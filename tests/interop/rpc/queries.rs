@@ -21,6 +21,7 @@ async fn agent_manages_and_executes_prepared_queries() {
         reply
     };
 
+    // This template makes the name `web-TAG` select the instances with the tag `TAG`.
     let mut query = json!({
         "Name": "web-", "Template": {"Type": "name_prefix_match"}, "DNS": {"TTL": "9s"},
         "Service": {"Service": "web", "Tags": ["${name.suffix}"], "Near": "_agent"},

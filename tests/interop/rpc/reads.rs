@@ -39,6 +39,7 @@ async fn populated() -> Pair {
     });
     let registered = pair.agent.put("/v1/catalog/register", &body).await;
     assert_eq!((registered.status, registered.text().trim()), (200, "true"));
+    // The instance on `ext` has a warning, so only the other two are passing.
     pair.wait_for_count("web", "passing", 2).await;
     pair.wait_for_count("web", "", 3).await;
     pair
@@ -152,6 +153,7 @@ async fn catalog_endpoints_match_for_all_parameters() {
     assert_eq!(node_rows.len(), 3);
     let agent_node = node_rows.iter().find(|node| node["Node"] == "c").unwrap();
     assert_eq!(agent_node["Services"].as_array().unwrap().len(), 2);
+    // The checks are `serfHealth` and one for each instance.
     assert_eq!(agent_node["Checks"].as_array().unwrap().len(), 3);
 
     let page = pair.agent.get("/v1/internal/ui/node/ext").await.json();
@@ -160,6 +162,7 @@ async fn catalog_endpoints_match_for_all_parameters() {
     let page = pair.agent.get("/v1/internal/ui/services").await.json();
     let service_rows = page.as_array().unwrap();
     let web = service_rows.iter().find(|service| service["Name"] == "web").unwrap();
+    // A node is listed once for each of its instances.
     assert_eq!(web["Nodes"], json!(["c", "c", "ext"]));
     assert_eq!(web["ChecksWarning"], 1);
 }

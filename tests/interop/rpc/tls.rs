@@ -117,6 +117,7 @@ async fn key_rotation_on_the_server_reaches_the_agent() {
     let expected = "keyring operations must run against a server node";
     assert_eq!((rejected.status, rejected.text().as_str()), (500, expected));
 
+    // The agent still reaches the server after the rotation.
     pair.put_ok("/v1/agent/service/deregister/web").await;
     pair.wait_for_records("web.service.consul A", &[]).await;
 }
