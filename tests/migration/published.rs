@@ -1,5 +1,5 @@
-//! Whole configuration files in the shapes that tutorials and deployment guides give them. Each starts an
-//! agent. Only their paths, addresses and secrets are replaced.
+//! Whole configuration files, as tutorials and deployment guides write them. Each file must start
+//! an agent. The tests replace only the paths, addresses and secrets in the files.
 
 use std::path::Path;
 
@@ -10,7 +10,8 @@ use crate::cli::{command, finish, herald, program};
 use crate::support::cluster::{Server, wait_until};
 use crate::support::loopback;
 
-/// Starts an agent with `files/NAME`, whose `/etc/consul.d` is `shared`.
+/// Starts an agent with the configuration `files/NAME`, in which the directory `shared` replaces
+/// `/etc/consul.d`. `number` is the last byte of the agent's address.
 fn start(name: &str, number: u8, shared: &Directory) -> Server {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/migration/files").join(name);
     let mut text = std::fs::read_to_string(source).unwrap();
@@ -48,6 +49,7 @@ async fn single_server() {
     let server = start("single.hcl", 1, &Directory::new());
     assert_resolves(&server, "consul", 1).await;
 
+    // One warning names both of the file's settings for the service mesh.
     let log = server.log();
     let warnings: Vec<_> = log
         .lines()

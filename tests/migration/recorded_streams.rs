@@ -1,7 +1,9 @@
-//! Replays the connections in `tests/vectors/streaming`.
+//! Replays the connections in `tests/vectors/streaming`. They were recorded between a Consul client
+//! agent ("the agent") and a Consul server.
 //!
-//! The agent's frames are sent as they were recorded. For each event of the recorded server, the test
-//! makes the write that caused it, and herald must send the same event, but for its indexes.
+//! The test sends the agent's frames to a herald server as they were recorded. For each event that
+//! the Consul server sent, the test makes the write that caused the event. herald must then send
+//! the same event, except for its indexes.
 
 use bytes::{Buf as _, BytesMut};
 use hyper::Method;
@@ -34,14 +36,15 @@ const PREFIX_BYTES: usize = 5;
 /// The `Op` of a recorded update that removes an instance.
 const OP_DEREGISTER: u64 = 1;
 
-/// Starts a server whose own node is in no recording.
+/// Starts a herald server, and waits until it has registered its own node. No recording has a node
+/// with that name.
 async fn start() -> TestAgent {
-    let agent = TestAgent::try_named("own", "{}").await.unwrap();
+    let server = TestAgent::try_named("own", "{}").await.unwrap();
     eventually(async || {
-        get(agent.http_address(), "/v1/health/node/own").await.json()[0].is_object()
+        get(server.http_address(), "/v1/health/node/own").await.json()[0].is_object()
     })
     .await;
-    agent
+    server
 }
 
 fn recording(name: &str) -> Value {
@@ -85,31 +88,34 @@ fn comparable_update(mut update: InstanceUpdate) -> InstanceUpdate {
     service.proxy = None;
     for check in &mut row.checks {
         check.indexes = None;
-        // One recording has an invented type, which herald derives from the definition instead.
+        // One recording has the invented check type `ktype`. herald derives the type from the
+        // check's definition instead, which gives `http`.
         check.check_type = check.check_type.replace("ktype", "http");
     }
     row.checks.sort_by(|one, other| one.id.cmp(&other.id));
     update
 }
 
-/// Makes the write that causes the recorded `event`. It is built from the recording's own decoding,
-/// so that a wrong field number in herald makes a difference.
-async fn cause_event(agent: &TestAgent, event: &Value) {
-    // One write to a node changes all its instances, so it causes a whole batch.
+/// Makes the write that causes the recorded `event`. The write is built from the JSON in the
+/// recording, not from the bytes as herald decodes them. Otherwise a wrong field number in herald
+/// would go unnoticed.
+async fn cause_event(server: &TestAgent, event: &Value) {
+    // One write to a node changes all its instances. So the write for the first event of a batch
+    // causes the whole batch.
     let first_event = event.pointer("/EventBatch/Events/0").unwrap_or(event);
     let update = &first_event["ServiceHealth"];
     let row = &update["CheckServiceNode"];
     if update["Op"] == OP_DEREGISTER {
         let body = json!({"Node": row["Node"]["Node"], "ServiceID": row["Service"]["ID"]});
-        agent.put("/v1/catalog/deregister", body).await;
+        server.put("/v1/catalog/deregister", body).await;
     } else if update.is_object() {
-        register_over_rpc(agent, row).await;
+        register_over_rpc(server, row).await;
     }
 }
 
-/// Registers a recorded row through the agent RPC. Unlike the HTTP API, that takes every field of a
-/// check.
-async fn register_over_rpc(agent: &TestAgent, row: &Value) {
+/// Registers a recorded row through Consul's RPC, which accepts every field of a check, unlike the
+/// HTTP API.
+async fn register_over_rpc(server: &TestAgent, row: &Value) {
     let mut checks = row["Checks"].clone();
     if let Some(checks) = checks.as_array_mut() {
         for check in checks {
@@ -130,7 +136,7 @@ async fn register_over_rpc(agent: &TestAgent, row: &Value) {
     for value in [header, registration] {
         wire::json::write(&value, &mut Writer::old_dialect(&mut call));
     }
-    let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
+    let mut stream = TcpStream::connect(server.rpc()).await.unwrap();
     stream.write_all(&call).await.unwrap();
 
     let mut response = Vec::new();
@@ -138,7 +144,9 @@ async fn register_over_rpc(agent: &TestAgent, row: &Value) {
     assert_eq!(wire::json::read(&mut Reader::new(&response)).unwrap()["Error"], "");
 }
 
-/// Converts a duration or a map of headers to the form that the agent RPC has.
+/// Converts a field of a check's definition from its recorded form to the form in Consul's RPC. A
+/// duration becomes nanoseconds, an empty message becomes null, and each header becomes the list of
+/// its values.
 fn convert_to_rpc_form(value: &mut Value) {
     if let Some(seconds) = value.get("seconds").or(value.get("Seconds")) {
         *value = (seconds.as_u64().unwrap() * 1_000_000_000).into();
@@ -160,14 +168,16 @@ struct Peer {
 }
 
 impl Peer {
-    /// Sends the request in the first of `frames`, once the catalog has the instances of the recorded
-    /// snapshot. Returns whether there is such a snapshot.
-    async fn subscribe(&mut self, agent: &TestAgent, frames: &[Value]) -> bool {
+    /// Subscribes with the request in the first of `frames`. If the Consul server answered that
+    /// request with a snapshot, this first registers the snapshot's instances. Returns whether
+    /// there was such a snapshot.
+    async fn subscribe(&mut self, server: &TestAgent, frames: &[Value]) -> bool {
         let events: Vec<&Value> = frames
             .iter()
             .filter(|frame| frame["from"] == "server" && frame["what"] == "DATA")
             .map(|frame| &frame["message"])
             .collect();
+        // A request with an index resumes an earlier subscription.
         let is_resuming = !frames[0]["message"]["Index"].is_null();
         let has_snapshot = !is_resuming || events[0]["NewSnapshotToFollow"] == true;
         if has_snapshot {
@@ -175,7 +185,7 @@ impl Peer {
                 if event["EndOfSnapshot"] == true {
                     break;
                 }
-                cause_event(agent, event).await;
+                cause_event(server, event).await;
             }
         }
 
@@ -230,17 +240,17 @@ impl Peer {
     }
 }
 
-async fn wait_for_subscriptions(agent: &TestAgent, count: usize) {
+async fn wait_for_subscriptions(server: &TestAgent, count: usize) {
     let path = "/v1/agent/metrics?format=prometheus";
     let gauge = format!("herald_subscriptions {count}\n");
-    eventually(async || get(agent.http_address(), path).await.text().contains(&gauge)).await;
+    eventually(async || get(server.http_address(), path).await.text().contains(&gauge)).await;
 }
 
 /// Replays the recorded connection `name`, and compares each event with the recorded one.
 async fn replay(name: &str) {
-    let agent = start().await;
-    let empty_archive = get(agent.http_address(), "/v1/snapshot").await.body;
-    let stream = TcpStream::connect(agent.rpc()).await.unwrap();
+    let server = start().await;
+    let empty_archive = get(server.http_address(), "/v1/snapshot").await.body;
+    let stream = TcpStream::connect(server.rpc()).await.unwrap();
     let mut peer = Peer { stream, data: BytesMut::new(), unanswered_pings: 0 };
     let recording = recording(name);
     let frames = recording.as_array().unwrap();
@@ -254,7 +264,7 @@ async fn replay(name: &str) {
         let frame_type = frame["what"].as_str().unwrap();
         match (sender, frame_type) {
             ("agent", "DATA") => {
-                is_in_snapshot = peer.subscribe(&agent, &frames[position..]).await;
+                is_in_snapshot = peer.subscribe(&server, &frames[position..]).await;
                 open_streams += 1;
             }
             ("agent", _) => {
@@ -267,13 +277,15 @@ async fn replay(name: &str) {
                 peer.stream.write_all(&raw_bytes(frame)).await.unwrap();
             }
             (_, "DATA") => {
+                // `subscribe` has already made the writes for the events of a snapshot.
                 if !is_in_snapshot {
-                    cause_event(&agent, &frame["message"]).await;
+                    cause_event(&server, &frame["message"]).await;
                 }
                 let expected =
                     Event::decode(&raw_bytes(frame)[HEADER_BYTES + PREFIX_BYTES..]).unwrap();
                 let event = peer.read_event().await;
                 assert_eq!(comparable(&event), comparable(&expected), "frame {position}");
+                // The indexes differ, but both events must have one or both none.
                 assert_eq!(event.index > 0, expected.index > 0, "frame {position}");
                 if event.end_of_snapshot {
                     is_in_snapshot = false;
@@ -282,7 +294,7 @@ async fn replay(name: &str) {
             (_, "HEADERS") if is_end_or_ack => {
                 // The recorded server has ended the stream. A restore makes herald do the same.
                 let archive = empty_archive.clone().into();
-                agent.http.send(Method::PUT, "/v1/snapshot", archive).await.unwrap();
+                server.http.send(Method::PUT, "/v1/snapshot", archive).await.unwrap();
                 peer.read_to_end_of_stream().await;
                 open_streams -= 1;
             }
@@ -294,8 +306,8 @@ async fn replay(name: &str) {
         peer.read_frame().await;
     }
     assert!(peer.data.is_empty(), "herald has sent more events than Consul");
-    wait_for_subscriptions(&agent, open_streams).await;
-    agent.stop().await;
+    wait_for_subscriptions(&server, open_streams).await;
+    server.stop().await;
 }
 
 /// Defines one test for each recorded connection.
@@ -324,18 +336,19 @@ async fn single_messages_have_the_recorded_fields() {
 
         let update = &decoded["ServiceHealth"];
         let service = &update["CheckServiceNode"]["Service"];
-        // The recorded connections have the other kinds of event, and herald has no proxies.
+        // Test only registrations of plain services. The replays above cover the other kinds of
+        // event, and herald has no proxies, which are the services with a `Kind`.
         if service.is_object() && update["Op"] != OP_DEREGISTER && service["Kind"].is_null() {
-            let agent = start().await;
-            cause_event(&agent, decoded).await;
-            let channel = Channel::open(agent.rpc()).await.unwrap();
+            let server = start().await;
+            cause_event(&server, decoded).await;
+            let channel = Channel::open(server.rpc()).await.unwrap();
             let name = service["Service"].as_str().unwrap();
             let mut subscription = channel.subscribe(&request(name)).await.unwrap();
 
             let event = subscription.next().await.unwrap();
             let expected = Event::decode(&*bytes).unwrap();
             assert_eq!(comparable(&event), comparable(&expected));
-            agent.stop().await;
+            server.stop().await;
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `herald migrate check` examines a running Consul, and the takeover then does what it has said.
+//! `herald migrate check` examines a running Consul, and the takeover then does what the check has
+//! predicted.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -59,6 +60,7 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
 
     let checked = herald_with(&variables, &["migrate", "check", file.to_str().unwrap()]).await;
 
+    // The exit code 2 means that something would be lost or needs a look.
     assert_eq!(checked.code, 2, "{checked:?}");
     for text in [
         "services/empty: it is empty",
@@ -67,17 +69,22 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
     ] {
         assert!(checked.out.contains(text), "{text}: {checked:?}");
     }
+    // None of these other findings applies.
     for text in ["auth-method update", "logins through", "initial_management", "the files name"] {
         assert!(!checked.out.contains(text), "{text}: {checked:?}");
     }
+    // The check has not made Consul take a snapshot.
     assert!(files(&data.join("raft/snapshots")).is_empty());
 
+    // The check notices if the files name another data directory than the one that Consul uses.
     let other_settings = json!({"data_dir": directory.0.join("other"), "bind_addr": ip});
     let other = directory.write("other.json", &other_settings.to_string());
     let checked = herald_with(&variables, &["migrate", "check", other.to_str().unwrap()]).await;
     assert!(checked.out.contains("but Consul runs on"), "{checked:?}");
 
-    // The backup lacks the second method, and leaves such a snapshot in the directory.
+    // Consul 1.8.7 writes only its first auth method into a snapshot. So the backup lacks the
+    // second method, and `verify` reports that method's binding rule. Saving the backup also leaves
+    // such a snapshot in the data directory.
     let backup_path = directory.0.join("backup.snap");
     let backup = backup_path.to_str().unwrap();
     let mut save = herald_testkit::command(consul());
@@ -88,6 +95,7 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
         |line: &str| line.contains("binding rules (1") && line.contains("second");
     assert!(verified.out.lines().any(names_the_method), "{verified:?}");
 
+    // The takeover still gets both methods, because it finds the second one in the Raft log.
     agent.kill().unwrap();
     let imported = herald_import::read_server(&data).unwrap().unwrap();
     assert_eq!(imported.state.acl.all(AuthMethod::KIND).count(), 2);
@@ -104,6 +112,7 @@ async fn advice_names_only_settings_that_consul_1_8_accepts() {
     let validated = herald(&["validate", file.to_str().unwrap()]).await;
 
     let output = format!("{}{}", validated.out, validated.err);
+    // Consul 1.8 knows `acl.tokens.master`, but not the two newer names below.
     assert!(output.contains("use acl.tokens.master"), "{output}");
     for name in ["initial_management", "agent_recovery"] {
         assert!(!output.contains(name), "{output}");

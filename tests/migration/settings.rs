@@ -39,7 +39,8 @@ async fn every_response_has_the_configured_headers() {
     let agent = TestAgent::with_config(&config.to_string()).await;
     put(agent.http_address(), "/v1/kv/a", "1").await;
 
-    // A repeated read is answered before the router.
+    // Read `/v1/kv/a` three times, because a repeated read is answered from a cache before it
+    // reaches the router. That response needs the header too.
     for path in
         ["/v1/kv/a", "/v1/kv/a", "/v1/kv/a", "/v1/kv/missing", "/v1/agent/self", "/v1/nothing"]
     {
@@ -127,6 +128,7 @@ async fn retry_join_runs_a_program_again_until_it_prints_a_live_address() {
     let config = json!({"server": false, "retry_join": [program], "retry_interval": "100ms"});
     let agent = TestAgent::try_named("n2", &config.to_string()).await.unwrap();
 
+    // The program fails until this file exists. Only the second address in the file is live.
     directory.write("addresses", &format!("127.0.0.1:1 {}\n", server.lan()));
     eventually(async || {
         get(server.http_address(), "/v1/agent/members").await.text().contains("\"n2\"")

@@ -17,6 +17,7 @@ use crate::support::loopback;
 /// The management token in Consul's state.
 const TOKEN: &str = "aaaaaaaa-0000-4000-8000-00000000000a";
 
+/// The flags of a herald server that replaces `otter`, the Consul server that wrote the files.
 pub(super) const SERVER_FLAGS: [&str; 3] =
     ["-bootstrap", "-node-id=11111111-0000-4000-8000-000000000001", "-hcl=acl { enabled = true }"];
 
@@ -47,7 +48,8 @@ async fn take_over() -> (Server, impl Fn()) {
     (server, assert_unchanged)
 }
 
-/// Asserts that the HTTP API shows the rows of the file `name`.
+/// Asserts that the HTTP API of `server` shows the rows in the file `name`, which Consul's HTTP API
+/// once showed.
 pub(super) async fn assert_rows(server: &Server, name: &str) {
     let expected: Value = serde_json::from_str(&vector(&format!("consul_state/{name}"))).unwrap();
     let mut services = Vec::new();
@@ -77,7 +79,8 @@ pub(super) async fn assert_rows(server: &Server, name: &str) {
 
     for (table, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
         for row in expected[table].as_array().unwrap() {
-            // One token has expired since, and each release has its own rules for management.
+            // Skip the token that has expired since the recording. Also skip the management policy,
+            // whose rules differ between releases.
             if !row["ExpirationTime"].is_null() || row["Name"] == "global-management" {
                 continue;
             }
@@ -115,7 +118,7 @@ fn without_defaults(value: &Value) -> Value {
 /// Returns the rows in a fixed order and a comparable form.
 fn comparable(rows: &Value) -> Vec<String> {
     let rows = without_defaults(rows);
-    // The new server has registered itself, at another address.
+    // Skip the rows of the server's own node, which herald has registered again at another address.
     let others = rows.as_array().unwrap().iter().filter(|row| row["Node"] != "otter").cloned();
     others.map(comparable_row).sorted().collect()
 }
@@ -124,6 +127,7 @@ fn comparable(rows: &Value) -> Vec<String> {
 /// removed or converted.
 fn comparable_row(mut row: Value) -> String {
     row["ExpiresIn"] = Value::Null;
+    // Only tokens have a `SecretID`.
     if row["SecretID"].is_string() {
         row["Type"] = Value::Null;
     }
@@ -149,10 +153,12 @@ async fn server_on_consuls_directory_has_its_rows_and_leaves_its_files() {
     assert!(server.log().contains(summary), "{}", server.log());
     assert!(server.log().contains("left out: config entries"), "{}", server.log());
 
-    // The lock is still held, and an index that was read from Consul is still current.
+    // The lock is still held by its session from Consul, so a new session cannot acquire it.
     let session = call(&server, "PUT", "session/create", r#"{"NodeChecks": []}"#).await.json();
     let acquire = format!("kv/lock/two?acquire={}", session["ID"].as_str().unwrap());
     assert_eq!(call(&server, "PUT", &acquire, "").await.json(), false);
+    // The key still has the index 39 that it had in Consul. A new write gets an index above 47, the
+    // last in Consul's log.
     assert_eq!(call(&server, "PUT", "kv/app/name?cas=39", "new").await.json(), true);
     assert!(get(&server, "kv/app/name").await[0]["ModifyIndex"].as_u64().unwrap() > 47);
 
@@ -167,6 +173,8 @@ async fn server_on_consuls_directory_has_its_rows_and_leaves_its_files() {
 async fn server_refuses_to_start_after_consul_has_run_again() {
     let (mut server, _) = take_over().await;
     server.kill();
+    // Consul appends to this file at every start, so herald takes any change as a sign that Consul
+    // has run.
     fs::write(server.directory.0.join("data/serf/local.snapshot"), "clock: 9\n").unwrap();
     server.start();
     server.wait_for_exit().await;
@@ -203,11 +211,13 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
     let ip = loopback(1);
     let data = directory.0.join("data");
     unpack("agent", &data);
-    // The recorded result of the TTL check has expired since.
+    // The recorded result of the TTL check has expired, so replace it with one that expires far in
+    // the future.
     let state = files(&data.join("checks/state")).into_keys().exactly_one().unwrap();
     let result =
         json!({"CheckID": "shop-ttl", "Output": "hello", "Status": "passing", "Expires": u32::MAX});
     fs::write(state, result.to_string()).unwrap();
+    // The agent must skip this file and log why.
     fs::write(data.join("services/empty"), "").unwrap();
     let command_line =
         format!("agent -node=heron -bind={ip} -client={ip} -data-dir={}", data.display());
@@ -266,6 +276,8 @@ async fn agent_starts_without_an_unusable_node_id_or_token_file() {
 async fn swapped_client_agent_keeps_results_unless_the_machine_has_rebooted() {
     let cluster = TestCluster::start(1).await;
     let server = &cluster.servers[0];
+    // The machine of `c2` has kept running, and that of `c3` has rebooted. `status` is what both
+    // checks must show after the takeover.
     for (number, status) in [(2, "passing"), (3, "critical")] {
         let name = format!("c{number}");
         let ip = loopback(number);
@@ -294,7 +306,8 @@ async fn swapped_client_agent_keeps_results_unless_the_machine_has_rebooted() {
             }
         }
 
-        // The TCP check fails if it runs, which only a critical one does this early.
+        // The TCP check would fail if it ran. With this interval, it runs during the test only if
+        // it starts as critical.
         let config = json!({"node_name": name, "bind_addr": ip, "client_addr": ip, "data_dir": data,
             "checks": [{"name": "tcp", "tcp": "127.0.0.1:1", "interval": "100000h"},
                 {"name": "ttl", "ttl": "1h"}]});
@@ -314,7 +327,8 @@ async fn swapped_client_agent_keeps_results_unless_the_machine_has_rebooted() {
 async fn files_for_a_recovery_and_a_bootstrap_work_in_the_configured_directory() {
     let (mut server, assert_unchanged) = take_over().await;
     let data = server.directory.0.join("data");
-    // The only number in the refusal is the reset index.
+    // ACLs are already bootstrapped. The refusal has the index that allows another bootstrap when
+    // it is written to the reset file. That index is the only number in the refusal.
     let refusal = call(&server, "PUT", "acl/bootstrap", "").await.text();
     let index: String = refusal.chars().filter(char::is_ascii_digit).collect();
     fs::write(data.join("acl-bootstrap-reset"), index).unwrap();
@@ -322,6 +336,7 @@ async fn files_for_a_recovery_and_a_bootstrap_work_in_the_configured_directory()
     assert_eq!(bootstrap.status, 200, "{refusal}");
 
     server.kill();
+    // Request a recovery, with `peers.json` where an operator of Consul would put it.
     let id = SERVER_FLAGS[1].trim_start_matches("-node-id=");
     let peers = json!([{"id": id, "address": format!("{}:8300", server.ip)}]);
     fs::write(data.join("raft/peers.json"), peers.to_string()).unwrap();

@@ -1,4 +1,5 @@
-//! What the recorded streams do not show: tokens, slow subscribers, other datacenters and bad calls.
+//! Subscriptions to a service's instances, in the cases that the recorded streams do not show:
+//! tokens, slow subscribers, other datacenters and bad calls.
 
 use serde_json::{Value, json};
 
@@ -28,6 +29,7 @@ fn nodes(updates: Vec<InstanceUpdate>) -> Vec<String> {
     updates.into_iter().map(|update| update.row.unwrap().node.unwrap().name).collect()
 }
 
+/// Reads the next event, and returns the nodes of the instances in it.
 async fn next_nodes(subscription: &mut Subscription) -> Vec<String> {
     nodes(updates(&subscription.next().await.unwrap()).unwrap())
 }
@@ -76,6 +78,7 @@ async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
     let channel = Channel::open(agent.rpc()).await.unwrap();
     let subscribe = async |token: &str| subscribe_as(&channel, token, "web").await;
 
+    // The three subscribers may read both nodes, only `open`, and no node.
     let mut all = subscribe(ROOT).await;
     let mut some = subscribe(secret).await;
     let mut none = subscribe("").await;
@@ -86,6 +89,7 @@ async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
         register(node, "changed").await;
         assert_eq!(next_nodes(&mut all).await, [node]);
     }
+    // `closed` changed first, but this subscriber got no event for it.
     assert_eq!(next_nodes(&mut some).await, ["open"]);
 
     // The rules apply to the registered name, whichever spelling is subscribed to.
@@ -97,6 +101,8 @@ async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
         assert_eq!(subscription.snapshot().await.unwrap().len(), count);
     }
 
+    // Take the service out of the policy. The server ends the token's subscription, and a new
+    // subscription sees no instances.
     let path = format!("/v1/acl/policy/{}", policy["ID"].as_str().unwrap());
     put(&path, json!({"Name": "web", "Rules": r#"node_prefix "" { policy = "read" }"#})).await;
     assert_eq!(final_status(some).await, ABORTED);
@@ -123,7 +129,8 @@ async fn slow_subscriber_begins_again_and_delays_nobody() {
     fast.snapshot().await.unwrap();
     other.snapshot().await.unwrap();
 
-    // The first changes fill the stream's window of 64 kB.
+    // `slow` never reads. Each change has about 4 kB, so the first changes fill its stream's window
+    // of 64 kB, and it falls behind on the others.
     for number in 0..60 {
         let mut registration = registration("a", "web", "");
         registration["Check"] = json!({"Name": "long", "Output": format!("{number:4000}")});
@@ -132,7 +139,7 @@ async fn slow_subscriber_begins_again_and_delays_nobody() {
     }
 
     assert_eq!(final_status(slow).await, ABORTED);
-    // No event of the other service precedes this one.
+    // The subscriber of `db` has received none of the events of `web`, so this event is its next.
     agent.register_in_catalog(registration("b", "db", "")).await;
     assert_eq!(next_nodes(&mut other).await, ["b"]);
     agent.stop().await;
@@ -145,6 +152,7 @@ async fn bad_call_is_ended_at_once_and_the_connection_stays() {
 
     for (path, message, status) in [
         ("/hashicorp.consul.internal.peering.PeeringService/PeeringList", &[][..], UNIMPLEMENTED),
+        // This message is not valid protobuf, and the next exceeds the limit of 8,192 bytes.
         (SUBSCRIBE_PATH, &[0xff], INVALID_ARGUMENT),
         (SUBSCRIBE_PATH, &[0; 9_000], INVALID_ARGUMENT),
     ] {
@@ -153,6 +161,7 @@ async fn bad_call_is_ended_at_once_and_the_connection_stays() {
     }
 
     for (request, status) in [
+        // herald knows only the topics 1 and 2.
         (SubscribeRequest { topic: 3, ..request("web") }, INVALID_ARGUMENT),
         (request(""), INVALID_ARGUMENT),
         (SubscribeRequest { datacenter: "nope".to_owned(), ..request("web") }, UNAVAILABLE),
@@ -197,9 +206,11 @@ async fn server_without_a_leader_closes_its_connections() {
     let mut subscription = channel.subscribe(&request("web")).await.unwrap();
     subscription.snapshot().await.unwrap();
 
+    // The remaining server has no quorum.
     cluster.servers[1].kill();
 
     let ended = tokio::time::timeout(std::time::Duration::from_secs(60), subscription.next()).await;
+    // An HTTP/2 error, unlike a gRPC status, shows that the connection itself was closed.
     assert!(ended.unwrap().unwrap_err().is::<h2::Error>());
 }
 
@@ -208,6 +219,7 @@ async fn subscriptions_count_as_reads() {
     let limits = json!({"limits": {"request_limits": {"mode": "enforcing", "read_rate": 1}}});
     let agent = TestAgent::with_config(&limits.to_string()).await;
     let channel = Channel::open(agent.rpc()).await.unwrap();
+    // Subscribe again and again, until the limit of one read per second rejects a subscription.
     eventually(async || {
         let snapshot = channel.subscribe(&request("web")).await.unwrap().snapshot().await;
         let Err(error) = snapshot else {

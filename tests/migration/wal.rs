@@ -1,4 +1,6 @@
-//! A server's log has the format `wal`. `tests/peers/wal` has written these logs.
+//! The takeover of a Consul server whose Raft log has the format `wal` instead of BoltDB. The
+//! program `tests/peers/wal` has written these logs. They have the 47 entries of the server's
+//! BoltDB log and one checkpoint, so they end at the index 48.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -30,8 +32,8 @@ fn replace_log(name: &str, data: &Path) {
     fs::remove_file(data.join("raft/raft.db")).unwrap();
 }
 
-/// Asserts that a server takes over the state in the log `name`. The entries that it must ignore
-/// would delete all keys.
+/// Asserts that a server takes over the state in the log `name`. Some logs have torn or discarded
+/// entries, which the server must ignore. Applying those entries would delete all keys.
 async fn assert_swap(name: &str) {
     let mut server = TestCluster::empty().prepare("otter", 1, &SERVER_FLAGS);
     let data = server.directory.0.join("data");
@@ -115,7 +117,7 @@ fn segment_that_the_snapshot_covers_may_be_damaged_or_missing() {
     let directory = Directory::new();
     unpack("server", &directory.0);
     replace_log("whole", &directory.0);
-    // It has the entries 1 to 16, and the snapshot has the index 34.
+    // The first segment has the entries 1 to 16, and the snapshot has the index 34.
     let first = directory.0.join("raft/wal/00000000000000000001-0000000000000000.wal");
     let index = || {
         let imported = herald_import::read_server(&directory.0).unwrap();

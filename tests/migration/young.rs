@@ -1,4 +1,5 @@
-//! A new cluster does not deny a service that one of its agents may still register.
+//! A new cluster does not report a service as nonexistent while one of its agents may still
+//! register that service.
 
 use std::net::SocketAddr;
 
@@ -10,7 +11,8 @@ use crate::support::http::get;
 /// The Extended DNS Error "not ready".
 const NOT_READY: u16 = 14;
 
-/// Starts a cluster whose client agent has the service `web`, and is paused before it could register it.
+/// Starts two servers, and a client agent with the service `web`. The agent is paused before there
+/// is a leader, so it cannot register the service.
 async fn start() -> (TestCluster, Server) {
     let flags = ["-bootstrap-expect=2", SLOW_SUSPICION];
     let mut cluster = TestCluster::empty();
@@ -24,6 +26,7 @@ async fn start() -> (TestCluster, Server) {
     .await;
 
     agent.signal(Signal::SIGSTOP);
+    // With the second server, the cluster can elect its first leader.
     cluster.add(2, &flags);
     cluster.wait_for_leader().await;
     (cluster, agent)
@@ -52,7 +55,9 @@ async fn answers_wait_until_the_agents_have_registered() {
     };
     let (reply, ()) = tokio::join!(read, resume);
 
+    // The read either waited for the registration or gave up. It must not return an empty list.
     assert!(reply.status == 500 || reply.json()[0]["Service"]["ID"] == "web", "{}", reply.text());
+    // Once all agents have registered, an unknown service is NXDOMAIN.
     wait_until(async || denies(server, "nothing").await).await;
     assert_eq!(server.addresses("web").await, [agent.ip.to_string()]);
 }
