@@ -26,6 +26,7 @@ async fn settings_read_back_as_written() {
     for (name, value) in written.as_object().unwrap() {
         assert_eq!(&read[name], value, "{name}");
     }
+    // The settings that were read can be written again.
     assert_eq!(call(server, &put, &read.to_string()).await.text(), "true");
     wait_until(async || server.log().contains("UpgradeVersionTag have no effect")).await;
 }
@@ -41,6 +42,7 @@ async fn settings_that_are_left_out_keep_their_values() {
 
     let partial = r#"{"MaxTrailingLogs": 7, "LastContactThreshold": null}"#;
     assert_eq!(put("", partial).await.text(), "true");
+    // The settings do not have the index 0, so this write changes nothing.
     assert_eq!(put("?cas=0", r#"{"MaxTrailingLogs": 8}"#).await.text(), "false");
 
     for (body, reason) in [
@@ -74,15 +76,17 @@ async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
     succeeds(&cluster.servers[0], "status -wait").await;
 
     cluster.servers[2].kill();
-    // Gossip has not noticed yet.
+    // `leave` must refuse even now, before gossip has noticed the failure.
     fails(&cluster.servers[0], "leave", "which is no quorum").await;
     cluster.wait_for_leader().await;
     let first = &cluster.servers[0];
     wait_for_output(first, "status", "2 of 3 servers, none may fail; s3: it has failed").await;
+    // This endpoint responds with 429 while a server is unhealthy.
     wait_until(async || call(first, "GET /v1/operator/autopilot/health", "").await.status == 429)
         .await;
     wait_for_output(first, "operator autopilot state", "Failure Tolerance:  0").await;
-    // The health comes from the leader, but this column from the gossip of the queried agent.
+    // `list-peers` takes each server's health from the leader, but the status `failed` from the
+    // gossip of the queried agent. So wait for both.
     wait_until(async || {
         let peers = cli(first, "operator raft list-peers").await.out;
         let is_failed = |line: &str| line.starts_with("s3") && line.contains(" failed ");
@@ -92,6 +96,7 @@ async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
     fails(first, "status -wait -timeout=0s", "It is not safe to stop a server").await;
     fails(first, "leave", "which is no quorum; bring back or remove s3 first").await;
 
+    // Without a quorum, a write fails with advice, but a stale snapshot can still be saved.
     cluster.servers[1].kill();
     let first = &cluster.servers[0];
     wait_until(async || {
@@ -100,7 +105,7 @@ async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
     .await;
     succeeds(first, &format!("snapshot save -stale {}", file(first, "a.snap"))).await;
 
-    // The server that died first has kept its vote.
+    // The server that died first has kept its vote, so its return alone restores the quorum.
     cluster.servers[2].start();
     cluster.wait_for_leader().await;
     cluster.servers[1].start();
@@ -125,6 +130,7 @@ async fn stopping_leader_follows_its_successor_before_it_exits() {
     let mut cluster = TestCluster::with_slow_suspicion().await;
     let leader = cluster.wait_for_leader().await;
 
+    // SIGUSR2 stops an agent for a restart.
     cluster.servers[leader].signal(Signal::SIGUSR2);
     cluster.servers[leader].wait_for_exit().await;
 
@@ -200,6 +206,7 @@ async fn renamed_server_keeps_its_vote() {
 #[tokio::test]
 async fn peers_file_recovers_two_of_five_servers_from_the_newer_log() {
     let mut cluster = TestCluster::start(5).await;
+    // `s1` misses the next write, so `s2` has the newer log of the two servers that are recovered.
     cluster.servers[0].kill();
     wait_until(async || cluster.servers[1].register("web", WEB).await.is_ok()).await;
     cluster.wait_for_addresses("web", &[WEB]).await;
@@ -207,6 +214,7 @@ async fn peers_file_recovers_two_of_five_servers_from_the_newer_log() {
     for server in &mut cluster.servers[1..] {
         server.kill();
     }
+    // Recover `s1` and `s2`. `s3` is left out and restarted at the end, and the others stay down.
     let mut forgotten = cluster.servers.swap_remove(2);
     cluster.servers.truncate(2);
     let entry = |server: &Server| {
@@ -224,7 +232,7 @@ async fn peers_file_recovers_two_of_five_servers_from_the_newer_log() {
     assert!(first.log().contains("Need at least one voter"));
     assert!(std::fs::exists(&path).unwrap());
 
-    // A server that waits for the other says so, and can be stopped.
+    // A server that waits for the other server in `peers.json` logs that, and can be stopped.
     std::fs::write(&path, peers.to_string()).unwrap();
     first.start();
     wait_until(async || first.log().contains("to start with the same peers.json")).await;
@@ -256,7 +264,7 @@ async fn force_leave_works_at_agents_that_started_after_the_failure() {
 
     let late = cluster.client("late", 8);
     wait_until(async || late.get("/v1/catalog/nodes").await.is_ok()).await;
-    // This agent learns of the pool only from the other late one.
+    // `later` joins through `late` instead of the server. Both started after the failure.
     let join = format!("-retry-join={}", late.ip);
     let later = TestCluster::empty().client_with("later", 9, &[&join]);
     wait_until(async || later.get("/v1/catalog/nodes").await.is_ok()).await;

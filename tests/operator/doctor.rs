@@ -13,7 +13,8 @@ use crate::cluster::clock::{set_clock_offset, start_with_fake_clock};
 use crate::support::cluster::{SLOW_SUSPICION, TestCluster};
 use crate::support::network::{Network, Partition};
 
-/// Waits until `check` has `status`, with a text that contains `text`.
+/// Waits until `agent` reports a finding of the doctor's check `check` with this status, and with a
+/// text that contains `text`.
 async fn wait_for_finding(agent: &Server, check: &str, status: &str, text: &str) {
     wait_until(async || {
         let findings = agent.get("/v1/agent/diagnosis").await.unwrap_or(json!([]));
@@ -46,6 +47,7 @@ async fn closed_ports_are_found_for_each_transport() {
     ] {
         wait_for_finding(&client, check, "ok", "1 of 1").await;
 
+        // The machine at position 0 runs the server.
         network.partition(0, Partition::Port(protocol, port));
         let address = format!("{}:{port}", cluster.servers[0].ip);
         wait_for_finding(&client, check, "failure", &address).await;
@@ -76,6 +78,7 @@ async fn skewed_clock_and_expiring_certificate_are_found() {
     wait_for_finding(&client, "clock", "warning", "s1 is 60 s behind this host").await;
 
     for (offset, status, text) in [
+        // The certificate is valid for 20 days, of which 19 whole days are left.
         ("+0", "ok", "19 more days"),
         ("+10d", "warning", "within 10 days"),
         ("+21d", "failure", "has expired"),
@@ -89,7 +92,8 @@ async fn skewed_clock_and_expiring_certificate_are_found() {
 #[ignore = "needs strace"]
 async fn slow_disk_and_few_descriptors_are_found() {
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap"]);
-    // With `-D`, strace is not the server's parent.
+    // Allow only 1,024 file descriptors, and delay each sync by 40 ms. With `-D`, strace is not the
+    // server's parent, so the process that the test starts is the server itself.
     let wrapper = "prlimit --nofile=1024 strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_exit=40ms";
     server.wrapper = wrapper.split(' ').map(str::to_owned).collect();
     server.start();
@@ -135,6 +139,7 @@ async fn debug_archive_has_no_secrets() {
 
     let output = file(server, "report");
     let line = format!("debug -token={ROOT} -duration=1s -interval=1s -output={output}");
+    // Use the token and the secret value while `debug` captures logs and metrics.
     let traffic = async {
         for _ in 0..20 {
             call(server, &format!("PUT /v1/kv/a?token={ROOT}"), "hunter2").await;

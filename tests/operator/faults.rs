@@ -19,16 +19,19 @@ use crate::support::cluster::TestCluster;
 /// The Extended DNS Error for a stale answer (RFC 8914 §4.4).
 const STALE_ANSWER: u16 = 3;
 
-/// Configures a server that bootstraps alone, with `injection` applied to each sync of its log.
+/// Configures a server that bootstraps alone. strace applies `injection`, such as a delay or a
+/// signal, to each sync of the server's log.
 fn with_sync_fault(injection: &str) -> Server {
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap"]);
-    // With `-D`, strace is not the server's parent.
+    // With `-D`, strace is not the server's parent, so the process that the test starts is the
+    // server itself.
     let wrapper =
         format!("strace -D -f -o /dev/null -e trace=fdatasync -e inject=fdatasync:{injection}");
     server.wrapper = wrapper.split(' ').map(str::to_owned).collect();
     server
 }
 
+/// Returns whether the cluster's data has the newest format that this release supports.
 async fn has_latest_format(client: &HttpClient) -> bool {
     let upgrade = client.get::<Value>("/v1/operator/upgrade").await;
     upgrade.is_ok_and(|upgrade| upgrade["Format"] == upgrade["LatestFormat"])
@@ -37,9 +40,11 @@ async fn has_latest_format(client: &HttpClient) -> bool {
 #[tokio::test]
 #[ignore = "needs strace"]
 async fn server_that_is_killed_at_any_step_of_its_bootstrap_gets_the_latest_format() {
+    // Kill the server at its first sync, then at its second and so on, until a bootstrap finishes.
     for step in 1.. {
         let mut server = with_sync_fault(&format!("signal=KILL:when={step}"));
-        // The server's own methods would take its death for a failure of the test.
+        // Use a separate HTTP client, because the methods of `Server` panic if the process has
+        // exited.
         let client = server.http();
         server.start();
         let mut was_killed = false;
@@ -53,6 +58,7 @@ async fn server_that_is_killed_at_any_step_of_its_bootstrap_gets_the_latest_form
             return;
         }
 
+        // Restart the server without strace.
         server.wrapper.clear();
         server.start();
 
@@ -69,6 +75,7 @@ async fn status_and_doctor_name_a_leader_whose_disk_is_slow() {
 
     let status = wait_for_output(&server, "status", expected).await;
 
+    // The exit code 2 means that something is degraded.
     assert_eq!(status.code, 2, "{status:?}");
     wait_for_output(&server, "doctor", expected).await;
 }
@@ -81,6 +88,7 @@ async fn servers_that_a_recovery_has_left_out_stand_down() {
     cluster.wait_for_same_catalog().await;
 
     cluster.servers.iter_mut().for_each(Server::kill);
+    // Recover two of the five servers. The other three would be a quorum of the old cluster.
     let mut left_out = cluster.servers.split_off(2);
     let entry =
         |server: &Server| json!({"id": node_id(server), "address": format!("{}:8300", server.ip)});
@@ -102,12 +110,15 @@ async fn servers_that_a_recovery_has_left_out_stand_down() {
     assert_eq!(status.code, 2, "{status:?}");
     let recovered: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
     cluster.wait_for_addresses("consul", &recovered).await;
+    // The client agent must never read from a server that was left out. Repeat, so that it cannot
+    // pass by chance.
     for mode in ["consistent", "stale"].repeat(10) {
         let read = call(&client, &format!("GET /v1/kv/cluster?raw&{mode}"), "").await;
         assert_eq!(read.text(), "new");
     }
 
-    // They stay stopped after a restart, even if no server of the recovered cluster is running.
+    // Raft stays stopped on the left-out servers after a restart, even if no server of the
+    // recovered cluster is running.
     drop(client);
     drop(cluster);
     left_out.iter_mut().for_each(Server::kill);
@@ -129,6 +140,7 @@ async fn download_of_a_snapshot_fails_if_its_server_is_killed() {
     }
     wait_until(async || client.get("/v1/kv/?keys").await.is_ok()).await;
 
+    // The field `client` is the address on which an agent serves HTTP.
     let mut connection = TcpStream::connect((client.client, 8500)).await.unwrap();
     let host = client.client;
     let request = format!("GET /v1/snapshot HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
@@ -140,7 +152,8 @@ async fn download_of_a_snapshot_fails_if_its_server_is_killed() {
     cluster.servers[0].kill();
 
     let mut rest = Vec::new();
-    // A reset is a failure too.
+    // Ignore an error here, because a reset of the connection also tells the reader that the
+    // download has failed. Only the final empty chunk would claim success.
     drop(connection.read_to_end(&mut rest).await);
     assert!(!rest.ends_with(b"\r\n0\r\n\r\n"), "the body has its last chunk");
 }
@@ -158,6 +171,7 @@ fn thread_of(server: &Server, name: &str) -> Pid {
 async fn stuck_server_says_so_and_stops_feeding_the_watchdog() {
     let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap"]);
     let path = file(&server, "notify");
+    // The test stands in for systemd, and asks the server to feed a watchdog of one second.
     let systemd = UnixDatagram::bind(&path).unwrap();
     server.env.push(("NOTIFY_SOCKET".to_owned(), path));
     server.env.push(("WATCHDOG_USEC".to_owned(), "1000000".to_owned()));
@@ -174,6 +188,7 @@ async fn stuck_server_says_so_and_stops_feeding_the_watchdog() {
     assert!(is_fed_within(Duration::from_secs(60)).await);
     server.register("web", WEB).await.unwrap();
 
+    // Stop only the Raft thread. The server's other threads keep running.
     let raft_thread = thread_of(&server, "herald-raft");
     ptrace::seize(raft_thread, ptrace::Options::empty()).unwrap();
     ptrace::interrupt(raft_thread).unwrap();

@@ -1,4 +1,5 @@
-//! Changes that operators make to the instances of another agent, which may be gone or revert them.
+//! Changes that operators make to the instances of another agent. That agent may be gone, or may
+//! try to revert the changes when it syncs.
 
 use serde_json::json;
 
@@ -28,12 +29,14 @@ async fn removed_instance_stays_away_until_it_is_reregistered() {
         client.get("/v1/agent/services").await.is_ok_and(|services| services == json!({}))
     })
     .await;
+    // Once this service resolves, the agent has synced, and would have brought `web` back.
     register_at(&client, &json!({"Name": "other"})).await;
     assert_eq!(server.addresses("web").await, [server.ip.to_string()]);
 
     register_at(&client, &web).await;
     // Now the agent is running, and a change of health makes it sync.
     succeeds(&client, "catalog remove -node=c1 web").await;
+    // The update fails if the agent has already dropped the instance, so ignore its result.
     drop(client.put("/v1/agent/check/warn/service:web", &Value::Null).await);
     wait_until(async || {
         client.get("/v1/agent/services").await.is_ok_and(|services| services["web"].is_null())
@@ -77,6 +80,8 @@ async fn maintenance_in_the_catalog_survives_a_full_sync() {
     server.put("/v1/catalog/register", &body).await.unwrap();
     client.start();
 
+    // The agent's full sync removes the checks that the agent does not have, such as `stray`. So
+    // once `stray` is gone, that sync has run.
     let remaining = async || server.get("/v1/health/checks/web").await.unwrap();
     wait_until(async || !remaining().await.to_string().contains("stray")).await;
     assert_eq!(remaining().await[0]["CheckID"], "_service_maintenance:web");

@@ -16,6 +16,7 @@ use crate::cli::{Finished, herald_with};
 use crate::support::cluster::{Server, wait_until};
 use crate::support::http::{Reply, request};
 
+/// The address that tests give to the instances that they register in the catalog.
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
 /// Runs a command against `agent`. `line` is split at whitespace.

@@ -38,6 +38,8 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
     let path = file(&client, "a.snap");
     save_one_key(&client, &path).await;
 
+    // Change the state after the snapshot. `later` is registered in the catalog, and `after` at the
+    // client agent.
     succeeds(server, "kv put a new").await;
     server.register("later", WEB).await.unwrap();
     register_at(&client, &json!({"Name": "after", "Meta": {"dns-failover": "dc2"}})).await;
@@ -45,7 +47,7 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
     cluster.wait_for_addresses("before", &[]).await;
     let old_serial = serial(server).await;
 
-    // Most of these results are the same before and after.
+    // The restore must wake each of these queries, although it changes few of their results.
     let reads =
         ["kv/a", "kv/missing", "health/service/web", "catalog/nodes", "session/list", "query"];
     let agents = || cluster.servers.iter().chain([&client]);
@@ -60,6 +62,7 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
         }
     }
     let restore = async {
+        // Restore only once all the queries are blocked.
         for agent in agents() {
             wait_until(async || {
                 agent.metric("herald_http_blocking_queries").await == Some(reads.len() as u64)
@@ -75,12 +78,14 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
         assert_eq!(succeeds(agent, "kv get a").await, "old\n");
         let key = call(agent, "GET /v1/kv/a", "").await;
         assert_eq!(key.json()[0]["ModifyIndex"], key.index());
-        // The agent's services never pass through their old state.
+        // The restore does not take the client agent's services back to the snapshot, even for a
+        // moment: `after` stays, and `before` does not return.
         let services = agent.get("/v1/catalog/services").await.unwrap();
         assert_eq!(services, json!({"after": [], "consul": [], "web": []}));
     }
     cluster.wait_for_addresses("later", &[]).await;
-    // The failover policy of an agent's instance stays with it.
+    // The `dns-failover` value of `after` has survived the restore too. So the service fails over
+    // once its only instance is gone.
     succeeds(&client, "services deregister -id=after").await;
     wait_for_output(server, "status", "Failing over").await;
     cluster.wait_for_same_catalog().await;
@@ -90,6 +95,7 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
 #[tokio::test]
 async fn restore_into_servers_with_the_same_names_keeps_their_nodes_and_raises_indexes() {
     let mut old = TestCluster::start(1).await;
+    // Raise the index of the old cluster above any that the new cluster reaches before the restore.
     for number in 0..50 {
         old.servers[0].put("/v1/kv/a", &json!(number)).await.unwrap();
     }
@@ -168,6 +174,7 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
     for kills_leader in [false, true] {
         let leader = cluster.wait_for_leader().await;
         let victim_position = if kills_leader { leader } else { (leader + 1) % 3 };
+        // The witness is a follower that stays up, and gets all requests.
         let witness_position = (leader + 2) % 3;
         let [victim, witness] =
             cluster.servers.get_disjoint_mut([victim_position, witness_position]).unwrap();
@@ -175,6 +182,8 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
         let index = call(witness, "GET /v1/kv/a", "").await.index();
         let line = format!("snapshot restore {path}");
 
+        // Kill the victim while its log holds part of the snapshot, or else once the restore is
+        // done.
         let kill = async {
             wait_until(async || {
                 victim.metric("herald_restore_staged").await == Some(1)
@@ -184,7 +193,8 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
             victim.kill();
         };
         let restore = async {
-            // A restore that loses its leader has happened completely or not at all.
+            // A restore that loses its leader has happened completely or not at all, so it can be
+            // repeated until it succeeds.
             wait_until(async || cli(witness, &line).await.code == 0).await;
         };
         let watch = wait_until(async || {
@@ -227,6 +237,8 @@ async fn snapshots_need_a_management_token_and_the_restore_names_the_one_that_wi
         format!("acl token create -token={ROOT} -policy-name=global-management -format=json");
     let token: Value = serde_json::from_str(&succeeds(server, &line).await).unwrap();
     let secret = token["SecretID"].as_str().unwrap();
+    // This token is newer than the snapshot, so the restore deletes it. The command lists the
+    // tokens that will work instead, but without their secrets.
     let restored = cli(server, &format!("snapshot restore -token={secret} {path}")).await;
     assert!(restored.err.contains("Use the secret of one of these"), "{restored:?}");
     assert!(!restored.err.contains(ROOT), "{restored:?}");
@@ -253,15 +265,18 @@ async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
     })
     .await;
     assert!(server.metric("herald_backup_last_success_timestamp_seconds").await > Some(0));
+    // The 2 is the first digit of the year.
     wait_for_output(server, "status", "saved by s1 at 2").await;
 
-    // A file takes the directory's place.
+    // Make saving fail by putting a file in the directory's place. Retry, because the server may
+    // create the directory again between the two steps.
     wait_until(async || {
         drop(fs::remove_dir_all(&directory));
         fs::write(&directory, "").is_ok()
     })
     .await;
     let status = wait_for_output(server, "status", "; overdue; cannot save").await;
+    // `status` exits with 2 if something is degraded, and `doctor` with 3 after a failed check.
     assert_eq!(status.code, 2);
     let doctor =
         wait_for_output(server, "doctor", "make sure that snapshots.dir is writable").await;
@@ -269,7 +284,8 @@ async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
     assert!(server.metric("herald_backup_failures_total").await > Some(0));
 }
 
-/// Programs such as stolon take the index for `cas` from the header.
+/// Programs such as stolon take the index for `cas` from the header `X-Consul-Index`, not from the
+/// key's `ModifyIndex`.
 #[tokio::test]
 async fn index_of_a_read_works_for_check_and_set_after_a_restore() {
     let cluster = TestCluster::start(1).await;

@@ -1,4 +1,5 @@
-//! A server's data directory: its size, its reserve and its format.
+//! A server's data directory: its size, its format, and the reserve of free disk space that new
+//! data may not use.
 
 use std::fs;
 
@@ -34,7 +35,8 @@ async fn large_log_shrinks_once_the_server_is_idle() {
     let full_bytes = raft_bytes(server);
     assert!(full_bytes > 16_000_000, "{full_bytes}");
 
-    // No real cluster is completely idle: agents report their coordinates and the output of checks.
+    // Keep writing a little during the wait, because no real cluster is completely idle: agents
+    // report their coordinates and the output of checks.
     let mut polls = 0;
     wait_until(async || {
         polls += 1;
@@ -55,10 +57,12 @@ async fn below_the_reserve_only_new_data_is_refused() {
     succeeds(server, "kv put a b").await;
 
     server.terminate().await;
+    // No disk has this much free space, so the server is always below its reserve.
     server.add_flag("-hcl=limits { disk_reserve_bytes = 1000000000000000000 }");
     server.start();
 
     wait_for_output(server, "status", "s1: new data is rejected").await;
+    // The exit code 2 means that something is degraded.
     wait_until(async || cli(server, "status").await.code == 2).await;
     wait_for_output(server, "doctor", "only the reserve is left on s1").await;
     fails(server, "kv put c d", "limits.disk_reserve_bytes").await;
@@ -66,6 +70,7 @@ async fn below_the_reserve_only_new_data_is_refused() {
     succeeds(server, &format!("snapshot save {path}")).await;
     fails(server, &format!("snapshot restore {path}"), "limits.disk_reserve_bytes").await;
 
+    // Deletions and changes of health are still accepted.
     succeeds(server, "kv delete a").await;
     server.put("/v1/agent/check/fail/service:web", &Value::Null).await.unwrap();
     cluster.wait_for_addresses("web", &[]).await;
@@ -82,6 +87,7 @@ async fn data_of_a_later_release_is_refused_with_the_version_it_needs() {
     .await;
 
     server.kill();
+    // The file holds the number of the format, and the release that is needed to read it.
     fs::write(path, "60000 9.1.0\n").unwrap();
     server.start();
     server.wait_for_exit().await;
