@@ -17,7 +17,8 @@ use super::{Finished, command, finish, program};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
+/// The accessor ID of the anonymous token.
+const ANONYMOUS_ACCESSOR_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 /// An agent with ACLs, and a directory in which commands run.
 pub(crate) struct Site {
@@ -45,6 +46,7 @@ impl Site {
         };
         let token = site.run(binary, "", "acl bootstrap").await;
         site.root = field(&token.out, "SecretID");
+        // Wait until the agent has registered itself in the catalog.
         eventually(async || site.ok("catalog services").await.contains("consul")).await;
         site
     }
@@ -53,7 +55,8 @@ impl Site {
         Self::start_with(program(), "deny").await
     }
 
-    /// Runs `binary` with `token`. `line` is the rest of a shell command, in which `$0` is `binary`.
+    /// Runs `binary` with the secret `token`, or anonymously if `token` is empty. `line` is the
+    /// rest of a shell command line, in which `$0` is `binary`.
     pub(crate) async fn run(&self, binary: &Path, token: &str, line: &str) -> Finished {
         let script = format!("\"$0\" {line}");
         let mut shell = command("sh".as_ref(), &["-c", &script, binary.to_str().unwrap()]);
@@ -88,8 +91,8 @@ impl Site {
         Token { id: field(&output, "AccessorID"), secret: field(&output, "SecretID") }
     }
 
-    /// Writes `config.json`, for an auth method that maps the claim `team`, and `jwt`, which that
-    /// method accepts and whose team is `web`.
+    /// Writes the two files that a login needs. `config.json` configures an auth method that maps
+    /// the claim `team`. `jwt` is a bearer token that this method accepts, with the team `web`.
     pub(crate) fn write_login_files(&self) {
         let key = herald_pki::generate_key().unwrap();
         let config = json!({
@@ -148,7 +151,7 @@ fn assert_refused(finished: &Finished, reason: &str) {
     assert!(is_refused && finished.err.contains(reason), "{finished:?}");
 }
 
-/// Returns the names in one list of a token or a role, joined by spaces.
+/// Returns the names of the entries in the field `list` of a token or a role, joined by spaces.
 fn names(object: &Value, list: &str) -> String {
     let entries = object[list].as_array().into_iter().flatten();
     let names = entries.filter_map(|entry| {
@@ -188,6 +191,7 @@ async fn policy_is_created_read_merged_renamed_and_deleted() {
 
     let id = field(&created, "ID");
     assert_eq!(site.ok("acl policy read -name team/a").await, created);
+    // A unique prefix of the ID is enough.
     assert_eq!(site.ok(&format!("acl policy read -id {}", &id[..8])).await, created);
 
     let entry = "team/a:\n   ID:           UUID\n   Description:  d\n   Datacenters:  dc1, dc2\n   \
@@ -201,6 +205,8 @@ async fn policy_is_created_read_merged_renamed_and_deleted() {
     assert_eq!(renamed, created.replace("team/a", "b"));
     let broken = "acl policy update -name b -rules 'keys \"a\" {}'";
     site.fails(broken, "Failed to parse ACL rules").await;
+    // `-no-merge` clears the description and the datacenters, because the command does not repeat
+    // them.
     let replaced = site.ok("acl policy update -name b -no-merge -rules @rules").await;
     assert_eq!(replaced, renamed.replace("  d\n", "  \n").replace("dc1, dc2", ""));
 
@@ -338,6 +344,7 @@ async fn mistakes_are_named_and_change_nothing() {
         ("token create -service-identity a -secret @/dev/null", "No secret found"),
         ("token read", "Must specify the -accessor-id parameter"),
         ("token delete -accessor-id zz", "No such token ID with prefix: zz"),
+        // The IDs of the built-in policies all begin with zeros.
         ("policy read -id 0000000", "Partial policy ID is not unique"),
         ("policy delete", "Must specify the -id or -name parameter"),
         ("policy create", "Missing required '-name' flag"),
@@ -382,6 +389,8 @@ async fn agent_token_is_read_from_a_file_or_standard_input() {
     let secret = site.create_token("-templated-policy builtin/dns").await.secret;
     site.directory.write("secret", &format!("{secret}\n"));
 
+    // A request without a token uses the agent's default token, so it sees the service `consul`
+    // only while that token is set. `''` clears the default token.
     for (argument, services) in [("@secret", "consul\n"), ("''", ""), ("- <secret", "consul\n")] {
         let set = site.ok(&format!("acl set-agent-token default {argument}")).await;
         assert_eq!(set, "ACL token \"default\" set successfully\n");
@@ -389,9 +398,11 @@ async fn agent_token_is_read_from_a_file_or_standard_input() {
     }
 
     site.fails("acl set-agent-token default - </dev/null", "No secret found").await;
+    // If the type and the secret are swapped, the error must not print the secret.
     let swapped = site.run_as(&site.root, &format!("acl set-agent-token {secret} agent")).await;
     assert!(swapped.code == 1 && !swapped.err.contains(&secret), "{swapped:?}");
 
+    // The recovery token, here `rescue`, works although no such ACL token exists.
     site.ok("acl set-agent-token recovery rescue").await;
     assert_eq!(site.run_as("rescue", "info").await.code, 0);
     site.stop().await;
@@ -406,13 +417,14 @@ async fn login_writes_a_private_token_file_and_logout_deletes_the_token() {
     assert_eq!(method["Config"]["ClaimMappings"]["team"], "team");
 
     let login = "login -method m -bearer-token-file jwt -meta job=a -token-sink-file";
+    // The login is denied until a binding rule grants something to the JWT's bearer.
     site.fails(&format!("{login} sink"), "Permission denied").await;
     let rule = site.ok("acl binding-rule create -method m -bind-name '${value.team}'").await;
     let rules = site.ok("acl binding-rule list -method m").await;
     assert!(rules.starts_with(&field(&rule, "ID")), "{rules}");
     assert_eq!(site.ok("acl binding-rule list -method other").await, "");
 
-    // A token that cannot be saved is not left behind.
+    // If the login cannot save its token to the sink file, it leaves no token on the server.
     site.fails(&format!("{login} missing/sink"), "Error writing the token").await;
     site.fails(&format!("{login} ."), "is not a regular file").await;
     assert!(!site.ok("acl token list").await.contains("Auth Method"));
@@ -430,6 +442,7 @@ async fn login_writes_a_private_token_file_and_logout_deletes_the_token() {
 
     assert_eq!(site.ok("logout -token-file sink").await, "");
     site.fails("acl token read -self -token-file sink", "ACL not found").await;
+    // Only a token from a login can log out, and the bootstrap token is none.
     site.fails("logout", "Permission denied").await;
 
     let deleted = site.ok("acl auth-method delete -name m").await;
@@ -481,13 +494,14 @@ async fn suggested_rules_make_a_policy_that_leaves_nothing_to_suggest() {
     site.ok(&format!("acl token update -accessor-id {id} -append-policy-name app")).await;
     site.ok("acl suggest -reset").await;
     assert_eq!(site.run_as(&secret, "kv put app/b 2").await.code, 0);
-    // Once this later request has been reported, the write above would have been too.
+    // A missing permission is reported with a delay. Once this later, anonymous write has been
+    // reported, the write above would have been reported too.
     assert_eq!(site.run_as("", "kv put marker 1").await.code, 0);
     let marker = "acl suggest -accessor-id anonymous";
     eventually(async || site.ok(marker).await.contains("key \"marker\"")).await;
     let finished = site.run_as(&site.root, &suggest).await;
     finished.assert_output(0, "", "No missing permission has been recorded.\n");
-    assert!(site.ok("acl suggest").await.contains(ANONYMOUS));
+    assert!(site.ok("acl suggest").await.contains(ANONYMOUS_ACCESSOR_ID));
     site.stop().await;
 }
 
@@ -497,6 +511,7 @@ async fn other_commands_say_which_permission_is_missing() {
     site.ok("acl policy create -name nothing").await;
     let weak_token = site.create_token("-policy-name nothing").await;
 
+    // Columns of the inner table: command, exit code, and a part of stderr.
     for token in ["", &weak_token.secret] {
         for (line, code, reason) in [
             ("members", 2, "the token lacks node:read"),

@@ -98,13 +98,15 @@ async fn validate_rejects_unusable_zone_files() {
     let (_, reason) = rejected.err.split_once("zones_dir: ").unwrap();
     assert!(started.code == 1 && started.err.ends_with(reason), "{}", started.err);
 
+    // A minimal valid zone. The SOA record's serial number and four timers are arbitrary.
     let good = "$TTL 60\n@ IN SOA ns h 1 2 3 4 5\n@ IN NS ns\nns IN A 192.0.2.1\n";
     std::fs::write(&zone, good).unwrap();
     validate().await.assert_output(0, valid, "");
 
     // With DNS off, the zones are not read.
     std::fs::write(&zone, "nonsense").unwrap();
-    write_config(-1);
+    let disabled_port = -1;
+    write_config(disabled_port);
     validate().await.assert_output(0, valid, "");
 }
 
@@ -112,6 +114,7 @@ async fn validate_rejects_unusable_zone_files() {
 async fn validate_rejects_definitions_that_would_fail_at_startup() {
     let directory = Directory::new();
     let data = directory.0.join("data");
+    // An expected error of `None` means that the definitions are valid.
     for (definitions, expected_error) in [
         (r#""service": {"name": "a", "address": "0.0.0.0"}"#, Some("Invalid service address")),
         (
@@ -217,11 +220,13 @@ fn read_ahead(mut output: ChildStdout) -> DuplexStream {
     reader
 }
 
-/// An agent running as a child process. `banner` holds its output up to the line that says that it
-/// is running, including any log lines before that.
+/// An agent running as a child process.
 pub(crate) struct AgentProcess {
     pub(crate) child: Child,
+    /// The output after `banner` that has not been read yet.
     lines: Lines<BufReader<DuplexStream>>,
+    /// The output up to and including the line that says that the agent is running. It contains any
+    /// log lines that were printed before that line.
     pub(crate) banner: Vec<String>,
 }
 
@@ -359,6 +364,7 @@ impl AgentProcess {
 #[tokio::test]
 async fn configured_services_and_initially_failing_checks_are_logged() {
     let directory = Directory::new();
+    // `my_app` is not a valid host name, and nothing listens on the port of its check.
     let text = r#"{"service": {"name": "my_app", "check": {"id": "alive",
         "tcp": "127.0.0.1:1", "interval": "1h"}}}"#;
     let file = format!("-config-file={}", directory.write("s.json", text).display());
@@ -478,13 +484,13 @@ const MAX_SHUTDOWN_TIME: Duration = Duration::from_secs(2);
 
 /// Number of times that the shutdown is timed. Only the shortest time counts, because a busy
 /// machine may delay a single attempt.
-const ATTEMPTS: usize = 3;
+const SHUTDOWN_ATTEMPTS: usize = 3;
 
 #[tokio::test]
 async fn signals_stop_a_server_cleanly_within_two_seconds() {
     for name in ["TERM", "INT"] {
         let mut shortest = Duration::MAX;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..SHUTDOWN_ATTEMPTS {
             let agent = AgentProcess::start(program(), &["-dev"]).await;
             let (code, elapsed, lines) = agent.stop_with(name).await;
             assert_eq!(code, 0, "a requested shutdown exits with 0");
@@ -499,20 +505,21 @@ async fn signals_stop_a_server_cleanly_within_two_seconds() {
 
 #[tokio::test]
 async fn blocked_queries_and_idle_connections_do_not_delay_shutdown() {
+    // The catalog never reaches this index, so the query blocks.
     let request = "GET /v1/catalog/nodes?index=1000000&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let mut shortest = Duration::MAX;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..SHUTDOWN_ATTEMPTS {
         let agent = AgentProcess::start(program(), &["-dev"]).await;
         let (http, dns) = agent.ports();
         let mut blocked = TcpStream::connect(("127.0.0.1", http)).await.unwrap();
         blocked.write_all(request.as_bytes()).await.unwrap();
-        let silent = TcpStream::connect(("127.0.0.1", http)).await.unwrap();
-        let idle = TcpStream::connect(("127.0.0.1", dns)).await.unwrap();
+        let idle_http = TcpStream::connect(("127.0.0.1", http)).await.unwrap();
+        let idle_dns = TcpStream::connect(("127.0.0.1", dns)).await.unwrap();
 
         let (code, elapsed, _) = agent.stop_with("TERM").await;
         assert_eq!(code, 0);
         shortest = shortest.min(elapsed);
-        drop((blocked, silent, idle));
+        drop((blocked, idle_http, idle_dns));
     }
     assert!(shortest < MAX_SHUTDOWN_TIME, "{shortest:?}");
 }
@@ -663,6 +670,7 @@ async fn bootstrap_expect_of_two_logs_a_warning() {
     let reported = agent.banner.iter().any(|line| line.starts_with("==> bootstrap_expect is 2"));
     assert!(reported, "{:?}", agent.banner);
 
+    // The warning is logged too, and `banner` includes the first log lines.
     let json_line = agent
         .banner
         .iter()
@@ -729,6 +737,7 @@ async fn demo_succeeds_and_prints_its_dns_answers() {
     assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     for part in [
         ";hello.service.consul.",
+        // The demo queries a service with three instances, and later only two of them are left.
         "ANSWER: 3, AUTHORITY: 0, ADDITIONAL: ",
         "ANSWER: 2, AUTHORITY: 0, ADDITIONAL: ",
         "\tIN\tSRV\t1 1 8002 0a000002.addr.dc1.consul.",
@@ -764,6 +773,8 @@ async fn duplicate_signal_still_shuts_down_gracefully() {
     let agent = AgentProcess::start(program(), &["-dev"]).await;
     let id = agent.child.id().unwrap();
     signal(id, "TERM");
+    // A second signal makes the agent exit without waiting for its tasks, unless it follows the
+    // first so closely that it counts as a duplicate.
     let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
     assert!(!lines.iter().any(|line| line.contains("without waiting")), "{lines:?}");

@@ -14,8 +14,8 @@ use super::{PROCESS_TIMEOUT, command, finish, herald, program, run_cli, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-/// Command prefixes for `herald lock`, `watch` and `container`, each of which runs the script that
-/// follows as its child. The shell gets the path of the herald binary in `$HERALD`.
+// Command prefixes for `herald lock`, `watch` and `container`. Each runs the script that follows it
+// as a child process. `p` is the lock's KV prefix, and `$HERALD` is the herald binary.
 const LOCK: &str = "$HERALD lock p";
 const WATCH: &str = "$HERALD watch -type=key -key=k";
 const CONTAINER: &str = "$HERALD container sh -c";
@@ -25,11 +25,11 @@ const CONTAINER: &str = "$HERALD container sh -c";
 const PROMPT: &str = "stty -echo </dev/tty; echo asking; read word </dev/tty; stty echo </dev/tty; \
                       echo got $word; exit 1";
 
-/// The characters that a terminal receives for these keys.
+// The characters that a terminal receives for these keys.
 const CTRL_C: &str = "\x03";
 const CTRL_Z: &str = "\x1a";
 
-/// The bits of two signals in a signal mask of `/proc/PID/status`.
+// The bits of two signals in a signal mask of `/proc/PID/status`. Signal N has the bit N - 1.
 const SIGHUP_BIT: u64 = 1;
 const SIGPIPE_BIT: u64 = 1 << 12;
 
@@ -37,6 +37,7 @@ const SIGPIPE_BIT: u64 = 1 << 12;
 /// `script` argument of the constructor.
 struct Shell {
     child: Child,
+    /// The output that has been read so far.
     output: String,
 }
 
@@ -99,8 +100,8 @@ impl Shell {
 async fn daemon_started_by_a_watch_handler_or_check_or_exec_can_write_after_the_agent_stops() {
     let directory = Directory::new();
     // The daemon waits for the file `running`, and later for `stopped`. Each time, it writes more
-    // to stdout than a pipe holds and then records the step in the file named by `$1`. It exits
-    // early if the directory is removed.
+    // to stdout than a pipe holds, and then appends the step's name to the file named by `$1`. The
+    // daemon exits early if the test's directory is removed.
     let daemon_script = r#"cd "$(dirname "$0")"; for step in running stopped; do
         until [ -e $step ]; do [ -e "$0" ] || exit; sleep 0.05; done
         head -c 200000 /dev/zero && echo $step >>$1; done"#;
@@ -176,6 +177,7 @@ async fn no_descendant_outlives_a_signalled_watch_or_container() {
                 eventually(async || count() == 2).await;
             }
             shell.signal(name);
+            // `sleep` holds stdout open, so this times out if `sleep` survives.
             shell.finish().await;
         }
     }
@@ -209,7 +211,7 @@ async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
     // The value is larger than a pipe holds, so writing it to the handler blocks.
     agent.put("/v1/kv/k", json!("x".repeat(200_000))).await;
     // The script leaves behind a daemon that holds the input open as descriptor 3 and never reads
-    // it. It prints the daemon's process ID, and fails so that the watch exits.
+    // it. The script then prints the daemon's process ID, and fails so that the watch exits.
     let script = "exec 3<&0; sleep 60 >/dev/null 2>&1 & echo $!; exit 1";
     let output = Shell::start(&agent, &format!("{WATCH} \"$SCRIPT\""), script).finish().await;
     signal(output.trim().parse().unwrap(), "KILL");
@@ -218,9 +220,9 @@ async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
 
 #[tokio::test]
 async fn container_exit_code_reflects_a_real_time_signal() {
-    // The exit code is 128 plus the signal number.
+    // 40 is a real-time signal. The exit code is 128 plus the signal number.
     let arguments = ["container", "sh", "-c", "kill -40 $$"];
-    finish(command(program(), &arguments)).await.assert_output(168, "", "");
+    finish(command(program(), &arguments)).await.assert_output(128 + 40, "", "");
 }
 
 #[tokio::test]
@@ -290,6 +292,8 @@ async fn ctrl_z_suspends_a_watch_with_its_program_until_fg() {
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
 async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
+    // This agent is only the argument that `Shell` requires. The agent under test runs in the
+    // shell.
     let agent = TestAgent::start().await;
     let directory = Directory::new();
     let config = json!({"watches": [{"type": "nodes", "args": ["sh", "-c", PROMPT]}],

@@ -73,7 +73,7 @@ a-serf  [fd00::5]:7946  alive   build=7,dc=x,role=web,segment=<default>
 async fn join_reports_how_many_addresses_it_reached() {
     let failure =
         status("500 Internal Server Error", "1 error occurred:\n\t* Failed to join x: no\n\n");
-    let error = |address: &str| {
+    let error_line = |address: &str| {
         format!(
             "Error joining address '{address}': Unexpected response code: 500 (1 error \
              occurred:\n\t* Failed to join x: no\n\n)\n"
@@ -83,12 +83,12 @@ async fn join_reports_how_many_addresses_it_reached() {
     let arguments = ["join", "10.0.0.9:8301", "n2"];
     let (finished, requests) = run_scripted(&[failure.clone(), ok("")], &arguments).await;
     let text = "Successfully joined cluster by contacting 1 nodes.\n";
-    finished.assert_output(0, text, &error("10.0.0.9:8301"));
+    finished.assert_output(0, text, &error_line("10.0.0.9:8301"));
     let paths = ["PUT /v1/agent/join/10.0.0.9%3A8301", "PUT /v1/agent/join/n2"];
     assert_eq!(requests, paths);
 
     let (finished, requests) = run_scripted(&[failure], &["join", "-wan", "n2"]).await;
-    let text = error("n2") + "Failed to join any nodes.\n";
+    let text = error_line("n2") + "Failed to join any nodes.\n";
     finished.assert_output(1, "", &text);
     assert_eq!(requests, ["PUT /v1/agent/join/n2?wan=1"]);
 
@@ -152,6 +152,7 @@ async fn event_prints_the_id_of_the_fired_event() {
 
 #[tokio::test]
 async fn keys_are_listed_by_pool() {
+    // `Keys` and `PrimaryKeys` map each key to the number of members that have it.
     let pools = r#"[
         {"WAN": true, "Datacenter": "dc1", "Segment": "", "Keys": {"YQ==": 1},
          "PrimaryKeys": {"YQ==": 1}, "NumNodes": 1},
@@ -203,6 +204,7 @@ const NODES: &str = r#"[
     {"Node": "n2", "Segment": "", "Coord":
      {"Vec": [0.003, 0.004, 0, 0, 0, 0, 0, 0], "Error": 1, "Adjustment": 0.001, "Height": 0.00001}}
 ]"#;
+/// A response of `/v1/agent/self`.
 const AGENT_SELF: &str = r#"{"Config": {"NodeName": "n1", "Datacenter": "dc1"}}"#;
 
 #[tokio::test]
@@ -252,6 +254,7 @@ async fn rtt_wan_takes_names_with_a_datacenter() {
 
     let (finished, _) =
         run_scripted(&[ok(AGENT_SELF), ok(&areas)], &["rtt", "-wan", "n1.dc1"]).await;
+    // The agent's own node is `n1.dc1` too, so only the two heights of 0.02 ms count.
     let text = "Estimated n1.dc1 <-> n1.dc1 rtt: 0.040 ms (using WAN coordinates)\n";
     finished.assert_output(0, text, "");
 

@@ -97,6 +97,7 @@ async fn certificate_must_match_the_server_name() {
 #[tokio::test]
 async fn client_certificate_is_presented_when_required() {
     let client_ca = TestCa::new();
+    // This writes `operator.pem` and `operator.key`.
     client_ca.sign("operator");
     let TlsSetup { agent, authority, proxy } = behind_tls("127.0.0.1", Some(&client_ca)).await;
     let address = format!("-http-addr=https://{}", proxy.address);
@@ -164,6 +165,7 @@ async fn certificate_verification_can_be_disabled() {
 async fn unusable_ca_files_are_named_in_the_error() {
     let directory = Directory::new();
     let empty = directory.write("empty.pem", "nothing here\n");
+    // Nothing listens at this address. The commands fail before they connect.
     let address = "-http-addr=https://127.0.0.1:9";
     let file = format!("-ca-file={}", empty.display());
     let text = format!("no CA certificates in {}\n", empty.display());
@@ -210,6 +212,7 @@ async fn credentials_are_sent_in_headers() {
     let directory = Directory::new();
     let token_path = directory.write("token", " from-file \n");
     let file = token_path.to_str().unwrap();
+    // One response for each of the five cases below.
     let responses = vec![status("200 OK", "[]"); 5];
     let mut script = ScriptedServer::start(responses).await;
     let address = script.address.to_string();
@@ -224,6 +227,7 @@ async fn credentials_are_sent_in_headers() {
         ),
         (&[("CONSUL_HTTP_TOKEN", "variable")], &[], "x-consul-token: variable"),
         (
+            // The `HERALD_` variable takes precedence.
             &[("CONSUL_HTTP_TOKEN", "one"), ("HERALD_HTTP_TOKEN", "other")],
             &[],
             "x-consul-token: other",

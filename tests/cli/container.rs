@@ -53,8 +53,9 @@ async fn other_commands_and_programs_pass_through_with_their_exit_code() {
 
     herald(&["container", "sh", "-c", "echo a; exit 3"]).await.assert_output(3, "a\n", "");
     // The exit code is 128 plus the signal number.
-    herald(&["container", "sh", "-c", "kill -9 $$"]).await.assert_output(137, "", "");
+    herald(&["container", "sh", "-c", "kill -9 $$"]).await.assert_output(128 + 9, "", "");
 
+    // As in a shell, the exit code for an unknown command is 127.
     let misspelt = herald(&["container", "membrs"]).await;
     assert!(misspelt.code == 127 && misspelt.err.contains("herald members?"), "{misspelt:?}");
 }

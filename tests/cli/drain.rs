@@ -30,7 +30,8 @@ async fn is_in_dns(agent: &TestAgent) -> bool {
 #[tokio::test]
 async fn drain_lasts_until_it_is_undone_or_the_id_is_registered_with_another_port() {
     let agent = start().await;
-    for _attempt in 0..2 {
+    // Draining an instance that is already drained succeeds too.
+    for _ in 0..2 {
         run_cli(&agent, "services drain web/1").await.assert_output(0, DRAINED, "");
         assert!(!is_in_dns(&agent).await);
     }
@@ -79,12 +80,15 @@ async fn registering_with_replace_existing_checks_does_not_end_maintenance() {
 #[tokio::test]
 async fn drain_and_maintenance_are_independent() {
     let agent = start().await;
+    // Maintenance keeps the instance out of DNS after both ways of ending a drain: undoing it, and
+    // registering the instance again.
     run_cli(&agent, "maint -enable -service web/1").await;
     run_cli(&agent, "services drain web/1").await.assert_output(0, DRAINED, "");
     run_cli(&agent, "services drain -undo web/1").await.assert_output(0, UNDRAINED, "");
     register(&agent).await;
     assert!(!is_in_dns(&agent).await);
 
+    // A drain keeps the instance out of DNS after the maintenance has ended.
     run_cli(&agent, "services drain web/1").await.assert_output(0, DRAINED, "");
     run_cli(&agent, "maint -disable -service web/1").await;
     assert!(!is_in_dns(&agent).await);

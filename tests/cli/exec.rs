@@ -13,6 +13,7 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::get;
 
+/// The last line of the output if one node has run the command.
 const COMPLETED: &str = "1 / 1 node(s) completed / acknowledged\n";
 
 async fn agent_with_remote_exec() -> TestAgent {
@@ -62,9 +63,11 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
     shell.assert_output(2, &expected_output(&["ab", "c\\u{1b}"], 3), "");
     without_shell.assert_output(0, &expected_output(&["$HOME;"], 0), "");
     let reason = "fork/exec /nowhere/x: no such file or directory";
+    // The agent reports the exit code 255 for a program that it cannot start.
     missing.assert_output(2, &expected_output(&[reason], 255), "");
 
-    // The script has printed the path of its own temporary file, which the agent then removes.
+    // The script has printed the path of its own temporary file, after the prefix `n1:`. The agent
+    // then removes that file.
     let file = script.out.split_whitespace().nth(1).unwrap();
     script.assert_output(0, &expected_output(&[file], 0), "");
     eventually(async || !Path::new(file).exists()).await;

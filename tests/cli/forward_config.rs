@@ -13,7 +13,8 @@ async fn forward_config(arguments: &str) -> Finished {
     herald(&line.split_whitespace().collect::<Vec<_>>()).await
 }
 
-/// Asserts that the command succeeded, and returns the printed lines that are not comments.
+/// Asserts that the command succeeded, and returns the printed lines that are not comments. A
+/// comment starts with `#`, or with `--` in Lua.
 #[track_caller]
 fn settings(finished: &Finished) -> Vec<&str> {
     assert_eq!((finished.code, finished.err.as_str()), (0, ""));
@@ -62,6 +63,8 @@ async fn agent_without_a_fixed_dns_port_is_rejected_with_advice() {
 
 #[tokio::test]
 async fn each_resolver_gets_its_own_file_and_address_syntax() {
+    // Columns: the resolver, a part of the path in the first line of the output, and a part of the
+    // output that names the agents.
     for (resolver, file, servers) in [
         ("systemd-resolved", "/etc/systemd/", "=10.0.0.1:53 [::1]:53"),
         ("dnsmasq", "/etc/dnsmasq.d/", "#53\nserver=/consul/::1#53"),
@@ -102,6 +105,7 @@ async fn reverse_zones_cover_exactly_the_network() {
     ] {
         let arguments = format!("systemd-resolved -dns-addr ::1 -reverse {network}");
         let finished = forward_config(&arguments).await;
+        // `Domains=` follows the lines `[Resolve]` and `DNS=`.
         assert_eq!(settings(&finished)[2], format!("Domains=~consul {zones}"));
     }
 }

@@ -8,6 +8,7 @@ use super::{command, finish, herald};
 async fn complete(words: &[&str]) -> Vec<String> {
     let script = herald(&["completion", "bash"]).await;
     assert_eq!((script.code, script.err.as_str()), (0, ""));
+    // Call the completion function as bash does, and print one completion per line.
     let completion_call = "\nCOMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1))\n\
                _herald herald \"${COMP_WORDS[COMP_CWORD]}\" \"${COMP_WORDS[COMP_CWORD-1]}\"\n\
                printf '%s\\n' \"${COMPREPLY[@]}\"\n";
@@ -46,6 +47,7 @@ async fn zsh_and_fish_accept_their_completion_scripts() {
         assert_eq!((script.code, script.err.as_str()), (0, ""));
         let directory = Directory::new();
         let file = directory.write("script", &script.out);
+        // `-n` only checks the syntax.
         let check = command(shell.as_ref(), &["-n", file.to_str().unwrap()]);
         finish(check).await.assert_output(0, "", "");
     }
@@ -94,6 +96,7 @@ async fn there_is_a_manual_page_for_each_command() {
 
     for page in &pages {
         let text = std::fs::read_to_string(man_dir.join(page)).unwrap();
+        // A manual page writes a dash as `\-`.
         assert!(!text.contains(r"\-\-"), "{page}: a flag with two dashes");
         // A page must define the apostrophe string `Aq` only once. That definition is an if-else,
         // so it contains `.ds Aq` twice.

@@ -10,6 +10,8 @@ use super::{command, finish, herald, program, run_cli};
 use crate::support::agent::TestAgent;
 use crate::support::http::get;
 
+/// The output of `herald kv export` for two entries. The first has the value `hello`, in base64.
+/// The second has the largest possible flags.
 const EXPORT: &str = "[
 \t{
 \t\t\"key\": \"a/b\",
@@ -56,6 +58,7 @@ async fn field(agent: &TestAgent, key: &str, name: &str) -> Value {
 #[tokio::test]
 async fn put_accepts_flags_after_the_key_and_values_that_begin_with_a_dash() {
     let agent = TestAgent::start().await;
+    // Columns: the arguments of `put`, the stored value, and the entry's `Flags` field.
     for (arguments, value, flags) in [
         ("a b -flags 3", "b", 3),
         ("a -flags=4 c", "c", 4),
@@ -162,6 +165,7 @@ async fn put_with_bad_base64_writes_nothing() {
 async fn cas_writes_and_deletes_only_at_the_index_given() {
     let agent = TestAgent::start().await;
     let written = "Success! Data written to: k\n";
+    // Without `-modify-index`, the index is 0, which only creates a key.
     assert_succeeds(&agent, "put -cas k 1", written).await;
     let text = "Error! Did not write to k: CAS performed with index=0 and key already exists.";
     assert_fails(&agent, "put -cas k 2", text).await;
@@ -170,6 +174,7 @@ async fn cas_writes_and_deletes_only_at_the_index_given() {
     let cas = format!("-cas -modify-index={index} k");
     assert_succeeds(&agent, &format!("put {cas} 3"), written).await;
 
+    // That write has changed the key's index, so `cas` is now outdated.
     let text = "Error! Did not write to k: CAS failed";
     assert_fails(&agent, &format!("put {cas} 4"), text).await;
     let text = "Error! Did not delete key k: CAS failed";
@@ -219,6 +224,7 @@ async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
         "Error! The last segment of the prefix is empty, so it would delete more than intended";
     assert_fails(&agent, "delete -recurse a//", text).await;
 
+    // Deleting a key that does not exist succeeds, and leaves the keys below it alone.
     assert_succeeds(&agent, "delete a", "Success! Deleted key: a\n").await;
     let text = "Success! Deleted keys with prefix: a/c\n";
     assert_succeeds(&agent, "delete -recurse /a/c", text).await;
@@ -230,6 +236,7 @@ async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
     finished.assert_output(0, text, "");
     assert_succeeds(&agent, "get -keys", "").await;
 
+    // A leading slash is ignored, so `/` is an empty prefix too.
     assert_succeeds(&agent, "put a 1", "Success! Data written to: a\n").await;
     assert_succeeds(&agent, "delete -recurse /", text).await;
     assert_succeeds(&agent, "get -keys", "").await;
@@ -285,6 +292,8 @@ async fn an_export_that_cannot_be_written_fails() {
 #[tokio::test]
 async fn invalid_arguments_are_rejected_and_write_nothing() {
     let agent = TestAgent::start().await;
+    // Each line has the form `arguments => error`. The last two imports fail at their second entry,
+    // and must not write their first one.
     let cases = r#"get => Error! Missing KEY argument
 get a b => Too many arguments (expected 1, got 2)
 put => Error! Missing KEY argument

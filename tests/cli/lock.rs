@@ -21,7 +21,9 @@ use crate::support::eventually;
 use crate::support::http::get;
 use crate::support::proxy::Proxy;
 
+/// The error of a contender that gives up waiting for the lock, after a timeout or a signal.
 pub(crate) const TIMED_OUT: &str = "Shutdown triggered or timeout during lock acquisition\n";
+/// The error that `herald lock` prints when SIGTERM has ended its script.
 const TERMINATED: &str = "Error running handler: signal: terminated\n";
 /// A script that prints `held` and then runs until its stdin is closed.
 pub(crate) const HOLD: &str = "echo held; cat";
@@ -41,6 +43,8 @@ pub(crate) fn lock(program: &Path, agent: SocketAddr, flags: &str, script: &str)
 pub(crate) struct Contender(Child);
 
 impl Contender {
+    /// Starts the command with `-pass-stdin`, so that [`Self::finish`] can end [`HOLD`] by closing
+    /// stdin.
     pub(crate) fn start(program: &Path, agent: SocketAddr, flags: &str, script: &str) -> Self {
         let mut command = lock(program, agent, &format!("-pass-stdin {flags}"), script);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -152,6 +156,7 @@ async fn child_exit_code_is_used_only_on_request() {
     let agent = TestAgent::start_registered().await;
     let text = "Error running handler: exit status 7\n";
     run(&agent, "", "exit 7").await.assert_output(0, "", text);
+    // With `-child-exit-code`, any failure of the program gives the exit code 2.
     let finished = run(&agent, "-child-exit-code", "exit 7").await;
     finished.assert_output(2, "", text);
 
@@ -174,6 +179,8 @@ async fn invalid_arguments_and_conflicts_run_no_program() {
         run(&agent, flags, "echo ran").await.assert_output(1, "", text);
     }
 
+    // `-n` above 1 selects a semaphore instead of a lock. The holder and the contender disagree on
+    // it.
     for (holder_flags, flags, reason) in [
         ("", "-n=2", "Existing key does not match semaphore use"),
         ("-n=2", "", "Existing key does not match lock use"),
@@ -260,6 +267,8 @@ async fn losing_the_lock_kills_the_process_group_and_others_must_wait_for_the_lo
     let text = format!("Lock lost: the session no longer holds the lock\n{TERMINATED}");
     holder.finish().await.assert_output(2, "", &text);
 
+    // Nobody holds the lock now. But destroying the session has started the lock delay, during
+    // which no session can acquire the lock.
     let finished = run(&agent, "-timeout=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
     assert_cleaned_up_and_stop(agent).await;
@@ -331,11 +340,14 @@ async fn keep_alive_renews_a_session_until_it_is_destroyed_or_the_agent_is_unrea
     let proxy = Proxy::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
     let through_proxy =
         HttpClient::new(proxy.address.to_string().parse().unwrap(), None, PROCESS_TIMEOUT);
+    // Neither client adds query parameters to its requests.
     let direct = SessionClient::new(agent.http.clone(), Vec::new());
     let partitioned = SessionClient::new(through_proxy, Vec::new());
 
     let ttl = Duration::from_secs(2);
-    let create = async |client: &SessionClient| client.create("", ttl, Behavior::Release).await;
+    let no_name = "";
+    let create =
+        async |client: &SessionClient| client.create(no_name, ttl, Behavior::Release).await;
     // Wait until the agent has registered its node, which a session needs.
     eventually(async || create(&direct).await.is_ok()).await;
     let renewed = create(&direct).await.unwrap();
@@ -344,6 +356,7 @@ async fn keep_alive_renews_a_session_until_it_is_destroyed_or_the_agent_is_unrea
     drop(proxy);
     let expire_then_destroy = async {
         let Err(loss) = partitioned.keep_alive(&orphan).await;
+        // `Some` holds the error of a failed renewal.
         assert!(matches!(loss, SessionLoss::Expired(_, Some(_))), "{loss}");
         // The partitioned client gives up after one TTL, but the server expires a session only
         // after two. So all three sessions still exist: `renewed`, `orphan`, and the one that

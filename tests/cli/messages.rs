@@ -76,6 +76,7 @@ async fn explain_suggests_the_name_that_was_meant() {
         "Service": {"Service": "web", "Tags": ["v1"]}});
     agent.register_in_catalog(web).await;
 
+    // `None` means that no name is suggested.
     for (name, expected) in [
         ("web", Some("web.service.consul")),
         ("wbe.service.consul", Some("web.service.consul")),

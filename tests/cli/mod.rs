@@ -68,7 +68,7 @@ pub(crate) async fn herald(arguments: &[&str]) -> Finished {
     finish(command(program(), arguments)).await
 }
 
-/// Runs a client command with these environment variables.
+/// Runs `herald` to completion, with these environment variables.
 pub(crate) async fn herald_with(variables: &[(&str, &str)], arguments: &[&str]) -> Finished {
     let mut command = command(program(), arguments);
     command.envs(variables.iter().copied());

@@ -81,6 +81,7 @@ async fn warning_about_rejected_rpc_connection_names_the_setting() {
     let server_port = agent_self["DebugConfig"]["ServerPort"].as_u64().unwrap();
     let port = u16::try_from(server_port).unwrap();
 
+    // Keep more connections open than the limit of one allows.
     let mut connections = Vec::new();
     for _ in 0..3 {
         connections.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
@@ -159,6 +160,7 @@ async fn a_connection_that_breaks_is_an_error() {
 
 #[tokio::test]
 async fn log_of_a_real_agent_is_streamed_at_the_requested_level() {
+    // The agent's own log omits warnings, but the monitor requests them.
     let agent = AgentProcess::start(program(), &["-dev", "-log-level=error"]).await;
     let address = format!("-http-addr=127.0.0.1:{}", agent.port("HTTP"));
     let mut child = command(program(), &["monitor", &address, "-log-level=info"])

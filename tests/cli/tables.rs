@@ -27,6 +27,7 @@ async fn members_prints_a_table() {
 
     // The name is padded to the width of the heading `Node`.
     let lan = table("n1  ", agent.lan());
+    // `-status` takes a regular expression.
     for arguments in ["members", "members -status=al.ve", "members -segment _all"] {
         run_cli(&agent, arguments).await.assert_output(0, &lan, "");
     }
@@ -47,6 +48,7 @@ async fn members_detailed_prints_sorted_tags() {
         .unwrap()
         .iter()
         .map(|(key, value)| match key.as_str() {
+            // The command shows the segment of a server as `<all>`.
             "segment" => "segment=<all>".to_owned(),
             _ => format!("{key}={}", value.as_str().unwrap()),
         })
@@ -75,6 +77,7 @@ async fn members_exits_with_2_if_nothing_matches() {
 
 #[tokio::test]
 async fn connection_error_names_the_address() {
+    // Nothing listens on port 9.
     let error = "dial tcp 127.0.0.1:9: connect: connection refused\n";
     for (arguments, action, path) in [
         (&["members"][..], "retrieving members", "agent/members?segment=_all"),
@@ -376,6 +379,7 @@ async fn the_catalog_is_listed() {
 
     let node: serde_json::Value = agent.http.get("/v1/catalog/node/n1").await.unwrap();
     let node_id = node["Node"]["ID"].as_str().unwrap();
+    // Without `-detailed`, the table shows the first 8 characters of a node ID.
     let nodes = format!(
         "Node   ID        Address    DC\n\
          n1     {}  127.0.0.1  dc1\n\
@@ -383,6 +387,7 @@ async fn the_catalog_is_listed() {
         &node_id[..8]
     );
     let other = "Node   ID        Address   DC\nother  11111111  10.0.0.7  dc1\n";
+    // The headings are padded to the widths of a UUID (36) and of the tagged addresses (25).
     let detailed = format!(
         "Node   {:36}  Address   DC   {:25}  Meta\n\
          other  11111111-2222-3333-4444-555555555555  10.0.0.7  dc1  lan=10.0.0.7, wan=1.2.3.4  \
@@ -423,10 +428,11 @@ async fn the_catalog_is_listed() {
 
 #[tokio::test]
 async fn filters_are_forwarded_verbatim() {
-    for (kind, empty) in [("nodes", "[]"), ("services", "{}")] {
+    for (kind, empty_result) in [("nodes", "[]"), ("services", "{}")] {
         // After an empty result, the command asks whether ACLs are the reason.
         let disabled = status("401 Unauthorized", "ACL support disabled");
-        let mut script = ScriptedServer::start(vec![status("200 OK", empty), disabled]).await;
+        let mut script =
+            ScriptedServer::start(vec![status("200 OK", empty_result), disabled]).await;
         let address = format!("-http-addr={}", script.address);
         let filter = "-filter=Meta.rack == \"7\" and a";
         let finished = herald(&["catalog", kind, &address, filter]).await;

@@ -122,6 +122,7 @@ async fn legacy_join_syntax_is_accepted() {
 #[tokio::test]
 async fn every_command_has_help() {
     let finished = herald(&["-h"]).await;
+    // In the help, each command is the first word of an indented line.
     let commands: Vec<&str> = finished
         .out
         .lines()
@@ -202,6 +203,7 @@ async fn keygen_prints_32_random_bytes_in_base64() {
         let bytes = data_encoding::BASE64.decode(key.as_bytes()).unwrap();
         assert_eq!(finished.code, 0);
         assert_eq!(bytes.len(), 32);
+        // 32 bytes take 44 characters in base64, including the padding.
         assert_eq!(key.len(), 44);
     }
     assert_ne!(first.out, second.out);

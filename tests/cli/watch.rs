@@ -77,6 +77,7 @@ async fn handler_runs_initially_and_on_each_change() {
     agent.register(json!({"Name": "web", "Tags": ["v1"]})).await;
     eventually(async || last_input() == "{\"consul\":[],\"web\":[\"v1\"]}").await;
 
+    // The handler writes the index after its input, so wait until its last run has finished.
     eventually(async || directory.lines("indexes").len() == directory.lines("seen").len()).await;
     let indexes: Vec<u64> =
         directory.lines("indexes").iter().map(|line| line.parse().unwrap()).collect();
@@ -101,6 +102,7 @@ async fn key_watches_print_and_track_changes() {
     let child = start(&address, &["-type=keyprefix", "-prefix=a/", &handler]);
     eventually(async || directory.lines("seen") == ["null"]).await;
 
+    // The flags are `u64::MAX`, which must be printed without rounding.
     agent.put("/v1/kv/a/b?flags=18446744073709551615", json!(1)).await;
     eventually(async || directory.lines("seen").len() == 2).await;
     let listed: serde_json::Value = directory.lines("seen")[1].parse().unwrap();
@@ -142,6 +144,7 @@ async fn handler_gets_each_event_once() {
     let handler = format!("cat >>{}", input_file.display());
     let child = start(&script.address.to_string(), &["-type=event", "-name=deploy", &handler]);
 
+    // After the first request, each request carries the index of the previous response.
     for query in ["", "&index=10&wait=300s", "&index=10&wait=300s", "&index=5&wait=300s"] {
         let request = script.request().await;
         let expected = format!("GET /v1/event/list?name=deploy{query} HTTP/1.1");
@@ -223,6 +226,7 @@ async fn arguments_are_passed_verbatim_without_a_shell() {
     let address = format!("-http-addr={}", script.address);
 
     let watch = ["watch", &address, "-type=services", "-shell=false"];
+    // `x` becomes the script's `$0`, so it is not printed.
     let handler = ["sh", "-c", "printf '%s|' \"$@\"; exit 3", "x", "a b", "$HOME"];
     let finished = herald(&[&watch[..], &handler].concat()).await;
     finished.assert_output(1, "a b|$HOME|", "Error executing handler: exit status: 3\n");
