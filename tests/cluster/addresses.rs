@@ -36,6 +36,7 @@ fn start_on_ipv6(network: &Network, number: u8, flags: &str) -> Server {
          -retry-join=fd00::1 -retry-join=[fd00::2]:8301 -retry-interval=200ms {flags}"
     );
     let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+    // `Server` requires an IPv4 address, which this agent does not have.
     let mut agent = Server::new(&name, Ipv4Addr::UNSPECIFIED, directory, &arguments);
     agent.wrapper = ["ip", "netns", "exec", &namespace].map(str::to_owned).into();
     agent.start();
@@ -46,6 +47,8 @@ fn start_on_ipv6(network: &Network, number: u8, flags: &str) -> Server {
 #[ignore = "needs root, ip and nft"]
 async fn cluster_works_on_ipv6_alone() {
     let network = Network::new("ipv6", 4);
+    // Give the test itself an address on the bridge, so that it can reach the agents. `nodad` skips
+    // duplicate address detection, so the address is usable at once.
     run(&["ip", "address", "add", "fd00::ff/64", "dev", "servers", "nodad"]).unwrap();
     let _agents = [
         start_on_ipv6(&network, 1, "-server -bootstrap-expect=3 -advertise=fd00::1"),
@@ -76,9 +79,11 @@ async fn cluster_works_on_ipv6_alone() {
 
 #[tokio::test]
 async fn agent_that_nobody_reaches_says_so() {
-    // The warning is logged after 30 probes. With short probes, that takes only a few seconds.
+    // An agent warns that no member reaches it only after 30 probes. With short probes, that takes
+    // only a few seconds.
     let probes = r#"-hcl=gossip_lan { probe_interval = "100ms", probe_timeout = "20ms" }"#;
     let cluster = TestCluster::start(1).await;
+    // The agent advertises this address, but listens on the one that ends in 9.
     let elsewhere = loopback(99);
 
     let advertise = format!("-advertise={elsewhere}");

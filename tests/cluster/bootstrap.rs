@@ -19,7 +19,7 @@ async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
 
     for (service, server) in ["one", "two", "three"].iter().zip(&cluster.servers) {
         server.register(service, WEB).await.unwrap();
-        // The server that acknowledged the write returns it in DNS answers immediately.
+        // The server that acknowledged the registration resolves the service immediately.
         assert_eq!(server.addresses(service).await, ["10.0.0.1"], "{service}");
         cluster.wait_for_addresses(service, &[WEB]).await;
     }
@@ -141,8 +141,8 @@ async fn fourth_server_stays_a_learner_until_a_fifth_joins() {
     cluster.wait_for_voters(&all).await;
     load.wait_for_progress(&[0, 1, 2]).await;
 
-    let learner = &cluster.servers[3];
-    learner.register("late", WEB).await.unwrap();
+    let former_learner = &cluster.servers[3];
+    former_learner.register("late", WEB).await.unwrap();
     cluster.wait_for_addresses("late", &[WEB]).await;
     load.finish(&cluster).await;
 }

@@ -18,7 +18,7 @@ const STALE: u16 = 3;
 /// Extended DNS error "No Reachable Authority" (RFC 8914 §4.23).
 const NO_REACHABLE_AUTHORITY: u16 = 22;
 
-/// Registers the service `web`, with a TTL check, at `agent`.
+/// Registers the service `web` at `agent`, with a TTL check that starts as critical.
 async fn register_web(agent: &Server) {
     let web = json!({"Name": "web", "Port": 80, "Check": {"TTL": "1h"}});
     wait_until(async || agent.put(REGISTER_SERVICE_PATH, &web).await.is_ok()).await;
@@ -49,7 +49,7 @@ async fn clients_mirror_the_servers_and_keep_answering_without_them() {
     let mut first = cluster.client("c1", 11);
     let second = cluster.client("c2", 12);
 
-    // A service registered at a client resolves everywhere.
+    // A service registered at a client resolves everywhere, once its check is passing or warning.
     register_web(&first).await;
     register_web(&second).await;
     let pass = "/v1/agent/check/pass/service:web";
@@ -171,10 +171,12 @@ async fn idle_client_notices_a_server_failure(victim: Victim) {
     let mut cluster = TestCluster::start(2).await;
     cluster.wait_for_voters(&["s1", "s2"]).await;
     let client = cluster.client("c1", 11);
+    // Each server is an instance of the service `consul`.
     wait_until(async || client.try_addresses("consul").await.is_some_and(|ips| ips.len() == 2))
         .await;
 
-    // The client sends all its RPC calls to one server. Find out which one.
+    // The client sends all its RPC calls to one server. To find out which one, send 20 requests and
+    // see whether the first server counts them.
     let initial_calls = rpc_call_count(&cluster.servers[0]).await;
     for _ in 0..20 {
         client.get("/v1/catalog/nodes?stale").await.unwrap();
@@ -252,9 +254,11 @@ async fn each_of_many_different_blocking_queries_sees_its_change() {
     const KEYS: u64 = 300;
     let cluster = TestCluster::start(1).await;
     let client = cluster.client("c1", 9);
+    // Wait until the client agent can reach the server.
     wait_until(async || client.put("/v1/kv/first", &json!(1)).await.is_ok()).await;
 
     let address = (client.client, 8500).into();
+    // The keys below do not exist yet, so their queries block on the index of a missing key.
     let index = get(address, "/v1/kv/missing").await.index();
     let mut queries = Vec::new();
     for number in 0..KEYS {
@@ -278,6 +282,7 @@ async fn nobody_can_register_an_instance_of_the_servers_service() {
     let client = cluster.client("c1", 9);
     wait_until(async || client.put("/v1/kv/a", &json!(1)).await.is_ok()).await;
 
+    // Service names are case-insensitive, so `Consul` is the servers' service too.
     let service = json!({"ID": "other", "Service": "Consul"});
     for agent in [&cluster.servers[0], &client] {
         for (path, body) in [
@@ -301,6 +306,7 @@ async fn nobody_can_replace_or_move_the_instance_of_a_server() {
     let server = &cluster.servers[0];
     cluster.wait_for_addresses("consul", &[server.ip]).await;
     let id = std::fs::read_to_string(server.directory.0.join("data/node-id")).unwrap();
+    // `consul` is the ID of the server's own instance, so this service would replace it.
     let service = json!({"ID": "consul", "Service": "web"});
     let moved = json!({"Node": "s1", "ID": id.trim(), "Address": "10.0.0.1"});
     let register = "/v1/catalog/register";
@@ -309,6 +315,7 @@ async fn nobody_can_replace_or_move_the_instance_of_a_server() {
         (register, moved.clone()),
         (
             register,
+            // A different name with the server's node ID would rename the server's node.
             json!({"Node": "other", "ID": id.trim(), "Address": "10.0.0.1", "SkipNodeUpdate": true}),
         ),
         (register, json!({"Node": "s1", "SkipNodeUpdate": true, "Service": service})),
@@ -324,6 +331,7 @@ async fn nobody_can_replace_or_move_the_instance_of_a_server() {
         assert!(error.contains("managed by the servers"), "{body}: {error}");
     }
 
+    // Other services may still be registered on the server's node.
     let other = json!({"Node": "s1", "SkipNodeUpdate": true, "Service": {"Service": "web"}});
     server.put(register, &other).await.unwrap();
     cluster.wait_for_addresses("consul", &[server.ip]).await;

@@ -18,10 +18,12 @@ const SECONDS_PER_HOUR: i64 = 3_600;
 pub(crate) fn start_with_fake_clock(server: &mut Server) {
     assert!(Path::new(LIBRARY).exists(), "apt-get install faketime");
     set_clock_offset(server, "+0");
-    let clock = server.directory.0.join("clock").display().to_string();
+    let offset_file = server.directory.0.join("clock").display().to_string();
+    // Read the offset from the file on every call, and fake neither the monotonic clock nor file
+    // times.
     let variables = [
         ("LD_PRELOAD", LIBRARY),
-        ("FAKETIME_TIMESTAMP_FILE", &clock),
+        ("FAKETIME_TIMESTAMP_FILE", &offset_file),
         ("FAKETIME_NO_CACHE", "1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
         ("DONT_FAKE_MONOTONIC", "1"),
@@ -34,6 +36,7 @@ pub(crate) fn start_with_fake_clock(server: &mut Server) {
 /// Sets the offset of a server's wall clock to `seconds`, such as `+86400`. This takes effect even
 /// while the server is running.
 pub(crate) fn set_clock_offset(server: &Server, seconds: &str) {
+    // Replace the file atomically, because the library reads it whenever the server reads the time.
     let written = server.directory.write("clock.new", seconds);
     std::fs::rename(written, server.directory.0.join("clock")).unwrap();
 }
@@ -89,7 +92,8 @@ async fn wall_clock_jumps_have_no_effect() {
         }
     }
 
-    // A slow machine may cause an election, but not one per jump.
+    // Each election raises the Raft term. A slow machine may cause an election or two, but the six
+    // jumps must not cause one each.
     let new_term = cluster.servers[leader].metric("herald_raft_term").await;
     assert!(new_term <= term.map(|term| term + 2), "{new_term:?} after {term:?}");
     load.finish(&cluster).await;

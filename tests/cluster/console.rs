@@ -7,6 +7,9 @@ use crate::cli::{Finished, herald};
 use crate::http::console::{column, instance};
 use crate::support::cluster::{Server, TestCluster, wait_until};
 
+/// The exit code of `herald status` if there is an outage, such as a missing leader.
+const EXIT_OUTAGE: i32 = 3;
+
 /// Returns the history entries that match `query`, using a stale read, or `null` if the request
 /// fails.
 async fn history(agent: &Server, query: &str) -> Value {
@@ -22,6 +25,7 @@ async fn status(agent: &Server) -> Finished {
 #[tokio::test]
 async fn all_agents_report_the_same_history_after_a_leader_failure() {
     let mut cluster = TestCluster::start(3).await;
+    // 9 is the last byte of the client agent's IP address.
     let client = cluster.client("c", 9);
     let old_leader = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(old_leader + 1) % 3];
@@ -31,6 +35,7 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
         let registration = instance("web", "a", status, output);
         follower.put("/v1/catalog/register", &registration).await.unwrap();
     }
+    // Wait until the history has both entries.
     wait_until(async || history(follower, "service=web").await[1].is_object()).await;
     let web_history = history(follower, "service=web").await;
     // `column` returns one field of each entry. The newest entry comes first: the check became
@@ -78,7 +83,7 @@ async fn status_reports_the_quorum_and_works_without_a_leader() {
         wait_until(async || {
             let Finished { code, out: text, .. } = status(agent).await;
             let quorum = "1 of 3 alive, quorum is 2, no leader; not alive: s2, s3";
-            code == 3
+            code == EXIT_OUTAGE
                 && text.starts_with("No leader: writes fail, DNS still works\n")
                 && text.contains(quorum)
                 && text.contains("Nodes:      2 of 4 up")
@@ -102,6 +107,6 @@ async fn status_counts_the_servers_before_the_bootstrap() {
         wait_until(async || agent.get("/v1/status/peers").await.is_ok()).await;
         let expected = "No cluster yet: waiting for 3 servers, 1 here\n";
         let finished = status(agent).await;
-        assert_eq!((finished.code, finished.out.as_str()), (3, expected));
+        assert_eq!((finished.code, finished.out.as_str()), (EXIT_OUTAGE, expected));
     }
 }

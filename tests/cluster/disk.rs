@@ -45,7 +45,7 @@ impl Disk {
         }
     }
 
-    fn free_space(&self) {
+    fn remove_ballast(&self) {
         fs::remove_file(self.ballast()).unwrap();
     }
 }
@@ -141,7 +141,7 @@ async fn run_full_disk_scenario(victim: Victim) {
     if victim == Victim::KilledFollower {
         server.kill();
     }
-    disks[full_index].free_space();
+    disks[full_index].remove_ballast();
     if victim == Victim::KilledFollower {
         server.start();
     }
@@ -179,8 +179,9 @@ async fn leader_with_a_full_disk_steps_down_and_recovers() {
     run_full_disk_scenario(Victim::Leader).await;
 }
 
-/// A command prefix that limits the size of files to 4 MiB. This simulates a failing disk: writes
-/// fail, and freeing space does not help.
+/// A command prefix that limits the size of files to 4 MiB (8,192 blocks of 512 bytes). This
+/// simulates a failing disk: writes fail, and freeing space does not help. The prefix ignores
+/// SIGXFSZ, which would otherwise kill the server at the limit.
 const FILE_SIZE_LIMIT_WRAPPER: [&str; 3] =
     ["sh", "-c", r#"trap "" XFSZ; ulimit -f 8192; exec "$0" "$@""#];
 
@@ -225,6 +226,7 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     for agent in [stopped, healthy] {
         wait_until(async || {
             let status = run_command("status", agent).await;
+            // The exit code 3 reports an outage.
             status.code == 3 && status.out.starts_with("Raft has stopped on s3: ")
         })
         .await;
@@ -272,7 +274,7 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     let summary = server.get("/v1/operator/summary").await.unwrap();
     assert_eq!(summary["Servers"][0]["DiskLow"], true);
 
-    disk.free_space();
+    disk.remove_ballast();
     wait_until(async || server.register("after", service_ip).await.is_ok()).await;
 
     // Acknowledged writes survive a restart, with their Raft indexes. `register` has put each
@@ -296,8 +298,8 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
 /// Restarts `cluster.servers[target]`, whose data was damaged. Returns true if the server recovers
 /// by itself.
 ///
-/// If it refuses to start, asserts that its error advises moving the Raft directory aside. Then
-/// moves the directory, starts the server again, and returns false.
+/// If the server refuses to start, this asserts that the error advises moving the Raft directory
+/// aside. It then moves the directory, starts the server again, and returns false.
 async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
     let server = &mut cluster.servers[target];
     let log_length = server.log().len();
@@ -320,8 +322,10 @@ async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
         let output = server.log().split_off(log_length);
         let raft = server.directory.0.join("data/raft");
         let repair = format!("move {}", raft.display());
+        // The errors word this advice in two ways.
         let advises_repair = output.replace("move the directory ", "move ").contains(&repair);
         assert!(advises_repair && output.contains("start again"), "{output}");
+        // The log's length makes the name unique if the same server is repaired twice.
         fs::rename(&raft, server.directory.0.join(format!("moved-{log_length}"))).unwrap();
         server.start();
     }
@@ -345,13 +349,14 @@ fn flip(path: &Path, text: &str) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Removes this many bytes from the end of a file.
-fn truncate(path: &Path, bytes: u64) {
+/// Removes `removed_bytes` from the end of a file.
+fn truncate(path: &Path, removed_bytes: u64) {
     let file = File::options().write(true).open(path).unwrap();
     let length = file.metadata().unwrap().len();
-    file.set_len(length - bytes).unwrap();
+    file.set_len(length - removed_bytes).unwrap();
 }
 
+/// Starts three servers that take a snapshot every `threshold` Raft entries.
 async fn cluster_with_snapshot_threshold(threshold: u32) -> TestCluster {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
@@ -379,7 +384,8 @@ async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
             // `node-steady` is the name of the first node that `Load` registered, so it is in the
             // Raft log.
             "flipped" => flip(&log, "node-steady"),
-            // The cut leaves the header and the first bytes of the first batch.
+            // The first batch of entries starts at offset 8,192. Keeping 8,200 bytes leaves the
+            // segment's header and only the first bytes of that batch.
             _ => truncate(&log, fs::metadata(&log).unwrap().len() - 8_200),
         }
 
@@ -446,6 +452,8 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     let set_file_limit = |current| {
         prlimit(process, Resource::Nofile, Rlimit { current, maximum }).unwrap();
     };
+    // With a limit of 0, the follower's next snapshot fails. Wait for either reaction, and then
+    // assert that Raft has not stopped.
     set_file_limit(Some(0));
     let failures = ["a snapshot has failed", "Raft has stopped"];
     write_until(&|| failures.iter().any(|message| follower.log().contains(message))).await;

@@ -51,6 +51,7 @@ async fn drain_names_a_lagging_server_which_later_catches_up() {
     let drained = drain(agent, &[]).await;
     lagging.signal(Signal::SIGCONT);
 
+    // The default of `-wait` is 2 s. The exit code 2 means that not every server has confirmed.
     let text = format!(
         "The agent applied the change to service web and keeps syncing it, but no confirmation arrived within 2s \
          from {}:8300.\n",
@@ -88,6 +89,9 @@ async fn catalog_has_consuls_maintenance_check_until_both_drain_and_maintenance_
     let cluster = TestCluster::start(1).await;
     let client = cluster.client("c1", 9);
     register(&client).await;
+    // The catalog shows a drain and maintenance as one critical check, under the ID that Consul
+    // uses for maintenance. Each row has the name of that check after the change, or `None` if it
+    // is gone.
     for (change, check_name) in [
         ("drain/web?enable=true", Some("Service Drain")),
         ("maintenance/web?enable=true", Some("Service Maintenance Mode")),
@@ -120,6 +124,7 @@ async fn drain_does_not_end_the_maintenance_that_the_console_has_put_into_the_ca
     let server = &cluster.servers[0];
     register(server).await;
     cluster.wait_for_addresses("web", &[server.ip]).await;
+    // The web console starts maintenance by registering this check directly in the catalog.
     let name = "Catalog Maintenance Mode";
     let check = json!({"CheckID": "_service_maintenance:web", "Name": name, "ServiceID": "web"});
     let registration = json!({"Node": "s1", "SkipNodeUpdate": true, "Check": check});

@@ -55,6 +55,7 @@ async fn killed_leader_is_replaced_and_dns_never_fails() {
     load.wait_for_progress(&[0, 1, 2]).await;
 
     cluster.servers[leader].kill();
+    // `querying` never completes. It checks every answer until `failover` has finished.
     let querying = async {
         loop {
             for server in cluster.running() {
@@ -103,6 +104,8 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     cluster.servers.iter_mut().for_each(Server::kill);
     cluster.servers.iter_mut().for_each(Server::start);
 
+    // The index that clients see must not go backwards across the restart, in a stale read here and
+    // in a default read below.
     for (server, old_index) in cluster.servers.iter().zip(old_indexes) {
         let current = first_index(server, "?stale").await;
         assert!(current >= old_index, "{}: {current} after {old_index}", server.name);
@@ -214,10 +217,12 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
     // when it resumes. It must not act as the leader and answer from its outdated state.
     let committed_index = index(&cluster.servers[others[0]], "").await;
     let waking = async {
+        // Let some writes pass, so that the read has been sent before the server resumes.
         load.wait_for_progress(&others).await;
         frozen.signal(Signal::SIGCONT);
     };
     let (first_read, ()) = tokio::join!(index(frozen, ""), waking);
+    // `None` means that the read failed, which is allowed.
     assert!(
         first_read.is_none() || first_read >= committed_index,
         "{first_read:?} after {committed_index:?}"

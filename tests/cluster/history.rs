@@ -41,7 +41,8 @@ use crate::support::network::{Network, Partition};
 /// Number of keys in use at a time. A key here is the name of a service, not a KV key. Its value is
 /// the port of the service's only instance.
 const KEYS: usize = 4;
-/// Number of clients per key, and also the number of clients that contend for the lock.
+/// Number of clients per key, and also the number of clients that contend for the lock in
+/// `locks.rs`.
 const CLIENTS: usize = 4;
 /// Timeout of nine requests in ten. A server that has no leader delays a request before failing it,
 /// and this timeout is longer than that delay.
@@ -49,6 +50,10 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one request in ten. Such a request may still be applied after its client has given
 /// up.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+
+// The argument of `History::check`, which says whether `ReadLeased` operations are checked too.
+const WITH_LEASED_READS: bool = true;
+const WITHOUT_LEASED_READS: bool = false;
 
 /// Executes an operation on the server at `ip`. `Read` is a consistent read, and `ReadLeased` is a
 /// read in the default mode, which relies on the leader's lease.
@@ -74,6 +79,8 @@ async fn execute(
         Operation::ReadLeased => return read(&http, key, "").await,
     };
 
+    // `Rejected` means that the write certainly had no effect, and `Unknown` that it may have had
+    // one.
     match write_result {
         Ok(_) => OperationOutcome::Done,
         Err(RequestError::Connect { .. }) => OperationOutcome::Rejected,
@@ -102,7 +109,7 @@ async fn read(http: &HttpClient, key: &str, mode: &str) -> OperationOutcome {
     }))
 }
 
-/// The name under which wipes are counted.
+/// The name under which wipes are counted. A wipe restarts a server without its Raft directory.
 const WIPED: &str = "a server wiped";
 
 /// A fault other than a wipe.
@@ -157,8 +164,10 @@ impl Faults {
 
         let partition_ms =
             env_number("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
+        // `counts` is empty only before the first fault.
         let force_partition = partition_ms.is_some() && self.counts.is_empty();
-        // Every run has a wipe among its first faults.
+        // Every run has a wipe among its first faults. Apart from that, one fault in eight is a
+        // wipe.
         let is_wipe_due = self.counts.len() == 1 && !self.counts.contains_key(WIPED);
         if !force_partition && (is_wipe_due || self.random.random_range(0..8) == 0) {
             return self.wipe(cluster, index, network).await;
@@ -217,6 +226,7 @@ impl Faults {
             wait_until(async || !addresses().await.is_empty()).await;
         }
 
+        // Choose one of the two servers that are not wiped.
         let other = (index + self.random.random_range(1..3)) % cluster.servers.len();
         if let Some(network) = network {
             network.partition(other, Partition::Full);
@@ -270,6 +280,8 @@ async fn run(
     let running = Cell::new(true);
 
     let clients = (0..keys.len() * CLIENTS).map(|number| {
+        // Each generator gets its own seed: above `seed` for these clients, below it for the lock's
+        // contenders, and `seed` itself for the faults.
         let random = StdRng::seed_from_u64(seed.wrapping_add(1 + number as u64));
         let run_operation = async |random: &mut StdRng, key: &str, operation| {
             let ip = ips[random.random_range(0..ips.len())];
@@ -383,10 +395,13 @@ async fn checker_detects_a_stale_read() {
     // stale read.
     let consistent = History::default();
     let stale = History::default();
+    // The numbers of the two clients in the histories.
+    let writer = 0;
+    let reader = 1;
     let record = async |server: &Server, operation| {
         wait_until(async || {
-            let consistent_call = consistent.record_call(operation, 0);
-            let stale_call = stale.record_call(operation, 0);
+            let consistent_call = consistent.record_call(operation, writer);
+            let stale_call = stale.record_call(operation, writer);
             let outcome = execute(server.ip, LONG_TIMEOUT, key, operation).await;
             consistent.record_outcome(consistent_call, outcome);
             stale.record_outcome(stale_call, outcome);
@@ -408,7 +423,7 @@ async fn checker_detects_a_stale_read() {
 
     let address = SocketAddr::from((cluster.servers[isolated].ip, 8500)).to_string();
     let http = HttpClient::new(address.parse().unwrap(), None, LONG_TIMEOUT);
-    let number = stale.record_call(Operation::Read, 1);
+    let number = stale.record_call(Operation::Read, reader);
     wait_until(async || {
         let outcome = read(&http, key, "?stale").await;
         if outcome == OperationOutcome::Unknown {
@@ -418,14 +433,12 @@ async fn checker_detects_a_stale_read() {
         true
     })
     .await;
-    let number = consistent.record_call(Operation::Read, 1);
+    let number = consistent.record_call(Operation::Read, reader);
     consistent.record_outcome(number, read(&http, key, "?consistent").await);
 
     // The consistent read got no answer, which is no violation. The stale read saw the old port.
-    // The argument of `check` says whether leased reads (default-mode reads, which rely on the
-    // leader's lease) are included.
-    consistent.check(true).unwrap();
-    let violation = stale.check(true).unwrap_err().to_string();
+    consistent.check(WITH_LEASED_READS).unwrap();
+    let violation = stale.check(WITH_LEASED_READS).unwrap_err().to_string();
     assert!(violation.contains("Saw(Some(1))"), "{violation}");
 }
 
@@ -433,14 +446,14 @@ async fn checker_detects_a_stale_read() {
 /// 20.
 fn history<const N: usize>(operations: [(Operation, OperationOutcome, u32, u32); N]) -> History {
     let history = History::default();
-    let mut numbers = [0; N];
+    let mut call_numbers = [0; N];
     for instant in 0..20 {
         for (index, (operation, outcome, start, end)) in operations.iter().enumerate() {
             if *start == instant {
-                numbers[index] = history.record_call(*operation, index);
+                call_numbers[index] = history.record_call(*operation, index);
             }
             if *end == instant {
-                history.record_outcome(numbers[index], *outcome);
+                history.record_outcome(call_numbers[index], *outcome);
             }
         }
     }
@@ -457,8 +470,7 @@ fn linearizable_histories_are_accepted() {
         (Read, Saw(Some(2)), 2, 3),
         (Read, Saw(Some(1)), 4, 5),
     ]);
-    // The argument of `check` says whether leased reads (default-mode reads) are included.
-    reversed.check(true).unwrap();
+    reversed.check(WITH_LEASED_READS).unwrap();
 
     // A write with an unknown outcome may be applied late, or never.
     let late = history([
@@ -469,8 +481,8 @@ fn linearizable_histories_are_accepted() {
         (Deregister, Unknown, 8, 9),
         (Read, Saw(Some(1)), 10, 11),
     ]);
-    late.check(true).unwrap();
-    History::default().check(true).unwrap();
+    late.check(WITH_LEASED_READS).unwrap();
+    History::default().check(WITH_LEASED_READS).unwrap();
 }
 
 #[test]
@@ -492,7 +504,7 @@ fn non_linearizable_histories_are_rejected() {
         (Read, Saw(Some(1)), 5, 6),
     ]);
     for invalid in [lost, regressed, rejected, twice] {
-        invalid.check(true).unwrap_err();
+        invalid.check(WITH_LEASED_READS).unwrap_err();
     }
 }
 
@@ -506,9 +518,10 @@ fn leased_reads_can_be_excluded_and_a_violation_report_omits_irrelevant_operatio
         (ReadLeased, Saw(Some(1)), 6, 7),
         (Deregister, Done, 8, 9),
     ]);
-    // The argument of `check` says whether leased reads (default-mode reads) are included.
-    history.check(false).unwrap();
-    let report = history.check(true).unwrap_err().to_string();
+    history.check(WITHOUT_LEASED_READS).unwrap();
+    let report = history.check(WITH_LEASED_READS).unwrap_err().to_string();
+    // The first column numbers the events, and `#N` refers to the call that is event N. The first
+    // read and the deregistration are irrelevant to the violation.
     let expected = "   0 client 0 calls Register(1) (#0)\n   \
                     1          #0 ends: Done\n   \
                     4 client 2 calls Register(2) (#4)\n   \

@@ -17,11 +17,14 @@ fn http_address(server: &Server) -> SocketAddr {
 #[tokio::test]
 async fn followers_and_clients_forward_session_and_txn_requests() {
     let cluster = TestCluster::start(3).await;
+    // 9 is the last byte of the client agent's IP address.
     let mut client = cluster.client("c", 9);
     let follower = &cluster.servers[(cluster.wait_for_leader().await + 1) % 3];
     for agent in [follower, &client] {
         let name = &agent.name;
         let address = http_address(agent);
+        // By default, a session needs the `serfHealth` check of its node, so wait until that
+        // exists.
         let checks_path = format!("/v1/health/node/{name}");
         let has_check = |checks: serde_json::Value| checks[0].is_object();
         wait_until(async || agent.get(&checks_path).await.is_ok_and(has_check)).await;
@@ -62,6 +65,7 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
             send(address, &acquire_request, "").await.header("X-Herald-Lock-Delay").is_some()
         })
         .await;
+        // Leave only the client agent's session for the last step of the test.
         if agent.name == follower.name {
             send(address, &format!("PUT session/destroy/{contender}"), "").await;
         }

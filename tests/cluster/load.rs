@@ -103,6 +103,7 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
     })
     .await;
 
+    // Without a majority, the survivors must acknowledge no further write.
     let acknowledged = || survivors.iter().map(|index| load.acknowledged_by(*index)).sum::<u64>();
     let initial_count = acknowledged();
     // Try the servers concurrently, because each one waits for `rpc_hold_timeout` before it fails a
@@ -128,6 +129,7 @@ pub(super) fn newest_snapshot(server: &Server) -> Option<u64> {
     let directory = server.directory.0.join("data/raft/snapshots");
     let files = std::fs::read_dir(directory).ok()?;
     let names = files.filter_map(|file| file.ok()?.file_name().into_string().ok());
+    // The name of a snapshot file ends in `-INDEX.snapshot`.
     let indexes = names.filter_map(|name| {
         let (_, index) = name.strip_suffix(".snapshot")?.split_once('-')?;
         index.parse().ok()

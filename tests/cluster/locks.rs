@@ -24,6 +24,7 @@ use herald_runtime::clock;
 pub(super) const NODE: &str = "node-locks";
 /// The flag that makes servers accept [`TTL`].
 pub(super) const MIN_TTL_FLAG: &str = r#"-hcl=session_ttl_min = "500ms""#;
+/// The TTL of every session.
 const TTL: Duration = Duration::from_millis(500);
 
 // The limits of a `Round`, which is the history of one key. When any of them is reached, the
@@ -51,13 +52,15 @@ enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Done,
+    /// The lock was not acquired or not released.
     Rejected,
+    /// The request's session has been invalidated.
     NoSession,
     /// A read returned this entry, or `None` if the key did not exist.
     Saw(Option<Entry>),
 }
 
-/// The KV entry of the key.
+/// The value and the holder of the key that serves as the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Entry {
     value: usize,
@@ -176,7 +179,7 @@ impl Specification for Lock {
 #[derive(Clone, Debug)]
 struct Session {
     id: String,
-    /// The time at which its creation or its last accepted renewal was sent.
+    /// The time at which the session's creation or its last accepted renewal was sent.
     renewed: Instant,
 }
 
@@ -247,6 +250,7 @@ struct CurrentSession {
 }
 
 impl Locks {
+    /// Returns the last round, after starting a new one if the last one is full.
     fn current(&self) -> Rc<RefCell<Round>> {
         let mut rounds = self.0.borrow_mut();
         if rounds.last().is_none_or(|round| round.borrow().is_full()) {
@@ -272,6 +276,8 @@ impl Locks {
 
             let round = self.current();
             let round_number = round.borrow().number;
+            // A session belongs to one round. Create a new session if the round has changed, or if
+            // the client has none.
             let session = match current_session {
                 Some(current) if current.round_number == round_number => current.session,
                 _ => {
@@ -286,6 +292,7 @@ impl Locks {
 
             round.borrow_mut().last_value += 1;
             let value = round.borrow().last_value;
+            // The length of each range is the request's weight.
             let request = match random.random_range(0..40) {
                 0..12 => Request::Acquire(session, value),
                 12..18 => Request::Release(session, value),
@@ -383,6 +390,7 @@ async fn create_session(
 async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Option<Outcome> {
     let key = format!("/v1/kv/lock{}", round.borrow().number);
     let id = |session: usize| round.borrow().sessions[session].id.clone();
+    // `value` becomes the request's body. Requests that write no value send 0, which is ignored.
     let (method, path, value) = match request {
         Request::Acquire(session, value) => {
             (Method::PUT, format!("{key}?acquire={}", id(session)), value)
@@ -419,13 +427,17 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
             assert!(may_have_expired || may_be_destroyed);
             return Some(Outcome::NoSession);
         }
+        // A failed read or renewal leaves the key unchanged, and so does a request that could not
+        // connect.
         (Request::Read | Request::Renew(_), _) | (_, Err(RequestError::Connect { .. })) => {
             return None;
         }
         (_, Ok((200, text))) if text == "true" => Some(Outcome::Done),
         (_, Ok((200, _))) => Some(Outcome::Rejected),
         (_, Ok((500, text))) if text.starts_with("invalid session") => Some(Outcome::NoSession),
+        // Without a leader, the request was not applied.
         (_, Ok((500, text))) if text == "No cluster leader" => return None,
+        // The request may have been applied, so it is recorded with an unknown outcome.
         (_, Ok((500, _)) | Err(_)) => None,
         (_, Ok(other)) => panic!("{request:?} got the response {other:?}"),
     };
@@ -467,6 +479,7 @@ fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
         round.is_linearizable()
     };
 
+    // Session 0 acquires the lock and writes the value 1, after 1 ms.
     let first = (Acquire(0, 1), Done, 1);
     assert!(is_linearizable(&[first, (Acquire(1, 2), Rejected, 2)]));
     // Session 0 may expire after 1000 ms (twice its TTL), but no earlier.

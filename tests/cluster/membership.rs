@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use herald_http_client::Method;
 
+use super::FAILED;
 use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;
 use crate::support::loopback;
@@ -98,9 +99,8 @@ async fn five_servers_survive_three_successive_failures() {
         cluster.servers[leader].kill();
         let name = cluster.servers[leader].name.clone();
         if death == 2 {
-            // The number of voters stays odd. So after the first and the third failure, the dead
-            // server remains a voter, and after the second failure, the two dead servers are
-            // removed together.
+            // The number of voters stays odd. So the first dead server remains a voter, and is
+            // removed together with the second. The third dead server remains a voter again.
             let running = cluster.running().map(|server| server.name.clone());
             voters = running.collect();
         }
@@ -117,7 +117,7 @@ async fn five_servers_survive_three_successive_failures() {
 }
 
 /// Runs `herald operator raft recover` on the server's data directory, with a `-keep` flag for each
-/// ID in `keep`. Returns its stdout and stderr.
+/// ID in `keep`. Returns the command's stdout followed by its stderr.
 fn recover(server: &Server, keep: &[&str]) -> String {
     let data = server.directory.0.join("data");
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_herald"))
@@ -293,14 +293,14 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
     let s3_has_failed = async || {
         let http = cluster.servers[leader].http();
         let members: Vec<Value> = http.get("/v1/agent/members").await.unwrap();
-        // Member status 4 is failed.
-        members.iter().any(|member| member["Name"] == "s3" && member["Status"] == 4)
+        members.iter().any(|member| member["Name"] == "s3" && member["Status"] == FAILED)
     };
     wait_until(s3_has_failed).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
 
     let address = format!("{}:8300", cluster.servers[2].ip);
     let path = format!("/v1/operator/raft/peer?address={address}");
+    // Whether an earlier attempt may have begun the removal without reporting success.
     let mut interrupted = false;
     wait_until(async || {
         // Only two voters are running, so the leader briefly loses its quorum if either of them
@@ -310,7 +310,8 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
             return true;
         };
         let text = error.to_string();
-        // With the tests' timers, gossip can notice the failure before Raft does.
+        // With the tests' timers, gossip can notice the failure before Raft does. Until Raft has
+        // noticed it too, the leader refuses the removal.
         if text.contains("s3 is alive") {
             return false;
         }

@@ -61,12 +61,14 @@ fn pool(name: &str, host: u8, keyring: Option<&Keyring>) -> gossip::Node {
 }
 
 impl Member {
-    /// Starts a client agent, which is in the LAN pool only.
+    /// Starts a client agent, which is in the LAN pool only. `host` is the last byte of its
+    /// address.
     async fn client(name: &str, host: u8) -> Self {
         Self::from_pools(pool(name, host, None), None).await
     }
 
-    /// Starts a server, which is in both pools.
+    /// Starts a server, which is in the LAN and the WAN pool. `host` is the last byte of its
+    /// address. Without a `keyring`, gossip is not encrypted.
     async fn server(name: &str, host: u8, keyring: Option<&Keyring>) -> Self {
         let wan = pool(&format!("{name}.dc1"), host, keyring);
         Self::from_pools(pool(name, host, keyring), Some(wan)).await
@@ -140,6 +142,7 @@ async fn agents_join_fail_and_are_forced_to_leave() {
     let listed = client.get("/v1/agent/members?segment=_all").await.json();
     assert_eq!(listed[0]["Addr"], "127.0.77.1");
     assert_eq!(listed[0]["Port"], server.lan.address().port());
+    // These are the current protocol version of Serf, and the highest one of memberlist.
     assert_eq!(listed[0]["DelegateCur"], 4);
     assert_eq!(listed[0]["ProtocolMax"], 5);
     assert_eq!(server.members("?wan=1").await, [("n1.dc1".to_owned(), ALIVE)]);
@@ -183,6 +186,7 @@ async fn force_leave_removes_failed_server_from_wan_pool_by_full_name() {
 
 #[tokio::test]
 async fn datacenter_is_listed_until_its_servers_have_left() {
+    // Starts the WAN pool member of a server in `datacenter`.
     let server = |datacenter: &str, host| {
         let mut setup = gossip::setup(&format!("n1.{datacenter}"), host);
         setup.config.own.tags = gossip::tags(&[("role", "consul"), ("dc", datacenter)]);
@@ -207,9 +211,9 @@ async fn datacenter_is_listed_until_its_servers_have_left() {
     let reply = member.put("/v1/agent/force-leave/n1.dc2", "").await;
     assert_eq!(reply.status, 500);
 
-    // Mark the member as left directly in the WAN pool, bypassing the API. `false` means that the
-    // member is not pruned.
-    wan.pool.force_leave("n1.dc2", false).await.unwrap();
+    // Mark the member as left directly in the WAN pool, bypassing the API.
+    let prune = false;
+    wan.pool.force_leave("n1.dc2", prune).await.unwrap();
     eventually(async || datacenters().await == json!(["dc1"])).await;
     member.kill().await;
 }
@@ -257,6 +261,7 @@ async fn events_reach_matching_agents() {
 
     let fired = second.put("/v1/event/fire/deploy?node=^n", "v1").await.json();
     assert_eq!(fired["Payload"], BASE64.encode(b"v1"));
+    // `LTime` is the event's Lamport time. Only the event list reports it.
     assert_eq!(fired["LTime"], 0);
     for member in [&first, &second] {
         eventually(async || member.events("deploy").await != json!([])).await;
@@ -298,6 +303,7 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
     };
     let success = (200, String::new());
 
+    // The servers have joined only in the LAN pool, so the WAN pool has a single member.
     let missing = keyring_request("PUT", b'b').await;
     let text = "5 errors occurred:\n\
                 \t* WAN error: 1/1 nodes reported failure\n\

@@ -173,6 +173,8 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
         let reported_leader = cluster.servers[index].leader().await;
         assert_eq!(reported_leader, format!("{}:8300", cluster.servers[leader].ip));
     }
+    // Each election raises the Raft term, so the follower's timeouts must not have raised it
+    // repeatedly.
     assert!(term(&cluster, leader).await <= initial_term + 1);
 
     network.heal(follower);
@@ -185,6 +187,7 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
 async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
+    // Machines 1 to 3 run the servers, and machine 4 runs the client agent.
     let network = Network::new("client", 4);
     let mut cluster = network.cluster_of(3).await;
     let client = network.client(4);
@@ -212,6 +215,8 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
 
     // The client has not cached `early`, so it must fetch that name from the surviving server.
     wait_until(async || resolves("early").await).await;
+    // The surviving server does not know `late`. As it has no leader, the client must not pass that
+    // on as NXDOMAIN.
     for _ in 0..5 {
         let answer = client.query("late.service.consul A").await;
         assert_eq!(answer.code(), ResponseCode::ServFail);
@@ -252,6 +257,8 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     network.partition_raft(third, &[cluster.servers[old_leader].ip]);
     wait_until(async || cluster.servers[old_leader].register("ahead", WEB).await.is_ok()).await;
     cluster.servers[old_leader].kill();
+    // Partition the killed server too, or its kernel would still deliver data that the process had
+    // sent.
     network.partition(old_leader, Partition::Full);
     network.heal(returning);
 

@@ -14,7 +14,13 @@ use crate::support::http::{Connection, Reply, get, put};
 
 /// More requests than a limited client can send in the time that a test takes.
 const FLOOD: usize = 100;
+/// The number of requests that may be sent at once.
+const BURST: usize = 10;
+/// A source address whose rates the floods do not use up.
+const OPERATOR_IP: [u8; 4] = [127, 0, 0, 9];
+/// A path for requests that count as reads.
 const READ: &str = "/v1/catalog/nodes";
+/// A path for requests that count as writes.
 const WRITE: &str = "/v1/kv/key";
 /// A flag that enforces the lowest rates.
 const ENFORCING: &str =
@@ -27,7 +33,8 @@ struct Rejection {
     reply: Reply,
 }
 
-/// Sends up to [`FLOOD`] requests, and stops at the first one that is rate limited.
+/// Sends up to [`FLOOD`] requests, and stops at the first one that is rate limited. Returns `None`
+/// if all of them succeed.
 async fn flood(send: impl AsyncFn() -> Reply) -> Option<Rejection> {
     for served in 0..FLOOD {
         let reply = send().await;
@@ -55,14 +62,15 @@ fn http(agent: &Server) -> SocketAddr {
 async fn reload(agent: &TestAgent, directory: &Directory, limits: Value) -> Reply {
     let config = json!({"limits": {"request_limits": limits}});
     directory.write("limits.json", &config.to_string());
-    // The usual address may have used up its writes.
-    send_from([127, 0, 0, 9], agent.http_address(), "PUT", "/v1/agent/reload").await
+    // A reload is a write, and 127.0.0.1 may have used up its writes.
+    send_from(OPERATOR_IP, agent.http_address(), "PUT", "/v1/agent/reload").await
 }
 
-/// Returns the number of HTTP requests of this kind that exceeded the limit in this mode.
+/// Returns the number of HTTP requests of this kind that exceeded the limit in this mode, or `None`
+/// if the agent exports no such metric.
 async fn exceeded(agent: &TestAgent, kind: &str, mode: &str) -> Option<usize> {
     let path = "/v1/agent/metrics?format=prometheus";
-    let text = send_from([127, 0, 0, 9], agent.http_address(), "GET", path).await.text();
+    let text = send_from(OPERATOR_IP, agent.http_address(), "GET", path).await.text();
     let labels = format!(r#"{{port="http",kind="{kind}",mode="{mode}"}} "#);
     let name = format!("herald_requests_rate_limited_total{labels}");
     text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
@@ -77,11 +85,12 @@ async fn each_address_has_its_own_rates_for_reads_and_writes() {
     assert_eq!(reload(&agent, &directory, limits).await.status, 200);
 
     let Rejection { served, reply } = flood(async || get(address, READ).await).await.unwrap();
-    assert!(served >= 10, "{served}");
+    assert!(served >= BURST, "{served}");
     assert_eq!(reply.header("Retry-After"), Some("1"));
     let text = "rate limit exceeded: 127.0.0.1 may send 1 reads per second \
                 (limits.request_limits.read_rate)";
     assert_eq!(reply.text(), text);
+    // A rejected read reports the `X-Consul-Index` 1, because clients treat 0 as no index.
     assert_eq!(reply.index(), 1);
     assert_eq!(exceeded(&agent, "read", "enforcing").await, Some(1));
 
@@ -93,7 +102,8 @@ async fn each_address_has_its_own_rates_for_reads_and_writes() {
         put(address, &path, "").await
     };
     let Rejection { served, reply } = flood(write).await.unwrap();
-    assert!(served >= 10 && reply.text().contains("write_rate"), "{served}");
+    assert!(served >= BURST && reply.text().contains("write_rate"), "{served}");
+    // Read from another address, because 127.0.0.1 has used up its reads.
     let keys = send_from([127, 0, 0, 2], address, "GET", "/v1/kv/?keys").await;
     assert_eq!(keys.json().as_array().unwrap().len(), served);
 
@@ -132,6 +142,7 @@ async fn reload_switches_between_the_modes() {
         assert!(is_rejected().await);
     }
 
+    // A rate of -1 means no limit.
     configure("enforcing", -1).await;
     assert!(!is_rejected().await);
     agent.stop().await;
@@ -141,6 +152,7 @@ async fn reload_switches_between_the_modes() {
 async fn client_agent_over_the_servers_limit_responds_with_429_and_hinders_no_other() {
     let mut cluster = TestCluster::empty();
     cluster.add(1, &["-bootstrap", ENFORCING]);
+    // The second argument is the last byte of the agent's IP address.
     let busy = cluster.client("c1", 11);
     let quiet = cluster.client("c2", 12);
     for client in [&busy, &quiet] {

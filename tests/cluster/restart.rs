@@ -8,11 +8,13 @@ use serde_json::{Value, json};
 
 use herald_testkit::Signal;
 
+use super::FAILED;
 use crate::cli::lock::{Contender, HOLD};
 use crate::cli::program;
 use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 
-/// What an agent logs once it has ended the grace period of its restart.
+/// What an agent logs once it has ended the grace period of its restart. During that period, the
+/// servers do not treat the agent's absence as a failure.
 pub(crate) const RESTARTED: &str = "the servers know that this agent has restarted";
 
 /// Returns the signal that herald's systemd unit sends on `systemctl restart`.
@@ -22,8 +24,8 @@ pub(crate) fn restart_signal() -> Signal {
     name.unwrap().parse().unwrap()
 }
 
-/// The state that a restart must not change. It includes Raft indexes, so even a brief loss of one
-/// of its parts changes it.
+/// The state that a restart must not change. The values include Raft indexes, so they also differ
+/// if something was removed and then created again.
 #[derive(Debug, PartialEq)]
 struct State {
     lock: Value,
@@ -56,6 +58,7 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     // restart could otherwise outlast the short gossip timers that tests use.
     let cluster = TestCluster::start_with(1, &[SLOW_SUSPICION]).await;
     let server = &cluster.servers[0];
+    // 9 is the last byte of the client agent's IP address.
     let mut client = cluster.client("c1", 9);
     let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
     wait_until(async || client.put("/v1/agent/service/register", &web).await.is_ok()).await;
@@ -116,13 +119,13 @@ async fn grace_period_outlasts_gossip_and_the_leader_but_ends_with_the_return() 
     wait_until(async || serf_health(&client, "c1").await["Status"] == "passing").await;
     let before = serf_health(&client, "c1").await;
 
+    // The signal starts the grace period. Keep the agent down until gossip has declared it failed.
     client.signal(restart_signal());
     client.wait_for_exit().await;
     for server in &cluster.servers {
         wait_until(async || {
             let members: Vec<Value> = server.http().get("/v1/agent/members").await.unwrap();
-            // Member status 4 is failed.
-            members.iter().any(|member| member["Name"] == "c1" && member["Status"] == 4)
+            members.iter().any(|member| member["Name"] == "c1" && member["Status"] == FAILED)
         })
         .await;
     }
@@ -130,7 +133,8 @@ async fn grace_period_outlasts_gossip_and_the_leader_but_ends_with_the_return() 
     let old = cluster.wait_for_leader().await;
     cluster.servers[old].kill();
     let leader = &cluster.servers[cluster.wait_for_leader().await];
-    // This shows that the new leader acts on failures.
+    // The new leader marks the killed server as failed, which shows that it acts on failures. It
+    // must still leave the check of the restarting agent alone.
     let killed = &cluster.servers[old].name;
     wait_until(async || serf_health(leader, killed).await["Status"] == "critical").await;
     assert_eq!(serf_health(leader, "c1").await, before);
@@ -139,6 +143,8 @@ async fn grace_period_outlasts_gossip_and_the_leader_but_ends_with_the_return() 
     wait_until(async || client.log().contains(RESTARTED)).await;
     assert_eq!(serf_health(leader, "c1").await, before);
 
+    // The agent's return has ended the grace period, so a crash now counts as a failure. The leader
+    // would log `has not reported back` if the period had run out instead.
     client.kill();
     wait_until(async || serf_health(leader, "c1").await["Status"] == "critical").await;
     assert!(!leader.log().contains("has not reported back"));

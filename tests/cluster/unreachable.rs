@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use herald_runtime::clock;
 
+use super::ALIVE;
 use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 use crate::support::network::{Network, Partition};
 
@@ -36,8 +37,7 @@ async fn members(agent: &Server) -> Vec<Value> {
 }
 
 fn is_alive(member: &Value) -> bool {
-    // Member status 1 is alive.
-    member["Status"] == 1
+    member["Status"] == ALIVE
 }
 
 #[tokio::test]
@@ -144,13 +144,14 @@ async fn machine_is_excluded_from_answers_while_its_packets_are_dropped() {
     let (cluster, clients) = start_datacenter(&network, 5).await;
     wait_until(async || clients[1].addresses("web").await.len() == 2).await;
 
-    // `partition` numbers the machines from 0, so 3 is machine 4, the first client.
-    network.partition(3, Partition::Full);
+    // `partition` takes a position that counts from 0, so 3 is machine 4, the first client.
+    let first_client = 3;
+    network.partition(first_client, Partition::Full);
     cluster.wait_for_addresses("web", &[clients[1].ip]).await;
     wait_until(async || clients[1].addresses("web").await.len() == 1).await;
     assert!(members(&cluster.servers[0]).await.iter().all(is_alive));
 
-    network.heal(3);
+    network.heal(first_client);
     cluster.wait_for_addresses("web", &addresses(&clients)).await;
 }
 
@@ -166,7 +167,8 @@ async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_other
     cluster.wait_for_addresses("db", &addresses(rack)).await;
     let leader = cluster.wait_for_leader().await;
 
-    // The rack consists of the leader and the first four clients.
+    // The rack consists of the leader and the first four clients. `partition` takes positions that
+    // count from 0, so the servers are 0 to 2, and the clients follow.
     let indexes = [leader, 3, 4, 5, 6];
     for index in indexes {
         network.partition(index, Partition::Full);
@@ -182,6 +184,7 @@ async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_other
         let mut web = server.addresses("web").await;
         web.sort();
         assert_eq!(web, [0, 1].map(|index| others[index].ip.to_string()));
+        // All instances of `db` are in the rack, so all stay in the answer.
         assert_eq!(server.addresses("db").await.len(), 4);
     }
 

@@ -21,21 +21,25 @@ use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 use crate::support::network::{Network, Partition};
 
 const KEY: &str = "/v1/kv/watched";
-/// Maximum time for which a blocking query may keep waiting after a write. On an idle machine the
-/// lag is up to 2 s. A frozen process adds to that, and so does a newly started server, which
-/// delays requests until it knows a leader.
+/// The maximum lag, which is the time for which a blocking query keeps waiting after a write. On an
+/// idle machine the lag is up to 2 s. A frozen process increases the lag. So does a newly started
+/// server, which delays requests until it knows a leader.
 const MAX_LAG: Duration = Duration::from_secs(8);
 /// Delay between two writes, and after a failed request.
 const INTERVAL: Duration = Duration::from_millis(100);
+/// The index with which a read returns at once.
+const NO_BLOCKING: u64 = 0;
 
 fn http(ip: Ipv4Addr, request_timeout: Duration) -> HttpClient {
     HttpClient::new(format!("{ip}:8500").parse().unwrap(), None, request_timeout)
 }
 
 /// Reads the key and returns its modify index. `mode` holds further query parameters, such as
-/// `consistent`. The read is a blocking query unless `index` is 0.
+/// `consistent`, and is empty for the default consistency mode. The read blocks until the modify
+/// index is above `index`, unless `index` is [`NO_BLOCKING`].
 async fn read(ip: Ipv4Addr, mode: &str, index: u64) -> Result<u64, RequestError> {
     let path = format!("{KEY}?{mode}&index={index}&wait=60s");
+    // The request's timeout is longer than the query's `wait`.
     let entries: Value = http(ip, Duration::from_secs(70)).get(&path).await?;
     Ok(entries[0]["ModifyIndex"].as_u64().unwrap())
 }
@@ -110,7 +114,7 @@ impl Watchers {
         };
 
         let watch = async |ip: Ipv4Addr, mode: &str| {
-            let mut index = 0;
+            let mut index = NO_BLOCKING;
             while final_index.get().is_none_or(|target| index < target) {
                 let sent = clock::now();
                 let result = read(ip, mode, index).await;
@@ -132,7 +136,7 @@ impl Watchers {
         let commits = self.commits.take();
         let queries = self.queries.take();
         // Returns how long a query kept waiting although a newer commit existed, and the agent's
-        // address.
+        // address. Returns `None` if there was no newer commit.
         let lag = |query: &Query| {
             let newer = commits.iter().find(|commit| commit.index > query.index)?;
             let due = query.sent.max(newer.observed);
@@ -148,19 +152,21 @@ impl Watchers {
     }
 }
 
-/// Awaits `queries`, and injects `fault` once `count` blocking queries are waiting on `agent`.
-/// Panics if the queries do not return within [`MAX_LAG`] after the fault.
+/// Awaits `queries`, and injects `fault` once `query_count` blocking queries are waiting on
+/// `agent`. Panics if the queries do not return within [`MAX_LAG`] after the fault.
 fn with_fault<T>(
     agent: &Server,
-    count: u64,
+    query_count: u64,
     queries: impl Future<Output = T>,
     fault: impl Future<Output = ()>,
 ) -> impl Future<Output = T> {
     // Box both futures first; the returned future would otherwise hold several copies of each.
     let mut queries = Box::pin(queries);
     let inject = Box::pin(async move {
-        wait_until(async || agent.metric("herald_http_blocking_queries").await >= Some(count))
-            .await;
+        wait_until(async || {
+            agent.metric("herald_http_blocking_queries").await >= Some(query_count)
+        })
+        .await;
         fault.await;
     });
     async move {
@@ -184,6 +190,7 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
         let survivor = cluster.servers.remove(position);
         let index = write_eventually(&survivor).await;
 
+        // A stale query does not fail. It returns, and its header says that there is no leader.
         let stale = async {
             let path = format!("{KEY}?stale&index={index}&wait=60s");
             let result = survivor.http().send_and_decode::<Value>(Method::GET, &path, "").await;
@@ -201,7 +208,7 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
         let (default, consistent, known_leader) = with_fault(&survivor, 3, queries, freeze).await;
 
         // A new read, such as a lock holder would send after the error, must not hang either.
-        let new_read = timeout(MAX_LAG, read(ip, "consistent", 0)).await.unwrap();
+        let new_read = timeout(MAX_LAG, read(ip, "consistent", NO_BLOCKING)).await.unwrap();
         for result in [default, consistent, new_read] {
             let error = result.unwrap_err().to_string();
             assert!(error.ends_with("500 (No cluster leader)"), "{error}");
@@ -243,7 +250,7 @@ async fn reads_fail_quickly_on_a_client_that_reaches_no_server() {
     let freeze = async { signal_servers(Signal::SIGSTOP) };
     with_fault(&client, 1, query, freeze).await.unwrap_err();
     // A new read, such as a lock holder would send after the error, must not hang either.
-    let new_read = timeout(MAX_LAG, read(client.client, "consistent", 0)).await;
+    let new_read = timeout(MAX_LAG, read(client.client, "consistent", NO_BLOCKING)).await;
     new_read.unwrap().unwrap_err();
 
     signal_servers(Signal::SIGCONT);
@@ -294,6 +301,7 @@ async fn remote_datacenter_switches_away_from_a_server_without_quorum() {
     wait_until(async || remote.put(&join, &Value::Null).await.is_ok()).await;
     wait_until(async || {
         let members = remote.get("/v1/agent/members?wan=1").await.unwrap();
+        // The three servers of dc1, and `remote` itself.
         members.as_array().unwrap().len() == 4
     })
     .await;
@@ -316,6 +324,7 @@ async fn every_change_reaches_every_watcher_across_a_partition() {
         wait_until(async || watchers.commits.borrow().len() >= ips.len()).await;
         let follower = (cluster.wait_for_leader().await + 1) % 3;
         network.partition(follower, Partition::Full);
+        // The partition outlasts `MAX_LAG`, so a query that waits until it heals fails the test.
         sleep(MAX_LAG + Duration::from_secs(2)).await;
         network.heal(follower);
         is_healed.set(true);
