@@ -5,7 +5,7 @@ use herald_gossip::pool::KeyReport;
 use herald_gossip::serf::KeyOperation;
 use herald_testkit::Directory;
 
-use super::{Node, connect, setup};
+use super::{DELIVER_OLD_EVENTS, NO_COALESCE, Node, connect, setup};
 
 /// Returns a 32-byte key in which every byte is `byte`.
 fn key(byte: u8) -> Vec<u8> {
@@ -28,7 +28,7 @@ async fn key_operation(node: &Node, operation: KeyOperation) -> KeyReport {
     node.pool.keyring_operation(operation, 0).await.unwrap()
 }
 
-/// Returns whether the pool has exactly `members` members and each of them responded with success.
+/// Returns whether the pool has exactly `members` members, and each of them responded with success.
 fn all_succeeded(report: &KeyReport, members: usize) -> bool {
     report.members == members
         && report.responses.len() == members
@@ -47,7 +47,7 @@ async fn only_members_with_the_key_can_join() {
 
     let target = [nodes[0].address().to_string()];
     for outsider in [setup("c", 82).with_keyring(ring(2)).start(), setup("d", 83).start()] {
-        let joined = outsider.pool.join(&target, false).await;
+        let joined = outsider.pool.join(&target, DELIVER_OLD_EVENTS).await;
         assert_eq!(joined.reached, 0, "{joined:?}");
         assert_eq!(outsider.alive().len(), 1);
         outsider.kill().await;
@@ -95,8 +95,9 @@ async fn keys_are_rotated_on_all_members_and_persisted() {
     }
     assert_eq!(Keyring::load(&file).unwrap(), ring(2));
 
-    // No packet failed to decrypt during the rotation.
-    nodes[0].pool.fire_event("x", b"", false).await.unwrap();
+    // Send some more traffic, with the new key. No packet may have failed to decrypt since the
+    // rotation began.
+    nodes[0].pool.fire_event("x", b"", NO_COALESCE).await.unwrap();
     let decrypt_failures = "herald_gossip_dropped_total{pool=\"lan\",reason=\"key\"}";
     for node in &nodes {
         assert_eq!(node.alive().len(), 3);

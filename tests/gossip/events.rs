@@ -2,7 +2,7 @@
 
 use herald_gossip::serf::UserEvent;
 
-use super::Node;
+use super::{COALESCE, DELIVER_OLD_EVENTS, IGNORE_OLD_EVENTS, NO_COALESCE, Node};
 
 async fn next_event(events: &mut tokio::sync::broadcast::Receiver<UserEvent>) -> UserEvent {
     let limit = std::time::Duration::from_secs(10);
@@ -16,9 +16,8 @@ async fn events_reach_all_members_in_both_directions_once() {
     let nodes = Node::cluster(["a", "b", "c"], 70).await;
     let mut subscribers: Vec<_> = nodes.iter().map(|node| node.pool.subscribe_events()).collect();
 
-    // The last argument of `fire_event` is the event's `coalesce` flag. The result is the event's
-    // Lamport time.
-    let first = nodes[0].pool.fire_event("deploy", b"v1", false).await.unwrap();
+    // `fire_event` returns the event's Lamport time.
+    let first = nodes[0].pool.fire_event("deploy", b"v1", NO_COALESCE).await.unwrap();
     for subscriber in &mut subscribers {
         let event = next_event(subscriber).await;
         let expected = UserEvent {
@@ -30,7 +29,7 @@ async fn events_reach_all_members_in_both_directions_once() {
         assert_eq!(event, expected);
     }
 
-    let second = nodes[2].pool.fire_event("deploy", b"v2", true).await.unwrap();
+    let second = nodes[2].pool.fire_event("deploy", b"v2", COALESCE).await.unwrap();
     assert!(second > first);
     for subscriber in &mut subscribers {
         let event = next_event(subscriber).await;
@@ -40,7 +39,7 @@ async fn events_reach_all_members_in_both_directions_once() {
 
     // User events are limited to 512 bytes.
     let oversized_payload = vec![0; 600];
-    assert!(nodes[0].pool.fire_event("long", &oversized_payload, false).await.is_err());
+    assert!(nodes[0].pool.fire_event("long", &oversized_payload, NO_COALESCE).await.is_err());
     for subscriber in &mut subscribers {
         assert!(subscriber.try_recv().is_err(), "each event is delivered once");
     }
@@ -52,20 +51,19 @@ async fn events_reach_all_members_in_both_directions_once() {
 #[tokio::test]
 async fn late_joiner_receives_earlier_events_unless_it_ignores_them() {
     let [founder] = Node::cluster(["a"], 75).await;
-    founder.pool.fire_event("before", b"1", false).await.unwrap();
+    founder.pool.fire_event("before", b"1", NO_COALESCE).await.unwrap();
     let target = [founder.address().to_string()];
 
     let late_joiner = super::setup("b", 76).start();
     let mut late_joiner_events = late_joiner.pool.subscribe_events();
-    // The last argument of `join` says whether to ignore events from before the join.
-    assert_eq!(late_joiner.pool.join(&target, false).await.reached, 1);
+    assert_eq!(late_joiner.pool.join(&target, DELIVER_OLD_EVENTS).await.reached, 1);
     assert_eq!(next_event(&mut late_joiner_events).await.name, "before");
 
     let ignoring_joiner = super::setup("c", 77).start();
     let mut ignoring_joiner_events = ignoring_joiner.pool.subscribe_events();
-    assert_eq!(ignoring_joiner.pool.join(&target, true).await.reached, 1);
+    assert_eq!(ignoring_joiner.pool.join(&target, IGNORE_OLD_EVENTS).await.reached, 1);
 
-    founder.pool.fire_event("after", b"2", false).await.unwrap();
+    founder.pool.fire_event("after", b"2", NO_COALESCE).await.unwrap();
     assert_eq!(next_event(&mut ignoring_joiner_events).await.name, "after");
     assert_eq!(next_event(&mut late_joiner_events).await.name, "after");
     for node in [founder, late_joiner, ignoring_joiner] {

@@ -8,7 +8,7 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
 use herald_types::MemberStatus::Alive;
 
-use super::{Node, setup};
+use super::{DELIVER_OLD_EVENTS, NO_COALESCE, Node, setup};
 use crate::support::eventually;
 
 /// A seeded generator of random bytes, so that a failure can be reproduced.
@@ -32,6 +32,7 @@ impl Noise {
         let length = usize::try_from(self.next() % 600).unwrap();
         let mut bytes = self.bytes(length);
         if let Some(first) = bytes.first_mut() {
+            // The first byte is the message type, and the ordinary types are below 16.
             *first %= 16;
         }
         bytes
@@ -60,14 +61,15 @@ async fn random_packets_and_streams_change_nothing() {
     let seed = 0x9e37_79b9_7f4a_7c15;
     let mut noise = Noise(seed);
     let received = "herald_gossip_packets_received_total{pool=\"lan\"}";
-    let start = nodes[0].metric(received);
+    let initially_received = nodes[0].metric(received);
 
     for sent in 1..=4_000 {
         let bytes = noise.message();
         attacker.send_to(&bytes, nodes[0].address()).await.unwrap();
-        // Send no faster than the node reads: packets that the kernel drops test nothing.
+        // Send no faster than the node reads: packets that the kernel drops test nothing. Wait for
+        // only 90% of the packets, so that a few lost ones do not stall the test.
         if sent % 100 == 0 {
-            let expected = start + f64::from(sent) * 0.9;
+            let expected = initially_received + f64::from(sent) * 0.9;
             eventually(async || nodes[0].metric(received) >= expected).await;
         }
     }
@@ -82,10 +84,11 @@ async fn random_packets_and_streams_change_nothing() {
     }
 
     // The node still accepts commands.
-    nodes[0].pool.fire_event("still there", b"", false).await.unwrap();
+    nodes[0].pool.fire_event("still there", b"", NO_COALESCE).await.unwrap();
     assert_eq!(nodes[0].pool.members(), before);
     assert_eq!(nodes[1].pool.members(), before);
     let malformed = "herald_gossip_dropped_total{pool=\"lan\",reason=\"malformed\"}";
+    // A good part of the 4,000 packets reached the decoder and failed there.
     assert!(nodes[0].metric(malformed) > 1_000.0);
     for node in nodes {
         node.kill().await;
@@ -94,6 +97,7 @@ async fn random_packets_and_streams_change_nothing() {
 
 #[tokio::test]
 async fn undecodable_stream_gets_an_error_response() {
+    // 115 is the last byte of the node's IP address.
     let node = setup("a", 115).start();
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
 
@@ -152,7 +156,7 @@ async fn streams_are_limited_to_128_in_total_and_8_per_address() {
     drop(open);
     let other = setup("b", 126).start();
     let target = [node.address().to_string()];
-    eventually(async || other.pool.join(&target, false).await.reached == 1).await;
+    eventually(async || other.pool.join(&target, DELIVER_OLD_EVENTS).await.reached == 1).await;
     other.wait_for_status("a", Alive).await;
     node.kill().await;
     other.kill().await;

@@ -14,7 +14,7 @@ use herald_gossip::tags::{AgentTags, ServerTags};
 use herald_types::MemberStatus::{Alive, Failed, Left, None as Unknown};
 use herald_types::NodeId;
 
-use super::{Node, setup, tags};
+use super::{DELIVER_OLD_EVENTS, NO_COALESCE, NO_PRUNE, Node, PRUNE, setup, tags};
 use crate::support::agent::TIMEOUT;
 use crate::support::eventually;
 
@@ -66,7 +66,7 @@ async fn leaving_member_is_marked_left_and_closes_its_sockets() {
 
     other.wait_for_status("a", Left).await;
     assert!(leaver.pool.leave().await.is_err());
-    assert!(leaver.pool.fire_event("x", b"", false).await.is_err());
+    assert!(leaver.pool.fire_event("x", b"", NO_COALESCE).await.is_err());
     // Both sockets are closed.
     eventually(async || std::net::TcpListener::bind(address).is_ok()).await;
     eventually(async || std::net::UdpSocket::bind(address).is_ok()).await;
@@ -127,16 +127,16 @@ async fn failed_member_can_be_force_left_and_pruned() {
     first.wait_for_status("a", Failed).await;
     other.wait_for_status("a", Failed).await;
 
-    // The second argument says whether to prune the member, which removes it from the list.
-    first.pool.force_leave("a", false).await.unwrap();
+    first.pool.force_leave("a", NO_PRUNE).await.unwrap();
     other.wait_for_status("a", Left).await;
 
-    first.pool.force_leave("a", true).await.unwrap();
+    first.pool.force_leave("a", PRUNE).await.unwrap();
     first.wait_for_status("a", Unknown).await;
     other.wait_for_status("a", Unknown).await;
 
-    // Others may list a member that this agent does not.
-    first.pool.force_leave("unlisted", false).await.unwrap();
+    // Forcing out a name that this node does not list succeeds too, because other nodes may list
+    // it.
+    first.pool.force_leave("unlisted", NO_PRUNE).await.unwrap();
     assert!(first.pool.was_member("unlisted"));
     first.kill().await;
     other.kill().await;
@@ -148,8 +148,9 @@ async fn member_keeps_its_name_if_another_node_claims_it() {
 
     let second = setup("a", 42).start();
     let target = other.address().to_string();
-    second.pool.join(&[target], false).await;
+    second.pool.join(&[target], DELIVER_OLD_EVENTS).await;
 
+    // Members are sorted by name, so the first one is `a`.
     let members = other.pool.members();
     assert_eq!(members.len(), 2);
     assert_eq!(members[0].port, holder.address().port());
@@ -159,7 +160,7 @@ async fn member_keeps_its_name_if_another_node_claims_it() {
     }
 }
 
-/// Configures a herald server, which does not share a pool with Consul servers.
+/// Configures a herald server, whose admission policy refuses a pool that has a Consul server.
 fn herald_server(name: &str, host: u8) -> super::Setup {
     let agent_tags = AgentTags {
         node: name.parse().unwrap(),
@@ -185,6 +186,7 @@ fn herald_server(name: &str, host: u8) -> super::Setup {
 #[tokio::test]
 async fn herald_server_can_join_a_pool_with_a_consul_server_only_once_that_server_is_dead() {
     let mut consul = setup("consul", 43);
+    // These tags make the node look like a Consul server.
     consul.config.own.tags = tags(&[("role", "consul"), ("dc", "dc1"), ("build", "1.8.7:")]);
     let mut client = setup("client", 44);
     // The long probe interval keeps the client from detecting failures during the test.
@@ -195,7 +197,7 @@ async fn herald_server_can_join_a_pool_with_a_consul_server_only_once_that_serve
 
     let server = herald_server("s1", 48).start();
     let target = [client.address().to_string()];
-    let rejected = server.pool.join(&target, false).await;
+    let rejected = server.pool.join(&target, DELIVER_OLD_EVENTS).await;
     assert_eq!(rejected.reached, 0);
     let reason = rejected.failed[0].1.to_string();
     assert!(reason.contains("not a herald server"), "{reason}");
@@ -242,7 +244,7 @@ async fn failed_join_targets_are_reported_with_the_reason() {
     let node = setup("a", 45).start();
     let targets = ["127.0.0.1:1".to_owned(), "x:y".to_owned()];
 
-    let joined = node.pool.join(&targets, false).await;
+    let joined = node.pool.join(&targets, DELIVER_OLD_EVENTS).await;
     assert_eq!(joined.reached, 0);
     let [(first, JoinFailure::Dial(refused)), (second, JoinFailure::Lookup(malformed))] =
         &joined.failed[..]
@@ -266,8 +268,8 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
         std::future::ready(unreachable.to_vec())
     };
 
-    // The last argument is the maximum number of attempts, where 0 means no limit.
-    let error = retry_join(&node.pool, look_up, interval, 3).await.unwrap_err();
+    let max_attempts = 3;
+    let error = retry_join(&node.pool, look_up, interval, max_attempts).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         "no agent joined in 3 attempts, the last one: 127.0.0.1:1: dial tcp 127.0.0.1:1: connect: \
@@ -281,7 +283,13 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
     drop(port_reservation);
 
     let targets = [address.to_string()];
-    let joining = retry_join(&node.pool, || std::future::ready(targets.to_vec()), interval, 0);
+    let unlimited_attempts = 0;
+    let joining = retry_join(
+        &node.pool,
+        || std::future::ready(targets.to_vec()),
+        interval,
+        unlimited_attempts,
+    );
     let starting = async {
         let mut late_starter = setup("b", 47);
         late_starter.set_address(address);
@@ -306,10 +314,11 @@ async fn busy_join_target_is_retried_after_about_a_second() {
         std::future::ready(targets.to_vec())
     };
 
-    let joining = retry_join(&node.pool, look_up, interval, 2);
+    let max_attempts = 2;
+    let joining = retry_join(&node.pool, look_up, interval, max_attempts);
     // A busy target accepts connections and closes them immediately.
     let close_connections = async {
-        for _ in 0..2 {
+        for _ in 0..max_attempts {
             drop(busy.accept().await.unwrap());
         }
     };
@@ -352,7 +361,7 @@ async fn node_that_refuses_to_join_a_pool_is_never_seen_by_its_members() {
     let restrictive = restrictive.start();
 
     let target = other.address().to_string();
-    let joined = restrictive.pool.join(std::slice::from_ref(&target), false).await;
+    let joined = restrictive.pool.join(std::slice::from_ref(&target), DELIVER_OLD_EVENTS).await;
 
     assert_eq!(joined.reached, 0);
     let [(failed_target, JoinFailure::NotAdmitted(error))] = &joined.failed[..] else {
@@ -373,14 +382,15 @@ async fn members_outside_the_allowed_networks_are_ignored() {
     confined.config.allowed_networks = vec!["127.0.21.56/32".parse().unwrap()];
     let confined = confined.start();
 
-    let joined = confined.pool.join(&[other.address().to_string()], false).await;
+    let joined = confined.pool.join(&[other.address().to_string()], DELIVER_OLD_EVENTS).await;
     assert_eq!(joined.reached, 0);
     assert_eq!(
         joined.failed[0].1.to_string(),
         "address 127.0.21.55 is not in the allowed networks"
     );
 
-    let joined = other.pool.join(&[confined.address().to_string()], false).await;
+    // A join in the opposite direction fails too.
+    let joined = other.pool.join(&[confined.address().to_string()], DELIVER_OLD_EVENTS).await;
     assert_eq!(joined.reached, 0);
     assert_eq!(confined.alive(), ["a"]);
     confined.kill().await;

@@ -23,6 +23,18 @@ use herald_types::MemberStatus;
 
 use crate::support::eventually;
 
+// The last argument of `Pool::join`, which says what happens to user events from before the join.
+const DELIVER_OLD_EVENTS: bool = false;
+const IGNORE_OLD_EVENTS: bool = true;
+
+// The last argument of `Pool::fire_event`, which is the event's `coalesce` flag.
+const NO_COALESCE: bool = false;
+const COALESCE: bool = true;
+
+// The last argument of `Pool::force_leave`. Pruning also removes the member from the member list.
+const NO_PRUNE: bool = false;
+const PRUNE: bool = true;
+
 /// A pool member with its own tasks, so that it can be killed independently.
 pub(crate) struct Node {
     pub(crate) pool: Pool,
@@ -99,9 +111,9 @@ impl Setup {
 
 impl Node {
     /// Starts one node for each of `names`, on consecutive addresses, and joins them into one pool.
-    /// `first` is the last byte of the first node's address.
-    pub(crate) async fn cluster<const N: usize>(names: [&str; N], first: u8) -> [Self; N] {
-        let mut host = first;
+    /// `first_host` is the last byte of the first node's address.
+    pub(crate) async fn cluster<const N: usize>(names: [&str; N], first_host: u8) -> [Self; N] {
+        let mut host = first_host;
         let nodes = names.map(|name| {
             let node = setup(name, host).start();
             host += 1;
@@ -118,14 +130,13 @@ impl Node {
     /// Joins the pool of `other`.
     pub(crate) async fn join(&self, other: &Self) {
         let target = other.address().to_string();
-        // The second argument, `ignore_old`, is false, so user events from before the join are
-        // still delivered.
-        let joined = self.pool.join(&[target], false).await;
+        let joined = self.pool.join(&[target], DELIVER_OLD_EVENTS).await;
         assert!(joined.failed.is_empty(), "{:?}", joined.failed);
         assert_eq!(joined.reached, 1);
     }
 
-    /// Returns the status of `name`, as this node sees it.
+    /// Returns the status of `name`, as this node sees it, or `MemberStatus::None` if this node
+    /// does not list that member.
     pub(crate) fn status_of(&self, name: &str) -> MemberStatus {
         let members = self.pool.members();
         let member = members.iter().find(|member| member.name == name);

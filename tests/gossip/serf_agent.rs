@@ -12,7 +12,7 @@ use herald_gossip::serf::KeyOperation;
 use herald_testkit::{Directory, Process};
 use herald_types::MemberStatus::{Alive, Failed, Left};
 
-use super::{Node, setup};
+use super::{DELIVER_OLD_EVENTS, NO_COALESCE, NO_PRUNE, Node, setup};
 
 const PROGRAM: &str = "serf";
 
@@ -133,7 +133,7 @@ impl SerfAgent {
 async fn pair(host: u8) -> (Node, SerfAgent) {
     let node = setup("h", host).start();
     let serf = SerfAgent::start("s", host + 1, &[]).await;
-    let joined = node.pool.join(&[serf.address()], false).await;
+    let joined = node.pool.join(&[serf.address()], DELIVER_OLD_EVENTS).await;
     assert!(joined.failed.is_empty(), "{:?}", joined.failed);
     assert_eq!(joined.reached, 1);
     serf.wait_for_status("h", "alive").await;
@@ -156,7 +156,7 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     assert_eq!(members[1].port, serf.gossip.port());
 
     // User events travel in both directions.
-    node.pool.fire_event("from-herald", b"1", false).await.unwrap();
+    node.pool.fire_event("from-herald", b"1", NO_COALESCE).await.unwrap();
     wait_for("serf receives the event", async || serf.events() == "from-herald 1\n").await;
     let mut events = node.pool.subscribe_events();
     serf.run_ok("event", &["-coalesce=false", "from-serf", "2"]).await;
@@ -213,7 +213,7 @@ async fn herald_and_serf_see_each_other_fail_and_restart() {
     let mut restarted = setup("h", 155);
     restarted.set_address(address);
     let restarted = restarted.start();
-    let joined = restarted.pool.join(&[serf.address()], false).await;
+    let joined = restarted.pool.join(&[serf.address()], DELIVER_OLD_EVENTS).await;
     assert_eq!(joined.reached, 1, "{joined:?}");
     serf.wait_for_status("h", "alive").await;
     restarted.kill().await;
@@ -249,7 +249,7 @@ async fn force_leave_works_from_either_side() {
     second.kill();
     wait_for("the member is marked failed", async || node.status_of("t") == Failed).await;
     serf.wait_for_status("t", "failed").await;
-    node.pool.force_leave("t", false).await.unwrap();
+    node.pool.force_leave("t", NO_PRUNE).await.unwrap();
     serf.wait_for_status("t", "left").await;
 
     // serf forces a failed herald node to leave.
@@ -312,7 +312,7 @@ async fn keys_are_rotated_from_either_side() {
 
     // A node with only the first key cannot join.
     let outsider = setup("x", 172).with_keyring(Keyring::new(key(1))).start();
-    let joined = outsider.pool.join(&[serf.address()], false).await;
+    let joined = outsider.pool.join(&[serf.address()], DELIVER_OLD_EVENTS).await;
     assert_eq!(joined.reached, 0, "{joined:?}");
     for node in [node, outsider] {
         node.kill().await;

@@ -3,7 +3,7 @@
 use herald_testkit::Directory;
 use herald_types::MemberStatus::{Alive, Failed, Left};
 
-use super::{Setup, setup};
+use super::{NO_COALESCE, Setup, setup};
 use crate::support::eventually;
 
 /// Configures the node `a` on 127.0.21.`host`, with its snapshot in `directory`.
@@ -28,7 +28,7 @@ async fn killed_member_rejoins_its_known_peers() {
     // The Lamport clock of user events is persisted too, so that old events are not delivered
     // again.
     let mut events = first.pool.subscribe_events();
-    others[0].pool.fire_event("old", b"", false).await.unwrap();
+    others[0].pool.fire_event("old", b"", NO_COALESCE).await.unwrap();
     eventually(async || events.try_recv().is_ok()).await;
 
     let [failed, other] = others;
@@ -43,10 +43,12 @@ async fn killed_member_rejoins_its_known_peers() {
     restart.set_address(address);
     let restarted = restart.start();
 
+    // Nobody tells the restarted node to join. It finds `c` in its snapshot.
     let mut events = restarted.pool.subscribe_events();
     restarted.wait_for_status("c", Alive).await;
     other.wait_for_status("a", Alive).await;
-    other.pool.fire_event("new", b"", false).await.unwrap();
+    other.pool.fire_event("new", b"", NO_COALESCE).await.unwrap();
+    // If the event `old` were delivered again, it would arrive first.
     assert_eq!(events.recv().await.unwrap().name, "new");
     restarted.kill().await;
     other.kill().await;

@@ -17,6 +17,7 @@ use herald_gossip::wire::{
     seal_stream,
 };
 
+/// The names of the JSON files in `tests/vectors/gossip`.
 const FILES: [&str; 7] = [
     "constructed",
     "hostile",
@@ -31,11 +32,15 @@ const FILES: [&str; 7] = [
 /// only around a whole packet, not inside a compound message.
 const REJECTED_BY_HERALD: [&str; 1] = ["constructed/crc-inside-compound"];
 
+/// A chunk size with which [`Vector::assemble`] feeds the whole stream at once.
+const ONE_CHUNK: usize = usize::MAX;
+
 /// A packet or stream from `tests/vectors/gossip`, with the expected result of decoding it.
 struct Vector {
     id: String,
     bytes: Vec<u8>,
     is_stream: bool,
+    /// `None` if the vector is not encrypted.
     keyring: Option<Arc<Keyring>>,
     label: Arc<[u8]>,
     /// Whether the vector is expected to decode successfully.
@@ -112,10 +117,10 @@ impl Vector {
         OpenedPacket { outcome, trees, encoded }
     }
 
-    /// Feeds a stream to the assembler in chunks of `chunk` bytes, and returns its plaintext.
-    fn assemble(&self, bytes: &[u8], chunk: usize) -> Result<Vec<u8>, DropReason> {
+    /// Feeds a stream to the assembler in chunks of `chunk_bytes`, and returns its plaintext.
+    fn assemble(&self, bytes: &[u8], chunk_bytes: usize) -> Result<Vec<u8>, DropReason> {
         let mut assembler = self.assembler();
-        for chunk in bytes.chunks(chunk) {
+        for chunk in bytes.chunks(chunk_bytes) {
             if let Some(plain) = assembler.push(chunk)? {
                 return Ok(plain.to_vec());
             }
@@ -170,6 +175,7 @@ fn normalise(tree: &Value) -> Value {
         if !body.contains_key("SourcePort") {
             body.remove("SourceAddr"); // nothing can be sent to an address without a port
         }
+        // The decoder does not distinguish an empty payload from a missing one.
         if is_ack && body["Payload"] == "" {
             body["Payload"] = Value::Null;
         }
@@ -236,7 +242,7 @@ fn every_packet_decodes_to_its_tree() {
 fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
     let mut count = 0;
     for vector in accepted_streams() {
-        let plain = vector.assemble(&vector.bytes, usize::MAX).unwrap();
+        let plain = vector.assemble(&vector.bytes, ONE_CHUNK).unwrap();
         for chunk in [1, 7, 1_000] {
             let chunked = vector.assemble(&vector.bytes, chunk);
             assert_eq!(chunked.as_ref(), Ok(&plain), "{} {chunk}", vector.id);
@@ -251,6 +257,7 @@ fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
             object.remove(layer);
         }
         object.remove("plain_sha256");
+        // If the vector states the length of its plaintext, compare only that length.
         if let Some(bytes) = object.remove("plain_len") {
             assert_eq!(bytes, plain.len(), "{}", vector.id);
             object.remove("plain_hex");
@@ -293,7 +300,8 @@ fn packets_with_sorted_keys_reencode_identically() {
 
         // The encrypted packet decodes to the same messages.
         let mut sealed = Vec::new();
-        vector.codec().seal(&payload, true, &mut sealed);
+        let with_checksum = true;
+        vector.codec().seal(&payload, with_checksum, &mut sealed);
         let expected = OpenedPacket { outcome: Ok(()), trees: flatten(message), encoded };
         assert_eq!(vector.open(&sealed), expected, "{}", vector.id);
         count += 1;
@@ -305,9 +313,10 @@ fn packets_with_sorted_keys_reencode_identically() {
 fn captured_streams_reencode_identically() {
     let mut count = 0;
     for vector in accepted_streams() {
-        let plain = vector.assemble(&vector.bytes, usize::MAX).unwrap();
+        let plain = vector.assemble(&vector.bytes, ONE_CHUNK).unwrap();
         let mut encoded = Vec::new();
         StreamMessage::decode(&plain).unwrap().encode(&mut encoded);
+        // Only the streams that were captured from real agents must be reproduced byte for byte.
         if !vector.id.starts_with("constructed/") && !vector.id.starts_with("hostile/") {
             assert_eq!(encoded, plain, "{}", vector.id);
             count += 1;
@@ -332,7 +341,8 @@ fn invalid_vectors_are_rejected_without_effect() {
         }
         count += 1;
         if vector.is_stream {
-            for chunk in [1, 1_000, usize::MAX] {
+            for chunk in [1, 1_000, ONE_CHUNK] {
+                // Either the assembler or the decoder must reject the stream.
                 if let Ok(plain) = vector.assemble(&vector.bytes, chunk) {
                     assert!(StreamMessage::decode(&plain).is_err(), "{}", vector.id);
                 }
@@ -348,7 +358,7 @@ fn invalid_vectors_are_rejected_without_effect() {
 /// Feeds bytes to every decoder. The only check is that none of them panics.
 fn decode_every_way(vector: &Vector, bytes: &[u8]) {
     let _ = vector.codec().open(bytes, &mut |_| {});
-    for chunk in [97, usize::MAX] {
+    for chunk in [97, ONE_CHUNK] {
         if let Ok(plain) = vector.assemble(bytes, chunk) {
             let _ = StreamMessage::decode(&plain);
         }
@@ -365,6 +375,7 @@ proptest! {
         bytes in prop::collection::vec(any::<u8>(), 0..300),
         kind in 0..16u8,
     ) {
+        // An empty vector provides a codec without a key or a label.
         let vector = Vector::new(&serde_json::json!({ "id": "", "hex": "" }));
         decode_every_way(&vector, &bytes);
         // Try again with a plausible message type in front, to get further into the decoders.
@@ -379,7 +390,7 @@ proptest! {
         cut in any::<prop::sample::Index>(),
     ) {
         // Long vectors are excluded to keep each case fast.
-        let vectors: Vec<_> = SHORT.with(Clone::clone);
+        let vectors: Vec<_> = SHORT_VECTORS.with(Clone::clone);
         let (vector, plain) = vector_index.get(&vectors);
         let mut bytes = plain.clone();
         for (position, byte) in changes {
@@ -395,7 +406,7 @@ proptest! {
 thread_local! {
     /// The vectors shorter than 3,000 bytes, each with its plaintext. The plaintext is what gets
     /// mutated, since mutated ciphertext would merely fail to decrypt.
-    static SHORT: Vec<(Arc<Vector>, Vec<u8>)> = vectors()
+    static SHORT_VECTORS: Vec<(Arc<Vector>, Vec<u8>)> = vectors()
         .into_iter()
         .filter(|vector| (1..3_000).contains(&vector.bytes.len()))
         .map(|mut vector| {

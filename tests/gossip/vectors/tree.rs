@@ -12,7 +12,7 @@ use herald_gossip::wire::{
 };
 use herald_msgpack::Reader;
 
-/// Converts a packet message.
+/// Converts a packet message. The numbers are memberlist's message types.
 pub(crate) fn message(message: &Message<'_>) -> Value {
     match message {
         Message::Ping(ping) => named(0, "ping", "body", ping_body(ping)),
@@ -157,6 +157,7 @@ fn push_pull(state: &PushPull<'_>) -> Value {
 /// Converts a serf message. Serf messages travel inside memberlist messages, and herald's wire
 /// decoder leaves them as opaque bytes.
 fn serf(message: &[u8]) -> Value {
+    // The position of each name is the type byte of that message.
     const NAMES: [&str; 10] = [
         "leave",
         "join",
@@ -190,7 +191,8 @@ fn serf(message: &[u8]) -> Value {
     tree
 }
 
-/// Returns the bytes of the `Payload` field.
+/// Returns the bytes of the field `Payload` in the msgpack map `body`, or `None` if they cannot be
+/// read.
 fn payload_of(body: &[u8]) -> Option<&[u8]> {
     let mut reader = Reader::new(body);
     for _ in 0..reader.map().ok()? {
@@ -221,6 +223,7 @@ fn value(reader: &mut Reader<'_>) -> Option<Value> {
         }
         0xc2 | 0xc3 => reader.boolean().ok()?.into(),
         0xca | 0xcb => float(reader.float().ok()?),
+        // A 64-bit unsigned integer may not fit an `i64`. All other integers do.
         0xcf => reader.unsigned::<u64>().ok()?.into(),
         0x00..=0x7f | 0xcc..=0xce | 0xd0..=0xd3 | 0xe0.. => reader.signed::<i64>().ok()?.into(),
         0x80..=0x8f | 0xde | 0xdf => map(reader)?,
@@ -273,6 +276,7 @@ fn float(number: f64) -> Value {
     serde_json::from_str(&format!("{number:?}")).unwrap()
 }
 
+/// Converts the 4 or 16 bytes of an IP address to text.
 fn address(bytes: &[u8]) -> Value {
     let address: IpAddr = match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).unwrap().into(),
