@@ -16,6 +16,7 @@ fn client_flag(pki: &Pki, ca_file: &Path) -> String {
 #[tokio::test]
 async fn certificate_from_one_server_works_with_all_but_only_for_a_client() {
     let pki = Pki::new().await;
+    // Create a second server certificate, `dc1-server-consul-1`.
     pki.create("cert create -server").await;
     let mut settings = mutual();
     settings["auto_encrypt"] = json!({"allow_tls": true});
@@ -25,9 +26,12 @@ async fn certificate_from_one_server_works_with_all_but_only_for_a_client() {
         cluster.add(number, &["-bootstrap-expect=2", &flag]);
     }
 
-    let client = cluster.client_with("c", 9, &[&client_flag(&pki, &pki.pem(CA))]);
+    let client = cluster.client_with("c", CLIENT_HOST, &[&client_flag(&pki, &pki.pem(CA))]);
     wait_for_write(&client).await;
 
+    // With the client agent's certificate, a caller can make ordinary calls at either server, but
+    // can neither take part in Raft nor manage the keyring. Without a certificate, it can do
+    // nothing.
     let tls = caller(Some(data_file(&client, "auto-encrypt/agent.pem")));
     for server in &cluster.servers {
         call(server, Some(tls.clone()), "Status.Ping").await.unwrap();
@@ -38,7 +42,7 @@ async fn certificate_from_one_server_works_with_all_but_only_for_a_client() {
     }
 }
 
-/// Starts a server that signs for client agents.
+/// Starts a server that signs certificates for client agents.
 async fn start_signing_server(pki: &Pki) -> TestCluster {
     let mut settings = pki.settings(SERVER, mutual());
     settings["auto_encrypt"] = json!({"allow_tls": true});
@@ -47,10 +51,11 @@ async fn start_signing_server(pki: &Pki) -> TestCluster {
 
 /// Calls `method` as a Consul agent without a certificate does, and returns the response as text.
 async fn call_without_certificate(server: &Server, method: &str) -> String {
-    let mut socket = TcpStream::connect((server.ip, 8300)).await.unwrap();
+    let mut socket = TcpStream::connect((server.ip, SERVER_PORT)).await.unwrap();
     socket.write_u8(protocol::AUTO_ENCRYPT).await.unwrap();
     let mut connection = caller(None).connect(socket).await.unwrap();
 
+    // A request is two msgpack maps: a header that names the method, and the method's arguments.
     let mut request = Vec::new();
     let mut writer = Writer::old_dialect(&mut request);
     writer.map(1);
@@ -78,10 +83,12 @@ async fn connection_for_consul_agents_without_a_certificate_serves_only_their_en
         let response = call_without_certificate(server, method).await;
         assert!(response.contains("serves only"), "{response}");
     }
+    // This call reaches the method, which rejects it only because it has no certificate request.
     let response = call_without_certificate(server, "AutoEncrypt.Sign").await;
     assert!(response.contains("not a certificate request"), "{response}");
 }
 
+/// Waits until `client` has received at least `count` certificates in total.
 async fn wait_for_certificates(client: &Server, count: usize) {
     let received = || client.log().matches("received this agent's certificate").count();
     wait_until(async || received() >= count).await;
@@ -95,16 +102,19 @@ async fn certificate_is_renewed_when_the_ca_changes_and_when_it_is_refused() {
     let old_ca = std::fs::read_to_string(pki.pem(CA)).unwrap();
     let new_ca = std::fs::read_to_string(new.pem(CA)).unwrap();
     let trusted = pki.directory.write("trusted.pem", &old_ca);
-    // The server does not load these files, so it must not sign with them either.
+    // Replace the server's files without reloading it. The server must keep signing with the key
+    // that it has loaded, or the client agent's first certificate would not work.
     pki.replace_server(&new, SERVER);
-    let client = cluster.client_with("c", 9, &[&client_flag(&pki, &trusted)]);
+    let client = cluster.client_with("c", CLIENT_HOST, &[&client_flag(&pki, &trusted)]);
     wait_for_write(&client).await;
 
+    // A change of the CAs that the client agent trusts makes it request a second certificate.
     std::fs::write(&trusted, old_ca + &new_ca).unwrap();
     client.put("/v1/agent/reload", &Value::Null).await.unwrap();
     wait_for_certificates(&client, 2).await;
 
-    // The restart closes the connections that the old CA has admitted.
+    // Restart the server with only the new CA. This closes the connections that the old CA has
+    // admitted, so the client agent's certificate is refused and must be renewed.
     cluster.servers[0].kill();
     std::fs::write(pki.pem(CA), new_ca).unwrap();
     cluster.servers[0].start();
@@ -121,10 +131,12 @@ async fn certificate_is_renewed_before_that_of_its_server_expires() {
         cluster.servers[0].put("/v1/agent/reload", &Value::Null).await.unwrap();
     };
 
+    // The client agent's certificate is signed with the server's, which expires in 12 s.
     renew_server(12).await;
-    let client = cluster.client_with("c", 9, &[&client_flag(&pki, &pki.pem(CA))]);
+    let client = cluster.client_with("c", CLIENT_HOST, &[&client_flag(&pki, &pki.pem(CA))]);
     wait_for_certificates(&client, 1).await;
 
+    // Only a certificate that was signed with the server's new one can last beyond `later`.
     renew_server(10_000).await;
     let expiry = r#"herald_tls_certificate_expiry_timestamp_seconds{protocol="rpc"}"#;
     let later = herald_runtime::clock::since_epoch().as_secs() + 5_000;
@@ -139,9 +151,10 @@ async fn server_of_a_closed_cluster_signs_without_sending_its_key() {
     let key = format!("-encrypt={}", gossip_key(server).await);
     let flag = client_flag(&pki, &data_file(server, "secure/ca.pem"));
 
-    let client = cluster.client_with("c", 9, &[&flag, &key]);
+    let client = cluster.client_with("c", CLIENT_HOST, &[&flag, &key]);
     wait_for_write(&client).await;
 
+    // The file must hold the client agent's own key, and no other.
     let identity = std::fs::read_to_string(data_file(&client, "auto-encrypt/agent.pem")).unwrap();
     assert_eq!(identity.matches("BEGIN EC PRIVATE KEY").count(), 1);
 }
@@ -152,7 +165,7 @@ async fn both_logs_explain_why_no_certificate_is_issued() {
     let other = Pki::new().await;
     let flag = pki.config_flag("s", &pki.settings(SERVER, mutual()));
     let cluster = TestCluster::start_with(1, &[&flag]).await;
-    let client = cluster.client_with("c", 9, &[&client_flag(&pki, &pki.pem(CA))]);
+    let client = cluster.client_with("c", CLIENT_HOST, &[&client_flag(&pki, &pki.pem(CA))]);
     wait_for_log(&cluster.servers[0], "neither a join secret nor auto_encrypt.allow_tls").await;
     wait_for_log(&client, "cannot get a certificate, will retry: s1").await;
     drop((cluster, client));
@@ -160,7 +173,7 @@ async fn both_logs_explain_why_no_certificate_is_issued() {
     // The request carries a token, so it must not go to a server that cannot be verified.
     let cluster =
         TestCluster::start_with(1, &[&flag, "-hcl=auto_encrypt { allow_tls = true }"]).await;
-    let client = cluster.client_with("c", 9, &[&client_flag(&pki, &other.pem(CA))]);
+    let client = cluster.client_with("c", CLIENT_HOST, &[&client_flag(&pki, &other.pem(CA))]);
     wait_for_log(&client, "s1: certificate is signed by an authority that is not trusted here")
         .await;
 }
@@ -176,7 +189,8 @@ async fn certificate_needs_a_token_that_may_write_the_node() {
     let tls_flag = client_flag(&pki, &pki.pem(CA));
     let token_flag = format!(r#"-hcl=acl {{ tokens {{ agent = "{}" }} }}"#, token.secret);
 
-    let own = cluster.client_with("c", 9, &[&tls_flag, &token_flag]);
+    // Both agents have the same token, which may write only the node `c`.
+    let own = cluster.client_with("c", CLIENT_HOST, &[&tls_flag, &token_flag]);
     let other = cluster.client_with("other", 8, &[&tls_flag, &token_flag]);
 
     wait_for_log(&own, "received this agent's certificate").await;

@@ -1,4 +1,5 @@
-//! A closed cluster: creating it, joining it, and rotating its join secrets.
+//! A closed cluster: creating it, joining it, and rotating its join secrets. A closed cluster
+//! admits a new agent only if the agent has a join secret.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +16,7 @@ pub(super) async fn create(flags: &[&str]) -> TestCluster {
     cluster
 }
 
-/// Returns the current join secret for `role` on `server`.
+/// Returns the current join secret that `server` has for `role`, which is `client` or `server`.
 pub(super) fn secret(server: &Server, role: &str) -> String {
     fs::read_to_string(data_file(server, &format!("secure/{role}.secret"))).unwrap()
 }
@@ -37,7 +38,8 @@ pub(super) async fn gossip_key(server: &Server) -> String {
     join_secret(server, &["-gossip-key"]).await.out.trim().to_owned()
 }
 
-/// Waits until `agent` has exited because its secret was refused for `reason`.
+/// Waits until `agent` has exited, and asserts that its secret was refused for `reason` and that it
+/// has received neither a certificate nor the CA's key.
 pub(super) async fn assert_refused(agent: &mut Server, reason: &str) {
     agent.wait_for_exit().await;
     let expected = format!("cannot join the closed cluster: the join secret {reason}");
@@ -66,10 +68,11 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
     let cluster = create(&["-bootstrap", "-log-level=trace"]).await;
     let server = &cluster.servers[0];
 
+    // Run the first command that the server has printed, which starts a client agent.
     let server_log = server.log();
     let printed =
         server_log.lines().find_map(|line| line.trim().strip_prefix("herald agent -join")).unwrap();
-    let ip = loopback(9);
+    let ip = loopback(CLIENT_HOST);
     let line = format!("agent -join{printed} -node c -bind {ip} -client {ip} -log-level trace");
     let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
     let client = Server::spawn("c", ip, Directory::new(), &arguments);
@@ -78,15 +81,17 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
 
     let mut secrets = vec![gossip_key(server).await];
     for role in ["client", "server"] {
+        // A join secret is `herald1.ROLE.GENERATION.MAC.GOSSIP_KEY.CA_CERTIFICATE`. Only the MAC
+        // and the gossip key are confidential.
         secrets.extend(secret(server, role).split('.').skip(3).take(2).map(str::to_owned));
     }
     for agent in [server, &client] {
         assert_eq!(security(agent).await, json!({"cluster": "closed"}));
         assert_eq!(run_at(agent, "members").await.err, "");
-        let own = agent.get("/v1/agent/self").await.unwrap();
-        assert_eq!(own["Stats"]["serf_lan"]["encrypted"], "true");
+        let agent_self = agent.get("/v1/agent/self").await.unwrap();
+        assert_eq!(agent_self["Stats"]["serf_lan"]["encrypted"], "true");
 
-        let shown = format!("{own}{}{}", agent.log(), join_secret(server, &[]).await.out);
+        let shown = format!("{agent_self}{}{}", agent.log(), join_secret(server, &[]).await.out);
         assert!(!secrets.iter().any(|secret| shown.contains(secret)));
         assert!(!shown.contains("PRIVATE KEY"));
 
@@ -95,6 +100,8 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
         assert!(!log.contains("is open"), "{log}");
     }
 
+    // Every agent has `ca.pem` and `agent.pem`. A server also has `ca-key.pem`, `generation` and
+    // the two join secrets. `DIR` is the placeholder for the data directory in the printed command.
     assert_private_files(&data_file(server, "secure"), 6);
     assert_private_files(&client.directory.0.join("DIR/secure"), 2);
 }
@@ -104,7 +111,7 @@ async fn open_cluster_says_so_and_stays_closed_once_secured() {
     let pki = Pki::empty();
     let flag = pki.config_flag("s", &json!({}));
     let mut cluster = TestCluster::start_with(1, &[&flag]).await;
-    let client = cluster.client("c", 9);
+    let client = cluster.client("c", CLIENT_HOST);
     wait_for_write(&client).await;
 
     let advice = "`herald agent -server -secure`";
@@ -122,6 +129,7 @@ async fn open_cluster_says_so_and_stays_closed_once_secured() {
     drop(client);
 
     let server = &mut cluster.servers[0];
+    // Restart twice: first with `secure`, and then without it, which must not reopen the cluster.
     for settings in [json!({"secure": true}), json!({})] {
         pki.config_flag("s", &settings);
         server.terminate().await;
@@ -130,6 +138,7 @@ async fn open_cluster_says_so_and_stays_closed_once_secured() {
         assert_eq!(security(server).await["cluster"], "closed");
         assert!(call(server, None, "Status.Ping").await.is_err());
     }
+    // The instructions for joining are printed only by the start that closed the cluster.
     assert_eq!(server.log().matches("To add an agent").count(), 1);
 }
 
@@ -143,10 +152,10 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
         cluster.add(number, &["-bootstrap-expect=3", &old_server]);
     }
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
-    let mut member = cluster.client_with("member", 9, &[&old_client]);
+    let mut member = cluster.client_with("member", CLIENT_HOST, &[&old_client]);
     wait_for_write(&member).await;
 
-    // s3 misses the rotation, and the new secrets must carry a gossip key that has changed too.
+    // Change the gossip key first, because the new secrets must carry the current gossip key.
     let old_key = gossip_key(&cluster.servers[0]).await;
     let new_key = herald(&["keygen"]).await.out;
     let address = format!("-http-addr={}:8500", cluster.servers[0].ip);
@@ -155,6 +164,7 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
             .await;
     }
 
+    // s3 is down during the rotation of the secrets, and must learn of it afterwards.
     cluster.servers[2].terminate().await;
     assert_eq!(join_secret(&cluster.servers[1], &["-rotate"]).await.code, 0);
     cluster.servers[2].start();
@@ -192,6 +202,7 @@ async fn agent_with_an_outdated_secret_is_told_so_and_joins_with_the_new_one() {
     let server = &cluster.servers[0];
     let file = directory.write("secret", &secret(server, "client"));
 
+    // Changing the gossip key makes the copied secret outdated, because a secret contains that key.
     let old_key = gossip_key(server).await;
     let new_key = herald(&["keygen"]).await.out;
     let address = format!("-http-addr={}:8500", server.ip);
@@ -201,10 +212,12 @@ async fn agent_with_an_outdated_secret_is_told_so_and_joins_with_the_new_one() {
         assert_eq!(finished.code, 0, "{finished:?}");
     }
 
-    let mut client = cluster.client_with("c", 9, &[&format!("-secret=@{}", file.display())]);
+    let mut client =
+        cluster.client_with("c", CLIENT_HOST, &[&format!("-secret=@{}", file.display())]);
     wait_for_log(&client, "pass -secret with a current join secret").await;
     client.kill();
 
+    // `herald join-secret` puts the new gossip key into the server's secret files.
     join_secret(server, &[]).await;
     directory.write("secret", &secret(server, "client"));
     client.start();
@@ -244,6 +257,7 @@ async fn agent_of_one_cluster_rejects_the_secret_of_another() {
     own.start();
     wait_for_log(&own, "agent running").await;
 
+    // `own` has created a closed cluster of its own. Now give it the secret of a second cluster.
     cluster = create(&[]).await;
     let before = secret(&own, "server");
     pki.config_flag("s", &json!({"join_secret": secret(&cluster.servers[0], "server").trim()}));
@@ -267,7 +281,7 @@ async fn consul_agent_joins_with_the_gossip_key_and_a_certificate() {
     pki.create(&format!("cert create -client -ca {} -key {}", ca.display(), key.display())).await;
     fs::copy(ca, pki.pem(CA)).unwrap();
 
-    let ip = loopback(9);
+    let ip = loopback(CLIENT_HOST);
     let encrypt = gossip_key(server).await;
     let settings = json!({"node_name": "c", "bind_addr": ip, "client_addr": ip,
         "data_dir": pki.path().join("data"), "retry_join": [server.ip], "encrypt": encrypt,
@@ -277,5 +291,7 @@ async fn consul_agent_joins_with_the_gossip_key_and_a_certificate() {
     command.args(["agent", &flag]);
     let _process = herald_testkit::Process::start(command, &pki.path().join("log")).unwrap();
 
+    // This `Server` is never started. It only provides an HTTP client for the Consul agent's
+    // address.
     wait_for_write(&Server::new("c", ip, Directory::new(), &[])).await;
 }

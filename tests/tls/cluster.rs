@@ -14,6 +14,8 @@ async fn three_rolling_restarts_enable_tls_under_load() {
     let load = Load::start_for_restarts(&cluster).await;
 
     let outgoing = json!({"verify_outgoing": true, "verify_server_hostname": true});
+    // The three steps add the certificates, use TLS for outgoing connections, and require it for
+    // incoming ones. `roll` restarts the agents one after the other.
     for step in [json!({}), outgoing, mutual()] {
         pki.config_flag("tls", &pki.settings(SERVER, step));
         load.roll(&mut cluster).await;
@@ -34,11 +36,14 @@ async fn open_cluster_is_closed_under_load() {
     let key = pki.directory.write("gossip.key", &herald(&["keygen"]).await.out);
     let flag = pki.config_flag(SERVER, &json!({}));
     let mut cluster = TestCluster::start_with(3, &[&flag, SLOW_ELECTIONS]).await;
-    let client = cluster.client_with("c", 9, &[&pki.config_flag(CLIENT, &json!({}))]);
+    let client = cluster.client_with("c", CLIENT_HOST, &[&pki.config_flag(CLIENT, &json!({}))]);
     wait_for_write(&client).await;
+    // Add the client agent to `servers`, at position 3, so that `load` uses and restarts it too.
     cluster.servers.push(client);
     let load = Load::start_for_restarts(&cluster).await;
 
+    // The three steps add the gossip key and the certificates, use them for outgoing traffic, and
+    // require them for incoming traffic.
     for mut step in [
         json!({"encrypt_verify_incoming": false, "encrypt_verify_outgoing": false}),
         json!({"encrypt_verify_incoming": false, "verify_server_hostname": true}),
@@ -52,11 +57,13 @@ async fn open_cluster_is_closed_under_load() {
         load.roll(&mut cluster).await;
     }
 
+    // `finish` compares the catalogs of all `servers`, and a client agent has none.
     let client = cluster.servers.pop().unwrap();
     load.finish(&cluster).await;
     wait_until(async || run_at(&client, "members").await.err.is_empty()).await;
     assert!(call(&cluster.servers[0], None, "Status.Ping").await.is_err());
 
+    // An agent without the gossip key can no longer join.
     let stranger = cluster.client("stranger", 10);
     let join = format!("/v1/agent/join/{}", client.ip);
     wait_until(async || stranger.get("/v1/agent/self").await.is_ok()).await;
@@ -92,7 +99,7 @@ async fn ca_and_certificates_are_replaced_under_load() {
 
     // Open connections keep working in any case, so only a new agent shows which files are in use.
     let new_flag = new.config_flag("c", &new.settings(CLIENT, mutual()));
-    let client = cluster.client_with("c", 9, &[&new_flag]);
+    let client = cluster.client_with("c", CLIENT_HOST, &[&new_flag]);
     wait_for_write(&client).await;
 }
 
@@ -117,10 +124,13 @@ async fn both_logs_and_status_explain_a_mismatch() {
         ),
     ] {
         let cluster = TestCluster::start_with(1, &[&pki.config_flag("s", &server_settings)]).await;
-        let client = cluster.client_with("c", 9, &[&pki.config_flag("c", &client_settings)]);
+        let client =
+            cluster.client_with("c", CLIENT_HOST, &[&pki.config_flag("c", &client_settings)]);
 
         wait_for_log(&cluster.servers[0], server_says).await;
         wait_for_log(&client, client_says).await;
+        // `herald status` exits with 2 (degraded) at the server, and with 1 at the client agent,
+        // which cannot query a server.
         for (agent, code) in [(&cluster.servers[0], 2), (&client, 1)] {
             let finished = run_at(agent, "status").await;
             assert!(finished.code == code && finished.err.contains(client_says), "{finished:?}");

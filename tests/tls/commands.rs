@@ -42,6 +42,7 @@ async fn files_are_numbered_and_only_the_owner_reads_the_keys() {
         assert_eq!(mode & 0o777, 0o600);
     }
 
+    // By default, the CA is valid for 1,825 days.
     let outlives = pki.run("cert create -cli -days 2000").await;
     assert!(outlives.err.starts_with("The CA expires before"), "{outlives:?}");
 }
@@ -50,6 +51,7 @@ async fn files_are_numbered_and_only_the_owner_reads_the_keys() {
 async fn invalid_request_changes_no_file() {
     let pki = Pki::new().await;
     let other = Pki::new().await;
+    // Of the CA for the domain `half`, only the key exists. It must not be overwritten.
     pki.directory.write("half-agent-ca-key.pem", "kept");
     let other_key = format!("cert create -server -key {}", other.key(CA).display());
     let before = pki.files();
@@ -86,6 +88,7 @@ async fn certificate_is_valid_only_for_its_role_and_names() {
     pki.create(&format!("cert create -server -dc dc2 {names}")).await;
     let other = "dc2-server-consul-0";
 
+    // Columns: the certificate, the options of `openssl verify`, and whether OpenSSL accepts it.
     for (stem, options, expected) in [
         (SERVER, "-purpose sslserver -verify_hostname server.dc1.consul", true),
         (SERVER, "-purpose sslclient -verify_ip 127.0.0.1", true),
@@ -108,6 +111,7 @@ async fn constrained_ca_vouches_only_for_its_domains() {
     pki.create("ca create -name-constraint -additional-name-constraint example.com").await;
     pki.create("cert create -server -additional-dnsname a.example.com").await;
     pki.create("cert create -client -additional-dnsname a.example.org").await;
+    // The server's additional name is in `example.com`, and the client's is not.
     assert!(pki.openssl_accepts(SERVER, "").await);
     assert!(!pki.openssl_accepts(CLIENT, "").await);
 }

@@ -50,6 +50,7 @@ async fn slow_query_does_not_hold_up_later_ones() {
 #[tokio::test]
 async fn client_certificate_is_required_only_by_the_dns_section() {
     let pki = Pki::new().await;
+    // The top-level `verify_incoming` does not apply to DNS over TLS.
     let server = start(&pki, json!({"verify_incoming": true})).await;
     assert_eq!(resolve(&server, pki.client(None)).await.unwrap(), 1);
     drop(server);
@@ -65,6 +66,7 @@ async fn resolver_that_rejects_the_certificate_is_logged_and_counted() {
     let other = Pki::new().await;
     let server = start(&pki, json!({})).await;
 
+    // The client trusts only the other CA.
     assert!(resolve(&server, other.client(None)).await.is_err());
 
     let line = "a DNS over TLS handshake failed: received fatal alert: UnknownCA";

@@ -46,10 +46,11 @@ impl Http2 {
         Self(sender)
     }
 
-    /// Sends a request, and reads the whole response.
+    /// Sends a request, and reads the whole response. `url` has no scheme.
     async fn send(&self, method: &str, url: &str, body: &str) -> Http2Response {
         let request = Request::builder().method(method).uri(format!("https://{url}"));
         let mut sender = self.0.clone().ready().await.unwrap();
+        // The booleans say whether a frame ends the request: the headers do not, and the body does.
         let (response, mut stream) = sender.send_request(request.body(()).unwrap(), false).unwrap();
         // The server may already have responded to a request whose body it does not need.
         drop(stream.send_data(body.to_owned().into(), true));
@@ -111,9 +112,11 @@ async fn http2_has_the_guards_of_http1() {
     let client = Http2::open(&pki, &server).await;
     let url = blocking_url(&server).await;
 
+    // The protection against DNS rebinding rejects this host name.
     let foreign_host = client.send("GET", "example.com/v1/kv/k", "").await;
     assert_eq!(foreign_host.status, StatusCode::FORBIDDEN);
 
+    // A KV value is limited to 512 KiB by default.
     let too_large = client.send("PUT", "localhost/v1/kv/k", &"v".repeat(600_000)).await;
     assert_eq!(too_large.status, StatusCode::PAYLOAD_TOO_LARGE);
 
@@ -142,6 +145,7 @@ async fn verify_incoming_admits_only_certificates_of_the_ca() {
     let other = Pki::new().await;
     let server = pki.start_server(json!({"verify_incoming_https": true})).await;
 
+    // Two handshakes fail: one with a certificate of another CA, and one without a certificate.
     for identity in [Some((&other, CLI)), None] {
         let response = get_leader(&server, pki.client(identity)).await;
         assert!(response.is_err(), "{response:?}");
@@ -169,8 +173,10 @@ async fn check_uses_the_certificate_ca_and_server_name_of_the_agent() {
         "server_name": "server.dc1.consul"});
     let server = pki.start_server(settings).await;
 
-    // The agent's own port asks for a certificate, and has one that the system does not trust.
+    // The checks query the agent's own HTTPS port. That port requires a client certificate, and the
+    // system's CAs do not vouch for it. So a check passes only with the agent's TLS settings.
     let url = format!("https://{}:{HTTPS_PORT}/v1/status/leader", server.client);
+    // An empty `TLSServerName` inherits the agent's. The other name is not in the certificate.
     for (id, name) in [("inherited", ""), ("own", "other.example")] {
         let check = json!({"Name": id, "HTTP": url, "TLSServerName": name, "Interval": "1s"});
         server.put("/v1/agent/check/register", &check).await.unwrap();
@@ -189,7 +195,8 @@ async fn check_uses_the_certificate_ca_and_server_name_of_the_agent() {
 async fn session_with_a_client_certificate_is_never_resumed() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({"verify_incoming_https": true})).await;
-    // The clones share a session cache, which would get a ticket before the first response.
+    // The clones share a session cache. If the server issued session tickets, the first connection
+    // would put one there, and the second would resume with it.
     let config = pki.client(Some((&pki, CLI)));
     get_leader(&server, config.clone()).await.unwrap();
 
@@ -254,7 +261,8 @@ async fn renewal_that_peers_would_reject_is_not_used() {
         assert_eq!(presented(&pki, &server, HTTPS_PORT).await, old);
     }
 
-    // The CA's clock is ahead. The files are used once they are valid, without another change.
+    // This certificate becomes valid only in 4 s, as if the CA's clock were ahead. The agent must
+    // then start using it, although the files do not change again.
     pki.sign_for_period("early", 4, 1_000);
     pki.replace_server(&pki, "early");
     let early = pki.certificate("early");
@@ -287,6 +295,8 @@ async fn reload_loads_the_files_before_it_responds() {
 #[ignore = "needs curl"]
 async fn curl_gets_the_versions_that_the_agent_allows() {
     let pki = Pki::new().await;
+    // The last column is the status code and the HTTP version. curl prints zeros if the handshake
+    // fails.
     for (min_version, options, expected) in [
         ("TLSv1_2", "--http1.1 --tls-max 1.2", "200 1.1"),
         ("TLSv1_3", "--http2", "200 2"),

@@ -8,8 +8,15 @@ use super::*;
 use crate::interop::agents::consul;
 use crate::support::loopback;
 
-/// Shell functions. Each takes the stem of its files first. `root` and `sign` use an existing key, or
-/// create one on the curve P-256, and pass further arguments to OpenSSL.
+/// Shell functions that create keys and certificates. Each takes the stem of its files first.
+///
+/// - `ec STEM CURVE` and `rsa STEM BITS` create a key.
+/// - `root STEM` creates a self-signed certificate.
+/// - `sign STEM ISSUER EXTENSIONS` creates a certificate that `ISSUER` has signed.
+///
+/// `root` and `sign` use an existing key, or create one on the curve P-256, and pass further
+/// arguments to OpenSSL. `$NAME` is the extension with a server's name, and `$CA` is the extension
+/// that marks a certificate as a CA.
 const FUNCTIONS: &str = r#"
 set -e
 NAME=subjectAltName=DNS:server.dc1.consul
@@ -30,7 +37,7 @@ sign() {
 }
 "#;
 
-/// Scripts that create `ca.pem`, `own.pem` and `own-key.pem` for a server.
+/// Scripts that create `ca.pem`, `own.pem` and `own-key.pem`, with which a server works.
 const WORKING: [&str; 16] = [
     "root own -addext $NAME; cp own.pem ca.pem",
     r#"root ca; sign own ca "$NAME $CA""#,
@@ -51,7 +58,8 @@ const WORKING: [&str; 16] = [
     r#"root ca -addext "nameConstraints=critical,permitted;DNS:.consul"; sign own ca "$NAME $CA""#,
 ];
 
-/// Like [`WORKING`], each with a part of the error.
+/// Scripts that create the same files as [`WORKING`], but ones that a server refuses. Each is
+/// paired with a part of the expected error.
 const REFUSED: [(&str, &str); 18] = [
     (
         r#"root ca; sign a ca "$CA keyUsage=digitalSignature"; sign own a $NAME; cat a.pem >> own.pem"#,
@@ -153,6 +161,7 @@ async fn handshake(pki: &Pki) -> io::Result<()> {
     let (server_io, client_io) = tokio::io::duplex(65_536);
     let (mut server, mut client) = tokio::try_join!(tls.accept(server_io), tls.connect(client_io))?;
     tls.verify_peer_is_server(&server)?;
+    // Send one byte, to show that both sides consider the connection established.
     server.write_u8(1).await?;
     server.flush().await?;
     client.read_u8().await?;
@@ -196,8 +205,8 @@ async fn agents_with_unusual_certificates_form_a_cluster() {
     cluster.add(1, &["-bootstrap-expect=2", &flag("s1")]);
     cluster.add(2, &["-bootstrap-expect=2", &flag("s2")]);
 
-    // This certificate has version 1.
-    wait_for_write(&cluster.client_with("c", 9, &[&flag("old")])).await;
+    // `old` was signed without extensions, which makes it a certificate of X.509 version 1.
+    wait_for_write(&cluster.client_with("c", CLIENT_HOST, &[&flag("old")])).await;
 }
 
 #[tokio::test]
@@ -210,7 +219,7 @@ async fn key_on_p521_signs_for_auto_encrypt_and_for_openssl() {
     let cluster = TestCluster::start_with(1, &[&pki.config_flag("s", &settings)]).await;
 
     let client = json!({"ca_file": pki.pem("ca"), "auto_encrypt": {"tls": true}});
-    wait_for_write(&cluster.client_with("c", 9, &[&pki.config_flag("c", &client)])).await;
+    wait_for_write(&cluster.client_with("c", CLIENT_HOST, &[&pki.config_flag("c", &client)])).await;
 
     for version in ["-tls1_2", "-tls1_3"] {
         let arguments = format!(
@@ -223,7 +232,8 @@ async fn key_on_p521_signs_for_auto_encrypt_and_for_openssl() {
     }
 }
 
-/// The options of a server that has no cipher suite in common with herald, but one with Consul.
+/// The options of an `openssl s_server` that has no cipher suite in common with herald, but has one
+/// in common with Consul.
 const ONLY_CBC: &str = "-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA";
 
 fn https_check(name: &str, url: &str) -> Value {
@@ -240,6 +250,9 @@ async fn check_that_skips_verification_accepts_any_certificate() {
     .await;
     let cluster = TestCluster::start(1).await;
     let agent = &cluster.servers[0];
+    // Columns: the server's certificate, its options, and a part of the check's output. `old` has
+    // X.509 version 1, `large` a P-521 key, `odd` an unknown critical extension, and `weak` a short
+    // RSA key.
     let cases = [
         ("old", "-tls1_2", "200 ok"),
         ("old", "-tls1_3", "200 ok"),
@@ -252,6 +265,7 @@ async fn check_that_skips_verification_accepts_any_certificate() {
         ("weak", "-cipher ALL:@SECLEVEL=0", "RSA key of fewer than 2048 bits"),
     ];
 
+    // Dropping a process would stop its server.
     let mut processes = Vec::new();
     for (number, (stem, options, _)) in cases.iter().enumerate() {
         let (process, url) = pki.openssl_server(stem, options).await;
@@ -296,6 +310,7 @@ async fn migrate_check_tries_the_checks_and_the_certificate() {
 
     let address = format!("-http-addr={ip}:8500");
     let finished = herald(&["migrate", "check", &address, file.to_str().unwrap()]).await;
+    // The exit code 2 means that something needs a look. Only the check `modern` works with herald.
     assert_eq!(finished.code, 2, "{finished:?}");
     assert!(finished.out.contains("1 of 3 checks with TLS work"), "{finished:?}");
     for name in ["consul.json:1", "the check registered"] {
@@ -304,6 +319,8 @@ async fn migrate_check_tries_the_checks_and_the_certificate() {
         assert!(finished.out.lines().any(is_warning), "{name}: {finished:?}");
     }
 
+    // Now `ca.pem` has not signed `own.pem`. The exit code 3 means that something must be changed
+    // first.
     std::fs::copy(pki.pem("other"), pki.pem("ca")).unwrap();
     let finished = herald(&["migrate", "check", &address, &pki.server_file()]).await;
     assert!(finished.code == 3 && finished.out.contains("peers would reject"), "{finished:?}");

@@ -32,12 +32,20 @@ use herald_tls::{Tls, TlsConfig};
 use crate::cli::{Finished, command, finish, herald, program};
 use crate::support::cluster::{Server, TestCluster, wait_until};
 
+// The stems (see `Pki`) that `herald tls` gives to a CA, and to the first certificate for a server,
+// a client agent and the command line.
 const CA: &str = "consul-agent-ca";
 const SERVER: &str = "dc1-server-consul-0";
 const CLIENT: &str = "dc1-client-consul-0";
 const CLI: &str = "dc1-cli-consul-0";
+
+/// The default port for RPC and Raft.
+const SERVER_PORT: u16 = 8300;
 const HTTPS_PORT: u16 = 8501;
 const DNS_TLS_PORT: u16 = 8853;
+
+/// The last byte of the IP address of a test's first client agent.
+const CLIENT_HOST: u8 = 9;
 
 /// A directory in which `herald tls` runs. A certificate is named by the stem of its two files,
 /// `STEM.pem` and `STEM-key.pem`.
@@ -95,7 +103,8 @@ impl Pki {
         CertificateDer::from_pem_file(self.pem(stem)).unwrap()
     }
 
-    /// Creates a server's certificate `stem`, which is valid from `from` to `to` seconds from now.
+    /// Creates a server's certificate `stem`. It is valid from `from` to `to`, which are in seconds
+    /// from now and are negative for the past.
     fn sign_for_period(&self, stem: &str, from: i64, to: i64) {
         let names = ["server.dc1.consul", "localhost"].map(str::to_owned);
         let mut params = rcgen::CertificateParams::new(names).unwrap();
@@ -109,7 +118,8 @@ impl Pki {
         std::fs::write(self.key(stem), key.serialize_pem()).unwrap();
     }
 
-    /// Overwrites the certificate [`SERVER`] and its key with `stem` of `source`.
+    /// Overwrites the certificate [`SERVER`] and its key with the files `stem` from the directory
+    /// `source`.
     fn replace_server(&self, source: &Self, stem: &str) {
         std::fs::copy(source.pem(stem), self.pem(SERVER)).unwrap();
         std::fs::copy(source.key(stem), self.key(SERVER)).unwrap();
@@ -123,7 +133,8 @@ impl Pki {
         more
     }
 
-    /// Writes a configuration file, and returns the flag that loads it.
+    /// Writes the configuration file `name`, and returns the flag that loads it. A later call with
+    /// the same `name` replaces the file, so an agent gets the new settings when it restarts.
     fn config_flag(&self, name: &str, config: &Value) -> String {
         let path = self.directory.write(&format!("{name}.json"), &config.to_string());
         format!("-config-file={}", path.display())
@@ -136,7 +147,8 @@ impl Pki {
         TestCluster::start_with(1, &[&flag]).await.servers.remove(0)
     }
 
-    /// Returns a client that trusts this CA, and presents the certificate `identity`, if given.
+    /// Returns the settings of a TLS client that trusts this CA. If `identity` is given, the client
+    /// presents the certificate with that directory and stem.
     fn client(&self, identity: Option<(&Self, &str)>) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate(CA)).unwrap();
@@ -189,28 +201,31 @@ fn data_file(agent: &Server, name: &str) -> PathBuf {
     agent.directory.0.join("data").join(name)
 }
 
-/// Returns TLS for a caller that accepts any server, and presents the certificate in the file
-/// `identity`, if given.
+/// Returns the TLS settings of an RPC caller that accepts any server. If `identity` is given, it
+/// names a file with both a certificate and its key, which the caller presents.
 fn caller(identity: Option<PathBuf>) -> Tls {
     let config =
         TlsConfig { cert_file: identity.clone(), key_file: identity, ..TlsConfig::default() };
     Tls::load(&config, "server.dc1.consul").unwrap()
 }
 
-/// Calls `method` on the server port, with an empty request.
+/// Calls `method` on the server port, with an empty request. If `tls` is `None`, the connection is
+/// not encrypted.
 async fn call(server: &Server, tls: Option<Tls>, method: &str) -> Result<Vec<u8>, CallError> {
     let (metrics, tasks) = Default::default();
     let pool = Pool::new(PoolConfig { tls, ..PoolConfig::default() }, &metrics, &tasks);
     let deadline = herald_runtime::clock::now() + crate::cli::PROCESS_TIMEOUT;
     // 0x80 is an empty msgpack map.
-    pool.call((server.ip, 8300).into(), method, &[0x80], deadline).await
+    pool.call((server.ip, SERVER_PORT).into(), method, &[0x80], deadline).await
 }
 
-/// Asserts that `server` closes a Raft connection from `tls`, because the caller is not a server.
+/// Opens a Raft connection with the settings `tls`, and asserts that `server` rejects it because
+/// the caller is not a server.
 async fn assert_raft_is_refused(server: &Server, tls: &Tls) {
     let refused = r#"herald_rpc_connections_rejected_total{reason="role"}"#;
     let before = server.metric(refused).await;
     let raft = herald_rpc::protocol::RAFT;
-    let _connection = herald_rpc::dial((server.ip, 8300).into(), raft, Some(tls)).await.unwrap();
+    let _connection =
+        herald_rpc::dial((server.ip, SERVER_PORT).into(), raft, Some(tls)).await.unwrap();
     wait_until(async || server.metric(refused).await > before).await;
 }

@@ -19,11 +19,13 @@ use crate::acl::ROOT;
 use crate::cluster::restart::{RESTARTED, restart_signal};
 use crate::support::cluster::SLOW_ELECTIONS;
 
+/// The names of three servers and two client agents.
 const AGENTS: [&str; 5] = ["s1", "s2", "s3", "c1", "c2"];
-/// Each agent has one instance with a TTL check, and one with a TCP check.
+/// The number of instances of `web`. Each agent has one with a TTL check, and one with a TCP check.
 const INSTANCES: usize = 2 * AGENTS.len();
 const PASSING: &str = "/v1/health/service/web?passing";
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// The delay between two requests of a consumer.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Looks up and watches `web` at one agent.
@@ -31,10 +33,12 @@ struct Consumer {
     name: String,
     dns: SocketAddr,
     http: HttpClient,
-    /// The agent's [`Server::generation`].
+    /// The agent's [`Server::generation`], which is incremented on every stop and start.
     generation: Arc<AtomicU64>,
-    /// The latest generation that has finished starting.
+    /// The value of `generation` when the agent last finished starting. The two differ while the
+    /// agent restarts.
     ready: AtomicU64,
+    /// The number of DNS answers that had all instances.
     lookups: AtomicU64,
     violations: Mutex<Vec<String>>,
 }
@@ -88,8 +92,8 @@ impl Consumer {
         }
     }
 
-    /// Records a failed request as a violation, unless the consumer's own agent was restarting.
-    /// `ready` is the value that the field of that name had before the request.
+    /// Records a failed request as a violation, unless the consumer's own agent was restarting at
+    /// some point during the request. `ready` is the value of `self.ready` from before the request.
     fn record_failure(&self, ready: u64, error: &str) {
         if self.generation.load(Ordering::SeqCst) == ready {
             self.record_violation(error);
@@ -114,7 +118,8 @@ struct Passing {
     index: u64,
 }
 
-/// Reads [`PASSING`] once its index is above `index`.
+/// Reads [`PASSING`], after waiting up to 5 s for its index to rise above `index`. An `index` of 0
+/// does not wait.
 async fn passing(http: &HttpClient, index: u64) -> Result<Passing, RequestError> {
     let path = format!("{PASSING}&index={index}&wait=5s");
     let request = http.send_and_decode::<Vec<Value>>(Method::GET, &path, String::new());
@@ -152,6 +157,7 @@ async fn start(pki: &Pki, target: SocketAddr) -> TestCluster {
         let identity = json!({"NodeName": name, "Datacenter": "dc1"});
         tokens.push(json!({"SecretID": secret, "NodeIdentities": [identity]}));
     }
+    // From here on, `servers` holds all agents, in the order of `AGENTS` and of `tokens`.
     cluster.servers.extend(clients);
     cluster.wait_for_leader().await;
 
@@ -176,6 +182,7 @@ async fn is_complete(agent: &Server) -> bool {
         return false;
     };
     let addresses = agent.try_addresses("web").await.unwrap_or_default();
+    // Only the agent itself adds this metadata to its node.
     let is_registered = |row: &Value| row["Node"]["Meta"]["consul-network-segment"].is_string();
     rows.len() == INSTANCES && rows.iter().all(is_registered) && addresses.len() == INSTANCES
 }
@@ -204,6 +211,7 @@ async fn no_instance_is_missing_while_all_agents_restart_in_turn() {
         let generation = agent.generation.load(Ordering::SeqCst);
         own_consumer.ready.store(generation, Ordering::SeqCst);
 
+        // Let every consumer complete another lookup before the next agent restarts.
         for consumer in &consumers {
             let lookups = consumer.lookups.load(Ordering::SeqCst);
             wait_until(async || {
