@@ -28,7 +28,9 @@ use crate::support;
 
 const DNS_PORT: u16 = 8600;
 const CONTROL_PORT: u16 = 8601;
-/// The response bit (QR) in the third byte of a DNS message.
+/// The offset of the first byte of flags in a DNS message, after the message ID.
+const FLAGS_OFFSET: usize = 2;
+/// The response bit (QR) in the byte at [`FLAGS_OFFSET`].
 const RESPONSE_BIT: u8 = 0x80;
 
 #[derive(clap::Args)]
@@ -65,6 +67,7 @@ pub(crate) struct Outcomes {
     pub(crate) answered: usize,
     /// Queries that the engine discarded because they had waited too long.
     pub(crate) shed: usize,
+    /// Queries that the kernel dropped at the engine's socket.
     pub(crate) kernel_dropped: usize,
 }
 
@@ -97,6 +100,7 @@ impl Engine {
         Ok(Self { address: (ip, DNS_PORT).into(), daemon, control: BufReader::new(control) })
     }
 
+    /// Returns the outcomes of the queries since the previous call.
     pub(crate) fn take_outcomes(&mut self) -> Result<Outcomes> {
         self.request("outcomes")
     }
@@ -113,6 +117,7 @@ impl Engine {
 /// Runs the child.
 pub(crate) fn serve(options: &Options) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
+    // The engine spawns tasks, so the runtime must stay current while it runs.
     let _entered = runtime.enter();
     let config = Config {
         addresses: vec![options.ip.into()],
@@ -178,7 +183,7 @@ struct Identity;
 
 impl Handler for Identity {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
-        match buffer.get_mut(2) {
+        match buffer.get_mut(FLAGS_OFFSET) {
             Some(flags) if *flags & RESPONSE_BIT == 0 => {
                 *flags |= RESPONSE_BIT;
                 Action::Send(received.length)
@@ -192,11 +197,12 @@ impl Handler for Identity {
 /// are not supported.
 fn echo(ip: Ipv4Addr) -> Result<()> {
     let socket = UdpSocket::bind((ip, DNS_PORT))?;
+    // The parent takes a successful connection to this port as the sign that the child is ready.
     let _control = TcpListener::bind((ip, CONTROL_PORT))?;
     let mut buffer = vec![0; 65_535];
     loop {
         let (length, source) = socket.recv_from(&mut buffer)?;
-        buffer[2] |= RESPONSE_BIT;
+        buffer[FLAGS_OFFSET] |= RESPONSE_BIT;
         socket.send_to(&buffer[..length], source)?;
     }
 }

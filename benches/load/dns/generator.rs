@@ -25,8 +25,10 @@ use herald_runtime::clock::{monotonic, since_epoch};
 use crate::stats::{Latencies, per_second};
 use crate::time::scaled;
 
-/// Number of sockets to send from. A socket's message IDs wrap around after 65,536 queries. With
-/// this many sockets, that takes seconds.
+/// Number of distinct DNS message IDs.
+const MESSAGE_IDS: usize = 65_536;
+/// Number of sockets to send from. A response is matched to its query by socket and message ID, so
+/// an ID must not be reused too soon. With this many sockets, the IDs take seconds to wrap around.
 const SOCKETS: usize = 16;
 /// Queries in one send.
 const SEGMENTS: usize = 32;
@@ -64,16 +66,20 @@ impl LoadStats {
 pub(crate) struct Generator {
     clients: Vec<Client>,
     next_client: usize,
-    /// [`SEGMENTS`] copies of the query.
+    /// [`SEGMENTS`] copies of the query, which the kernel sends as separate datagrams.
     datagram: Vec<u8>,
+    /// The message headers for `recvmmsg`, each with space for a timestamp.
     headers: MultiHeaders<SockaddrStorage>,
+    /// One buffer for each response of a batch. Without EDNS, a response has at most 512 bytes.
     buffers: Vec<[u8; 512]>,
 }
 
+/// One of the generator's sockets.
 struct Client {
     socket: UdpSocket,
     next_id: u16,
-    /// The send time of each message id, since the epoch.
+    /// For each message ID, when it was last sent. The times count from the Unix epoch, as the
+    /// kernel's receive timestamps do.
     sent_at: Vec<Duration>,
 }
 
@@ -84,7 +90,7 @@ impl Generator {
             Ok(Client {
                 socket: connect(server)?,
                 next_id: 0,
-                sent_at: vec![Duration::ZERO; 65_536],
+                sent_at: vec![Duration::ZERO; MESSAGE_IDS],
             })
         };
         Ok(Self {
@@ -145,6 +151,7 @@ impl Generator {
     ) -> Result<()> {
         let start = monotonic();
         for sends in 0.. {
+            // `due` is the time of this send, measured from `start`.
             let due = Duration::from_secs_f64((sends * SEGMENTS) as f64 / rate).min(time);
             sleep(due.saturating_sub(start.elapsed()));
             if start.elapsed() >= time {
@@ -161,7 +168,8 @@ impl Generator {
         Ok(())
     }
 
-    /// Receives the responses that are still outstanding.
+    /// Receives the responses that are still outstanding. Gives up once none has arrived for
+    /// [`LOSS_TIMEOUT`].
     pub(crate) fn drain(&mut self, stats: &mut LoadStats) {
         let mut last_response = monotonic();
         while stats.responses() < stats.sent && last_response.elapsed() < LOSS_TIMEOUT {
@@ -182,8 +190,8 @@ impl Generator {
             for line in table.lines() {
                 // The last four columns are inode, references, pointer and drops.
                 let columns: Vec<_> = line.split_whitespace().collect();
-                if let [.., socket, _, _, count] = columns[..]
-                    && socket == inode
+                if let [.., line_inode, _, _, count] = columns[..]
+                    && line_inode == inode
                 {
                     drops += count.parse::<usize>()?;
                 }
@@ -200,6 +208,7 @@ impl Generator {
         let first_id = usize::from(client.next_id);
         let length = self.datagram.len() / SEGMENTS;
         for query in self.datagram.chunks_exact_mut(length) {
+            // The first two bytes are the message ID.
             query[..2].copy_from_slice(&client.next_id.to_be_bytes());
             client.next_id = client.next_id.wrapping_add(1);
         }
@@ -209,7 +218,7 @@ impl Generator {
         let slices = [IoSlice::new(&self.datagram)];
         sendmsg::<SockaddrStorage>(fd, &slices, &control, MsgFlags::empty(), None)?;
 
-        // SEGMENTS divides 65,536, so the ids never wrap within a send.
+        // `SEGMENTS` divides `MESSAGE_IDS`, so the IDs never wrap around within a send.
         client.sent_at[first_id..][..SEGMENTS].fill(since_epoch());
         stats.sent += SEGMENTS;
         Ok(())
@@ -227,6 +236,7 @@ impl Generator {
                 let messages = recvmmsg(fd, &mut self.headers, &mut slices, flags, None);
 
                 let mut received = 0;
+                // `recvmmsg` fails if nothing has arrived, so an error counts as no messages.
                 for message in messages.into_iter().flatten() {
                     received += 1;
                     // The first two bytes are the message ID. The top bit of the third marks a
@@ -240,6 +250,7 @@ impl Generator {
                         }
                     }
                 }
+                // Only a full batch can have left responses behind in the socket.
                 if received < BATCH {
                     break;
                 }
@@ -267,6 +278,7 @@ pub(crate) fn encode_query(question: &str) -> Result<Vec<u8>> {
     let (name, record_type) = question.split_once(' ').context("a question is NAME TYPE")?;
     // The header: ID 0, recursion desired, one question.
     let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    // Each label is preceded by its length. The empty label of the root ends the name.
     for label in name.trim_end_matches('.').split('.').chain([""]) {
         query.push(u8::try_from(label.len())?);
         query.extend(label.as_bytes());
@@ -277,12 +289,14 @@ pub(crate) fn encode_query(question: &str) -> Result<Vec<u8>> {
     Ok(query)
 }
 
-/// Returns the response code from the header of a DNS message.
+/// Returns the response code of a DNS message, which is the low four bits of the fourth byte.
+/// Returns `None` if the message is shorter than that.
 pub(crate) fn rcode(response: &[u8]) -> Option<u8> {
     response.get(3).map(|flags| flags & 0x0f)
 }
 
-/// Returns when the kernel received the message, since the epoch.
+/// Returns the time at which the kernel received the message, since the Unix epoch. Falls back to
+/// the current time if the message has no timestamp.
 fn arrival(message: &RecvMsg<'_, '_, SockaddrStorage>) -> Duration {
     let mut controls = message.cmsgs().into_iter().flatten();
     let timestamp = controls.find_map(|control| match control {

@@ -14,6 +14,10 @@ use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::seconds;
 
+/// Number of instances of every service except the large one.
+const SMALL_SERVICE_INSTANCES: usize = 10;
+const SMALL_CATALOG_SERVICES: usize = 100;
+
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Rounds
@@ -60,12 +64,12 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     // Starts herald's DNS engine in a child process, with `services` services of `instances`
     // instances each.
     let start = |services, instances| Engine::start(bench, Mode::filled(services, instances));
-    let small_service = start(1, 10).await?;
+    let small_service = start(1, SMALL_SERVICE_INSTANCES).await?;
     let large_service = start(1, instances).await?;
-    let small_catalog = start(100, 10).await?;
-    let large_catalog = start(services, 10).await?;
+    let small_catalog = start(SMALL_CATALOG_SERVICES, SMALL_SERVICE_INSTANCES).await?;
+    let large_catalog = start(services, SMALL_SERVICE_INSTANCES).await?;
 
-    let catalog_instances = services * 10;
+    let catalog_instances = services * SMALL_SERVICE_INSTANCES;
     let comparisons = [
         Comparison {
             title: format!("services of {instances} and 10 instances"),
@@ -84,7 +88,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         Comparison {
             title: "the same catalogs, querying random services".to_owned(),
             large: Side { engine: &large_catalog, queried_services: services },
-            small: Side { engine: &small_catalog, queried_services: 100 },
+            small: Side { engine: &small_catalog, queried_services: SMALL_CATALOG_SERVICES },
             target: "<= 1.3",
         },
     ];

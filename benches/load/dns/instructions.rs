@@ -62,6 +62,7 @@ pub(crate) struct Options {
 pub(crate) struct Callgrind {
     /// The base path of callgrind's output. Dump number N is written to `{profile}.N-THREAD`.
     profile: PathBuf,
+    /// Number of dumps so far, which is also the number of the latest dump.
     dumps: usize,
 }
 
@@ -146,7 +147,8 @@ impl Callgrind {
         let prefix = format!("--vgdb-prefix={}-vgdb", self.profile.display());
         let process = format!("--pid={}", daemon.process.id());
         let mut bytes = 0;
-        // The first queries only fill the DNS worker's caches, so `zero` resets the counters.
+        // Send the queries twice. The first pass only fills the DNS worker's caches, and `zero`
+        // then resets the counters. After the second pass, `dump` writes the counters to files.
         for command in ["zero", "dump"] {
             // Only one query is in flight at a time, so that the engine cannot batch them.
             for _ in 0..queries {
@@ -157,7 +159,8 @@ impl Callgrind {
         }
 
         self.dumps += 1;
-        // Each thread has its own file. The busiest thread is the DNS worker.
+        // Each thread has its own file. The number of threads is unknown, so try every two-digit
+        // thread number. The busiest thread is the DNS worker.
         let totals = (1..100).filter_map(|thread| {
             let file = self.profile.with_extension(format!("{}-{thread:02}", self.dumps));
             number_after("\ntotals:", &fs::read_to_string(file).ok()?)

@@ -1,9 +1,9 @@
 //! The part of `speed` that measures DNS answers from the kernel. It needs root, and herald's
 //! feature `kernel`.
 //!
-//! Each server has a network namespace behind a veth pair whose ends receive in threads of their
-//! own. That moves the kernel's work for a query out of the sender's system call, to where it can
-//! be counted.
+//! To measure CPU time, each server runs in its own network namespace, behind a link (a veth pair).
+//! Each end of the link receives packets in a kernel thread of its own. The kernel's work for a
+//! query would otherwise happen inside the sender's system call, where it cannot be counted.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -27,11 +27,15 @@ use crate::time::scaled;
 /// Number of clients. Like a resolver, each has one query in flight. More would overflow Knot's
 /// socket buffer.
 const SOCKETS: usize = 128;
-/// Time allowed for the agent to detect that a question is frequent.
+/// Time allowed for the agent to detect that a question is frequent, and to hand its answer to the
+/// kernel.
 const WARM_UP: Duration = Duration::from_millis(600);
 
-/// Connects the namespaces of process `$2` and of this shell by link number `$1`, then runs the
-/// rest.
+/// Creates link number `$1` between the network namespaces of this shell and of process `$2`. Then
+/// runs the remaining arguments as a command.
+///
+/// For link `N`, the server's end is `sN` with the address `10.9.N.1`, and the client's end is `cN`
+/// with the address `10.9.N.2`.
 const LINK_SCRIPT: &str = r#"
 link=$1 outer=$2
 shift 2
@@ -55,6 +59,7 @@ pub(crate) async fn run(bench: &Bench, rounds: Rounds) -> Result<()> {
 
     let pinned = || Launch::default().pinned(bench);
     let kernel = Server::agent(bench, &with_kernel("lo"), pinned()).await?;
+    // The agent logs a message that names this setting if it cannot answer from the kernel.
     let log = kernel.daemon.log_tail();
     if let Some(line) = log.lines().find(|line| line.contains("kernel_interfaces")) {
         println!("\nThe kernel's answers are not measured: {line}");
@@ -62,15 +67,18 @@ pub(crate) async fn run(bench: &Bench, rounds: Rounds) -> Result<()> {
     }
 
     let servers = vec![kernel, Server::agent(bench, &sockets, pinned()).await?];
+    // With a single query in flight, the time per answer is the time of a round trip.
+    let in_flight = 1;
     let round_trip = async |server: &Server| {
-        exchange(server.address, 1, WARM_UP)?;
-        let answers = exchange(server.address, 1, rounds.time)?;
+        exchange(server.address, in_flight, WARM_UP)?;
+        let answers = exchange(server.address, in_flight, rounds.time)?;
         Ok(micros_each(rounds.time, answers))
     };
     let title = "round trip of one lookup on loopback";
     compare(title, "<= 0.25 times socket", servers, QUESTION, rounds, round_trip).await?;
 
     let mut servers = Vec::new();
+    // `s1` is the server's end of link 1.
     for (link, program) in [(1, &with_kernel("s1")), (2, &sockets)] {
         let LinkedHost { ip, wrapper } = behind_link(bench, link);
         let launch = Launch { ip: Some(ip), wrapper, ..Launch::default() };
@@ -91,9 +99,11 @@ struct LinkedHost {
     wrapper: Vec<String>,
 }
 
+/// Returns what is needed to start a server behind link number `link`.
 fn behind_link(bench: &Bench, link: u8) -> LinkedHost {
     let number = link.to_string();
     let outer = std::process::id().to_string();
+    // The second "sh" becomes the script's `$0`.
     let shell = ["unshare", "--net", "--mount", "sh", "-ec", LINK_SCRIPT, "sh", &number, &outer];
     let wrapper = shell.map(String::from).into_iter().chain(taskset(bench));
     LinkedHost { ip: Ipv4Addr::new(10, 9, link, 1), wrapper: wrapper.collect() }
@@ -143,7 +153,8 @@ fn exchange(server: SocketAddr, count: usize, time: Duration) -> Result<usize> {
         answers += count;
     }
 
-    // Together with those of the next call, the queries in flight would overflow the link's queue.
+    // Wait for the last responses. Otherwise the queries still in flight, together with the queries
+    // of the next call, would overflow the link's queue.
     for socket in &sockets {
         socket.recv(&mut [0; 512]).context("a query was lost")?;
     }

@@ -1,5 +1,5 @@
-//! Measurements of DNS over UDP. Each server runs one worker thread on one core, and the load
-//! generator runs on another core.
+//! Measurements of DNS, mostly over UDP. Unless a measurement says otherwise, each server runs one
+//! worker thread on one core, and the load generator runs on another core.
 
 pub(crate) mod engine;
 pub(crate) mod floods;
@@ -64,6 +64,7 @@ impl Cost {
                 let start = monotonic();
                 let mut stats = generator.closed_loop(time, WINDOW)?;
                 let elapsed = start.elapsed();
+                // The CPU time includes the queries that are still in flight, so count them too.
                 generator.drain(&mut stats);
                 (stats.responses(), elapsed)
             }
@@ -73,6 +74,7 @@ impl Cost {
         Ok(Self { responses, elapsed, cpu: cpu_time()?.saturating_sub(cpu_before) })
     }
 
+    /// Returns the responses per second.
     pub(crate) fn rate(&self) -> f64 {
         per_second(self.responses, self.elapsed)
     }

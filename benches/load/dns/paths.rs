@@ -1,4 +1,5 @@
-//! The DNS part of `speed`: CPU per answer on the paths that `peers` does not measure.
+//! The DNS part of `speed`: CPU per answer in the situations that `peers` does not measure. These
+//! are shared cores, cached answers from a recursor, TCP, and a build with another C library.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -24,10 +25,12 @@ use crate::stats::micros_each;
 use crate::table::Table;
 use crate::throughput::{drive, during};
 
+/// A question for a name outside the agent's zones, which the agent forwards to its recursor.
 const OUTSIDE_QUESTION: &str = "www.example A";
 /// Number of concurrent clients in [`connect_each_time`].
 const TCP_CLIENTS: usize = 16;
 
+/// `ADDRESS`, `DIRECTORY` and `RECURSOR` are placeholders.
 const UNBOUND_CONFIG: &str = r#"
 server:
     interface: ADDRESS@8600
@@ -65,7 +68,8 @@ impl Server {
         Ok(Self { name: program.name, address: agent.dns(), daemon: agent.daemon })
     }
 
-    /// Starts another name server on a loopback address.
+    /// Starts a name server other than herald, on a loopback address. [`start_name_server`]
+    /// describes `wrapper`, `command` and `config`.
     fn peer(
         bench: &Bench,
         name: &'static str,
@@ -114,7 +118,8 @@ async fn agents(
     Ok(servers)
 }
 
-/// Prints a table of one row: the median of `measure` for each server, once all answer `question`.
+/// Waits until all servers answer `question`. Then prints a table of one row, with the median of
+/// `measure` for each server.
 pub(super) async fn compare(
     title: &str,
     target: &'static str,
@@ -140,7 +145,7 @@ pub(crate) async fn on_shared_cores(bench: &Bench, rounds: Rounds) -> Result<()>
     require("nsd", "nsd")?;
     require("dnsperf", "dnsperf")?;
     let mut servers = agents(bench, &bench.builds(), Launch::default).await?;
-    // herald has a worker for each core.
+    // herald has a worker for each core, so also measure NSD with a process for each core.
     let cores = std::thread::available_parallelism()?;
     let per_core = NSD_CONFIG.replace("server-count: 1", &format!("server-count: {cores}"));
     servers.push(Server::peer(bench, "NSD", Vec::new(), NSD, &per_core)?);
@@ -154,14 +159,15 @@ pub(crate) async fn on_shared_cores(bench: &Bench, rounds: Rounds) -> Result<()>
     compare(title, "<= 1 times NSD", servers, QUESTION, rounds, measure).await
 }
 
-/// Measures with the servers on one core. The load must be pinned to another.
+/// Measures with the servers on one core. The caller must have pinned the load to another core.
 pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) -> Result<()> {
     require("knotd", "knot")?;
     require("unbound", "unbound")?;
     let pinned = || Launch::default().pinned(bench);
 
-    let zone = KNOT_CONFIG.replace("domain: consul.", "domain: example.");
-    let recursor = Server::peer(bench, "recursor", Vec::new(), KNOT, &zone)?;
+    // Knot stands in for the recursor, by serving the usual zone file as `example.`.
+    let recursor_config = KNOT_CONFIG.replace("domain: consul.", "domain: example.");
+    let recursor = Server::peer(bench, "recursor", Vec::new(), KNOT, &recursor_config)?;
     recursor.wait_for_answer(OUTSIDE_QUESTION).await?;
     let forwarding =
         || Launch { flags: vec![format!("-recursor={}", recursor.address)], ..pinned() };
@@ -179,7 +185,7 @@ pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) 
     let mut servers = agents(bench, &bench.builds(), pinned).await?;
     let knot = Server::peer(bench, "Knot", taskset(bench), KNOT, KNOT_CONFIG)?;
     knot.wait_for_answer(QUESTION).await?;
-    // Knot sets the CPU affinity of its own threads.
+    // Knot sets the CPU affinity of its own threads, so pin it again now that it has started.
     pin(knot.daemon.process.id(), bench.server_cpu)?;
     servers.push(knot);
     let measure = async |server: &Server| connect_each_time(server, rounds.time).await;
@@ -203,12 +209,14 @@ async fn connect_each_time(server: &Server, time: Duration) -> Result<f64> {
         let mut stream = TcpStream::connect(server.address).await?;
         stream.write_all(&framed).await?;
         let length = stream.read(&mut [0; 512]).await?;
+        // A response repeats the question, so one with records is longer than the query.
         ensure!(length > framed.len(), "{} sent {length} bytes", server.name);
         Ok(())
     };
 
     let cpu_time = server.cpu_clock();
     let before = cpu_time()?;
+    // A client keeps no state between queries, so it is just `()`.
     let answers = drive(vec![(); TCP_CLIENTS], during(time), exchange).await?.len();
     Ok(micros_each(cpu_time()?.saturating_sub(before), answers))
 }

@@ -19,6 +19,7 @@ use herald_testkit::cpu_time;
 use herald_types::Transport;
 
 use super::engine::{Engine, Mode};
+use super::generator::NOERROR;
 use super::{Cost, Load, QUESTION};
 use crate::agent::{Agent, Launch};
 use crate::bench::{Bench, Program, full_or_smoke, require};
@@ -28,7 +29,8 @@ use crate::stats::Samples;
 use crate::table::Table;
 use crate::time::seconds;
 
-/// A zone file with the records that herald serves in [`Mode::Single`], and one that can be cached.
+/// A zone file with the records that herald serves in [`Mode::Single`]. It also has the record
+/// `www`, whose TTL allows caching, for measurements in which a name server acts as the recursor.
 const ZONE: &str = "\
 $TTL 0
 @           SOA ns hostmaster 1 3600 600 86400 0
@@ -38,7 +40,9 @@ n1.node.dc1 A   10.0.0.1
 www   86400 A   192.0.2.1
 ";
 
+/// The command that runs Knot. The path of the configuration file is appended.
 pub(super) const KNOT: &[&str] = &["knotd", "-c"];
+/// The command that runs NSD in the foreground. The path of the configuration file is appended.
 pub(super) const NSD: &[&str] = &["nsd", "-d", "-c"];
 
 pub(super) const KNOT_CONFIG: &str = "\
@@ -181,8 +185,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Starts a name server at `ip` under the command `wrapper`. `ADDRESS` and `DIRECTORY` in `config`
-/// are placeholders.
+/// Starts a name server at `ip`. The command line is `wrapper`, then `command`, then the path of a
+/// file that holds `config`. `ADDRESS` and `DIRECTORY` in `config` are placeholders.
 pub(super) fn start_name_server(
     bench: &Bench,
     ip: Ipv4Addr,
@@ -232,7 +236,8 @@ async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<
         let query = async || {
             let timeout = Duration::from_secs(1);
             let response = send_query(server.address, Transport::Udp, question, timeout).await?;
-            ensure!(u16::from(response.code()) == 0, "{}: {}", server.name, response.code());
+            let is_success = u16::from(response.code()) == u16::from(NOERROR);
+            ensure!(is_success, "{}: {}", server.name, response.code());
             Ok(response)
         };
         let response = server.daemon.wait_until(query).await?;
@@ -243,6 +248,7 @@ async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<
             let lines = section.iter().map(|record| record.to_string().to_lowercase());
             lines.sorted().collect_vec()
         });
+        // herald is the first server, so its records become the expected ones.
         let expected = expected.get_or_insert_with(|| records.clone());
         if records != *expected {
             eprintln!("warning: {} has {records:?}, but herald {expected:?}", server.name);
@@ -276,6 +282,8 @@ fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
     }
     table.print();
 
+    // Returns a server's median CPU per response under each of the two loads, or `None` if that
+    // server was not measured.
     let micros = |name: &str| {
         let column = servers.iter().position(|server| server.name == name)?;
         let samples = &results[column];

@@ -1,5 +1,8 @@
-//! The cost of zone-aware answers and of counting callers, in instructions of the DNS worker, and
-//! the query rate with dnstap, compared with Knot's module.
+//! Measures the cost of three optional DNS features:
+//!
+//! - counting callers (the clients that query each service), in instructions of the DNS worker;
+//! - zone-aware answers, which prefer instances in the client's zone, also in instructions;
+//! - logging answers with dnstap, as a query rate that is compared with Knot's dnstap module.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,8 +22,9 @@ use crate::rounds::interleave;
 use crate::table::Table;
 use crate::time::seconds;
 
+/// The flag that makes an agent count callers.
 const CALLERS: &str = "-hcl=dns_config { callers { enabled = true } }";
-/// Every client is in the first of three zones.
+/// The flag that puts every client in the zone `z0`. The nodes are spread over `z0`, `z1` and `z2`.
 const ZONES: &str = r#"-hcl=dns_config { locality { networks { "127.0.0.0/8" = "eu/z0" } } }"#;
 
 /// The part of Knot's configuration that sends responses to dnstap. `SOCKET` is a placeholder.
@@ -61,7 +65,8 @@ fn launch(bench: &Bench, flags: &[&str]) -> Launch {
     Launch::new("s1", &[&["-dev", "-log-level=warn"], flags].concat()).pinned(bench)
 }
 
-async fn start_counted(
+/// Starts an agent under callgrind, with one instance of `web`.
+async fn start_profiled(
     bench: &Bench,
     program: &Program,
     flags: &[&str],
@@ -81,11 +86,12 @@ async fn count(subject: &mut Profiled<Agent>, question: &str, options: &Options)
     Ok(cost.instructions)
 }
 
-/// Compares the default settings with the earlier build, and with counting callers.
+/// Compares herald at its default settings with the earlier build, and with herald when it counts
+/// callers.
 async fn settings(bench: &Bench, options: &Options) -> Result<()> {
-    let mut subjects = vec![start_counted(bench, &bench.herald, &[CALLERS]).await?];
+    let mut subjects = vec![start_profiled(bench, &bench.herald, &[CALLERS]).await?];
     for program in bench.builds() {
-        subjects.push(start_counted(bench, program, &[]).await?);
+        subjects.push(start_profiled(bench, program, &[]).await?);
     }
 
     let columns = bench.builds().into_iter().map(|program| program.name);
@@ -104,10 +110,10 @@ async fn settings(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Compares two services that differ only in `dns-locality`. Without EDNS, both answers have three
-/// records.
+/// Compares two services that differ only in `dns-locality`, the metadata key that turns zone-aware
+/// answers on. Without EDNS, both answers have three records.
 async fn zones(bench: &Bench, options: &Options) -> Result<()> {
-    let mut subject = start_counted(bench, &bench.herald, &[ZONES]).await?;
+    let mut subject = start_profiled(bench, &bench.herald, &[ZONES]).await?;
     let mut table = Table::new("instructions for A records", ["zone-aware", "plain"]);
     for size in [10, options.instances / 10, options.instances] {
         let mut names = Vec::new();
@@ -188,6 +194,7 @@ async fn dnstap(bench: &Bench, options: &Options) -> Result<()> {
     let results = interleave(options.rounds, &mut subjects, measure).await?;
 
     let mut table = Table::new("one saturated core", ["with dnstap", "without"]);
+    // The first two subjects are herald with and without dnstap, and the last two are Knot.
     for (name, target, results) in
         [("herald", ">= 0.85", &results[..2]), ("Knot", "", &results[2..])]
     {

@@ -21,6 +21,7 @@ use crate::time::seconds;
 
 /// The engine sheds (drops) queries that have waited longer than this.
 const DEADLINE: Duration = Duration::from_millis(100);
+/// How long the engine's process is stopped.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
@@ -58,11 +59,12 @@ fn overload(
 
     let mut stats = LoadStats::default();
     generator.open_loop(2.0 * saturation, time, &mut stats)?;
+    // Goodput is the rate of responses during the overload, so compute it before draining.
     let goodput = per_second(stats.responses(), time);
     generator.drain(&mut stats);
     let outcomes = engine.take_outcomes()?;
     let memory = engine.daemon.resident_bytes()?;
-    let drops = generator.kernel_drops()? - drops_before;
+    let load_drops = generator.kernel_drops()? - drops_before;
 
     let mut table = Table::new(format!("2 x saturation for {time:?}"), ["result"]);
     let share =
@@ -73,13 +75,16 @@ fn overload(
 
     let sent = stats.sent;
     let received = stats.responses();
-    let Outcomes { answered, shed, kernel_dropped: dropped } = outcomes;
+    let Outcomes { answered, shed, kernel_dropped } = outcomes;
+    // Every query and every response must be accounted for, so both differences should be 0.
     let missing = |total: usize, known: usize| [total.cast_signed() - known.cast_signed()];
+    let title = format!(
+        "sent {sent} - answered {answered} - shed {shed} - kernel-dropped {kernel_dropped}"
+    );
+    table.row(title, missing(sent, answered + shed + kernel_dropped)).target("0");
     let title =
-        format!("sent {sent} - answered {answered} - shed {shed} - kernel-dropped {dropped}");
-    table.row(title, missing(sent, answered + shed + dropped)).target("0");
-    let title = format!("answered - received {received} - dropped at the load generator {drops}");
-    table.row(title, missing(answered, received + drops)).target("0");
+        format!("answered - received {received} - dropped at the load generator {load_drops}");
+    table.row(title, missing(answered, received + load_drops)).target("0");
 
     let memory = format!("{} KiB, {} KiB", memory_before >> 10, memory >> 10);
     table.row("RSS before, after", [memory]).target("flat");

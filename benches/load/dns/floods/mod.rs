@@ -4,7 +4,7 @@
 //! The agent is a single-server cluster with its Raft log on disk, and all its threads run on one
 //! core. The measured load and the floods share another core. The measured load sleeps between
 //! sends. The TCP, HTTP and RPC floods, which are in the submodule `streams`, have idle scheduling
-//! priority. They run only during those sleeps, so they cannot delay the measured load.
+//! priority. Those floods run only during the sleeps, so they cannot delay the measured load.
 
 mod recursor;
 mod streams;
@@ -28,6 +28,8 @@ use crate::stats::{per_second, percent_of_core};
 use crate::table::Table;
 use crate::time::seconds;
 
+/// Number of instances of `web`, the service that the measured load and the floods read.
+const WEB_INSTANCES: usize = 3;
 /// The measured load's share of the saturation rate.
 const MEASURED_SHARE: f64 = 0.5;
 /// The rate of queries for outside names (names that the agent forwards to its recursor), as a
@@ -106,6 +108,7 @@ struct Counters {
     load_drops: usize,
     /// CPU ticks that the hypervisor gave to other virtual machines (steal time).
     stolen_ticks: u64,
+    /// CPU ticks of every kind, including idle and stolen ticks.
     all_ticks: u64,
 }
 
@@ -126,7 +129,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         let address = format!("10.0.1.{node}");
         json!({"Node": name, "Address": address, "Service": service})
     };
-    agent.register_all(3, instance).await?;
+    agent.register_all(WEB_INSTANCES, instance).await?;
 
     let mut generator = Generator::new(agent.dns(), QUESTION)?;
     let saturation = highest_saturation_rate(&mut generator, options.time)?;
@@ -147,6 +150,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     }
 
     tokio::time::sleep(WARM_UP).await;
+    // Stop the floods before returning any error of this measurement.
     let flooded = measure(&agent, &mut generator, rate, options.time).await;
     stop.cancel();
     let mut tallies = Vec::new();
@@ -169,6 +173,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 /// [`Generator::saturation_rate`] sends new queries only as responses arrive. A single stall makes
 /// the agent drop queries, which lowers one result far below the true rate.
 fn highest_saturation_rate(generator: &mut Generator, time: Duration) -> Result<f64> {
+    // The five runs together take as long as one phase, but at most ten seconds.
     let time_per_run = time.min(Duration::from_secs(10)) / 5;
     let mut highest = 0.0_f64;
     for _ in 0..full_or_smoke(5, 2) {
@@ -201,6 +206,7 @@ impl Counters {
         let path = "/v1/agent/metrics?format=prometheus";
         let response = agent.connect().await?.get(path).await?;
         let metrics = str::from_utf8(response.body())?;
+        // The newline skips the `# HELP` and `# TYPE` lines, which may also contain the name.
         let metric = |name| {
             number_after(&format!("\n{name} "), metrics)
                 .with_context(|| format!("no metric {name}"))
@@ -239,6 +245,7 @@ fn print_phases(time: Duration, phases: &[Phase; 2]) {
     row("queries/s", "", |phase| format!("{:.0}", per_second(phase.stats.sent, phase.elapsed)));
     row("sent", "", |phase| phase.stats.sent.to_string());
     row("lost by the agent", "0", |phase| {
+        // A response that was dropped at the load generator's socket was not lost by the agent.
         let arrived = phase.stats.responses() + phase.load_drops();
         (phase.stats.sent.cast_signed() - arrived.cast_signed()).to_string()
     });

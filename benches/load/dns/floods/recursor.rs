@@ -45,6 +45,7 @@ pub(super) fn flood(
             break;
         }
 
+        // `due` is the number of queries that should have been sent by now.
         let due = (elapsed.as_secs_f64() * rate) as usize;
         while sent < due {
             socket.send(&encode_query(&format!("host-{sent}.example.com A"))?)?;
@@ -56,6 +57,7 @@ pub(super) fn flood(
                 other => answered.fail(1, || format!("a response with RCODE {other:?}")),
             }
         }
+        // Count the queries that the agent has forwarded, and leave them unanswered.
         while recursor.recv(&mut buffer).is_ok() {
             forwarded.succeeded += 1;
         }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use herald_runtime::clock::monotonic;
 use herald_runtime::task::Tasks;
 
-use super::{Flood, Tally};
+use super::{Flood, Tally, WEB_INSTANCES};
 use crate::agent::Agent;
 use crate::daemon::output;
 use crate::dns::QUESTION;
@@ -67,6 +67,7 @@ struct Clients {
     http: SocketAddr,
     session: Session,
     tally: RefCell<Tally>,
+    /// Number of registrations that these clients have started.
     registrations: Cell<usize>,
 }
 
@@ -83,6 +84,7 @@ pub(super) fn spawn(
     let floods = floods.to_vec();
     std::thread::spawn(move || {
         if priority == Priority::Idle {
+            // The 0 is the static priority, which must be 0 for this policy.
             output(&["chrt", "--idle", "--pid", "0", &nix::unistd::gettid().to_string()])?;
         }
         crate::block_on(async {
@@ -108,6 +110,7 @@ pub(super) fn spawn(
 }
 
 impl Clients {
+    /// Runs `count` clients until `stop` is cancelled.
     async fn run(self, count: usize, stop: &CancellationToken) -> Tally {
         let start = monotonic();
         let clients = join_all((0..count).map(|_| self.run_client()));
@@ -154,8 +157,8 @@ impl Clients {
                 }
             }
             Kind::RpcRead => loop {
-                // This is a non-blocking read (index 0) that expects three instances.
-                self.session.health("web", 0, 3).await?;
+                // With index 0, the read does not block.
+                self.session.health("web", 0, WEB_INSTANCES).await?;
                 record_successes(1);
             },
             Kind::RpcWrite => loop {
@@ -172,6 +175,7 @@ impl Clients {
         let count = self.registrations.get();
         self.registrations.set(count + 1);
         let rotation = count / INSTANCES;
+        // Keep the port valid: never 0, and below 65,536.
         let port = 1 + (rotation % 60_000) as u16;
         (count % INSTANCES, port)
     }
