@@ -84,6 +84,7 @@ const FAULTS: [(Fault, &str, &str); 4] = [
 struct Restart {
     /// The time from when the agent's HTTP port opened until its instance was in answers again.
     back_after: Duration,
+    /// Number of lookups, during the restart, of the service whose only instance is on the agent.
     lookups: usize,
     failed_lookups: usize,
 }
@@ -111,6 +112,7 @@ pub(crate) fn enter_network_namespace(in_namespace: bool) -> Result<()> {
     }
     unshare.arg("--net").arg(std::env::current_exe()?);
     unshare.args(std::env::args_os().skip(1)).arg("--in-namespace");
+    // `exec` returns only if it fails.
     Err(unshare.exec()).context("cannot run unshare")
 }
 
@@ -127,6 +129,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 
 async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
     let mut starts = Vec::new();
+    // In these clusters, the servers and the client agents run the same program.
     for program in bench.programs()? {
         starts.push(start(bench, program.name, program, program, deaths));
     }
@@ -165,24 +168,24 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
 }
 
 /// Starts three servers, `victims` client agents that will be made to fail, and one more client
-/// agent as an observer.
+/// agent as an observer. `name` is the heading of the cluster's column.
 ///
 /// A victim named `NAME` has an instance of the service `NAME` and the only instance of the service
 /// `only-NAME`. The observer is the last client, and has a second instance of each service `NAME`.
 pub(super) async fn start(
     bench: &Bench,
     name: &'static str,
-    servers: &Program,
-    clients: &Program,
+    server_program: &Program,
+    client_program: &Program,
     victims: usize,
 ) -> Result<Cluster> {
-    let mut cluster = Cluster::start(bench, servers, 3).await?;
+    let mut cluster = Cluster::start(bench, server_program, 3).await?;
     cluster.name = name;
     let names = (0..victims).map(client_name).collect_vec();
     for name in &names {
-        cluster.add_client(bench, clients, &[name.clone(), format!("only-{name}")])?;
+        cluster.add_client(bench, client_program, &[name.clone(), format!("only-{name}")])?;
     }
-    cluster.add_client(bench, clients, &names)?;
+    cluster.add_client(bench, client_program, &names)?;
 
     for name in &names {
         wait_for_instances(&cluster, name, 2).await?;
@@ -204,6 +207,7 @@ async fn restart(cluster: &mut Cluster, victim: usize) -> Result<Restart> {
     let while_down = count_lookups(cluster, &service, restart_delay()).await;
 
     cluster.clients[victim].daemon.process.restart()?;
+    // Keep counting during the first moments after the start.
     let counting = count_lookups(cluster, &service, restart_delay() / 3);
     let (back_after, while_starting) = tokio::join!(wait_until_back(cluster, victim), counting);
     Ok(Restart {
@@ -213,7 +217,8 @@ async fn restart(cluster: &mut Cluster, victim: usize) -> Result<Restart> {
     })
 }
 
-/// Repeatedly looks up a service with one instance at every observer, for `time`.
+/// Repeatedly looks up `service` at each of the [`observers`], for `time`. A lookup fails unless it
+/// finds exactly one instance.
 async fn count_lookups(cluster: &Cluster, service: &str, time: Duration) -> Lookups {
     let start = monotonic();
     let mut lookups = Lookups::default();
@@ -239,6 +244,7 @@ pub(super) async fn inject(
 ) -> Result<Duration> {
     let agent = &mut cluster.clients[victim];
     let ip = agent.ip;
+    // `remaining` is the number of instances that the service has without the victim.
     let (service, remaining) = match instance {
         Instance::OneOfTwo => (agent.name.clone(), 1),
         Instance::Only => (format!("only-{}", agent.name), 0),
@@ -248,6 +254,7 @@ pub(super) async fn inject(
         Fault::Vanished => format!("ip daddr {ip} drop; ip saddr {ip} drop;"),
         Fault::Killed | Fault::Frozen => String::new(),
     };
+    // Each victim has its own nftables table, because several clusters have faults at once.
     let table = format!("table ip fault{}", ip.to_bits());
 
     // Wait a random time, so that faults are not synchronized with the periodic failure detection
@@ -289,8 +296,9 @@ async fn wait_until_back(cluster: &Cluster, victim: usize) -> Result<Duration> {
     Ok(start.elapsed())
 }
 
+/// Waits until each of the [`observers`] has exactly `count` healthy instances of `service`.
 async fn wait_for_instances(cluster: &Cluster, service: &str, count: usize) -> Result<()> {
-    // A smoke run, which only checks that the measurement works, polls less often, because polling
+    // A smoke run only checks that the measurement works. It polls less often, because polling
     // would otherwise use most of its CPU time.
     let interval = full_or_smoke(1, 10) * POLL_INTERVAL;
     for agent in observers(cluster) {

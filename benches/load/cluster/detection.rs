@@ -18,6 +18,8 @@ use crate::time::retry;
 
 /// The index of `a3` in [`Pool::agents`].
 const VICTIM: usize = 2;
+/// The indexes of `a1` and `a2` in [`Pool::agents`].
+const SURVIVORS: [usize; 2] = [0, 1];
 
 /// A gossip pool of the agents `a1`, `a2` and `a3`. The measurement kills `a3`.
 struct Pool {
@@ -34,7 +36,9 @@ pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
     for program in bench.builds() {
         pools.push(Pool::herald(bench, program)?);
     }
-    match require("serf", "serf") {
+    // A smoke run requires serf. Any other run goes on without it.
+    let package = "serf";
+    match require("serf", package) {
         Ok(()) => pools.push(Pool::serf(bench)?),
         Err(error) if bench.smoke => return Err(error),
         Err(error) => eprintln!("warning: {error}"),
@@ -44,7 +48,7 @@ pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
         // Wait until both survivors have logged the join of `a3` at least once.
         pool.wait_for(pool.joined, [0, 0]).await?;
     }
-    let results = side_by_side(kills, &mut pools, async |pool, _| pool.kill_last().await).await?;
+    let results = side_by_side(kills, &mut pools, async |pool, _| pool.kill_victim().await).await?;
 
     let title = format!("{kills} kills among three agents: median (range)");
     let mut table = Table::new(title, pools.iter().map(|pool| pool.name));
@@ -58,6 +62,7 @@ pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
 }
 
 impl Pool {
+    /// Starts a server and two client agents, with a log level that shows joins and failures.
     fn herald(bench: &Bench, program: &Program) -> Result<Self> {
         let launch = Launch::new("a1", &["-log-level=info", "-server", "-bootstrap"]);
         let first = Agent::spawn(bench, program, launch)?;
@@ -95,7 +100,7 @@ impl Pool {
 
     /// Kills `a3` and restarts it. Returns how long each of the two survivors took to log the
     /// failure, shortest first.
-    async fn kill_last(&mut self) -> Result<Vec<Duration>> {
+    async fn kill_victim(&mut self) -> Result<Vec<Duration>> {
         // Wait until gossip has spread the previous join. The random part keeps the kills from
         // being synchronized with gossip's periodic probes.
         tokio::time::sleep(Duration::from_secs_f64(2.0 + rand::random::<f64>())).await;
@@ -112,13 +117,14 @@ impl Pool {
 
     /// Counts `message` in the log of each survivor.
     fn count(&self, message: &str) -> [usize; 2] {
-        [0, 1].map(|index| self.agents[index].process.log().matches(message).count())
+        SURVIVORS.map(|index| self.agents[index].process.log().matches(message).count())
     }
 
     /// Waits until each survivor has logged `message` more often than its count in `before`.
     /// Returns how long each survivor took, shortest first.
     async fn wait_for(&self, message: &str, before: [usize; 2]) -> Result<Vec<Duration>> {
         let start = monotonic();
+        // `before` has two entries, so `zip` leaves out the victim, which is the last agent.
         let waits = self.agents.iter().zip(before).map(|(agent, before)| {
             retry(Duration::from_secs(90), Duration::from_millis(10), async move || {
                 let count = agent.process.log().matches(message).count();

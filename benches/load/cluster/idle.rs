@@ -42,7 +42,7 @@ pub(crate) struct Options {
 struct Sample {
     /// The traffic between one client agent and all servers.
     bytes_per_second: f64,
-    /// The CPU time of a server for each client agent beyond the first.
+    /// The CPU time of a server for each client agent that the control cluster does not have.
     extra_micros_per_second: f64,
     /// The CPU time of a server in the control cluster.
     control_micros_per_second: f64,
@@ -75,6 +75,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         pairs.push(try_join_all(starts).await?);
     }
 
+    // Let the agents settle for as long as all rounds will take.
     sleep(options.time * options.rounds).await;
     let measure =
         async |pair: &mut Vec<Cluster>, _| measure(&pair[0], &pair[1], options.time).await;
@@ -108,6 +109,7 @@ pub(super) async fn start(bench: &Bench, program: &Program, agents: usize) -> Re
     let mut cluster = Cluster::start(bench, program, 3).await?;
     let joining = cluster.join_clients(bench, program, agents);
     let joined = tokio::time::timeout(scaled(JOIN_TIMEOUT), joining).await;
+    // The outer error is the timeout, and the inner error is a failure to join.
     joined.with_context(|| format!("{}: the agents have not joined", program.name))??;
     Ok(cluster)
 }

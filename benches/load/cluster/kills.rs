@@ -38,7 +38,9 @@ pub(crate) struct Options {
     kills: usize,
 }
 
+/// The results of one kill.
 pub(super) struct Sample {
+    /// The time from the kill until a write was acknowledged again.
     pub(super) outage: Duration,
     lookups: usize,
     failed_lookups: usize,
@@ -50,7 +52,8 @@ pub(super) struct Sample {
 struct Recovery {
     /// The time until the first acknowledgement.
     outage: Duration,
-    /// The names of all services acknowledged up to [`MARGIN`] after the first.
+    /// The names of the services whose registration was acknowledged, up to [`MARGIN`] after the
+    /// first acknowledgement.
     acknowledged: Vec<String>,
 }
 
@@ -58,6 +61,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut clusters = start(bench, &bench.programs()?).await?;
     let results = interleave(options.kills, &mut clusters, kill_leader).await?;
     for (cluster, samples) in clusters.iter().zip(&results) {
+        // Wait until the server that was killed last has rejoined.
         cluster.wait_for_service(SERVICE).await?;
         cluster.leader().await?;
         let acknowledged = samples.0.iter().flat_map(|sample| sample.acknowledged.clone());
@@ -83,7 +87,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 pub(super) async fn start(bench: &Bench, programs: &[&Program]) -> Result<Vec<Cluster>> {
     let clusters = Cluster::start_each(bench, programs).await?;
     for cluster in &clusters {
-        let body = registration(SERVICE, 0);
+        let node = 0;
+        let body = registration(SERVICE, node);
         cluster.servers[0].register(body).await?;
     }
     Ok(clusters)
@@ -107,6 +112,7 @@ pub(super) async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<S
         while !is_done.get() {
             let result = count_addresses(server, SERVICE).await;
             lookups.update(|count| count + 1);
+            // The service has one instance.
             if !matches!(result, Ok(1)) {
                 eprintln!("lookup at {server}: {result:?}");
                 failed_lookups.update(|count| count + 1);
@@ -153,6 +159,7 @@ async fn write_until_acknowledged(servers: [SocketAddr; 2], round: usize) -> Rec
     while acknowledged.is_empty() {
         tokio::select! {
             _ = ticks.tick(), if writes.len() < MAX_WRITES_IN_FLIGHT => {
+                // Consecutive numbers go to different servers, so each server gets one write.
                 writes.extend([write(started), write(started + 1)]);
                 started += 2;
             }
@@ -161,10 +168,13 @@ async fn write_until_acknowledged(servers: [SocketAddr; 2], round: usize) -> Rec
         }
     }
     let outage = start.elapsed();
+
+    // Collect the acknowledgements of the writes that are still in flight.
     let end = herald_runtime::clock::now() + MARGIN;
     while let Ok(Some(result)) = tokio::time::timeout_at(end, writes.next()).await {
         acknowledged.extend(result.ok());
     }
+    // The caller's lookups stop when this function returns, so use up the whole margin.
     tokio::time::sleep_until(end).await;
     Recovery { outage, acknowledged }
 }

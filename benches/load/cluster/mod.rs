@@ -127,7 +127,8 @@ impl Cluster {
         })
     }
 
-    /// Asks each server once for the voters and the leader. Fails unless they agree.
+    /// Asks each server once for the voters and the leader. Fails unless every server counts all
+    /// servers as voters and names the same leader.
     async fn agreed_leader_index(&self) -> Result<usize> {
         let mut leaders = Vec::new();
         for server in &self.servers {
@@ -144,6 +145,7 @@ impl Cluster {
         index.with_context(|| format!("the servers name these leaders: {leaders:?}"))
     }
 
+    /// Waits as [`Self::leader_index`] does, and returns the leader.
     async fn leader(&self) -> Result<&Agent> {
         Ok(&self.servers[self.leader_index().await?])
     }
@@ -209,7 +211,7 @@ impl Drop for Cluster {
 /// The path that lists a server's services without needing a leader.
 const CATALOG_SERVICES: &str = "/v1/catalog/services?stale";
 
-/// Reads the keys of a JSON object.
+/// Reads the JSON object at `path`, and returns its keys, such as the names of services.
 async fn keys(agent: &Agent, path: &str) -> Result<BTreeSet<String>> {
     let response = agent.get(path).await?;
     let object = response.as_object().context("the response is not an object")?;
@@ -232,8 +234,8 @@ async fn wait_until_gone(agent: &Agent, path: &str, prefix: &str) -> Result<()> 
 }
 
 /// Retries `attempt` until it succeeds. Polls slowly, because each attempt reads the whole catalog.
-/// The timeout is long enough for an agent's next full sync of its services to the catalog, which
-/// happens once a minute.
+/// An agent syncs all its services to the catalog once a minute, and the timeout is long enough to
+/// wait for that.
 async fn wait_for_catalog(attempt: impl AsyncFnMut() -> Result<()>) -> Result<()> {
     retry(Duration::from_secs(150), Duration::from_millis(200), attempt).await
 }

@@ -51,12 +51,14 @@ enum Case {
     Agent,
 }
 
+/// The results of one round for one program.
 pub(super) struct Sample {
     pub(super) load: Throughput,
     /// The servers' CPU time, including the work that they do after the last response.
     total_cpu: Duration,
     pub(super) acknowledged: usize,
-    /// Number of acknowledged services that were not yet in the catalog when the load ended.
+    /// Number of acknowledged services that were not yet in the catalog when the load ended. Only
+    /// [`Case::Agent`] counts them; otherwise this is 0.
     pending: usize,
 }
 
@@ -139,16 +141,17 @@ fn add_rows(table: &mut Table, case: Case, connections: usize, results: &[Sample
     table.fraction(title, results, |_| 0, |sample| sample.acknowledged).target("0");
 }
 
-/// Registers services whose names start with `prefix` for `time`. Then verifies that none was lost,
-/// and removes them.
+/// For the duration `time`, registers services whose names start with `prefix`. Then verifies that
+/// none was lost, and removes them.
 pub(super) async fn measure_cluster(
     time: Duration,
     cluster: &Cluster,
     connections: usize,
     prefix: &str,
 ) -> Result<Sample> {
-    // The first connection goes to the leader. Forwarding from a follower costs time, so otherwise
-    // the outcome of the election would decide a comparison over few connections.
+    // Rotate the servers, so that the first connection goes to the leader. Forwarding from a
+    // follower costs time. With few connections, the result would otherwise depend on which server
+    // had won the election.
     let (before_leader, from_leader) = cluster.servers.split_at(cluster.leader_index().await?);
     let connections = connect(from_leader.iter().chain(before_leader), connections).await?;
 
@@ -181,6 +184,7 @@ pub(super) async fn register(
         };
         // An overloaded cluster may lose its leader. Count the write as unacknowledged instead of
         // failing the run.
+        // Print only the first error.
         if !has_failed.get() {
             has_failed.set(true);
             eprintln!("{}: not acknowledged: {error:#}", cluster.name);
@@ -216,11 +220,12 @@ async fn measure_agent(
     let has_time = during(options.time);
     let proceed = |number| number < options.count.into() && has_time(number);
     let load = Throughput::measure(agents, drive(connections, proceed, register)).await?;
-    // This read is included in the measured CPU time, but is negligible compared with the
-    // registrations.
+    // Read the catalog at once, to see how far it lags behind the acknowledgements. This read is
+    // included in the measured CPU time, but is negligible compared with the registrations.
     let in_catalog = keys(agent, CATALOG_SERVICES).await?;
     let total_cpu = wait_until_idle(agents).await?.saturating_sub(cpu_before);
 
+    // A failed request would have failed the load, so every request was acknowledged.
     let count = load.latencies.len();
     let acknowledged: BTreeSet<_> = (0..count).map(id).collect();
     let is_complete = keys(agent, AGENT_SERVICES).await?.is_superset(&acknowledged);

@@ -70,8 +70,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Registers `services` nodes and as many services over HTTP. The resulting catalog is the same as
-/// the one that [`crate::support::fill`] builds in memory.
+/// Registers `services` nodes and as many services over HTTP. The resulting catalog has the same
+/// nodes and instances as the one that [`crate::support::fill`] builds in memory.
 async fn fill(server: &Agent, services: usize) -> Result<()> {
     let nodes = services;
     let node = |number: usize| {
@@ -113,6 +113,7 @@ async fn verify(server: &Agent, services: usize) -> Result<()> {
     Ok(())
 }
 
+/// Returns the total length of the files at or below `path`, in bytes.
 fn disk_usage(path: &Path) -> Result<u64> {
     if !path.is_dir() {
         return Ok(path.metadata()?.len());

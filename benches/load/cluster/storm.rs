@@ -32,6 +32,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         let joining = cluster.join_clients(bench, program, options.agents);
         match tokio::time::timeout(limit, joining).await {
             Ok(result) => result?,
+            // Reaching the limit fails only a smoke run.
             Err(_) => ensure!(!bench.smoke, "{}: the agents have not joined", program.name),
         }
         Ok(start.elapsed().min(limit))

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use herald_runtime::clock::monotonic;
 
-use super::speed::instance;
+use super::speed::{INITIAL_OUTPUT, instance};
 use crate::agent::{Agent, CATALOG_REGISTER, Launch, wait_until_idle};
 use crate::bench::{Bench, full_or_smoke};
 use crate::stats::Latencies;
@@ -49,7 +49,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         options.subscriptions.is_multiple_of(options.services),
         "each service needs the same number of subscriptions"
     );
-    // Each measurement has a new server, which stops at the end of the statement.
+    // Each measurement gets a new server. The server is a temporary value, so it is dropped and
+    // killed at the end of the statement.
     let Streaming { latencies, bytes_per_subscription } =
         measure_subscriptions(&start(bench, options).await?, options).await?;
     let bytes_per_query = measure_blocking_queries(&start(bench, options).await?, options).await?;
@@ -66,10 +67,12 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Builds the registration of instance `number` of a service, on a node of its own.
 fn registration(service: usize, number: usize) -> Value {
-    instance(&format!("service-{service}"), service * INSTANCES + number, 0)
+    instance(&format!("service-{service}"), service * INSTANCES + number, INITIAL_OUTPUT)
 }
 
+/// Starts a single server, and registers all instances.
 async fn start(bench: &Bench, options: &Options) -> Result<Agent> {
     let launch = Launch::new("server", &["-server", "-bootstrap"]);
     let server = Agent::start_single(bench, &bench.herald, launch).await?;
@@ -78,6 +81,7 @@ async fn start(bench: &Bench, options: &Options) -> Result<Agent> {
     Ok(server)
 }
 
+/// Waits until `server` is idle, and returns its resident memory in bytes.
 async fn settled_memory(server: &Agent) -> Result<u64> {
     wait_until_idle(std::slice::from_ref(server)).await?;
     server.daemon.resident_bytes()
@@ -95,6 +99,7 @@ async fn measure_subscriptions(server: &Agent, options: &Options) -> Result<Stre
         let mut subscription = channel.subscribe(&request(&format!("service-{service}"))).await?;
         ensure!(subscription.snapshot().await?.len() == INSTANCES, "a snapshot is incomplete");
         let sender = sender.clone();
+        // Report the service and the arrival time of each event.
         readers.spawn(async move {
             while subscription.next().await.is_ok() {
                 if sender.try_send((service, monotonic())).is_err() {
@@ -122,7 +127,8 @@ async fn measure_subscriptions(server: &Agent, options: &Options) -> Result<Stre
     Ok(Streaming { latencies, bytes_per_subscription: growth / options.subscriptions as u64 })
 }
 
-/// Returns the bytes per blocking query.
+/// Opens blocking queries, and returns the growth of the server's resident memory per query, in
+/// bytes.
 async fn measure_blocking_queries(server: &Agent, options: &Options) -> Result<u64> {
     let before = settled_memory(server).await?;
     let count = options.subscriptions.min(MAX_BLOCKING_QUERIES);

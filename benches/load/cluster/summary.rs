@@ -41,6 +41,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Adds the time until the instances of a failed client agent leave DNS.
 async fn add_failures(
     table: &mut Table,
     bench: &Bench,
@@ -72,6 +73,7 @@ async fn add_failures(
     Ok(())
 }
 
+/// Adds the write outage after the leader is killed, and the rate of registrations.
 async fn add_writes(
     table: &mut Table,
     bench: &Bench,
@@ -93,7 +95,8 @@ async fn add_writes(
 }
 
 async fn add_memory(table: &mut Table, bench: &Bench, programs: &[&Program]) -> Result<()> {
-    let starts = programs.iter().map(|program| idle::start(bench, program, 1));
+    let client_agents = 1;
+    let starts = programs.iter().map(|program| idle::start(bench, program, client_agents));
     let mut clusters = try_join_all(starts).await?;
     // Allocators take a while to release the memory that was used during startup.
     sleep(Duration::from_secs(full_or_smoke(60, 0))).await;

@@ -24,8 +24,10 @@ use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::{CONVERGENCE, retry, seconds};
 
+/// ACL rules that allow reading every service, node, key and agent.
 pub(super) const READ_ALL: &str = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }
     key_prefix "" { policy = "read" } agent_prefix "" { policy = "read" }"#;
+/// ACL rules that deny some names, though none of those that are queried.
 const DENY_SOME: &str =
     r#"service_prefix "x" { policy = "deny" } node_prefix "x" { policy = "deny" }"#;
 const TOKENS_PER_POLICY: usize = 10;
@@ -51,7 +53,8 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    // A smoke run does not wait for Consul's client agents to forget a token.
+    // Consul's client agents accept a deleted token until its TTL expires. A smoke run shortens
+    // that wait.
     let ttl = full_or_smoke("30s", "1s");
     let with_tokens = |name, program| with_acls(name, program, ttl);
     let mut programs = vec![
@@ -63,6 +66,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     }
     instructions(bench, &programs).await?;
 
+    // Consul takes part only in the remaining measurements.
     if let Some(consul) = bench.consul()? {
         programs.push(with_tokens("Consul, tokens", consul));
     }
@@ -96,7 +100,7 @@ fn has_acls(program: &Program) -> bool {
     !program.flags.is_empty()
 }
 
-/// Returns the accessor ID of token `number`.
+/// Returns the accessor ID of token `number`. It differs from the secret in the fourth group.
 fn accessor_id(number: usize) -> String {
     format!("{number:08x}-0000-4000-8001-000000000000")
 }
@@ -107,7 +111,8 @@ pub(super) fn secret_id(number: usize) -> String {
 }
 
 /// Creates the policy `p{number}`, and its tokens, which are numbered from
-/// `number * TOKENS_PER_POLICY`.
+/// `number * TOKENS_PER_POLICY`. Besides `rules`, the policy allows writing the keys and the
+/// service that are named after it.
 pub(super) async fn create_tokens(
     connection: &mut Connection,
     number: usize,
@@ -131,7 +136,7 @@ pub(super) async fn create_tokens(
     Ok(())
 }
 
-/// Starts a single server that has a key, and `web` on each of `nodes` nodes.
+/// Starts a single server. Writes the key `a`, and registers `web` on each of `nodes` nodes.
 async fn start(bench: &Bench, program: &Program, launch: Launch, nodes: usize) -> Result<Agent> {
     let agent = Agent::start_single(bench, program, launch).await?;
     for node in 1..=nodes {
@@ -141,8 +146,9 @@ async fn start(bench: &Bench, program: &Program, launch: Launch, nodes: usize) -
     Ok(agent)
 }
 
-/// Starts the agents for [`requests`], of which the last is the `entry`. If they have ACLs, they
-/// get `policies` policies with their tokens.
+/// Starts a deployment for [`requests`]: a server, and a client agent if `entry` calls for one. The
+/// last agent in the result is the one that gets the requests. If `program` has ACLs, also creates
+/// `policies` policies with their tokens.
 async fn start_with_policies(
     bench: &Bench,
     program: &Program,
@@ -150,7 +156,8 @@ async fn start_with_policies(
     policies: usize,
 ) -> Result<Vec<Agent>> {
     let launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
-    let mut agents = vec![start(bench, program, launch, 10).await?];
+    let nodes = 10;
+    let mut agents = vec![start(bench, program, launch, nodes).await?];
     if has_acls(program) {
         let create = async |connection: &mut Connection, number| {
             create_tokens(connection, number, READ_ALL).await
@@ -178,6 +185,7 @@ async fn requests(
     options: &Options,
 ) -> Result<()> {
     bench.pin_load()?;
+    // Each subject is the deployments of one program, which take turns from round to round.
     let mut subjects = Vec::new();
     for program in programs {
         let count = if program.is_consul { 1 } else { options.processes };
@@ -194,10 +202,12 @@ async fn requests(
     };
     let mut table = Table::new(title, programs.iter().map(|program| program.name));
     let all_tokens = TOKENS_PER_POLICY * options.policies;
+    // Each case is a path, and the number of tokens that are used in turn.
     let cases =
         [("health/service/web", 1), ("health/service/web", all_tokens), ("kv/a", all_tokens)];
     for (path, tokens) in cases {
-        // The count continues across rounds, or the same few tokens would stay in the CPU's cache.
+        // This counter selects the token, and continues across rounds. If it restarted, every
+        // round would use the same few tokens, which would stay in the CPU's cache.
         let next = Cell::new(0);
         let get = async |connection: &mut Connection, _| {
             let number = next.get() % tokens;
@@ -209,7 +219,8 @@ async fn requests(
         };
         let measure = async |deployments: &mut Vec<Vec<Agent>>, round: usize| {
             let agents = &deployments[round % deployments.len()];
-            // The first use of a token compiles it, so use each once before measuring.
+            // An agent compiles a token's rules when the token is first used. So use each token
+            // once before a deployment's first measurement.
             let is_first_turn = round < deployments.len();
             let needs_warm_up = |number| is_first_turn && number < tokens;
             drive(connect(agents.last(), CONNECTIONS).await?, needs_warm_up, &get).await?;
@@ -221,7 +232,7 @@ async fn requests(
 
         let title = format!("{path}, {tokens} tokens in turn");
         let row = table.median(title, &results, Throughput::server_micros);
-        // The targets are for a server.
+        // The targets apply only to requests that go directly to a server.
         if entry == Entry::ClientAgent {
             continue;
         }
@@ -249,6 +260,8 @@ fn describe_extra_cpu(
     format!("{median:.2} ({:.2} to {:.2})", interval.start(), interval.end())
 }
 
+/// Counts the instructions per DNS query, first with a DNS token that may read everything, and then
+/// with one that also has deny rules.
 async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
     let question: Question = QUESTION.parse()?;
     let mut subjects = Vec::new();
@@ -257,21 +270,22 @@ async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
         // On one core, a single worker answers all queries.
         let mut launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
         launch.wrapper.extend(callgrind.command_prefix());
-        let server = start(bench, program, launch, 1).await?;
+        let nodes = 1;
+        let server = start(bench, program, launch, nodes).await?;
         subjects.push(Profiled { server, callgrind });
     }
 
     let title = format!("instructions for {QUESTION}");
     let mut table = Table::new(title, programs.iter().map(|program| program.name));
     let cases = [("the DNS token reads everything", ""), ("it has deny rules", DENY_SOME)];
-    for (number, (title, rules)) in cases.into_iter().enumerate() {
+    for (policy, (title, rules)) in cases.into_iter().enumerate() {
         for (program, subject) in programs.iter().zip(&subjects) {
             if !has_acls(program) {
                 continue;
             }
             let mut connection = subject.server.connect().await?;
-            create_tokens(&mut connection, number, &format!("{READ_ALL} {rules}")).await?;
-            let token = json!({"Token": secret_id(number * TOKENS_PER_POLICY)});
+            create_tokens(&mut connection, policy, &format!("{READ_ALL} {rules}")).await?;
+            let token = json!({"Token": secret_id(policy * TOKENS_PER_POLICY)});
             connection.put("/v1/agent/token/dns", token.to_string()).await?;
         }
 
@@ -287,7 +301,8 @@ async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
     Ok(())
 }
 
-/// Measures from the sending of a deletion until three servers and a client agent refuse the token.
+/// Measures the time from sending the deletion of a token until three servers and a client agent
+/// refuse that token.
 async fn revocation(bench: &Bench, programs: &[Program]) -> Result<()> {
     let mut cells = Vec::new();
     let programs: Vec<_> = programs.iter().filter(|program| has_acls(program)).collect();
@@ -297,6 +312,7 @@ async fn revocation(bench: &Bench, programs: &[Program]) -> Result<()> {
         let mut connection = cluster.leader().await?.connect().await?;
         create_tokens(&mut connection, 0, READ_ALL).await?;
 
+        // With Consul, each deletion takes until the token's TTL expires, so delete only one.
         let tokens = if program.is_consul { 1 } else { TOKENS_PER_POLICY };
         let mut longest = Duration::ZERO;
         for token in 0..tokens {
@@ -325,12 +341,14 @@ async fn revoke(
     let mut blocking_queries = Vec::new();
     if !program.is_consul {
         for agent in &agents {
+            // The catalog does not reach this index, so the query blocks.
             let path = "/v1/catalog/nodes?index=100000&stale&";
             blocking_queries.push(expect_refused(agent, path, &query));
         }
     }
 
     let delete = async {
+        // Make sure that every agent accepts the token first, or a refusal would prove nothing.
         for agent in &agents {
             let is_accepted = async || agent.get(&format!("/v1/agent/self?{query}")).await;
             agent.daemon.wait_until(is_accepted).await?;

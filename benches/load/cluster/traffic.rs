@@ -23,7 +23,7 @@ impl Traffic {
 
         // `ss` prints one line per TCP connection, with its counters and process, and no header.
         for line in output(&["ss", "-HOtinp", "dport = :8300"])?.lines() {
-            // ss omits counters that are zero.
+            // `ss` omits counters that are zero.
             let number = |key| number_after(key, line).unwrap_or(0);
             if processes.contains(&number("pid=")) {
                 // The fourth and fifth columns are the local and the peer address.

@@ -32,7 +32,9 @@ pub(crate) struct Options {
 
 #[derive(Default)]
 struct Delays {
+    /// The time from each acknowledgement until the service was in DNS at all three servers.
     all_servers: Latencies,
+    /// The time from each acknowledgement until the service was in DNS at the server that sent it.
     acknowledging_server: Latencies,
     /// Number of registrations that were missing from the first DNS response of the server that
     /// acknowledged them.

@@ -27,6 +27,7 @@ use crate::time::seconds;
 const STORED_BYTES: usize = 100;
 /// The size of the values that the write load sends.
 pub(super) const WRITTEN_BYTES: usize = 200;
+/// Number of connections for the loads that read or write single keys.
 const CONNECTIONS: usize = 64;
 /// Operations per transaction: the most that Consul accepts.
 pub(super) const OPERATIONS: usize = 64;
@@ -48,6 +49,7 @@ pub(crate) struct Options {
     memory_keys: usize,
 }
 
+/// The results of one round for one program.
 struct Sample {
     leader_reads: Throughput,
     stale_reads: Throughput,
@@ -124,11 +126,13 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     let leader_index = cluster.leader_index().await?;
     let leader = &cluster.servers[leader_index];
     let follower = &cluster.servers[(leader_index + 1) % 3];
+    // `run_load` takes a slice of servers.
     let at_leader = slice::from_ref(leader);
     let at_follower = slice::from_ref(follower);
 
     fill(leader, keys).await?;
-    // A stale read of a key that has not arrived yet would fail.
+    // Wait for the last key, because a stale read of a key that has not reached the follower yet
+    // would fail.
     follower.daemon.wait_until(async || expect_key(follower, keys - 1).await).await?;
     wait_until_idle(&cluster.servers).await?;
 
@@ -156,8 +160,9 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     // Run the reads first, because they leave no deferred work that would distort the next load.
     let leader_reads = read(at_leader, "").await?;
     let stale_reads = read(at_follower, "?stale").await?;
-    let lists = run_load(at_leader, 1, time, list).await?;
-    let transactions = run_load(at_leader, 1, time, transact).await?;
+    let one_connection = 1;
+    let lists = run_load(at_leader, one_connection, time, list).await?;
+    let transactions = run_load(at_leader, one_connection, time, transact).await?;
     wait_until_idle(&cluster.servers).await?;
     Ok(Sample {
         leader_reads,
@@ -197,7 +202,7 @@ async fn overhead(bench: &Bench, program: &Program, keys: usize) -> Result<f64> 
     Ok(growth as f64 / keys as f64 - payload_bytes as f64)
 }
 
-/// Writes the first `keys` keys in transactions.
+/// Writes the keys with the numbers `0..keys`, in transactions.
 pub(super) async fn fill(leader: &Agent, keys: usize) -> Result<()> {
     let transact = async |connection: &mut Connection, number: usize| {
         let first = number * OPERATIONS;
@@ -217,6 +222,7 @@ pub(super) async fn set_all(connection: &mut Connection, numbers: Range<usize>) 
     connection.put("/v1/txn", format!("[{}]", operations.join(","))).await
 }
 
+/// Succeeds if `server` has the key with this `number` in its own copy of the store.
 async fn expect_key(server: &Agent, number: usize) -> Result<()> {
     let key = key(number);
     let stored = server.get(&format!("/v1/kv/{key}?stale")).await?;
@@ -224,7 +230,7 @@ async fn expect_key(server: &Agent, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// Makes a key name of 40 bytes.
+/// Returns the name of stored key `number`, which is 40 bytes long.
 fn key(number: usize) -> String {
     format!("stored/app-{:04}/setting-{number:016}", number / 1_000)
 }

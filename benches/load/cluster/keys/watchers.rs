@@ -25,13 +25,14 @@ use crate::time::scaled;
 pub(super) const MAX_AT_LEADER: usize = 7_400;
 /// Number of watchers of the key that changes.
 const WATCHERS: usize = 10;
+/// Maximum number of watchers that connect concurrently.
 const MAX_CONNECTING: usize = 64;
 /// The watched key is changed once for every this many stored keys.
 const KEYS_PER_CHANGE: usize = 20;
 /// Time allowed for the watchers' queries to start blocking before the key is changed.
 const GRACE: Duration = Duration::from_millis(10);
 /// The timeout for all changes together. It is shorter than the `wait` of the watchers' blocking
-/// queries.
+/// queries, so that a query that expires cannot be counted as a wake-up.
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The wake-ups caused by the changes.
@@ -77,7 +78,8 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
     let connecting = Semaphore::new(MAX_CONNECTING);
     let opened = Cell::new(0);
     let woken = Cell::new(0);
-    // Each watcher blocks as soon as it is connected, since a server closes idle connections.
+    // A server closes idle connections. So each watcher sends its blocking query as soon as it is
+    // connected, without waiting for the other watchers.
     let watch = async |number: usize| -> Result<()> {
         let server = if number < MAX_AT_LEADER { leader } else { follower };
         let permit = connecting.acquire().await?;
@@ -98,6 +100,7 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
         // Wait until the servers have received all the blocking queries, at which point they are
         // idle.
         wait_until_idle(&cluster.servers).await?;
+        // The keys above are numbered `0..keys`, so none of their watchers watches `key(keys)`.
         change(leader, &key(keys), keys / KEYS_PER_CHANGE).await
     };
     tokio::select! {
@@ -105,6 +108,7 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
             latencies: latencies.context("a change did not wake its watchers")??,
             other_keys: woken.get(),
         }),
+        // This branch also drives the watchers, which end only if they fail.
         ended = watchers.try_next() => bail!("a watcher has ended: {ended:?}"),
     }
 }
@@ -113,6 +117,7 @@ pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
 async fn change(server: &Agent, key: &str, changes: usize) -> Result<Latencies> {
     let mut writer = server.connect().await?;
     let path = format!("/v1/kv/{key}");
+    // Create the key first, because a watcher's read of a missing key would fail.
     writer.put(&path, new_value(STORED_BYTES)).await?;
     let mut watchers = try_join_all((0..WATCHERS).map(|_| Watcher::open(server, key))).await?;
 

@@ -60,6 +60,7 @@ impl Etcd {
         Ok(cluster)
     }
 
+    /// Waits until a member reports in its metrics that it is the leader, and returns its address.
     async fn leader(&self) -> Result<Ipv4Addr> {
         eventually(async || {
             for member in &self.members {
@@ -84,6 +85,7 @@ impl Etcd {
     ) -> Result<f64> {
         let leader = self.leader().await?;
         let mut senders = Vec::new();
+        // These tasks drive the sockets, and close them when the set is dropped.
         let mut drivers = tokio::task::JoinSet::new();
         for _ in 0..count {
             let stream = TcpStream::connect((leader, CLIENT_PORT)).await?;
@@ -126,6 +128,7 @@ async fn put(sender: &mut SendRequest<Full<Bytes>>, key: String, value: String) 
         .body(Full::from(frame))?;
 
     let response = sender.send_request(request).await?.collect().await?;
+    // gRPC reports success in the trailers. A call that is rejected at once has no trailers.
     let trailers = response.trailers().context("etcd has rejected a write")?;
     let is_ok = trailers.get("grpc-status").is_some_and(|status| status == "0");
     ensure!(is_ok, "etcd: {trailers:?}");

@@ -1,5 +1,8 @@
-//! The speed targets of `docs/benchmarks.md`, in one run: the CPU time of all three servers for
-//! each kind of read and write, that of a DNS answer on each path, and the size.
+//! Measures the speed targets of `docs/benchmarks.md` in one run:
+//!
+//! - the CPU time of all three servers for each kind of read and write;
+//! - the CPU time of a DNS answer, for each way in which a query can be answered;
+//! - the size of the binary, and the memory of idle agents.
 
 mod etcd;
 pub(crate) mod readers;
@@ -27,8 +30,10 @@ use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::seconds;
 
-/// The number of connections, unless a row names another.
+/// The number of connections, unless the title of a table row states another number.
 const CONNECTIONS: usize = 64;
+/// The `output` argument of [`instance`] when an instance is first registered.
+pub(super) const INITIAL_OUTPUT: usize = 0;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -59,6 +64,7 @@ enum Part {
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let has = |part| options.parts.is_empty() || options.parts.contains(&part);
     let rounds = Rounds { count: options.rounds, time: options.time };
+    // The shipped binary is linked with musl. One measurement compares it with a glibc build.
     let glibc_path = options.glibc.as_ref().unwrap_or(&bench.herald.path);
     let path = locate(glibc_path).with_context(|| format!("there is no {glibc_path}"))?;
     let glibc = Program { name: "glibc", path, ..bench.herald.clone() };
@@ -67,7 +73,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     // Allocators take a while to release the memory that was used during startup. So start the
     // idle clusters now, and measure the reads meanwhile.
     let sized_builds = if has(Part::Size) { bench.builds() } else { Vec::new() };
-    let starts = sized_builds.iter().map(|program| idle::start(bench, program, 1));
+    let client_agents = 1;
+    let starts = sized_builds.iter().map(|program| idle::start(bench, program, client_agents));
     let idle_clusters = try_join_all(starts).await?;
     let idle_at = clock::now() + Duration::from_secs(full_or_smoke(60, 0));
     if has(Part::Reads) {
@@ -79,8 +86,9 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     }
 
     if has(Part::Tokens) {
+        let token_ttl = "30s";
         let programs: Vec<_> =
-            programs.iter().map(|program| with_acls(program.name, program, "30s")).collect();
+            programs.iter().map(|program| with_acls(program.name, program, token_ttl)).collect();
         let clusters = Cluster::start_each(bench, &Vec::from_iter(&programs)).await?;
         reads::run(clusters, Acls::Enabled, rounds).await?;
     }
@@ -124,6 +132,8 @@ impl Memory {
     }
 }
 
+/// Waits until `idle_at`. Then prints the size of each program's binary, and the memory of the
+/// agents in its cluster.
 async fn print_sizes(
     programs: &[&Program],
     mut clusters: Vec<Cluster>,
@@ -180,8 +190,8 @@ impl Cluster {
     }
 }
 
-/// Builds the registration of instance `number` of `service`, on a node of its own. Its check has
-/// `output`, so registering again with another `output` changes the service.
+/// Builds the registration of instance `number` of `service`, on the node `node-{number}`. `output`
+/// becomes the output of its check, so registering again with another `output` changes the service.
 pub(super) fn instance(service: &str, number: usize, output: usize) -> Value {
     json!({
         "Node": format!("node-{number}"),

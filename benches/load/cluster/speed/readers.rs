@@ -1,5 +1,6 @@
-//! Many blocking queries on one large service that changes every second, spread over three servers.
-//! Any error fails the run.
+//! Measures DNS latency and memory while many readers watch one large service that changes every
+//! second. A reader is a client that repeats a blocking query. The readers are spread over three
+//! servers. Any error of a reader fails the run.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use anyhow::{Result, bail};
 use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
 use tokio::sync::Semaphore;
 
-use super::instance;
+use super::{INITIAL_OUTPUT, instance};
 use crate::agent::{Agent, CATALOG_REGISTER, wait_until_idle};
 use crate::bench::{Bench, Program, full_or_smoke};
 use crate::cluster::Cluster;
@@ -48,11 +49,13 @@ pub(crate) struct Options {
 #[derive(Default)]
 struct Sample {
     changes: usize,
+    /// Number of responses to the blocking queries.
     responses: usize,
     /// DNS latencies while the service does not change.
     calm: Latencies,
     /// DNS latencies while the service changes every second.
     changing: Latencies,
+    /// Number of DNS queries that got no response while the service was changing.
     lost_queries: usize,
     /// The highest resident memory of a server before the readers connect, and after each round.
     megabytes: Vec<f64>,
@@ -67,6 +70,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
     let results = interleave(1, &mut programs, measure).await?;
 
+    // There is one program with one sample, which covers all rounds.
     let sample = &results[0].0[0];
     let title = format!("{} blocking queries on {} instances", options.queries, options.instances);
     let mut table = Table::new(title, ["herald"]);
@@ -86,8 +90,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
     let cluster = Cluster::start(bench, program, 3).await?;
     let leader = cluster.leader().await?;
-    leader.register_all(options.instances, |number| instance("large", number, 0)).await?;
-    leader.register(instance("web", 0, 0).to_string()).await?;
+    leader
+        .register_all(options.instances, |number| instance("large", number, INITIAL_OUTPUT))
+        .await?;
+    // The DNS queries ask for `web`, which never changes.
+    leader.register(instance("web", 0, INITIAL_OUTPUT).to_string()).await?;
     let mut sample = Sample { megabytes: vec![peak_megabytes(&cluster)?], ..Sample::default() };
 
     let connecting = Semaphore::new(MAX_CONNECTING);
@@ -122,6 +129,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     };
     tokio::select! {
         result = rounds => result?,
+        // This branch also drives the readers, which end only if they fail.
         ended = readers.try_next() => bail!("a reader has ended: {ended:?}"),
     };
     Ok(Sample { responses: responses.get(), ..sample })
@@ -139,6 +147,7 @@ async fn run_round(cluster: &Cluster, seconds: u64, sample: &mut Sample) -> Resu
         for _ in 0..seconds {
             ticks.tick().await;
             sample.changes += 1;
+            // The count becomes the output of the check, so each write is a real change.
             writer.put(CATALOG_REGISTER, instance("large", 0, sample.changes).to_string()).await?;
         }
         Ok(())
@@ -161,9 +170,11 @@ async fn query_dns(server: &Agent, seconds: u64) -> Result<LoadStats> {
         generator.drain(&mut stats);
         Ok(stats)
     };
+    // The generator blocks its thread, and the readers must keep running on this one.
     tokio::task::spawn_blocking(query).await?
 }
 
+/// Returns the highest resident memory that any server has had so far, in MB.
 fn peak_megabytes(cluster: &Cluster) -> Result<f64> {
     let mut bytes = 0;
     for server in &cluster.servers {

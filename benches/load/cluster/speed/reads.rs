@@ -1,4 +1,6 @@
-//! The reads of `speed`. All go to the leader.
+//! The part of `speed` that measures reads. All reads go to the leader.
+//!
+//! A target without a unit is the highest acceptable ratio of herald's CPU time to Consul's.
 
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
 
 use herald_runtime::clock::monotonic;
 
-use super::{CONNECTIONS, instance};
+use super::{CONNECTIONS, INITIAL_OUTPUT, instance};
 use crate::agent::{CATALOG_REGISTER, total_cpu, wait_until_idle};
 use crate::bench::full_or_smoke;
 use crate::cluster::tokens::{READ_ALL, create_tokens, secret_id};
@@ -84,7 +86,7 @@ const READS: [Read; 6] = [
     },
 ];
 
-/// The cost of waking the readers of a service.
+/// The cost of waking the readers of a service, each of which has a blocking query on it.
 struct Wakeups {
     cpu_micros_per_reader: f64,
     /// The time from sending the change until the last reader has its response.
@@ -172,15 +174,16 @@ async fn add_wakeups(
     Ok(())
 }
 
+/// Writes the services, keys and tokens that the reads need.
 async fn fill(cluster: &Cluster, acls: Acls) -> Result<()> {
     let leader = cluster.leader().await?;
-    // With ACLs, this waits until the management token works.
-    leader.register(instance("small", 0, 0).to_string()).await?;
+    // With ACLs, the management token may not work yet. Unlike `register_all`, `register` retries.
+    leader.register(instance("small", 0, INITIAL_OUTPUT).to_string()).await?;
     for (service, count) in [("small", 3), ("medium", sized(200)), ("large", sized(1_000))] {
-        leader.register_all(count, |number| instance(service, number, 0)).await?;
+        leader.register_all(count, |number| instance(service, number, INITIAL_OUTPUT)).await?;
     }
     // With the three services above and `consul`, the catalog has 500 services.
-    let other_service = |number| instance(&format!("service-{number}"), number, 0);
+    let other_service = |number| instance(&format!("service-{number}"), number, INITIAL_OUTPUT);
     leader.register_all(sized(496), other_service).await?;
 
     keys::fill(leader, sized(10_000)).await?;
@@ -198,8 +201,8 @@ async fn wake_readers(cluster: &Cluster, headers: &Headers) -> Result<Wakeups> {
     let mut readers = cluster.connect_to_leader(sized(1_000), headers).await?;
     let mut writer = cluster.leader().await?.connect().await?;
 
-    // Like a real watcher, each reader first reads the current state. That also sizes the buffers
-    // of its connection.
+    // Like a real watcher, each reader first reads the current state. That read also grows the
+    // buffers of the connection before the measurement starts.
     let mut index = 0;
     for reader in &mut readers {
         index = reader.skim(path).await?.index;
@@ -212,6 +215,8 @@ async fn wake_readers(cluster: &Cluster, headers: &Headers) -> Result<Wakeups> {
         // The servers are idle once all queries are waiting.
         let cpu = wait_until_idle(&cluster.servers).await?;
         let start = monotonic();
+        // The index becomes the output of the check. It differs in each round, so the write is a
+        // real change.
         writer.put(CATALOG_REGISTER, instance("medium", 0, index as usize).to_string()).await?;
         Ok((cpu, start))
     };
@@ -235,11 +240,13 @@ async fn list_after_change(cluster: &Cluster, headers: &Headers, time: Duration)
     let mut cpu = Duration::ZERO;
     while proceed(lists) {
         keys::set_all(&mut writer, 0..1).await?;
-        // The followers apply the write a little later, which must not count towards the list.
+        // The followers apply the write a little later. Wait for them, so that their CPU time does
+        // not count towards the list.
         tokio::time::sleep(APPLY_DELAY).await;
         let before = total_cpu(&cluster.servers)?;
         let bytes = reader.skim("/v1/kv/stored/?recurse").await?.body_bytes;
         cpu += total_cpu(&cluster.servers)?.saturating_sub(before);
+        // Each stored value has 100 bytes.
         ensure!(bytes > 100 * sized(10_000), "a list of only {bytes} bytes");
         lists += 1;
     }

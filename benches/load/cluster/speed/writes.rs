@@ -1,4 +1,6 @@
-//! The writes of `speed`. All go to the leader.
+//! The part of `speed` that measures writes. All writes go to the leader.
+//!
+//! The number in a target is the highest acceptable ratio of herald's CPU time to Consul's.
 
 use anyhow::Result;
 
@@ -28,6 +30,7 @@ pub(super) async fn run(bench: &Bench, programs: &[&Program], rounds: Rounds) ->
     let mut table = Table::new("writes: CPU, µs", columns);
 
     add_keys(&mut table, &clusters, &etcd, rounds).await?;
+    // Only the writes of single keys are compared with etcd, so stop its servers.
     drop(etcd);
     add_transactions(&mut table, &mut clusters, rounds).await?;
     add_registrations(&mut table, &mut clusters, rounds).await?;
@@ -96,6 +99,7 @@ async fn add_registrations(
     {
         let measure = async |cluster: &mut Cluster, _| {
             let micros = cpu_per_write(cluster, connections, rounds, register).await?;
+            // Every round uses the same names. Remove them, so that they are new in the next round.
             cluster.clear("web-").await?;
             wait_until_idle(&cluster.servers).await?;
             Ok(micros)
@@ -106,6 +110,8 @@ async fn add_registrations(
     Ok(())
 }
 
+/// Repeats `write` at the leader for one round. Returns the CPU time of all servers per write, in
+/// microseconds.
 async fn cpu_per_write(
     cluster: &Cluster,
     connections: usize,
