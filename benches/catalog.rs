@@ -24,8 +24,12 @@ use herald_types::Status;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// The size of each service in the catalogs that are filled with many services.
+const INSTANCES_PER_SERVICE: usize = 100;
 /// Rate of concurrent writes in [`lookup_hot`].
 const WRITES_PER_SECOND: u32 = 10_000;
+/// The index of the instance that [`lookup_hot`] picks. Any instance of the service would do.
+const HOT_INSTANCE: usize = 7;
 
 fn main() {
     let mut criterion = Criterion::default().configure_from_args();
@@ -45,12 +49,12 @@ fn memory() {
     // `full_or_smoke` returns its second argument in a smoke run, which only checks that the
     // benchmarks work.
     let instances = requested.unwrap_or(full_or_smoke(1_000_000, 2_000));
-    let nodes = instances / 100;
-    let services = instances / 100;
+    let services = instances / INSTANCES_PER_SERVICE;
+    let nodes = services;
 
     let bytes_before = support::resident_bytes();
     let start = clock::monotonic();
-    let (writer, reader) = filled_catalog(nodes, services, 100);
+    let (writer, reader) = filled_catalog(nodes, services, INSTANCES_PER_SERVICE);
     let elapsed = start.elapsed();
     let bytes = support::resident_bytes().saturating_sub(bytes_before);
     println!(
@@ -133,11 +137,13 @@ fn status(failing: bool) -> Status {
 /// Times registering new instances, each with a check, in a catalog of 100,000.
 fn register(criterion: &mut Criterion) {
     let services = full_or_smoke(1_000, 10);
-    let (mut writer, _reader) = filled_catalog(services, services, 100);
-    let mut number = services * 100;
+    let nodes = services;
+    let (mut writer, _reader) = filled_catalog(nodes, services, INSTANCES_PER_SERVICE);
+    // The numbers of the new instances follow those of the existing instances.
+    let mut number = services * INSTANCES_PER_SERVICE;
     let mut next_registration = || {
         number += 1;
-        support::register(number % services, number % services, number, Status::Passing)
+        support::register(number % nodes, number % services, number, Status::Passing)
     };
     let mut group = criterion.benchmark_group("catalog/apply/register");
     // Apply the registrations one at a time, and in batches of 64.
@@ -192,11 +198,13 @@ fn load(slot: &Slot<ServiceView>, index: usize) -> u16 {
 /// Times repeated lookups of one service, first without writes and then while another thread
 /// updates that service.
 fn lookup_hot(criterion: &mut Criterion) {
-    let (mut writer, reader) = filled_catalog(100, 1, 100);
+    // One service has an instance on each node.
+    let nodes = 100;
+    let (mut writer, reader) = filled_catalog(nodes, 1, nodes);
     let slot = reader.dns().service(b"service-0").expect("was filled");
     let mut group = criterion.benchmark_group("catalog/lookup/hot");
     group.bench_function("quiet", |bencher| {
-        bencher.iter(|| load(black_box(&slot), black_box(7)));
+        bencher.iter(|| load(black_box(&slot), black_box(HOT_INSTANCE)));
     });
 
     let stop = Arc::new(AtomicBool::new(false));
@@ -218,7 +226,7 @@ fn lookup_hot(criterion: &mut Criterion) {
     });
 
     group.bench_function("writer", |bencher| {
-        bencher.iter(|| load(black_box(&slot), black_box(7)));
+        bencher.iter(|| load(black_box(&slot), black_box(HOT_INSTANCE)));
     });
     stop.store(true, Ordering::Relaxed);
     let rate = thread.join().expect("the writer does not panic");
@@ -232,8 +240,9 @@ fn lookup_uniform(criterion: &mut Criterion) {
     let sizes: &[usize] = full_or_smoke(&[1_000, 10_000, 100_000, 1_000_000], &[1_000]);
     let mut group = criterion.benchmark_group("catalog/lookup/uniform");
     for &instances in sizes {
-        let services = instances / 100;
-        let (_writer, reader) = filled_catalog(services, services, 100);
+        let services = instances / INSTANCES_PER_SERVICE;
+        let nodes = services;
+        let (_writer, reader) = filled_catalog(nodes, services, INSTANCES_PER_SERVICE);
         let names: Vec<_> =
             (0..services).map(|number| support::service_name(number).folded()).collect();
         let slot = |name: &[u8]| reader.dns().service(name).expect("was filled");
@@ -241,10 +250,12 @@ fn lookup_uniform(criterion: &mut Criterion) {
 
         let mut rng = XorShift::new();
         group.bench_function(BenchmarkId::new("cached", instances), |bencher| {
-            bencher.iter(|| load(&slots[rng.below(services)], rng.below(100)));
+            bencher.iter(|| load(&slots[rng.below(services)], rng.below(INSTANCES_PER_SERVICE)));
         });
         group.bench_function(BenchmarkId::new("by_name", instances), |bencher| {
-            bencher.iter(|| load(&slot(&names[rng.below(services)]), rng.below(100)));
+            bencher.iter(|| {
+                load(&slot(&names[rng.below(services)]), rng.below(INSTANCES_PER_SERVICE))
+            });
         });
     }
 }

@@ -26,7 +26,7 @@ const MAX_REGISTERING_CONNECTIONS: usize = 256;
 /// Number of connections that [`connect`] opens concurrently.
 const CONNECT_BATCH: usize = 64;
 
-/// An agent, running or killed.
+/// An agent, running or killed. It has Consul's default ports on the address `ip`.
 pub(crate) struct Agent {
     pub(crate) name: String,
     pub(crate) ip: Ipv4Addr,
@@ -39,7 +39,8 @@ pub(crate) struct Agent {
 pub(crate) struct Launch {
     /// The node name.
     pub(crate) name: String,
-    /// An address from [`Bench::new_address`], if other agents must know it before this one starts.
+    /// The agent's address, if it must be known before the agent starts. With `None`, the agent
+    /// gets an address from [`Bench::new_address`].
     pub(crate) ip: Option<Ipv4Addr>,
     pub(crate) flags: Vec<String>,
     /// A command that runs the agent, such as `taskset`.
@@ -55,8 +56,8 @@ impl Launch {
         }
     }
 
-    /// Pins the agent to the core reserved for servers. It is pinned from the start, so that it
-    /// sizes its thread pools for one core.
+    /// Pins the agent to the core reserved for servers. The agent is pinned from the start, so that
+    /// it sizes its thread pools for one core.
     pub(crate) fn pinned(mut self, bench: &Bench) -> Self {
         self.wrapper.extend(crate::daemon::taskset(bench));
         self
@@ -81,8 +82,7 @@ impl Agent {
             format!("-client={ip}"),
             format!("-config-file={}", config_file.display()),
         ]);
-        // A `-dev` agent gets no data directory, because it would then write its registrations to
-        // the disk.
+        // With a data directory, even a `-dev` agent would write its registrations to the disk.
         if !launch.flags.iter().any(|flag| flag == "-dev") {
             command.push(format!("-data-dir={}", data_directory.display()));
         }
@@ -171,6 +171,7 @@ impl Agent {
 pub(crate) const CATALOG_REGISTER: &str = "/v1/catalog/register";
 
 /// Builds the JSON body that registers `service` with a passing check on the node `node-{node}`.
+/// `node` is also the last byte of the node's address, so it must be below 256.
 pub(crate) fn registration(service: &str, node: usize) -> String {
     let body = json!({
         "Node": format!("node-{node}"),
@@ -210,7 +211,8 @@ pub(crate) fn total_cpu(agents: &[Agent]) -> Result<Duration> {
     agents.iter().map(|agent| agent.daemon.cpu_time()).sum()
 }
 
-/// Waits until the agents have finished their deferred work, and returns their total CPU time.
+/// Waits until the agents have finished their deferred work. Returns the total CPU time that they
+/// have used since they started.
 pub(crate) async fn wait_until_idle(agents: &[Agent]) -> Result<Duration> {
     // The second value applies in a smoke run, which only checks that the measurement works.
     let window = Duration::from_millis(full_or_smoke(500, 200));
@@ -223,6 +225,7 @@ pub(crate) async fn wait_until_idle(agents: &[Agent]) -> Result<Duration> {
         ensure!(used <= limit, "not idle: {used:?} of CPU in {window:?}, above {limit:?}");
         Ok(after)
     };
+    // Each attempt already sleeps for `window`, so no pause is needed between attempts.
     retry(CONVERGENCE, Duration::ZERO, is_idle).await
 }
 
@@ -235,7 +238,8 @@ fn config(bench: &Bench, program: &Program) -> Value {
         "limits": {"http_max_conns_per_client": 10_000, "rpc_max_conns_per_client": 10_000},
     });
     if program.is_consul {
-        // Consul recommends 1 for production. Its default of 5 is meant for very small machines.
+        // The multiplier scales Raft's timeouts. Consul recommends 1 for production. Its default
+        // of 5 is meant for very small machines.
         config["performance"] = json!({"raft_multiplier": 1});
         config["disable_update_check"] = json!(true);
         if bench.smoke {
@@ -244,8 +248,8 @@ fn config(bench: &Bench, program: &Program) -> Value {
             config["gossip_lan"] = json!({"probe_interval": "400ms", "probe_timeout": "250ms"});
         }
     } else if is_scaled() {
-        // `HERALD_TIME_SCALE` is set for a slow environment. Double the election timeout, which a
-        // debug build on a busy machine would otherwise exceed.
+        // `HERALD_TIME_SCALE` is set for a slow environment. Double the election timeout (the
+        // default multiplier is 5), which a debug build on a busy machine would otherwise exceed.
         config["performance"] = json!({"raft_multiplier": 10});
     }
     config

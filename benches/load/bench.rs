@@ -40,8 +40,11 @@ pub(crate) struct Options {
     load_cpu: usize,
 }
 
-/// Returns `smoke` if `--smoke` was given, and `full` otherwise. This function inspects the command
-/// line itself, because clap needs the default values before it parses the arguments.
+/// Returns `smoke` in a smoke run, and `full` otherwise. A smoke run (`--smoke`) only checks that a
+/// measurement works.
+///
+/// This function inspects the command line itself, because clap needs the default values before it
+/// parses the arguments.
 pub(crate) fn full_or_smoke<T>(full: T, smoke: T) -> T {
     if env::args_os().any(|argument| argument == "--smoke") { smoke } else { full }
 }
@@ -83,8 +86,11 @@ pub(crate) struct Bench {
     /// An earlier build of herald to compare with.
     pub(crate) before: Option<Program>,
     consul: Option<Program>,
+    /// Whether this is a smoke run; see [`full_or_smoke`].
     pub(crate) smoke: bool,
+    /// The number of the core reserved for servers.
     pub(crate) server_cpu: usize,
+    /// The number of the core reserved for the load generator.
     pub(crate) load_cpu: usize,
     scratch: Scratch,
     addresses_used: Cell<u32>,
@@ -137,6 +143,7 @@ impl Bench {
         // Derive the second byte from the process ID, so that simultaneous runs use different
         // addresses.
         let run = 40 + std::process::id() % 200;
+        // The last byte runs from 1 to 250, so it is never 0 or 255.
         Ipv4Addr::new(127, run as u8, (number / 250) as u8, (1 + number % 250) as u8)
     }
 
@@ -183,7 +190,7 @@ pub(crate) fn locate(program: &str) -> Option<String> {
     found?.into_os_string().into_string().ok()
 }
 
-/// Fails early, with an installation hint, unless `program` is installed.
+/// Fails unless `program` is installed. The error names `package`, the Debian package to install.
 pub(crate) fn require(program: &str, package: &str) -> Result<()> {
     ensure!(locate(program).is_some(), "{program} is missing: apt-get install {package}");
     Ok(())

@@ -47,7 +47,9 @@ pub(crate) struct Options {
     interval: Duration,
 }
 
+/// The results of one round for one program.
 struct Sample {
+    /// The delay of each run of a check, so its length is the number of runs.
     delays: Latencies,
     cpu: Duration,
     elapsed: Duration,
@@ -94,15 +96,16 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
     let tasks = Tasks::new();
     let arrivals = Arrivals::default();
-    let servers = serve(bench, &tasks, &arrivals).await?;
+    let targets = serve(bench, &tasks, &arrivals).await?;
     let agent = Agent::start_single(bench, program, Launch::new("bench", &["-dev"])).await?;
 
     let empty_bytes = agent.daemon.resident_bytes()?;
     let start = monotonic();
-    register(options, &agent, &servers).await?;
+    register(options, &agent, &targets).await?;
     let registration = start.elapsed();
 
-    // The agent spreads the first runs of the checks over one interval. Wait until they are over.
+    // The agent spreads the first runs of the checks over one interval. Wait until those runs are
+    // over, with a margin of a fifth.
     tokio::time::sleep(options.interval.mul_f64(1.2)).await;
     arrivals.lock().clear();
     let cpu_before = agent.daemon.cpu_time()?;
@@ -131,12 +134,14 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
     Ok(sample)
 }
 
-async fn register(options: &Options, agent: &Agent, servers: &[SocketAddr]) -> Result<()> {
+/// Registers the checks, which query `targets` in turn. Each batch of checks belongs to a service
+/// of its own.
+async fn register(options: &Options, agent: &Agent, targets: &[SocketAddr]) -> Result<()> {
     let mut connection = agent.connect().await?;
     let check = |number: usize| {
         json!({
             "CheckID": format!("c{number}"),
-            "HTTP": format!("http://{}/{number}", servers[number % servers.len()]),
+            "HTTP": format!("http://{}/{number}", targets[number % targets.len()]),
             "Interval": format!("{}ms", options.interval.as_millis()),
         })
     };
@@ -175,6 +180,7 @@ async fn respond(mut stream: TcpStream, arrivals: &Arrivals) -> Result<()> {
     while !request.ends_with(b"\r\n\r\n") {
         ensure!(stream.read_buf(&mut request).await? > 0, "truncated request");
     }
+    // The request starts with `GET /NUMBER HTTP/1.1`.
     let path = str::from_utf8(&request)?.split(' ').nth(1);
     let number = path.context("no path")?.trim_start_matches('/').parse()?;
 
@@ -193,8 +199,10 @@ fn delays(arrivals: &[(usize, Instant)], interval: Duration) -> Latencies {
         // have been late, so offsets can be negative.
         let offsets = runs.iter().map(|run| {
             let seconds = run.duration_since(runs[0]).as_secs_f64();
+            // Subtract the nearest multiple of the interval.
             seconds - (seconds / interval_seconds).round() * interval_seconds
         });
+        // The most punctual run counts as having no delay.
         let earliest = offsets.clone().fold(0.0, f64::min);
         for offset in offsets {
             delays.push(Duration::from_secs_f64(offset - earliest));

@@ -43,6 +43,7 @@ impl Daemon {
         result.with_context(|| format!("the server's log ends with:\n{}", self.log_tail()))
     }
 
+    /// Returns the last lines of the process's log.
     pub(crate) fn log_tail(&self) -> String {
         self.process.log().lines().tail(20).join("\n")
     }
@@ -68,7 +69,8 @@ impl Daemon {
     }
 }
 
-/// Runs a tool to completion, and returns its stdout followed by its stderr.
+/// Runs a tool to completion, and returns its stdout followed by its stderr. The first of
+/// `arguments` is the tool. Fails unless its exit status is 0.
 pub(crate) fn output(arguments: &[&str]) -> Result<String> {
     let program = arguments[0];
     let output = command(program)
@@ -80,7 +82,8 @@ pub(crate) fn output(arguments: &[&str]) -> Result<String> {
     Ok(text)
 }
 
-/// Reads the number that follows `key` in a tool's output.
+/// Reads the number that follows the first `key` in a tool's output. Returns `None` if `key` is
+/// absent or no number follows it.
 pub(crate) fn number_after(key: &str, text: &str) -> Option<u64> {
     let (_, rest) = text.split_once(key)?;
     let digits = rest.trim_start().split(|character: char| !character.is_ascii_digit()).next()?;
@@ -94,5 +97,6 @@ pub(crate) fn taskset(bench: &Bench) -> Vec<String> {
 
 /// Moves all threads of a running process to one core.
 pub(crate) fn pin(process: u32, core: usize) -> Result<()> {
+    // All threads (-a) of an existing process (-p), with the core given as a number (-c).
     output(&["taskset", "-apc", &core.to_string(), &process.to_string()]).map(drop)
 }

@@ -77,7 +77,7 @@ impl Connection {
 
     /// Reads `path`, which may be a blocking query, without keeping the body.
     pub(crate) async fn skim(&mut self, path: &str) -> Result<Skimmed> {
-        let count = async |mut body: Incoming| {
+        let count_bytes = async |mut body: Incoming| {
             let mut length = 0;
             while let Some(frame) = body.frame().await {
                 length += frame?.data_ref().map_or(0, Bytes::len);
@@ -85,11 +85,12 @@ impl Connection {
             Ok(length)
         };
         let response =
-            self.exchange(Method::GET, path, String::new(), BLOCKING_TIMEOUT, count).await?;
+            self.exchange(Method::GET, path, String::new(), BLOCKING_TIMEOUT, count_bytes).await?;
         let index = response.headers().get("X-Consul-Index").context("no index")?;
         Ok(Skimmed { index: index.to_str()?.parse()?, body_bytes: *response.body() })
     }
 
+    /// Sends a request, and returns the response with its whole body.
     async fn send(
         &mut self,
         method: Method,
@@ -101,6 +102,7 @@ impl Connection {
         self.exchange(method, path, body, timeout, collect).await
     }
 
+    /// Sends a request, and returns the response with whatever `read_body` makes of its body.
     async fn exchange<T>(
         &mut self,
         method: Method,

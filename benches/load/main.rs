@@ -120,6 +120,7 @@ impl Command {
     fn needs_network_namespace(&self) -> bool {
         match self {
             Self::Deaths(options) => options.filters_packets(),
+            // `summary` includes faults from `deaths`, and `speed` creates veth links.
             Self::Summary(_) | Self::Speed(_) => true,
             _ => false,
         }

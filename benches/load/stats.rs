@@ -56,13 +56,15 @@ pub(crate) struct Samples<T>(pub(crate) Vec<T>);
 
 impl Samples<f64> {
     /// Returns the 95 % confidence interval of the median, from the order statistics. There must be
-    /// a sample.
+    /// at least one sample.
     pub(crate) fn confidence_interval(&self) -> RangeInclusive<f64> {
         let mut values = self.0.clone();
         values.sort_by(f64::total_cmp);
         // The number of samples below the true median is binomial, with a deviation of √n / 2.
         // 95 % of a normal distribution lie within 1.96 deviations of its mean.
         let count = values.len() as f64;
+        // With few samples the difference is negative. The cast then yields 0, so that the interval
+        // spans all samples.
         let rank = ((count - 1.96 * count.sqrt()) / 2.0) as usize;
         values[rank]..=values[values.len() - 1 - rank]
     }

@@ -20,6 +20,7 @@ pub(crate) struct Row {
     cells: Vec<String>,
     /// The value in the first column divided by the value in each of the other columns.
     ratios: String,
+    /// The value that the project aims for, or an empty string. It is only printed, never checked.
     target: &'static str,
 }
 
@@ -45,7 +46,8 @@ impl Table {
         self.rows.last_mut().expect("a row was just added")
     }
 
-    /// Adds the median of a metric for each program, with ratios.
+    /// Adds the median of a metric for each program, and the ratio of the first program's median to
+    /// each of the others.
     pub(crate) fn median<T>(
         &mut self,
         title: impl Display,

@@ -15,9 +15,12 @@ use crate::stats::{Latencies, micros_each, per_second};
 
 /// The result of one load.
 pub(crate) struct Throughput {
+    /// One latency for each request, so its length is the number of requests.
     pub(crate) latencies: Latencies,
     pub(crate) elapsed: Duration,
+    /// The CPU time of all servers together.
     pub(crate) server_cpu: Duration,
+    /// The CPU time of this program, which generates the load.
     pub(crate) load_cpu: Duration,
 }
 
@@ -40,6 +43,7 @@ impl Throughput {
         })
     }
 
+    /// Returns the requests per second.
     pub(crate) fn rate(&self) -> f64 {
         per_second(self.latencies.len(), self.elapsed)
     }

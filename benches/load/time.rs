@@ -48,6 +48,7 @@ pub(crate) async fn retry<T>(
     loop {
         let result = attempt().await;
         if result.is_ok() || start.elapsed() > timeout {
+            // The context is added only to an error.
             return result.with_context(|| format!("timeout after {timeout:?}"));
         }
         // tokio would round a sleep of zero up to a millisecond.

@@ -43,6 +43,7 @@ pub(crate) fn dns_sources(catalog: Reader, options: Options) -> Sources {
 }
 
 /// Opens a catalog, fills it as [`fill`] does, and returns the handles for writing and reading it.
+/// Each service gets `instances` instances.
 pub(crate) fn filled_catalog(nodes: usize, services: usize, instances: usize) -> (Writer, Reader) {
     let (mut writer, reader) = open_server();
     fill(&mut writer, nodes, services, instances);
@@ -63,7 +64,7 @@ pub(crate) fn node_name(number: usize) -> NodeName {
 
 /// Fills an empty catalog: instance `i` of service `s` is on node
 /// `(s * instances_per_service + i) % nodes`, at an address and port of its own. Each instance has
-/// an ID of 20 bytes, one tag, one metadata pair, and one passing check with 40 bytes of output.
+/// an ID of 20 bytes, one tag, one metadata pair, and one passing check with 41 bytes of output.
 pub(crate) fn fill(
     writer: &mut Writer,
     nodes: usize,
@@ -96,7 +97,8 @@ fn apply_in_batches(writer: &mut Writer, operations: impl Iterator<Item = Operat
 pub(crate) fn apply(writer: &mut Writer, operations: impl IntoIterator<Item = Operation>) {
     let first_index = writer.applied().0 + 1;
     let batch = operations.into_iter().zip(first_index..).map(|(operation, index)| {
-        let command = Command::new(0, vec![operation]);
+        let request_id = 0;
+        let command = Command::new(request_id, vec![operation]);
         (Index(index), command)
     });
     writer.apply(batch).expect("the indexes are consecutive");
@@ -117,7 +119,7 @@ pub(crate) fn register_node(number: usize) -> Operation {
 }
 
 /// Builds the operation that registers instance `number` of a service, with its check, on an
-/// existing node.
+/// existing node. Instances are numbered across all services, not within one service.
 pub(crate) fn register(node: usize, service: usize, number: usize, status: Status) -> Operation {
     let id = format!("instance-{number:011}");
     let service = Service {
@@ -159,7 +161,7 @@ pub(crate) fn register_web() -> Operation {
     register_with_node(node, Some(service))
 }
 
-/// Builds the operation that sets the status of the check of instance `number`.
+/// Builds the operation that sets the status of the check of instance `number`, which is on `node`.
 pub(crate) fn set_status(node: usize, number: usize, status: Status) -> Operation {
     register_on_stored_node(node, None, vec![check(number, status)])
 }
@@ -174,6 +176,7 @@ pub(crate) fn set_node_status(node: usize, status: Status) -> Operation {
     register_on_stored_node(node, None, vec![check])
 }
 
+/// Builds the check of instance `number`.
 fn check(number: usize, status: Status) -> Check {
     let id = format!("instance-{number:011}");
     Check {

@@ -47,6 +47,7 @@ impl Session {
     pub(crate) async fn register(&self, id: &str, port: u16) -> Result<()> {
         let service = id.rsplit_once(':').map_or(id, |(service, _)| service);
         let body = encode(|writer| {
+            // The five fields are the three strings below, `Check` and `Service`.
             writer.map(5);
             write_pairs(writer, &[("Address", "10.0.0.1"), ("Datacenter", "dc1"), ("Node", NODE)]);
             writer.string("Check");
@@ -80,8 +81,9 @@ impl Session {
         self.call("Catalog.Deregister", &body, TIMEOUT).await.map(drop)
     }
 
-    /// Calls `Health.ServiceNodes`, as a blocking query unless `index` is 0. Checks that the
-    /// response has `instances` rows, and returns its index.
+    /// Calls `Health.ServiceNodes`. If `index` is 0, the call is a stale read that returns at once.
+    /// Otherwise it is a blocking query. Checks that the response has `instances` rows, and returns
+    /// the index of the response.
     pub(crate) async fn health(&self, service: &str, index: u64, instances: usize) -> Result<u64> {
         let body = encode(|writer| {
             writer.map(5);

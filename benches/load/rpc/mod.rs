@@ -26,6 +26,8 @@ use crate::time::{retry, seconds};
 /// Number of services that the blocking queries watch. The queries are divided evenly among them.
 const SERVICES: usize = 100;
 const QUERIES_PER_SESSION: usize = 200;
+/// Number of instances of the service that [`calls`] reads.
+const WEB_INSTANCES: u16 = 3;
 /// Time allowed for queries to start blocking, and for any spurious wake-ups of other services'
 /// queries to arrive.
 const GRACE: Duration = Duration::from_millis(500);
@@ -105,7 +107,8 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
         }
         Ok(SessionCost { kibibytes: bytes as f64 / 1_024.0 / count as f64, cpu_micros_per_second })
     };
-    let results = side_by_side(1, servers, measure).await?;
+    let rounds = 1;
+    let results = side_by_side(rounds, servers, measure).await?;
 
     let title = format!("{count} idle sessions: memory per session, KiB");
     table.median(title, &results, |cost| cost.kibibytes);
@@ -117,6 +120,7 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
 /// The blocking queries at one server.
 struct Watchers<'a> {
     server: &'a Agent,
+    /// The session over which the watched services are registered and changed.
     writer: Session,
     /// The responses that `take_responses` has not returned yet.
     responses: Arc<Mutex<Vec<Response>>>,
@@ -189,9 +193,11 @@ impl Watchers<'_> {
                 let responses = Arc::clone(&self.responses);
                 self.queries.spawn(async move {
                     let service = number % SERVICES;
+                    let instances = 1;
                     let mut index = 0;
                     loop {
-                        index = session.health(&format!("watched-{service}"), index, 1).await?;
+                        let name = format!("watched-{service}");
+                        index = session.health(&name, index, instances).await?;
                         let mut responses = responses.lock().expect("the lock is never poisoned");
                         responses.push(Response { service, arrived_at: monotonic() });
                     }
@@ -205,8 +211,8 @@ impl Watchers<'_> {
 
     /// Changes one service, and checks that exactly `expected` queries for that service are woken.
     async fn change(&mut self, round: usize, expected: usize) -> Result<Wakeups> {
-        // A new port in each round makes the registration a real change.
         let service = round % SERVICES;
+        // A new port in each round makes the registration a real change.
         let port = 2_000 + u16::try_from(round)?;
         let cpu_before = self.server.daemon.cpu_time()?;
         let sent_at = monotonic();
@@ -226,13 +232,14 @@ impl Watchers<'_> {
         })
     }
 
-    /// Waits for `count` responses, and then a little longer for any extra ones.
+    /// Waits for `count` responses, and then a little longer for any extra ones. Returns all
+    /// responses since the previous call.
     async fn take_responses(&mut self, count: usize) -> Result<Vec<Response>> {
         let responses = || self.responses.lock().expect("the lock is never poisoned");
         let arrived = async {
             let has_enough = async || {
-                let arrived = responses().len();
-                ensure!(arrived >= count, "only {arrived} of {count} responses");
+                let received = responses().len();
+                ensure!(received >= count, "only {received} of {count} responses");
                 Ok(())
             };
             retry(WAKE_TIMEOUT, Duration::from_millis(5), has_enough).await?;
@@ -258,8 +265,8 @@ async fn calls(options: &Options, servers: &mut [Agent], table: &mut Table) -> R
     let tasks = Tasks::new();
     for (method, kind) in [("Health.ServiceNodes", Call::Read), ("Catalog.Register", Call::Write)] {
         let call = async |session: &mut Session, number| match kind {
-            // This is a non-blocking read (index 0) that expects three instances.
-            Call::Read => session.health("web", 0, 3).await.map(drop),
+            // With index 0, the read does not block.
+            Call::Read => session.health("web", 0, usize::from(WEB_INSTANCES)).await.map(drop),
             Call::Write => session.register(&format!("new-{number}"), 80).await,
         };
         for streams in [1, 64] {
@@ -267,9 +274,10 @@ async fn calls(options: &Options, servers: &mut [Agent], table: &mut Table) -> R
                 let session = Session::new(server.rpc(), &tasks);
                 // Every round starts from the same catalog.
                 session.deregister_all().await?;
-                for instance in 1..=3 {
+                for instance in 1..=WEB_INSTANCES {
                     session.register(&format!("web:{instance}"), 8_000 + instance).await?;
                 }
+                // The clones share one connection, on which each call in flight has a stream.
                 let load = drive(vec![session; streams], during(options.time), &call);
                 Throughput::measure(slice::from_ref(server), load).await
             };
