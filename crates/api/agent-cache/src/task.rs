@@ -140,6 +140,8 @@ struct Waiters {
     /// Callers that need a fresh result but arrived after the fetch had started. They wait for
     /// another fetch.
     next: Vec<Reply>,
+    /// Whether the permissions changed after the fetch had started, so that its result is unusable.
+    is_invalidated: bool,
 }
 
 metrics! {
@@ -403,8 +405,14 @@ impl CacheTask {
     }
 
     /// Forgets every name, because the servers have filtered them for permissions that no longer
-    /// apply. Names are fetched again at their next use.
+    /// apply. Names are fetched again at their next use, and fetches in flight are repeated.
     fn invalidate(&mut self) {
+        for (fetch_key, waiters) in &mut self.fetches {
+            if !fetch_key.cache_key.is_read() {
+                waiters.is_invalidated = true;
+            }
+        }
+
         self.missing = NegativeCache::new(MAX_MISSING, MISSING_TTL);
         let names: Vec<_> = self.entries.keys().filter(|key| !key.is_read()).cloned().collect();
         for cache_key in names {
@@ -431,21 +439,27 @@ impl CacheTask {
     fn finish_fetch(&mut self, key: FetchKey, response: Result<EntryUpdate, MethodError>) {
         let cache_key = &key.cache_key;
         self.limiter(cache_key).release();
-        let Some(waiters) = self.fetches.remove(&key) else {
+        let Some(mut waiters) = self.fetches.remove(&key) else {
             return;
         };
 
-        let outcome = match response {
-            Ok(update) => self.apply_fetched(cache_key, update),
-            Err(error) => Err(CacheError::Read(error)),
-        };
-        if let Err(error) = &outcome {
-            self.metrics.failed.inc();
-            self.unwatch_without_entry(cache_key);
-            tracing::debug!("failed to fetch {cache_key}: {error}");
-        }
-        for reply in waiters.current {
-            send_reply(reply, outcome.clone());
+        if waiters.is_invalidated {
+            // The response may be filtered for the old permissions. A watcher would not correct
+            // that until the name's Raft index changes, so all callers wait for another fetch.
+            waiters.next.append(&mut waiters.current);
+        } else {
+            let outcome = match response {
+                Ok(update) => self.apply_fetched(cache_key, update),
+                Err(error) => Err(CacheError::Read(error)),
+            };
+            if let Err(error) = &outcome {
+                self.metrics.failed.inc();
+                self.unwatch_without_entry(cache_key);
+                tracing::debug!("failed to fetch {cache_key}: {error}");
+            }
+            for reply in waiters.current {
+                send_reply(reply, outcome.clone());
+            }
         }
 
         if !waiters.next.is_empty() {

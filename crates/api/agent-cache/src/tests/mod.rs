@@ -2,6 +2,7 @@
 
 mod cached_reads;
 mod heartbeats;
+mod permissions;
 mod remote;
 
 use std::collections::BTreeMap;
@@ -43,6 +44,10 @@ struct FakeServers {
     is_consul: AtomicBool,
     /// Whether the agent has switched to another server since the last `take_server_changed` call.
     server_changed: AtomicBool,
+    /// Whether the DNS token may read nothing, so that every name appears to be missing.
+    is_hidden: AtomicBool,
+    /// Signals that the permissions of the DNS token have changed.
+    permission_changes: watch::Sender<()>,
 }
 
 impl FakeServers {
@@ -98,6 +103,8 @@ impl FakeServers {
         let count = if options.is_watch { &self.watches } else { &self.reads };
         count.fetch_add(1, Ordering::Relaxed);
         let deadline = clock::now() + options.wait;
+        // A call keeps the token with which it was sent.
+        let is_hidden = self.is_hidden.load(Ordering::Relaxed);
         // Simulate the latency of a call.
         tokio::time::sleep(Duration::from_millis(1)).await;
         loop {
@@ -108,7 +115,7 @@ impl FakeServers {
             let update = self.current_update(key);
             let should_block = options.index > Index::ZERO && update.index <= options.index;
             if !should_block || clock::now() >= deadline {
-                return Ok(update);
+                return Ok(if is_hidden { update.with_content(None) } else { update });
             }
             drop(tokio::time::timeout_at(deadline, changed).await);
         }
@@ -118,6 +125,10 @@ impl FakeServers {
 impl CacheSource for FakeServers {
     fn read<'a>(&'a self, key: &'a CacheKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
         Box::pin(self.respond(key, options))
+    }
+
+    fn invalidations(&self) -> Option<watch::Receiver<()>> {
+        Some(self.permission_changes.subscribe())
     }
 
     fn take_server_changed(&self) -> bool {
