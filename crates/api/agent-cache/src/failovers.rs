@@ -83,8 +83,11 @@ impl Replica {
             // Signal even if the list is unavailable, or `load` would wait forever. Later calls to
             // `set` fail harmlessly.
             drop(self.loaded.set(()));
-            // An invalidation ends the delay early.
-            drop(tokio::time::timeout(delay, invalidations.changed()).await);
+            // An invalidation ends the delay early. It leaves the list's Raft index the same, so the
+            // next read must not block.
+            if tokio::time::timeout(delay, invalidations.changed()).await.is_ok() {
+                index = Index::ZERO;
+            }
         }
     }
 
