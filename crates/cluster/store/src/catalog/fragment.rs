@@ -127,14 +127,14 @@ impl Fragment {
 
     /// Adds a check to a node. `owner` holds the service fields of the check's row, and is `None`
     /// if the row has no valid service name. A check with a service ID but no `owner` must be added
-    /// after its instance, or it becomes a node check.
+    /// after its instance, or it is skipped.
     ///
     /// # Errors
     /// [`FragmentError`].
     pub fn put_check(
         &mut self,
         node: &NodeName,
-        mut check: Check,
+        check: Check,
         owner: Option<CheckOwner>,
         indexes: RowIndexes,
     ) -> Result<(), FragmentError> {
@@ -153,8 +153,8 @@ impl Fragment {
                 });
             }
             // No row so far describes the instance, and a placeholder would need a service name.
-            // The check becomes a node check, even if the instance is added later.
-            (Some(id), None) if !row.instances.contains_key(id) => check.service_id = None,
+            // As a node check, the check would count for every other instance on the node.
+            (Some(id), None) if !row.instances.contains_key(id) => return Ok(()),
             _ => {}
         }
 
@@ -276,4 +276,40 @@ fn index_by_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) 
         }
     }
     entry.instances.insert(ByNodeAndId(instance));
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_types::{CheckType, Status};
+
+    use super::*;
+
+    fn critical_check(id: &str, service: Option<&str>) -> Check {
+        Check {
+            id: id.parse().unwrap(),
+            name: id.into(),
+            status: Status::Critical,
+            notes: "".into(),
+            output: "".into(),
+            service_id: service.map(|service| service.parse().unwrap()),
+            check_type: CheckType::Ttl,
+            definition: None,
+            passthrough: None,
+        }
+    }
+
+    #[test]
+    fn check_of_a_service_without_a_valid_name_is_skipped() {
+        let node: NodeName = "n1".parse().unwrap();
+        let mut fragment = Fragment::default();
+        for check in [critical_check("disk", None), critical_check("alive", Some("web"))] {
+            fragment.put_check(&node, check, None, RowIndexes::default()).unwrap();
+        }
+
+        let catalog = fragment.finish(Index(1));
+
+        let checks = catalog.node(&node).unwrap().checks();
+        let ids: Vec<&str> = checks.map(|entry| entry.check.id.as_str()).collect();
+        assert_eq!(ids, ["disk"]);
+    }
 }
