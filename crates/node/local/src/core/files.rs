@@ -292,8 +292,9 @@ impl Core {
         let defined_ids: BTreeSet<CheckId> = plan.all_checks().map(|(id, _)| id.clone()).collect();
         self.discard_ambiguous_reports(&plan, &defined_ids);
 
-        // Replace `self.files` before removing or adding anything, because check types and journal
-        // records depend on it.
+        // Remove before replacing `self.files`, which decides the token that a removal retains.
+        self.remove_obsolete_entries(now, &plan, &defined_ids);
+        // Replace `self.files` before adding anything, because check types depend on it.
         let old_files = std::mem::replace(&mut self.files, plan.file_entries(&defined_ids));
         // The files now own these entries, so the journal must drop any HTTP registration of them.
         for id in plan.services.keys() {
@@ -301,19 +302,6 @@ impl Core {
         }
         for id in &defined_ids {
             self.unsaved.mark_check(id);
-        }
-
-        for id in old_files.services.keys() {
-            if !plan.services.contains_key(id) {
-                // An error means that it has already been deregistered over HTTP.
-                drop(self.deregister_service(now, id));
-            }
-        }
-        for id in old_files.nested_checks.iter().chain(&old_files.standalone_checks) {
-            if !defined_ids.contains(id) {
-                // An error means that it was already removed, with its service or over HTTP.
-                drop(self.deregister_check(now, id));
-            }
         }
 
         for (id, PlannedService { service, mut checks, token }) in plan.services {
@@ -328,6 +316,29 @@ impl Core {
             let service_id = check.service_id.as_ref();
             let service = service_id.and_then(|service_id| self.state.service(service_id)).cloned();
             self.put_check_if_changed(now, id, check, service.as_ref());
+        }
+    }
+
+    /// Removes the services and checks that the previous files define and `plan` does not.
+    /// `defined_ids` are the IDs of all its checks.
+    fn remove_obsolete_entries(
+        &mut self,
+        now: Instant,
+        plan: &Plan,
+        defined_ids: &BTreeSet<CheckId>,
+    ) {
+        let old_services: Vec<ServiceId> = self.files.services.keys().cloned().collect();
+        for id in &old_services {
+            if !plan.services.contains_key(id) {
+                // An error means that it has already been deregistered over HTTP.
+                drop(self.deregister_service(now, id));
+            }
+        }
+
+        let old_checks = &self.files.nested_checks | &self.files.standalone_checks;
+        for id in old_checks.difference(defined_ids) {
+            // An error means that it was already removed, with its service or over HTTP.
+            drop(self.deregister_check(now, id));
         }
     }
 

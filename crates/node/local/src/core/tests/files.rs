@@ -4,6 +4,7 @@
 //! HTTP, `report` sends a TTL update, `checks` lists each check as `id status output`, and
 //! `take_dirty` takes the IDs that await a catalog sync.
 
+use herald_api::TokenKind;
 use herald_health::{CheckKind, CheckSettings};
 use herald_types::CheckType;
 
@@ -113,6 +114,25 @@ fn reload_adds_new_entries_removes_missing_ones_and_retains_the_rest() {
     assert_eq!(fixture.checks(), checks);
     // Only what was added or removed is synced: first the services, then the checks.
     assert_eq!(fixture.take_dirty(), ["gone", "new", "g", "k2", "node"]);
+}
+
+#[test]
+fn entries_that_a_reload_removes_retain_the_token_for_files() {
+    let mut fixture = Fixture::new();
+    let mut definitions = services(&[("a", &[("nested", 10)])]);
+    definitions.checks = vec![standalone("node", None)];
+    fixture.load(&definitions).unwrap();
+    fixture.take_dirty();
+
+    fixture.load(&services(&[])).unwrap();
+
+    let work = fixture.core.pending().take();
+    let tokens = fixture.core.take_sync_tokens(&work).registered;
+    let expected = EntryToken::Agent(TokenKind::Registration);
+    let id: ServiceId = "a".parse().unwrap();
+    assert_eq!(tokens.services[&id], expected);
+    assert_eq!(tokens.checks[&check("nested")], expected);
+    assert_eq!(tokens.checks[&check("node")], expected);
 }
 
 #[test]
