@@ -46,9 +46,14 @@ impl UnsavedChanges {
 
     pub(super) fn mark_check(&mut self, id: &CheckId) {
         if self.enabled {
-            self.checks.insert(id.clone());
-            self.states.insert(id.clone());
+            self.mark_persisted_check(id);
         }
+    }
+
+    /// Marks a check that is known to be in the journal, even while changes are not tracked yet.
+    pub(super) fn mark_persisted_check(&mut self, id: &CheckId) {
+        self.checks.insert(id.clone());
+        self.states.insert(id.clone());
     }
 
     pub(super) fn mark_state(&mut self, id: &CheckId) {

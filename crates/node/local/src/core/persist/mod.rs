@@ -156,7 +156,7 @@ impl Core {
             // If `drain_hold_time` is now configured as zero, the drain ends here and is removed
             // from the journal.
             if !self.is_drain_held(&id) {
-                self.unsaved.mark_check(&id);
+                self.unsaved.mark_persisted_check(&id);
                 return;
             }
             definition.name = ServiceMaintenance::Drain.check_name().into();

@@ -299,3 +299,24 @@ fn script_checks_are_not_restored_if_the_restart_disables_scripts() {
     assert!(core.state().service(&"web".parse().unwrap()).is_some());
     assert!(core.state().check(&id("service:web")).is_none());
 }
+
+#[test]
+fn expiring_drain_leaves_the_journal_if_the_restart_disables_the_hold_time() {
+    let now = clock::now();
+    let web: ServiceId = "web".parse().unwrap();
+    let mut before = core();
+    register(&mut before, 80, &[]);
+    before.set_service_maintenance(now, &web, ServiceMaintenance::Drain, Some("")).unwrap();
+    // A registration within the hold time makes the drain an expiring one.
+    register(&mut before, 80, &[]);
+    let mut content = JournalContent::default();
+    for record in before.all_registrations() {
+        content.apply(record);
+    }
+
+    let mut core = unrestored_core(Limits { drain_hold_time: Duration::ZERO, ..Limits::default() });
+    core.restore(now, WALL, content);
+
+    let drain = ServiceMaintenance::Drain.check_id(&web).unwrap();
+    assert_eq!(core.take_registrations(), [Record::RemoveCheck(drain)]);
+}
