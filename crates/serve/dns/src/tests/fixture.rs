@@ -414,13 +414,14 @@ impl Fixture {
     /// Returns the answer that the slow path (the tasks that may wait for other servers) gives when
     /// it has no results from them.
     pub(crate) fn send_without_upstream(&mut self, bytes: &[u8]) -> Answer {
+        self.send_with_results(bytes, &UpstreamResults::without_upstream())
+    }
+
+    /// Returns the answer that the slow path gives once it has fetched `results`.
+    pub(crate) fn send_with_results(&mut self, bytes: &[u8], results: &UpstreamResults) -> Answer {
         self.buffer[..bytes.len()].copy_from_slice(bytes);
         let received = received(bytes, Transport::Udp);
-        let reply = self.responder.handle_with_upstream(
-            &received,
-            &mut self.buffer,
-            &UpstreamResults::without_upstream(),
-        );
+        let reply = self.responder.handle_with_upstream(&received, &mut self.buffer, results);
         let Action::Send(length) = reply else {
             panic!("{reply:?}");
         };

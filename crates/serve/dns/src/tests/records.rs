@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use hickory_proto::rr::{RData, Record, RecordType};
 
+use herald_store::QueryInstances;
 use herald_types::{Address, Status, Weights};
 
 use super::fixture::{Answer, Fixture, meta, new_query, wire};
+use crate::UpstreamResults;
 
 /// Returns the TTLs of the records in the answer and additional sections.
 fn ttls(answer: &Answer) -> Vec<u32> {
@@ -405,4 +407,36 @@ fn compression_can_be_turned_off() {
     // pointer to the question name.
     let records = &answer.bytes[12..answer.bytes.len() - 11];
     assert!(!records.windows(2).any(|pair| pair == [0xc0, 0x0c]));
+}
+
+#[test]
+fn prepared_query_keeps_its_subnet_scope_behind_a_cname_to_a_zone_aware_service() {
+    let mut fixture = Fixture::new();
+    fixture
+        .node("n1", "10.0.0.1")
+        .instance("n1", "web", |service| service.meta = meta(&[("dns-locality", "zone")]))
+        .instance("n1", "alias", |service| {
+            service.address = Address::from_text("web.service.consul");
+        });
+    let slot = fixture.sources.catalog.dns().service(b"alias").unwrap();
+    let view = slot.load().clone().unwrap();
+    let mut results = UpstreamResults::without_upstream();
+    results.query = Some(QueryInstances {
+        service: Some(view.name.clone()),
+        datacenter: None,
+        ttl: None,
+        stated_ttl: None,
+        views: view.all.eligible(false).instances().iter().cloned().collect(),
+    });
+    let mut question = new_query("alias.query.consul", "A");
+    // The client subnet 10.1.2.0/24, from a resolver that is not trusted for zone-aware answers.
+    question.options = b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02".to_vec();
+
+    let answer = fixture.send_with_results(&question.encode(), &results);
+
+    // The CNAME and the address of `web`.
+    assert_eq!(answer.answers().len(), 2);
+    // The same subnet, with the scope 24 (`\x18`) in place of 0.
+    let scoped = b"\0\x08\0\x07\0\x01\x18\x18\x0a\x01\x02";
+    assert!(answer.bytes.windows(scoped.len()).any(|bytes| bytes == scoped));
 }

@@ -114,7 +114,7 @@ fn nearest<'v>(
 }
 
 /// Returns the client subnet if a trusted resolver has sent one, and otherwise the source address.
-/// Records in `state` whether the answer depends on the subnet.
+/// If it returns the subnet, it records in `state` that the answer depends on it.
 fn client_address(context: &Context<'_>, state: &mut WorkerState) -> IpAddr {
     let source = context.source.ip();
     let trusted = &context.settings.routing.trusted_resolvers;
@@ -124,6 +124,5 @@ fn client_address(context: &Context<'_>, state: &mut WorkerState) -> IpAddr {
         state.query.is_scoped = true;
         return subnet;
     }
-    state.query.is_scoped = false;
     source
 }
