@@ -181,7 +181,7 @@ fn service_update(
     };
 
     let changed_view = if should_rebuild(entry, instance_keys.len()) {
-        Some(entry.build_view(|name| new.nodes.get(name), is_complete))
+        Some(entry.build_view_without_routing(|name| new.nodes.get(name)))
     } else {
         patch_view(&current, old, new, entry, instance_keys)?
     };

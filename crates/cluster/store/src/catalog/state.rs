@@ -252,19 +252,26 @@ impl ServiceEntry {
         find_node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
         is_complete: bool,
     ) -> ServiceView {
-        // The node of an instance always exists, because `edit` removes a node's instances with it.
-        let tags_and_eligibility = self.instances().filter_map(|instance| {
-            let node = find_node(&instance.node)?;
-            Some((&*instance.service.tags, eligibility(node, instance)))
-        });
-        let mut view = ServiceView::build(&self.name, self.len(), tags_and_eligibility);
-
+        let mut view = self.build_view_without_routing(&find_node);
         let members = self.instances().filter_map(|instance| {
             let node = find_node(&instance.node)?;
             Some(node.member(instance))
         });
         view.routing = Routing::new(&self.name, members, is_complete);
         view
+    }
+
+    /// Like [`Self::build_view`], but leaves the routing data empty.
+    pub(super) fn build_view_without_routing<'a>(
+        &self,
+        find_node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
+    ) -> ServiceView {
+        // The node of an instance always exists, because `edit` removes a node's instances with it.
+        let tags_and_eligibility = self.instances().filter_map(|instance| {
+            let node = find_node(&instance.node)?;
+            Some((&*instance.service.tags, eligibility(node, instance)))
+        });
+        ServiceView::build(&self.name, self.len(), tags_and_eligibility)
     }
 
     /// Deduplicates the name and tags of `service` against those already stored, to save memory.
