@@ -208,7 +208,7 @@ impl StoppedServer {
     /// # Errors
     /// The directory cannot be renamed.
     pub fn move_aside(&self) -> Result<PathBuf, RecoverError> {
-        for number in 1..MAX_OLD_DIRECTORIES {
+        for number in 1..=MAX_OLD_DIRECTORIES {
             // Never overwrite a directory that was moved aside earlier: the operator may still need
             // that log.
             let new_path = self.directory.with_extension(format!("old-{number}"));

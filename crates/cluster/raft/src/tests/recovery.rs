@@ -9,6 +9,24 @@ use crate::types::Proposal;
 use crate::{RecoverError, StoppedServer};
 
 #[tokio::test]
+async fn log_is_moved_aside_up_to_a_thousand_times() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(1)).await;
+    cluster.leader().await.write().await;
+    cluster.stop().await;
+    let data_dir = directory.0.join("1");
+    for number in 1..=999 {
+        std::fs::create_dir(data_dir.with_extension(format!("old-{number}"))).unwrap();
+    }
+    let server = StoppedServer::open(&data_dir).await.unwrap();
+
+    assert_eq!(server.move_aside().unwrap(), data_dir.with_extension("old-1000"));
+    let error = server.move_aside().unwrap_err().to_string();
+    assert!(error.contains("1000 old logs already exist"), "{error}");
+    server.close().await;
+}
+
+#[tokio::test]
 async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let directory = TempDir::new();
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
