@@ -213,7 +213,33 @@ fn stale_gossip_about_previous_address_is_not_a_conflict() {
 }
 
 #[test]
-fn claims_are_bounded_and_rate_limited() {
+fn repeated_claim_causes_no_ping_while_one_is_pending() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
+    fixture.receive(moved(9));
+    assert!(fixture.take_stream_ping().is_some());
+
+    // The minimum interval between pings passes, but without a tick the ping does not time out.
+    fixture.now += Duration::from_secs(1);
+    fixture.receive(moved(9));
+    assert!(fixture.take_stream_ping().is_none());
+}
+
+#[test]
+fn rejected_claim_causes_at_most_one_ping_a_second() {
+    let mut fixture = Fixture::with_peers(&["a", "b"]);
+    reject_claim(&mut fixture);
+
+    fixture.now += Duration::from_millis(999);
+    fixture.receive(moved(9));
+    assert!(fixture.take_stream_ping().is_none());
+
+    fixture.now += Duration::from_millis(1);
+    fixture.receive(moved(9));
+    assert!(fixture.take_stream_ping().is_some());
+}
+
+#[test]
+fn claims_are_bounded() {
     let mut fixture = Fixture::with_peers(&["a"]);
 
     for port in 1..=1_000 {
