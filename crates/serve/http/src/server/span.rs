@@ -4,20 +4,18 @@ use std::fmt::Display;
 
 use axum::body::Body;
 use axum::http::{Request, Response};
+use percent_encoding::percent_decode_str;
 use tracing::Span;
 use tracing::field::Empty;
 
 use super::path::clean;
+use crate::authorize::is_acl_path;
 
-/// The prefixes of the paths in which an ID may be a secret. Legacy clients send a token's secret
-/// in the path, and other clients do so by mistake. Whoever knows a session's ID can release the
-/// session's locks.
-const PREFIXES_WITH_SECRETS: [&str; 2] = ["/v1/acl/", "/v1/session/"];
-/// The position of the first ID in such a path, as in `/v1/acl/token/ID`. The empty segment before
-/// the first slash has position 0.
+/// The position of the first ID in a path of ACLs or sessions, as in `/v1/acl/token/ID`. The empty
+/// segment before the first slash has position 0.
 const FIRST_ID_SEGMENT: usize = 4;
 /// The segments that are not IDs, although they can appear at or after that position.
-const ROUTE_SEGMENTS: [&str; 5] = ["", "clone", "name", "preview", "self"];
+const ROUTE_SEGMENTS: [&str; 6] = ["", "authorize", "clone", "name", "preview", "self"];
 /// The length of a UUID as text.
 const UUID_BYTES: usize = 36;
 
@@ -41,22 +39,30 @@ pub(super) fn log_response(response: &Response<Body>) {
 fn without_secrets(path: &str) -> String {
     // Normalise first, or a path such as `//v1/acl/` would not match its prefix.
     let path = clean(path);
-    let may_have_secrets = PREFIXES_WITH_SECRETS.iter().any(|prefix| path.starts_with(prefix));
+    // Legacy clients send a token's secret in the path, and other clients do so by mistake. Anyone
+    // who knows a session's ID can release the session's locks.
+    let may_have_secrets = is_acl_path(&path) || path.starts_with("/v1/session/");
 
     let mut segments: Vec<_> = path.split('/').collect();
     for (position, segment) in segments.iter_mut().enumerate() {
         let is_id = position >= FIRST_ID_SEGMENT && !ROUTE_SEGMENTS.contains(segment);
         // A UUID is hidden in any path. The ID of a prepared query lets anyone use the query's
         // token, and the KV keys of a semaphore contain session IDs.
-        if (may_have_secrets && is_id) || is_uuid(segment) {
+        if (may_have_secrets && is_id) || contains_uuid(segment) {
             *segment = "{id}";
         }
     }
     segments.join("/")
 }
 
-fn is_uuid(text: &str) -> bool {
-    text.len() == UUID_BYTES && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+fn contains_uuid(segment: &str) -> bool {
+    // The handlers see the decoded segment, so an escape must not hide a UUID from this check.
+    let decoded: Vec<u8> = percent_decode_str(segment).collect();
+    decoded.windows(UUID_BYTES).any(|window| {
+        let has_only_uuid_bytes =
+            window.iter().all(|&byte| byte.is_ascii_hexdigit() || byte == b'-');
+        has_only_uuid_bytes && window.contains(&b'-')
+    })
 }
 
 #[cfg(test)]
@@ -71,6 +77,7 @@ mod tests {
             ("/v1/acl/info/se/cret", "/v1/acl/info/{id}/{id}"),
             ("/v1/acl/misspelt/secret", "/v1/acl/misspelt/{id}"),
             ("//v1/kv/../acl/./destroy/secret", "/v1/acl/destroy/{id}"),
+            ("/v1/agent/token/secret", "/v1/agent/token/{id}"),
             ("/v1/session/renew/secret", "/v1/session/renew/{id}"),
         ] {
             assert_eq!(without_secrets(path), logged, "{path}");
@@ -82,6 +89,17 @@ mod tests {
         for logged in ["/v1/query/{id}/execute", "/v1/kv/semaphore/{id}", "/{id}"] {
             let path = logged.replace("{id}", "8c0e5a43-7b1d-4f60-9A55-0f2d6c3e1b77");
             assert_eq!(without_secrets(&path), logged);
+        }
+    }
+
+    #[test]
+    fn uuid_is_hidden_behind_escapes_and_within_a_segment() {
+        for segment in [
+            "semaphore%2F8c0e5a43-7b1d-4f60-9a55-0f2d6c3e1b77",
+            "8c0e5a43%2D7b1d-4f60-9a55-0f2d6c3e1b77",
+            "8c0e5a43-7b1d-4f60-9a55-0f2d6c3e1b77.lock",
+        ] {
+            assert_eq!(without_secrets(&format!("/v1/kv/{segment}")), "/v1/kv/{id}");
         }
     }
 
