@@ -2,8 +2,9 @@
 //! API.
 //!
 //! Each function that is named after a rule of [`super::json`] undoes that rule. As in msgpack, a
-//! missing or `null` field is its type's zero value, and unknown keys are skipped. So a record also
-//! reads what Consul and other releases of herald send.
+//! missing or `null` field is its type's zero value, and unknown keys are skipped. As in Go, the
+//! case of a key does not matter. So a record also reads what Consul and other releases of herald
+//! send.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -160,6 +161,12 @@ mod tests {
             "Later": {"Name": "inner"},
         });
         assert_eq!(read(json).unwrap(), Sample::default());
+    }
+
+    #[test]
+    fn case_of_a_key_does_not_matter() {
+        assert_eq!(read(json!({"name": "web"})).unwrap(), read(json!({"Name": "web"})).unwrap());
+        assert_ne!(read(json!({"name": "web"})).unwrap(), Sample::default());
     }
 
     #[test]

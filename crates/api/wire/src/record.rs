@@ -149,11 +149,11 @@ macro_rules! record {
     ) => {
         impl $(<$life>)? $crate::from_json::JsonFields for $name $(<$life>)? {
             fn read_field<'de, M: serde::de::MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<bool, M::Error> {
-                match key {
-                    $($key => self.$field = record!(@next_value map, $($rule)?)?,)*
-                    _ => return Ok(false),
-                }
-                Ok(true)
+                $(if key.eq_ignore_ascii_case($key) {
+                    self.$field = record!(@next_value map, $($rule)?)?;
+                    return Ok(true);
+                })*
+                Ok(false)
             }
         }
 
