@@ -64,7 +64,8 @@ struct Options {
 fn check(options: &Options) -> Result<(), Exit> {
     let client = options.connection.client()?;
     let agent: AgentSelf = query_consul(&client, "/v1/agent/self")?;
-    let members: Vec<Member> = query_consul(&client, "/v1/agent/members")?;
+    let members =
+        query_consul::<Option<Vec<Member>>>(&client, "/v1/agent/members")?.unwrap_or_default();
     let settings = &agent.settings;
 
     let mut findings = check_members(&agent, &members);

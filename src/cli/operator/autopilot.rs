@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde::Deserialize as _;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
 
 use herald_api::methods::operator::{AutopilotConfig, AutopilotState};
 use herald_http_client::Method;
@@ -33,7 +34,7 @@ struct GetOptions {
 }
 
 fn get_config(options: &GetOptions) -> Result<()> {
-    let settings = fetch_settings(&options.target)?;
+    let settings: AutopilotConfig = fetch_settings(&options.target)?;
     let threshold = duration_or_zero(&settings.last_contact_threshold).unwrap_or_default();
     let stabilization_time = duration_or_zero(&settings.stabilization_time).unwrap_or_default();
     // Consul prints the settings in this order, and a tag as JSON, with its quotes.
@@ -53,7 +54,7 @@ fn get_config(options: &GetOptions) -> Result<()> {
     Ok(())
 }
 
-fn fetch_settings(target: &Target) -> Result<AutopilotConfig> {
+fn fetch_settings<T: DeserializeOwned>(target: &Target) -> Result<T> {
     target.get(CONFIGURATION_PATH).context("Error querying Autopilot configuration")
 }
 
@@ -127,13 +128,19 @@ fn nanoseconds(duration: Duration) -> i64 {
 }
 
 fn set_config(options: &SetOptions) -> Result<()> {
-    // Send all settings, because Consul's servers reset those that are left out. The check-and-set
-    // fails if someone else has changed the settings since they were fetched.
-    let settings = options.apply_to(fetch_settings(&options.target)?);
+    // Send all settings, also those that only a later release knows, because the servers reset
+    // those that are left out.
+    let mut body: Map<String, Value> = fetch_settings(&options.target)?;
+    let settings = options.apply_to(AutopilotConfig::deserialize(&body)?);
+    if let Value::Object(known_settings) = json!(settings) {
+        body.extend(known_settings);
+    }
+
+    // The check-and-set fails if someone else has changed the settings since they were fetched.
     let condition = vec![format!("cas={}", settings.modify_index)];
     let is_updated: bool = options
         .target
-        .request(Method::PUT, CONFIGURATION_PATH, condition, &json!(settings))
+        .request(Method::PUT, CONFIGURATION_PATH, condition, &Value::Object(body))
         .context("Error setting Autopilot configuration")?;
     anyhow::ensure!(is_updated, "Configuration could not be atomically updated, please try again");
     print("Configuration updated!\n");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
 use itertools::Itertools as _;
 
 use herald_api::methods::operator::{AutopilotState, Backup, ServerReport, ServerState, Summary};
@@ -151,17 +151,19 @@ pub(super) async fn wait_until_safe(client: &HttpClient, timeout: Duration) -> R
     let mut last_without_digits = String::new();
     loop {
         let unsafe_reason = match client.get("/v1/operator/autopilot/state").await {
-            Ok(state) => reason_not_to_stop(state),
+            Ok(state) => reason_not_to_stop(state).map(|reason| anyhow!(reason)),
             // Fail at once on a missing permission, which waiting does not cure.
             Err(error) if is_forbidden(&error) => return Err(error.into()),
             // Other errors are retried, because an agent that is restarting cannot be reached.
-            Err(error) => Some(error.to_string()),
+            Err(error) => Some(error.into()),
         };
 
         if let Some(reason) = unsafe_reason {
             if start.elapsed() >= timeout {
-                bail!("It is not safe to stop a server: {reason}");
+                // Keep the reason as the cause, because the advice after the message depends on it.
+                return Err(reason.context("It is not safe to stop a server"));
             }
+            let reason = reason.to_string();
             // Compare the reasons without their digits. A reason may quote a server's lag, which
             // changes all the time and is not worth a line for each value.
             let without_digits = reason.replace(char::is_numeric, "");
