@@ -70,6 +70,7 @@ mod encoded;
 mod error;
 mod extensions;
 mod extract;
+mod html;
 mod json;
 mod presentation;
 mod query;

@@ -1,7 +1,6 @@
 //! Normalises a request's path once, before routing.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
 
 /// The path prefix of KV keys.
 pub(crate) const KV_PREFIX: &str = "/v1/kv/";
@@ -73,32 +72,6 @@ impl SegmentKind {
 /// Returns `text` without its leading `.` or `%2e`, or `None` if it starts with neither.
 fn strip_dot(text: &str) -> Option<&str> {
     text.strip_prefix('.').or_else(|| text.strip_prefix("%2e")).or_else(|| text.strip_prefix("%2E"))
-}
-
-/// Escapes `text` for use in HTML content or attributes.
-pub(crate) fn escape_html(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '&' => escaped.push_str("&amp;"),
-            '"' => escaped.push_str("&#34;"),
-            '\'' => escaped.push_str("&#39;"),
-            // Control and bidirectional characters would change how the rest is displayed.
-            '\u{0}'..='\u{1f}'
-            | '\u{7f}'..='\u{9f}'
-            | '\u{200e}'
-            | '\u{200f}'
-            | '\u{202a}'..='\u{202e}'
-            | '\u{2066}'..='\u{2069}' => {
-                write!(escaped, "\\u{{{:x}}}", u32::from(character))
-                    .expect("writing to a string does not fail");
-            }
-            _ => escaped.push(character),
-        }
-    }
-    escaped
 }
 
 #[cfg(test)]

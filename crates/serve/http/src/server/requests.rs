@@ -30,7 +30,7 @@ use super::connection::{
 };
 use super::host::{AcceptedHosts, HostPolicy};
 use super::metrics::{HttpMetrics, Limit};
-use super::path::{KV_PREFIX, clean, escape_html};
+use super::path::{KV_PREFIX, clean};
 use super::response_budget::{OverBudget, ResponseBudget};
 use super::span::{log_response, request_span};
 use super::{body, metrics};
@@ -39,6 +39,7 @@ use crate::app::SharedApp;
 use crate::authorize::has_valid_token;
 use crate::error::{ApiError, ApiResult};
 use crate::extensions::ClientAddr;
+use crate::html::escape_html;
 use crate::shortcut::cached_response;
 
 /// Smallest buffer that hyper accepts.

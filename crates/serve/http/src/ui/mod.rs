@@ -27,11 +27,11 @@ use serde_json::json;
 pub use self::config::Config;
 use self::directory::UiDirectory;
 use super::error::ApiError;
+use super::html::escape_html;
 use super::presentation::gzip;
 use super::routes::{Routes, accepts_gzip};
 use super::server::moved_permanently;
 use super::{SharedApp, unsupported};
-use crate::server::path::escape_html;
 
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src 'self' data:; form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
