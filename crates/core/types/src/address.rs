@@ -189,6 +189,12 @@ impl fmt::Display for Address {
     }
 }
 
+/// Returns whether `ip` is `127.0.0.1` or `::1`. Instances on any node may have registered such an
+/// address, so it does not identify an owner in the catalog.
+pub fn is_localhost(ip: IpAddr) -> bool {
+    ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

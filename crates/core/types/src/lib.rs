@@ -42,7 +42,7 @@ mod transport;
 mod version;
 mod wan;
 
-pub use address::{Address, AddressError, HostNameError};
+pub use address::{Address, AddressError, HostNameError, is_localhost};
 pub use check::{
     Check, CheckDefinition, CheckType, NODE_MAINTENANCE, SERF_HEALTH, SERVICE_DRAIN,
     SERVICE_MAINTENANCE, Status, StatusError, maintained_service,
@@ -63,9 +63,7 @@ pub use network::{Network, NetworkError};
 pub use node::{Node, NodeId, NodeIdError, SEGMENT_KEY};
 pub use passthrough::PassthroughFields;
 pub use pattern::{Pattern, PatternError, SyntaxError};
-pub use routing::{
-    Locality, LocalityError, LocalityMode, LocalityModeError, RoutingHints, is_localhost,
-};
+pub use routing::{Locality, LocalityError, LocalityMode, LocalityModeError, RoutingHints};
 pub use service::{Service, TaggedAddress, TaggedAddresses, Weights, WeightsError};
 pub use timestamp::Timestamp;
 pub use transport::Transport;

@@ -8,7 +8,6 @@
 //! answers while a service has too few healthy ones.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use super::Meta;
@@ -73,12 +72,6 @@ impl FromStr for Locality {
         let locality = text.split_once('/').and_then(|(region, zone)| Self::new(region, zone));
         locality.ok_or_else(|| LocalityError { text: text.to_owned() })
     }
-}
-
-/// Returns whether `ip` is `127.0.0.1` or `::1`. Instances on any node may have registered such an
-/// address, so it does not identify an owner in the catalog.
-pub fn is_localhost(ip: IpAddr) -> bool {
-    ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST
 }
 
 /// Which answers are limited to the client's zone. The modes are ordered from the fewest answers to
