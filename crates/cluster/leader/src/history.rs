@@ -66,31 +66,48 @@ mod tests {
     use super::*;
     use crate::fixture::{id, peer, server, with_tag};
     use herald_raft::{Server, Status};
+    use herald_types::Member;
+
+    /// Returns the status of a cluster that consists of the servers 1 and 2.
+    fn two_servers() -> Status {
+        let in_log = |number| Server { id: id(number), peer: peer(number), voter: number == 1 };
+        Status { servers: vec![in_log(1), in_log(2)], ..Status::default() }
+    }
+
+    /// Returns a server that can apply `KIND_LEAD`. The `cmd` tag advertises the newest operation
+    /// kind that a server can apply.
+    fn upgraded(number: u8) -> Member {
+        with_tag(server(number, 0), "cmd", &KIND_LEAD.to_string())
+    }
+
+    /// Returns a server that can apply only kind 1.
+    fn old(number: u8) -> Member {
+        with_tag(server(number, 0), "cmd", "1")
+    }
 
     #[test]
     fn history_waits_for_older_or_unknown_server() {
-        let in_log = |number| Server { id: id(number), peer: peer(number), voter: number == 1 };
-        let status = Status { servers: vec![in_log(1), in_log(2)], ..Status::default() };
-        // The `cmd` tag advertises the newest operation kind that a server can apply.
-        // `server(number, 0)` is a member that advertises an older kind than `KIND_LEAD`.
-        let upgraded = |number| with_tag(server(number, 0), "cmd", &KIND_LEAD.to_string());
+        let status = two_servers();
 
         assert!(all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(2)]));
         // Server 2 is not upgraded.
-        assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), server(2, 0)]));
+        assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), old(2)]));
         // Server 2 is in the cluster, but gossip does not list it.
         assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(3)]));
         // An older server is about to be added to the cluster.
-        assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(2), server(3, 0)]));
-
-        // Unlike `all_can_apply`, `newest_kind` limits ordinary writes. It ignores an old server
-        // that is not in the cluster, since any member can claim to be one.
-        let newest = |members: &[_]| crate::newest_kind(&"dc1".parse().unwrap(), &status, members);
-        let old = |number| with_tag(server(number, 0), "cmd", "1");
-        assert_eq!(newest(&[upgraded(1), upgraded(2), old(3)]), KIND_LEAD);
-        assert_eq!(newest(&[upgraded(1), old(2)]), 1);
-
+        assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(2), old(3)]));
         // There is no cluster yet.
         assert!(!all_can_apply(KIND_LEAD, &Status::default(), &[upgraded(1)]));
+    }
+
+    /// Unlike `all_can_apply`, `newest_kind` limits ordinary writes, and any member can claim to be
+    /// an old server.
+    #[test]
+    fn newest_kind_ignores_old_server_outside_the_cluster() {
+        let status = two_servers();
+        let newest = |members: &[_]| crate::newest_kind(&"dc1".parse().unwrap(), &status, members);
+
+        assert_eq!(newest(&[upgraded(1), upgraded(2), old(3)]), KIND_LEAD);
+        assert_eq!(newest(&[upgraded(1), old(2)]), 1);
     }
 }

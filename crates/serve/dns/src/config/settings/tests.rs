@@ -107,10 +107,14 @@ fn out_of_range_numbers_are_rejected_with_their_key() {
         "dns_config.node_ttl is 2147483648 s, at most 2147483647 s are allowed \
          (RFC 2181 section 8)"
     );
-    assert!(
-        error_for(|options| options.reverse_zones = vec!["example.com".to_owned()])
-            .contains("example.com")
-    );
+}
+
+#[test]
+fn invalid_reverse_zone_is_rejected_with_its_name() {
+    let mut options = options();
+    options.reverse_zones = vec!["example.com".to_owned()];
+    let error = Settings::new(options).unwrap_err().to_string();
+    assert!(error.contains("example.com"), "{error}");
 }
 
 /// In `web.consul.consul`, the first `consul` repeats the zone by mistake, unless it is the name of
