@@ -139,16 +139,16 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     let index_before = index(&cluster.servers[0], "?stale").await;
 
     cluster.servers.iter_mut().for_each(Server::kill);
-    let survivor = &mut cluster.servers[0];
-    survivor.start();
-    wait_until(async || survivor.try_addresses("web").await == Some(vec![WEB.to_string()])).await;
-    assert!(Some(first_index(survivor, "?stale").await) >= index_before);
+    let restarted = &mut cluster.servers[0];
+    restarted.start();
+    wait_until(async || restarted.try_addresses("web").await == Some(vec![WEB.to_string()])).await;
+    assert!(Some(first_index(restarted, "?stale").await) >= index_before);
     // The DNS answer carries the extended error 3, "Stale Answer" (RFC 8914 §4.4).
-    assert_eq!(survivor.extended_errors("web").await, [3]);
+    assert_eq!(restarted.extended_errors("web").await, [3]);
 
     let acknowledged = load.acknowledged_by(0);
     let started = clock::now();
-    let rejected = survivor.register("more", WEB).await;
+    let rejected = restarted.register("more", WEB).await;
     let Err(RequestError::Status { status, text }) = rejected else {
         panic!("{rejected:?}");
     };
@@ -157,9 +157,9 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     assert!(started.elapsed() >= Duration::from_secs(1));
     assert_eq!(load.acknowledged_by(0), acknowledged);
 
-    let stale = survivor.get("/v1/catalog/service/web?stale").await.unwrap();
+    let stale = restarted.get("/v1/catalog/service/web?stale").await.unwrap();
     assert_eq!(stale[0]["Address"], "10.0.0.1");
-    assert_eq!(survivor.addresses("web").await, ["10.0.0.1"]);
+    assert_eq!(restarted.addresses("web").await, ["10.0.0.1"]);
 
     for server in cluster.servers.iter_mut().filter(|server| !server.is_running()) {
         server.start();

@@ -271,7 +271,7 @@ impl List {
         CallerList {
             callers,
             omitted,
-            is_incomplete: totals.callers.is_full()
+            is_incomplete: totals.callers.is_service_part_full()
                 || reporters.iter().any(|reporter| reporter.is_incomplete),
             agents: reporters.len() as u64,
             since: reporters.iter().map(|reporter| reporter.since).max().unwrap_or(0),

@@ -47,7 +47,7 @@ impl<K: Eq + Hash, V> Table<K, V> {
     }
 
     /// Returns whether a service's caller may have been evicted.
-    pub fn is_full(&self) -> bool {
+    pub fn is_service_part_full(&self) -> bool {
         self.existing.weight() >= self.existing.capacity()
     }
 

@@ -115,7 +115,7 @@ pub struct RoutingHints {
     /// `dns-locality`.
     pub locality: Option<LocalityMode>,
     /// `dns-min-healthy` if it is a number of instances, or else 0.
-    min_healthy: u32,
+    min_healthy_count: u32,
     /// `dns-min-healthy` if it is a percentage, or else 0.
     min_healthy_percent: u8,
     /// For each of [`KEYS`], whether its value is invalid.
@@ -142,7 +142,7 @@ impl RoutingHints {
         Self {
             ttl,
             locality,
-            min_healthy: count.unwrap_or(0),
+            min_healthy_count: count.unwrap_or(0),
             min_healthy_percent: percent.unwrap_or(0),
             invalid: [
                 ttl_text.is_some() && ttl.is_none(),
@@ -162,7 +162,7 @@ impl RoutingHints {
         Self {
             ttl,
             locality: self.locality.max(other.locality),
-            min_healthy: self.min_healthy.max(other.min_healthy),
+            min_healthy_count: self.min_healthy_count.max(other.min_healthy_count),
             min_healthy_percent: self.min_healthy_percent.max(other.min_healthy_percent),
             invalid: std::array::from_fn(|key| self.invalid[key] || other.invalid[key]),
         }
@@ -171,14 +171,14 @@ impl RoutingHints {
     /// Returns whether the service enables the guard with `dns-min-healthy`.
     #[inline]
     pub fn has_guard(&self) -> bool {
-        self.min_healthy > 0 || self.min_healthy_percent > 0
+        self.min_healthy_count > 0 || self.min_healthy_percent > 0
     }
 
     /// Returns how many instances the guard tries to keep in the answers of a service that has
     /// `instances` in total. A percentage is rounded up.
     pub fn min_healthy(&self, instances: usize) -> usize {
         let share = (instances * usize::from(self.min_healthy_percent)).div_ceil(100);
-        share.max(self.min_healthy as usize)
+        share.max(self.min_healthy_count as usize)
     }
 
     /// Describes each key with an invalid value.

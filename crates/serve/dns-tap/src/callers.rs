@@ -156,7 +156,7 @@ impl Callers {
     /// Sends the totals that the leader lacks. `has_dropped` says that some queries were not counted.
     pub(crate) async fn report(&self, has_dropped: bool) -> Result<(), ReportError> {
         let mut progress = self.progress.lock().await;
-        let is_incomplete = has_dropped || self.totals.lock().table.is_full();
+        let is_incomplete = has_dropped || self.totals.lock().table.is_service_part_full();
         // If the first pass finds a new table, it resets the progress, and the second pass sends
         // all totals to that table.
         for _ in 0..2 {

@@ -36,14 +36,14 @@ pub(crate) struct SyncContext {
 pub(crate) struct Settings<'a> {
     pub(crate) is_synced: bool,
     pub(crate) template: Arc<Template>,
-    pub(crate) port: DefaultPort<'a>,
+    pub(crate) port: MainPort<'a>,
     pub(crate) ignored: Vec<InvalidAnnotation>,
 }
 
 /// The main port of a Service's instances: the one in the `port` annotation, or else the Service's
 /// first port.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum DefaultPort<'a> {
+pub(crate) enum MainPort<'a> {
     /// One of the Service's ports.
     Declared(&'a Port),
     /// A number from the annotation that matches none of the Service's ports. It is used as it is.
@@ -95,7 +95,7 @@ impl<'a> Settings<'a> {
             ]),
             weight: 1,
         };
-        let port = service.spec.ports.first().map_or(DefaultPort::None, DefaultPort::Declared);
+        let port = service.spec.ports.first().map_or(MainPort::None, MainPort::Declared);
         let mut settings =
             Self { is_synced, template: Arc::new(template), port, ignored: Vec::new() };
 
@@ -172,13 +172,13 @@ fn parse_weight(text: &str) -> Result<u16, Reason> {
 }
 
 /// Finds the port that `text` gives by its name or its number.
-fn parse_port<'a>(service: &'a Service, text: &str) -> Result<DefaultPort<'a>, Reason> {
+fn parse_port<'a>(service: &'a Service, text: &str) -> Result<MainPort<'a>, Reason> {
     let number = parse_go_integer(text);
     let declared =
         service.spec.ports.iter().find(|port| port.name == text || Some(port.number.0) == number);
     match (declared, number) {
-        (Some(port), _) => Ok(DefaultPort::Declared(port)),
-        (None, Some(number @ 1..)) => Ok(DefaultPort::Fixed(number)),
+        (Some(port), _) => Ok(MainPort::Declared(port)),
+        (None, Some(number @ 1..)) => Ok(MainPort::Fixed(number)),
         (None, _) => Err(Reason::Port),
     }
 }

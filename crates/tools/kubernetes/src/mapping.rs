@@ -10,7 +10,7 @@ use serde::Deserialize;
 use herald_http_client::response::or_default;
 use herald_types::{Address, NameError, ServiceId, Status, source};
 
-use crate::annotations::{self, DefaultPort, SOURCE, Settings, Template};
+use crate::annotations::{self, MainPort, SOURCE, Settings, Template};
 use crate::cluster::Objects;
 use crate::objects::{Conditions, Endpoint, Ingress, Key, Node, Port, Service, Slice};
 
@@ -19,7 +19,7 @@ const SELECTOR_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 /// Maximum number of named ports of an instance. With more, a transaction that is full of such
 /// instances would be too large.
 const MAX_NAMED_PORTS: usize = 64;
-/// The name of a [`DefaultPort::Fixed`] port, as in consul-k8s.
+/// The name of a [`MainPort::Fixed`] port, as in consul-k8s.
 const FIXED_PORT_NAME: &str = "default";
 /// Maximum length of the tag, a service name, on the instance that [`skipped`] returns.
 const MAX_MARKER_TAG_CHARS: usize = 63;
@@ -237,7 +237,7 @@ impl Mapper<'_> {
             // in different pods. The ports of a slice are in no particular order, so they are
             // matched by name.
             let mut base = self.base(|port| target_port(slice, port).unwrap_or(0));
-            if matches!(self.settings.port, DefaultPort::None)
+            if matches!(self.settings.port, MainPort::None)
                 && let Some(first) = slice.ports.first()
             {
                 base.port = first.number.0;
@@ -264,8 +264,8 @@ impl Mapper<'_> {
 
     fn has_default_port(&self, slice: &Slice) -> bool {
         match self.settings.port {
-            DefaultPort::Declared(port) => target_port(slice, port).is_some(),
-            DefaultPort::Fixed(_) | DefaultPort::None => true,
+            MainPort::Declared(port) => target_port(slice, port).is_some(),
+            MainPort::Fixed(_) | MainPort::None => true,
         }
     }
 
@@ -283,9 +283,9 @@ impl Mapper<'_> {
     /// cannot reach it.
     fn base(&self, number: impl Fn(&Port) -> u16) -> Instance {
         let (default_name, default_number) = match self.settings.port {
-            DefaultPort::Declared(port) => (port_name(port), number(port)),
-            DefaultPort::Fixed(fixed) => (FIXED_PORT_NAME, fixed),
-            DefaultPort::None => ("", 0),
+            MainPort::Declared(port) => (port_name(port), number(port)),
+            MainPort::Fixed(fixed) => (FIXED_PORT_NAME, fixed),
+            MainPort::None => ("", 0),
         };
 
         let mut ports = Vec::new();

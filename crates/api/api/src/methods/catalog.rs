@@ -298,7 +298,7 @@ impl Read for NodeServices {
     }
 
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
-        self.0.scopes(state)
+        self.0.watch_keys(state)
     }
 
     fn estimated_rows(&self, state: &State) -> usize {
@@ -346,7 +346,7 @@ impl Read for NodeServiceList {
     }
 
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
-        self.0.scopes(state)
+        self.0.watch_keys(state)
     }
 
     fn estimated_rows(&self, state: &State) -> usize {

@@ -117,7 +117,7 @@ impl NodeSelector {
         find_node(state, &self.name_or_id)
     }
 
-    pub(super) fn scopes(&self, state: &State) -> Vec<WatchKey> {
+    pub(super) fn watch_keys(&self, state: &State) -> Vec<WatchKey> {
         let registered_name = self.find(state).map(|entry| entry.node.name.clone());
         // Watch a missing node by name, so that its registration wakes the query.
         let name = registered_name.or_else(|| self.name_or_id.parse().ok());

@@ -69,7 +69,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
 async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> StreamOutcome {
     // `TCP_NODELAY` only reduces latency, so a failure to set it is harmless.
     let _ = stream.set_nodelay(true);
-    let content = match shared.streams.read(&mut stream).await {
+    let content = match shared.stream_codec.read(&mut stream).await {
         Ok(content) => content,
         // The connection is broken, so an error message could not be delivered.
         Err(StreamError::Io(_)) => return StreamOutcome::Failed,
@@ -102,7 +102,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
         Ok(StreamMessage::Ping(_)) => return StreamOutcome::Served,
         // A user message is for the serf layer, and gets no response.
         Ok(StreamMessage::User(_)) => {
-            let _ = shared.commands.send(Command::User(from, content)).await;
+            let _ = shared.commands.send(Command::SerfMessage(from, content)).await;
             return StreamOutcome::Served;
         }
         // Responses are only valid on streams that this node opened.
@@ -110,7 +110,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
         Err(malformed) => return reject(shared, stream, from, &malformed.to_string()).await,
     };
 
-    match shared.streams.write(&mut stream, &response).await {
+    match shared.stream_codec.write(&mut stream, &response).await {
         Ok(()) => StreamOutcome::Served,
         Err(_) => StreamOutcome::Failed,
     }
@@ -125,6 +125,6 @@ async fn reject(
 ) -> StreamOutcome {
     tracing::debug!("stream from {from} could not be read: {error}");
     // Best effort: the outcome is the same if the peer is gone.
-    let _ = shared.streams.send_error(&mut stream, error).await;
+    let _ = shared.stream_codec.send_error(&mut stream, error).await;
     StreamOutcome::Unreadable
 }

@@ -146,7 +146,7 @@ pub(super) async fn responds_to_udp_ping(shared: &Shared, name: &str, address: S
     Message::Ping(Ping { sequence: 0, node: name, source: None }).encode(&mut payload);
     let checksum = false;
     let mut datagram = Vec::new();
-    shared.streams.packet_codec().seal(&payload, checksum, &mut datagram);
+    shared.stream_codec.packet_codec().seal(&payload, checksum, &mut datagram);
 
     let source = source_ip(shared.address.ip(), address);
     let exchange = async || {

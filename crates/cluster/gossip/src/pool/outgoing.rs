@@ -69,10 +69,10 @@ async fn send_and_receive(
     to: SocketAddr,
     content: &[u8],
 ) -> Result<StreamContent, JoinFailure> {
-    if let Err(error) = shared.streams.write(&mut stream, content).await {
+    if let Err(error) = shared.stream_codec.write(&mut stream, content).await {
         return Err(stream_failure(to, StreamError::Io(error)));
     }
-    shared.streams.read(&mut stream).await.map_err(|error| stream_failure(to, error))
+    shared.stream_codec.read(&mut stream).await.map_err(|error| stream_failure(to, error))
 }
 
 /// Classifies an error on the stream with `peer`.

@@ -49,7 +49,7 @@ pub(super) enum Command {
     /// Reply with the response to a peer's push/pull, then merge the peer's state.
     Respond(RemoteState, Sender<Vec<u8>>),
     /// Handle a serf message that arrived over a stream from the given address.
-    User(SocketAddr, StreamContent),
+    SerfMessage(SocketAddr, StreamContent),
     /// Leave the pool, and reply once the leave has propagated.
     Leave(Sender<()>),
     /// Query all members, and reply once no more responses can arrive.
@@ -113,7 +113,7 @@ pub(super) struct Shared {
     pub(super) changed: watch::Sender<u64>,
     pub(super) events: broadcast::Sender<UserEvent>,
     pub(super) reachability: broadcast::Sender<Reachability>,
-    pub(super) streams: StreamCodec,
+    pub(super) stream_codec: StreamCodec,
     pub(super) keyring: Arc<ArcSwapOption<Keyring>>,
     /// Limits concurrent calls of `join`. Further calls wait.
     pub(super) join_permits: Semaphore,

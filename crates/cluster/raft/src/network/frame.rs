@@ -143,8 +143,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let Some(quota) = &self.quota else {
             return Ok(());
         };
-        let reserved = self.reservation.as_ref().map_or(0, Reservation::units);
-        let missing_units = (self.buffer.len() / QUOTA_UNIT).saturating_sub(reserved);
+        let reserved_units = self.reservation.as_ref().map_or(0, Reservation::units);
+        let missing_units = (self.buffer.len() / QUOTA_UNIT).saturating_sub(reserved_units);
         if missing_units == 0 {
             return Ok(());
         }
@@ -155,7 +155,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
         };
         match &mut self.reservation {
-            Some(reserved) => reserved.merge(extra),
+            Some(reservation) => reservation.merge(extra),
             None => self.reservation = Some(extra),
         }
         Ok(())
@@ -193,20 +193,20 @@ pub(super) fn append_frame(
     let mut buffer = std::mem::take(out);
     // A placeholder for the length, which is known only after encoding.
     buffer.extend_from_slice(&[0; PREFIX_BYTES]);
-    let mut written = write(buffer)?;
+    buffer = write(buffer)?;
 
-    let bytes = written.len() - start - PREFIX_BYTES;
-    let result = match u32::try_from(bytes) {
-        Ok(length) if bytes <= MAX_FRAME_BYTES => {
-            written[start..start + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+    let payload_bytes = buffer.len() - start - PREFIX_BYTES;
+    let result = match u32::try_from(payload_bytes) {
+        Ok(length) if payload_bytes <= MAX_FRAME_BYTES => {
+            buffer[start..start + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
             Ok(())
         }
         _ => {
-            written.truncate(start);
-            Err(too_long(bytes, MAX_FRAME_BYTES))
+            buffer.truncate(start);
+            Err(too_long(payload_bytes, MAX_FRAME_BYTES))
         }
     };
-    *out = written;
+    *out = buffer;
     result
 }
 

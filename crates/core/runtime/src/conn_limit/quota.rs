@@ -22,14 +22,14 @@ pub struct QuotaPool(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     total: Arc<Semaphore>,
-    max_per_source: usize,
-    sources: Mutex<Sources>,
+    max_per_address: usize,
+    addresses: Mutex<Addresses>,
 }
 
 #[derive(Debug, Default)]
-struct Sources {
+struct Addresses {
     /// The quota of each client address. An address is idle once nothing uses its quota.
-    by_address: HashMap<IpAddr, Weak<Semaphore>>,
+    semaphores: HashMap<IpAddr, Weak<Semaphore>>,
     /// The map size at which idle addresses are next swept (removed from the map).
     sweep_at: usize,
 }
@@ -39,14 +39,14 @@ struct Sources {
 #[derive(Clone, Debug)]
 pub struct Quota {
     total: Arc<Semaphore>,
-    per_source: Option<Arc<Semaphore>>,
+    per_address: Option<Arc<Semaphore>>,
 }
 
 /// Reserved capacity, released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     total: OwnedSemaphorePermit,
-    per_source: Option<OwnedSemaphorePermit>,
+    per_address: Option<OwnedSemaphorePermit>,
 }
 
 /// A buffer that several responses (its *senders*) send at the same time. The buffer occupies
@@ -67,7 +67,7 @@ type SharedPermits = HashMap<usize, Weak<OwnedSemaphorePermit>>;
 #[derive(Debug)]
 pub struct SharedReservation {
     _total: Arc<OwnedSemaphorePermit>,
-    _per_source: Option<Arc<OwnedSemaphorePermit>>,
+    _per_address: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl SharedBytes {
@@ -87,12 +87,12 @@ impl SharedBytes {
             permits.retain(|_, permit| permit.strong_count() > 0);
         }
 
-        let per_source = match &quota.per_source {
+        let per_address = match &quota.per_address {
             Some(semaphore) => Some(share_or_acquire(&mut permits, semaphore, units)?),
             None => None,
         };
         let total = share_or_acquire(&mut permits, &quota.total, units)?;
-        Some(SharedReservation { _total: total, _per_source: per_source })
+        Some(SharedReservation { _total: total, _per_address: per_address })
     }
 }
 
@@ -112,39 +112,39 @@ fn share_or_acquire(
 }
 
 impl QuotaPool {
-    /// Creates a pool of `total` units, of which one address may hold `per_source`.
-    pub fn new(total: usize, per_source: usize) -> Self {
+    /// Creates a pool of `total` units, of which one address may hold `per_address`.
+    pub fn new(total: usize, per_address: usize) -> Self {
         Self(Arc::new(Inner {
             total: Arc::new(Semaphore::new(total.min(Semaphore::MAX_PERMITS))),
-            max_per_source: per_source.min(Semaphore::MAX_PERMITS),
-            sources: Mutex::default(),
+            max_per_address: per_address.min(Semaphore::MAX_PERMITS),
+            addresses: Mutex::default(),
         }))
     }
 
     /// Returns the quota of `address`, shared by all its connections.
     pub fn for_address(&self, address: IpAddr) -> Quota {
         let address = address.to_canonical();
-        let mut sources = self.0.sources.lock();
+        let mut addresses = self.0.addresses.lock();
         // The map holds weak references: a quota lives only while a connection or reservation uses
         // it.
-        let existing_quota = sources.by_address.get(&address).and_then(Weak::upgrade);
-        let per_source = existing_quota.unwrap_or_else(|| {
-            let per_source = Arc::new(Semaphore::new(self.0.max_per_source));
-            sources.insert(address, Arc::downgrade(&per_source));
-            per_source
+        let existing = addresses.semaphores.get(&address).and_then(Weak::upgrade);
+        let per_address = existing.unwrap_or_else(|| {
+            let per_address = Arc::new(Semaphore::new(self.0.max_per_address));
+            addresses.insert(address, Arc::downgrade(&per_address));
+            per_address
         });
-        Quota { total: Arc::clone(&self.0.total), per_source: Some(per_source) }
+        Quota { total: Arc::clone(&self.0.total), per_address: Some(per_address) }
     }
 }
 
-impl Sources {
-    fn insert(&mut self, address: IpAddr, quota: Weak<Semaphore>) {
-        if self.by_address.len() >= self.sweep_at.max(MIN_SWEEP_SIZE) {
-            self.by_address.retain(|_, quota| quota.strong_count() > 0);
+impl Addresses {
+    fn insert(&mut self, address: IpAddr, semaphore: Weak<Semaphore>) {
+        if self.semaphores.len() >= self.sweep_at.max(MIN_SWEEP_SIZE) {
+            self.semaphores.retain(|_, tracked| tracked.strong_count() > 0);
             // Doubling the threshold keeps the amortised cost of an insert constant.
-            self.sweep_at = 2 * self.by_address.len();
+            self.sweep_at = 2 * self.semaphores.len();
         }
-        self.by_address.insert(address, quota);
+        self.semaphores.insert(address, semaphore);
     }
 }
 
@@ -153,32 +153,32 @@ impl Quota {
     pub fn new(total: usize) -> Self {
         Self {
             total: Arc::new(Semaphore::new(total.min(Semaphore::MAX_PERMITS))),
-            per_source: None,
+            per_address: None,
         }
     }
 
     /// Reserves `units` if they are available now.
     pub fn try_reserve(&self, units: usize) -> Option<Reservation> {
         let units = u32::try_from(units).ok()?;
-        let per_source = match &self.per_source {
+        let per_address = match &self.per_address {
             Some(semaphore) => Some(try_acquire(semaphore, units)?),
             None => None,
         };
-        // If this fails, dropping `per_source` returns the address's units.
+        // If this fails, dropping `per_address` returns the address's units.
         let total = try_acquire(&self.total, units)?;
-        Some(Reservation { total, per_source })
+        Some(Reservation { total, per_address })
     }
 
     /// Reserves one unit, waiting until it is available. Cancel-safe.
     pub async fn reserve_one(&self) -> Reservation {
         // Acquire the address's unit first. Otherwise an address at its limit would hold shared
         // capacity while it waits.
-        let per_source = match &self.per_source {
+        let per_address = match &self.per_address {
             Some(semaphore) => Some(acquire_one(semaphore).await),
             None => None,
         };
         let total = acquire_one(&self.total).await;
-        Reservation { total, per_source }
+        Reservation { total, per_address }
     }
 }
 
@@ -200,9 +200,9 @@ impl Reservation {
     /// Merges `other`, which must come from the same quota.
     pub fn merge(&mut self, other: Self) {
         self.total.merge(other.total);
-        match (&mut self.per_source, other.per_source) {
+        match (&mut self.per_address, other.per_address) {
             (Some(held), Some(other)) => held.merge(other),
-            (None, other) => self.per_source = other,
+            (None, other) => self.per_address = other,
             (Some(_), None) => {}
         }
     }
@@ -272,7 +272,7 @@ mod tests {
         let _first = pool.for_address(address(1)).try_reserve(3).unwrap();
         let second = pool.for_address(address(2));
         assert!(second.try_reserve(2).is_none());
-        assert_eq!(second.per_source.as_ref().unwrap().available_permits(), 3);
+        assert_eq!(second.per_address.as_ref().unwrap().available_permits(), 3);
     }
 
     #[test]
@@ -284,9 +284,9 @@ mod tests {
             drop(pool.for_address(std::net::Ipv4Addr::from_bits(0x0a00_0000 + host).into()));
         }
 
-        let sources = pool.0.sources.lock();
-        assert!(sources.by_address.len() <= 2 * MIN_SWEEP_SIZE);
-        assert!(sources.by_address[&address(1)].upgrade().is_some());
+        let addresses = pool.0.addresses.lock();
+        assert!(addresses.semaphores.len() <= 2 * MIN_SWEEP_SIZE);
+        assert!(addresses.semaphores[&address(1)].upgrade().is_some());
         drop(in_use);
     }
 

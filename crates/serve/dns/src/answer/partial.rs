@@ -77,13 +77,13 @@ fn log_partial_answer(
     limit: AnswerLimit,
 ) {
     // The line ends with the setting to change or, over TCP, with the reason why no setting helps.
-    let setting = match (limit, client) {
+    let hint = match (limit, client) {
         (AnswerLimit::Addresses, _) => "dns_config.a_record_limit",
         (AnswerLimit::Answers, _) => "dns_config.udp_answer_limit",
         (AnswerLimit::MessageSize, ClientKind::Tcp) => "no message can be longer",
         (AnswerLimit::MessageSize, _) => "dns_config.enable_truncate",
     };
-    let line = format!("{client} see {coverage} of {service}: {setting}");
+    let line = format!("{client} see {coverage} of {service}: {hint}");
 
     // Log from another thread: the log may be a full pipe, and a thread that answers queries must
     // never block.

@@ -101,9 +101,9 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         zone: &Zone,
     ) -> Action {
-        // A client agent (`is_partial`, as it has only part of the catalog) must fetch the list
-        // from a server. A server knows the list once its state is loaded.
-        let is_list_current = if state.datacenters.is_partial() {
+        // A client agent must fetch the list from a server. A server knows the list once its state
+        // is loaded.
+        let is_list_current = if state.datacenters.is_client_agent() {
             self.results.is_some_and(|results| results.has_datacenters)
         } else {
             self.freshness.is_loaded()
@@ -117,7 +117,7 @@ impl Exchange<'_> {
 
         // The slow path of a client agent fetches the list. That of a server has already waited for
         // the state to load, so it gives up.
-        if state.datacenters.is_partial() {
+        if state.datacenters.is_client_agent() {
             state.query.miss = Some(LookupMiss::Datacenters);
         } else if self.results.is_some() {
             return self.fail(state, buffer, zone, EdeCode::NotReady);

@@ -87,9 +87,9 @@ fn port_is_one_of_the_service_or_else_any_positive_number() {
     // The fixture's port `admin` has the number 81.
     for text in ["admin", "81"] {
         let found = parse_port(&web, text);
-        assert!(matches!(found, Ok(DefaultPort::Declared(port)) if port.name == "admin"), "{text}");
+        assert!(matches!(found, Ok(MainPort::Declared(port)) if port.name == "admin"), "{text}");
     }
-    assert!(matches!(parse_port(&web, "1"), Ok(DefaultPort::Fixed(1))));
+    assert!(matches!(parse_port(&web, "1"), Ok(MainPort::Fixed(1))));
     assert!(matches!(parse_port(&web, "0x0"), Err(Reason::Port)));
 }
 

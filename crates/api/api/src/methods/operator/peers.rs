@@ -6,7 +6,7 @@ use herald_acl::Access;
 use herald_document::quote_truncated;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
-use herald_raft::{MembershipChange, Server as Peer, ServerId};
+use herald_raft::{MembershipChange, Server as RaftServer, ServerId};
 use herald_types::{Member, MemberStatus, RequestContext};
 
 use super::LeaderCall;
@@ -40,8 +40,8 @@ impl LeaderCall for RemovePeerById {
     type Reply = ();
 
     async fn run(self, leader: &Server, _: &RequestContext) -> Result<(), MethodError> {
-        let peer = leader.find_peer_by_id(&self.id)?;
-        leader.remove_peer(&peer, self.force).await
+        let target = leader.find_peer_by_id(&self.id)?;
+        leader.remove_peer(&target, self.force).await
     }
 }
 
@@ -51,8 +51,8 @@ impl LeaderCall for RemovePeerByAddress {
     type Reply = ();
 
     async fn run(self, leader: &Server, _: &RequestContext) -> Result<(), MethodError> {
-        let peer = leader.find_peer_by_address(&self.address)?;
-        leader.remove_peer(&peer, self.force).await
+        let target = leader.find_peer_by_address(&self.address)?;
+        leader.remove_peer(&target, self.force).await
     }
 }
 
@@ -83,7 +83,7 @@ impl LeaderCall for TransferLeader {
 
 impl Server {
     /// Finds a peer by its ID or its node name.
-    fn find_peer_by_id(&self, id: &str) -> Result<Peer, MethodError> {
+    fn find_peer_by_id(&self, id: &str) -> Result<RaftServer, MethodError> {
         let status = self.raft.status();
         let found = status.servers.iter().find(|server| {
             server.id.to_string().eq_ignore_ascii_case(id) || server.peer.name == id
@@ -91,7 +91,7 @@ impl Server {
         found.cloned().ok_or_else(|| peer_not_found("id", id))
     }
 
-    fn find_peer_by_address(&self, address: &str) -> Result<Peer, MethodError> {
+    fn find_peer_by_address(&self, address: &str) -> Result<RaftServer, MethodError> {
         let status = self.raft.status();
         let found = status
             .servers
@@ -100,19 +100,19 @@ impl Server {
         found.cloned().ok_or_else(|| peer_not_found("address", address))
     }
 
-    async fn remove_peer(&self, peer: &Peer, force: bool) -> Result<(), MethodError> {
-        if let Some(reason) = self.objection_to_removal(peer, force) {
+    async fn remove_peer(&self, target: &RaftServer, force: bool) -> Result<(), MethodError> {
+        if let Some(reason) = self.objection_to_removal(target, force) {
             return Err(MethodError::InvalidAs500(reason));
         }
-        let change = MembershipChange::Remove([peer.id].into());
+        let change = MembershipChange::Remove([target.id].into());
         let result = self.raft.change_membership(change).await;
         result.map_err(|error| MethodError::InvalidAs500(error.to_string()))?;
-        tracing::warn!("servers: {} is removed on request", peer.peer.name);
+        tracing::warn!("servers: {} is removed on request", target.peer.name);
         Ok(())
     }
 
-    /// Returns why `peer` must not be removed, if there is a reason.
-    fn objection_to_removal(&self, peer: &Peer, force: bool) -> Option<String> {
+    /// Returns why `target` must not be removed, if there is a reason.
+    fn objection_to_removal(&self, target: &RaftServer, force: bool) -> Option<String> {
         let contacts = self.raft.contacts();
         let is_alive = |id: ServerId| {
             id == self.raft.id() || contacts.get(&id).is_some_and(|contact| contact.responsive)
@@ -122,15 +122,15 @@ impl Server {
         let (alive, dead): (Vec<_>, Vec<_>) = status
             .servers
             .iter()
-            .filter(|server| server.voter && server.id != peer.id)
+            .filter(|server| server.voter && server.id != target.id)
             .partition(|voter| is_alive(voter.id));
 
-        let name = &peer.peer.name;
+        let name = &target.peer.name;
         if alive.is_empty() && dead.is_empty() {
             Some("Need at least one voter in configuration".to_owned())
         } else if alive.len() <= dead.len() {
             Some(format!("without {name}, the voters that are alive would not be a majority"))
-        } else if is_alive(peer.id) && !force {
+        } else if is_alive(target.id) && !force {
             Some(format!(
                 "{name} is alive, and would be added again: run `herald leave` there, or pass -force"
             ))
@@ -145,17 +145,20 @@ impl Api {
     /// quorum. Returns `None` if it may leave, as a client agent or a cluster's only server always
     /// may.
     pub async fn objection_to_leave(&self) -> Option<String> {
-        let server = self.server().ok()?;
-        let lan = &server.membership.as_ref()?.lan;
-        let status = server.raft.status();
-        let own_id = server.raft.id();
-        let is_voter = status.servers.iter().any(|peer| peer.voter && peer.id == own_id);
+        let local = self.server().ok()?;
+        let lan = &local.membership.as_ref()?.lan;
+        let status = local.raft.status();
+        let own_id = local.raft.id();
+        let is_voter = status.servers.iter().any(|server| server.voter && server.id == own_id);
         if !is_voter {
             return None;
         }
 
-        let other_voters =
-            status.servers.iter().filter(|peer| peer.voter && peer.id != own_id).collect_vec();
+        let other_voters = status
+            .servers
+            .iter()
+            .filter(|server| server.voter && server.id != own_id)
+            .collect_vec();
         if other_voters.is_empty() && status.servers.len() > 1 {
             let reason = "this is the only voter, and the other servers cannot take over; add servers until three vote, or pass -force";
             return Some(reason.to_owned());

@@ -36,7 +36,7 @@ impl Driver {
                 let _ = reply.send(merged);
             }
             Command::Respond(remote_state, reply) => self.respond(protocol, &remote_state, reply),
-            Command::User(from, content) => {
+            Command::SerfMessage(from, content) => {
                 if let Ok(StreamMessage::User(bytes)) = StreamMessage::decode(&content) {
                     // A rejected message has no effect.
                     let _ = self.feed(protocol, packet_input(from, Message::User(bytes)));

@@ -158,7 +158,7 @@ impl Driver {
             changed: watch::Sender::new(0),
             events: broadcast::Sender::new(MAX_EVENTS),
             reachability: broadcast::Sender::new(MAX_EVENTS),
-            streams: StreamCodec::new(config.wire, Arc::clone(&keyring)),
+            stream_codec: StreamCodec::new(config.wire, Arc::clone(&keyring)),
             keyring,
             join_permits: Semaphore::new(MAX_JOINS),
             outbound_permits: Arc::new(Semaphore::new(MAX_OUTBOUND_STREAMS)),

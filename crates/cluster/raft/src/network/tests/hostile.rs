@@ -55,8 +55,8 @@ async fn server_of_another_cluster_is_rejected() {
 
     let text = voted.unwrap_err().to_string();
     assert!(text.contains("in another cluster"), "{text}");
-    let ours = format!("{CLUSTER:032x}");
-    assert!(!text.contains(&ours), "the rejection reveals the cluster id: {text}");
+    let follower_cluster = format!("{CLUSTER:032x}");
+    assert!(!text.contains(&follower_cluster), "the rejection reveals the cluster id: {text}");
     fixture.wait_for_rejection(RejectReason::Cluster).await;
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
@@ -384,8 +384,8 @@ proptest! {
             wait_for_close(&mut connection).await;
 
             // The server still serves other connections.
-            let forwarder = fixture.network.peer_client();
-            prop_assert!(forwarder.is_in_cluster(fixture.address).await.unwrap());
+            let client = fixture.network.peer_client();
+            prop_assert!(client.is_in_cluster(fixture.address).await.unwrap());
             prop_assert!(fixture.tasks.stop(Duration::from_secs(5)).await);
             Ok(())
         })?;

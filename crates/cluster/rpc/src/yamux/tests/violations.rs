@@ -150,9 +150,9 @@ async fn opened_and_reset_streams_do_not_accumulate() {
     // Drop every stream as soon as it is accepted.
     mux.opened.close();
     for round in 0..10_000 {
-        let number = 2 * round + 1;
-        let mut bytes = header(UPDATE, SYN, number, 0);
-        bytes.extend(header(UPDATE, RST, number, 0));
+        let stream_id = 2 * round + 1;
+        let mut bytes = header(UPDATE, SYN, stream_id, 0);
+        bytes.extend(header(UPDATE, RST, stream_id, 0));
         mux.peer.send(&bytes).await;
         assert!(mux.streams() <= settings().max_streams);
         assert!(mux.memory() < 64 * 1_024);
@@ -172,8 +172,8 @@ async fn reused_stream_id_does_not_accumulate_state() {
         let mut bytes = header(UPDATE, SYN, 1, 0);
         bytes.extend(header(UPDATE, RST, 1, 0));
         parser.feed(&bytes, &mut state, &mut opened).unwrap();
-        for number in opened.drain(..) {
-            state.release(number);
+        for stream_id in opened.drain(..) {
+            state.release(stream_id);
         }
         assert!(state.memory() < 8_192);
         drop(state.take_wakes());
@@ -211,8 +211,8 @@ async fn unsent_bytes_are_bounded_across_streams() {
     let mut mux = AcceptingMux::start(settings());
     let mut streams = Vec::new();
     // Open 100 streams, with odd IDs.
-    for number in (1..200).step_by(2) {
-        let mut stream = mux.open(number).await;
+    for stream_id in (1..200).step_by(2) {
+        let mut stream = mux.open(stream_id).await;
         // Use up the stream's window. The peer reads the data but sends no window update.
         stream.write_all(&vec![1; window()]).await.unwrap();
         stream.flush().await.unwrap();
@@ -231,8 +231,8 @@ async fn unsent_bytes_are_bounded_across_streams() {
     assert!(memory < 2 * ((2 << 20) + 100 * 4_096), "{memory}");
 
     // Each stream continues once its window reopens.
-    for (stream, number) in streams.iter_mut().zip((1..200).step_by(2)) {
-        mux.peer.send(&header(UPDATE, NO_FLAGS, number, WINDOW)).await;
+    for (stream, stream_id) in streams.iter_mut().zip((1..200).step_by(2)) {
+        mux.peer.send(&header(UPDATE, NO_FLAGS, stream_id, WINDOW)).await;
         stream.flush().await.unwrap();
         mux.peer.frames().await;
         stream.write_all(&[3; 4_096]).await.unwrap();

@@ -82,7 +82,7 @@ impl Datacenters {
 
     /// Returns whether this is a client agent, whose list of datacenters may be incomplete until it
     /// has queried the servers.
-    pub(crate) fn is_partial(&self) -> bool {
+    pub(crate) fn is_client_agent(&self) -> bool {
         let backend = self.0.backend.get();
         backend.is_some_and(|backend| !backend.catalog.is_complete())
     }
@@ -158,7 +158,7 @@ impl Datacenters {
     /// Returns whether the last [`Datacenters::refresh`] failed. The `maintenance` task then
     /// retries until it succeeds.
     pub(crate) fn listing_failed(&self) -> bool {
-        self.0.listing_failed.load(Ordering::Relaxed) && self.is_partial()
+        self.0.listing_failed.load(Ordering::Relaxed) && self.is_client_agent()
     }
 
     /// Looks up a name in a remote datacenter, and returns whether it exists, or `None` on failure.
@@ -216,7 +216,7 @@ impl Datacenters {
     /// the cache if necessary. Returns `None` if the datacenter is unknown, or if too many are
     /// watched.
     pub async fn cache(&self, datacenter: &Datacenter) -> Option<Arc<dyn NameCache>> {
-        if self.is_partial() && !self.contains(datacenter.as_str().as_bytes()) {
+        if self.is_client_agent() && !self.contains(datacenter.as_str().as_bytes()) {
             self.refresh(LIST_TTL, clock::now() + LIST_TTL).await;
         }
         let watched = self.watch(datacenter)?;

@@ -41,8 +41,7 @@ pub(super) async fn run(datacenters: Datacenters) {
         let failovers = backend.failovers.all();
         let list = datacenters.0.list.load_full();
         let is_used = list.watched().next().is_some() || !failovers.is_empty();
-        // `is_partial` is true on a client agent, and false on a server.
-        let has_work = if datacenters.is_partial() {
+        let has_work = if datacenters.is_client_agent() {
             // A client agent may cache a service before it learns that the service has a failover
             // list, so any cached service may mean work. The count must exceed 1, because the
             // `consul` service is always cached.
@@ -61,7 +60,7 @@ pub(super) async fn run(datacenters: Datacenters) {
         // refresh the list only occasionally.
         if datacenters.listing_failed() {
             datacenters.refresh(LIST_TTL, deadline).await;
-        } else if datacenters.is_partial() && is_used {
+        } else if datacenters.is_client_agent() && is_used {
             datacenters.refresh(LIST_INTERVAL, deadline).await;
         }
 
@@ -137,8 +136,8 @@ fn services_to_prefetch(
 /// Stops watching the datacenters that are not in use.
 fn stop_unused(datacenters: &Datacenters) {
     datacenters.update(|list| {
-        for entry in list.known.iter_mut().flat_map(BTreeMap::values_mut) {
-            if let Some(unused) = entry.take_if(|watched| is_unused(watched)) {
+        for slot in list.known.iter_mut().flat_map(BTreeMap::values_mut) {
+            if let Some(unused) = slot.take_if(|watched| is_unused(watched)) {
                 unused.stop();
             }
         }

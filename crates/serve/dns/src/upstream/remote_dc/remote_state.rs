@@ -92,8 +92,8 @@ impl RemoteStates {
     fn load(&mut self, label: &[u8], settings: &Settings, may_start: bool) -> RemoteLookup<'_> {
         let entry = match self.list.find(label) {
             // A client agent that has not fetched the list yet does not know whether the datacenter
-            // exists. (`is_partial` is true on a client agent.)
-            None if self.list.known.is_none() && self.datacenters.is_partial() => {
+            // exists.
+            None if self.list.known.is_none() && self.datacenters.is_client_agent() => {
                 return RemoteLookup::ListPending;
             }
             None => return RemoteLookup::Unknown,
