@@ -50,16 +50,20 @@ impl Flaw {
         config: &TlsConfig,
         server_name: &ServerName<'_>,
     ) -> Option<Self> {
-        let is_client_agent = matches!(config.audience, Audience::Servers { .. });
         // Two cases need no check. If the cluster has issued the certificate, the cluster also
         // replaces it. A client agent that calls servers without TLS never presents its
         // certificate.
-        if config.is_issued || (is_client_agent && !config.verifies_servers()) {
+        if config.is_issued || (is_client_agent(config) && !config.verifies_servers()) {
             return None;
         }
 
+        // The chain is read from `cert_file`, so an agent without that file has nothing to verify.
+        let path = config.cert_file.as_ref()?;
         let (own, mut intermediates) = chain.split_first()?;
+        // Peers that verify are assumed to have this agent's CAs, so the whole chain is checked.
+        // Other peers may trust a CA that this agent does not know.
         if !is_verified_by_peers(config) {
+            // Unlike a verification, `ChainExpiry` finds the CA even if the chain has expired.
             let has_trusted_ca = ChainExpiry::of(chain, authorities)?.authority.is_some();
             // The chain leads to none of this agent's CAs, so it is unknown which intermediates the
             // peers use. Leave them out, so that an unused one cannot count as a flaw.
@@ -71,11 +75,7 @@ impl Flaw {
         let flaw_at = |time| {
             let verified = verify(own, intermediates, authorities, config, server_name, time);
             let rejection = verified.err()?;
-            Some(Self {
-                severity: Severity::of(&rejection, config),
-                path: config.cert_file.clone()?,
-                rejection,
-            })
+            Some(Self { severity: Severity::of(&rejection, config), path: path.clone(), rejection })
         };
         let flaw = flaw_at(UnixTime::since_unix_epoch(clock::since_epoch()))?;
         if flaw.severity != Severity::OutOfDate {
@@ -99,13 +99,12 @@ impl Flaw {
 }
 
 impl Severity {
-    /// Rates the rejection of the certificate of the port with these settings.
+    /// Rates how serious it is that peers reject the certificate that `config` names.
     fn of(rejection: &Rejection, config: &TlsConfig) -> Self {
-        let is_client_agent = matches!(config.audience, Audience::Servers { .. });
         let is_foreign = matches!(rejection, Rejection::UnknownIssuer);
         if rejection.is_time_related() {
             Self::OutOfDate
-        } else if is_client_agent && is_foreign {
+        } else if is_client_agent(config) && is_foreign {
             // The servers may trust a CA for client agents that is not among this agent's own CAs.
             Self::RejectedIfVerified
         } else if is_verified_by_peers(config) {
@@ -118,7 +117,12 @@ impl Severity {
     }
 }
 
-/// Returns whether peers with the same settings verify the certificate of this port.
+/// Returns whether `config` is that of a client agent, which presents its certificate to servers.
+fn is_client_agent(config: &TlsConfig) -> bool {
+    matches!(config.audience, Audience::Servers { .. })
+}
+
+/// Returns whether peers with the same settings verify the certificate that `config` names.
 fn is_verified_by_peers(config: &TlsConfig) -> bool {
     match config.audience {
         Audience::Agents => config.verifies_servers(),
@@ -138,6 +142,7 @@ fn verify(
 ) -> Result<(), Rejection> {
     let verify_for = |purpose| authorities.verify(certificate, intermediates, purpose, now);
     match config.audience {
+        // The audience is the other side of the handshake: to servers, this agent is a client.
         Audience::Servers { .. } => verify_for(Purpose::Client),
         Audience::Programs => verify_for(Purpose::Server),
         Audience::Agents => {
