@@ -99,7 +99,7 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     for server in &cluster.servers {
         old_indexes.push(index(server, "?stale").await.expect("the server is running"));
     }
-    let default_read_index = index(&cluster.servers[0], "").await;
+    let default_read_index = first_index(&cluster.servers[0], "").await;
 
     cluster.servers.iter_mut().for_each(Server::kill);
     cluster.servers.iter_mut().for_each(Server::start);
@@ -118,8 +118,8 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     for server in &cluster.servers {
         let current = first_index(server, "").await;
         assert!(
-            Some(current) >= default_read_index,
-            "{}: {current} after {default_read_index:?}",
+            current >= default_read_index,
+            "{}: {current} after {default_read_index}",
             server.name
         );
         assert_eq!(server.voters().await, voters);
@@ -136,16 +136,18 @@ async fn server_without_quorum_answers_from_its_persisted_state() {
     // A server persists a write before acknowledging it, so the write survives even if the server
     // is killed immediately.
     register(&cluster.servers[0], "web").await;
-    let index_before = index(&cluster.servers[0], "?stale").await;
+    let index_before = first_index(&cluster.servers[0], "?stale").await;
 
     cluster.servers.iter_mut().for_each(Server::kill);
     let restarted = &mut cluster.servers[0];
     restarted.start();
     wait_until(async || restarted.try_addresses("web").await == Some(vec![WEB.to_string()])).await;
-    assert!(Some(first_index(restarted, "?stale").await) >= index_before);
+    assert!(first_index(restarted, "?stale").await >= index_before);
     // The DNS answer carries the extended error 3, "Stale Answer" (RFC 8914 §4.4).
     assert_eq!(restarted.extended_errors("web").await, [3]);
 
+    // Without a quorum, the restarted server (number 0) must acknowledge no write: neither the one
+    // below, nor any that the load sends meanwhile.
     let acknowledged = load.acknowledged_by(0);
     let started = clock::now();
     let rejected = restarted.register("more", WEB).await;
@@ -213,19 +215,19 @@ async fn frozen_leader_becomes_a_follower_when_it_resumes() {
         load.wait_for_progress(&others).await;
     }
 
-    // Send a read while the old leader is still frozen, so that the read is the first thing it sees
-    // when it resumes. It must not act as the leader and answer from its outdated state.
-    let committed_index = index(&cluster.servers[others[0]], "").await;
+    let committed_index = first_index(&cluster.servers[others[0]], "").await;
     let waking = async {
         // Let some writes pass, so that the read has been sent before the server resumes.
         load.wait_for_progress(&others).await;
         frozen.signal(Signal::SIGCONT);
     };
+    // Send a read while the old leader is still frozen, so that the read is the first thing it sees
+    // when it resumes. It must not act as the leader and answer from its outdated state.
     let (first_read, ()) = tokio::join!(index(frozen, ""), waking);
     // `None` means that the read failed, which is allowed.
     assert!(
-        first_read.is_none() || first_read >= committed_index,
-        "{first_read:?} after {committed_index:?}"
+        first_read.is_none_or(|read_index| read_index >= committed_index),
+        "{first_read:?} after {committed_index}"
     );
 
     cluster.wait_for_leader().await;
