@@ -54,6 +54,7 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
 
     let address = SocketAddr::from((ip, 8500));
     populate(address).await;
+    // An empty service file in the data directory, which the check must report.
     fs::write(data.join("services/empty"), "").unwrap();
     let url = address.to_string();
     let variables = [("CONSUL_HTTP_ADDR", &*url), ("CONSUL_HTTP_TOKEN", ROOT)];
@@ -65,32 +66,43 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
     for text in [
         "services/empty: it is empty",
         "would be left out: the service wpad",
+        // Consul 1.8.7 writes only its first auth method into a snapshot. The check reports that,
+        // although the takeover recovers the second method from the Raft log.
         "only the first of its 2 auth methods",
     ] {
         assert!(checked.out.contains(text), "{text}: {checked:?}");
     }
-    // None of these other findings applies.
-    for text in ["auth-method update", "logins through", "initial_management", "the files name"] {
+    // The check must report none of these.
+    for text in [
+        // The fix for an auth method that would be lost.
+        "auth-method update",
+        // An auth method with invalid settings.
+        "logins through",
+        // A setting that Consul 1.8 does not know.
+        "initial_management",
+        // A configured data directory that is not the one in use.
+        "the files name",
+    ] {
         assert!(!checked.out.contains(text), "{text}: {checked:?}");
     }
     // The check has not made Consul take a snapshot.
     assert!(files(&data.join("raft/snapshots")).is_empty());
 
-    // The check notices if the files name another data directory than the one that Consul uses.
+    // The check notices if the configured data directory is not the one that Consul uses.
     let other_settings = json!({"data_dir": directory.0.join("other"), "bind_addr": ip});
     let other = directory.write("other.json", &other_settings.to_string());
     let checked = herald_with(&variables, &["migrate", "check", other.to_str().unwrap()]).await;
     assert!(checked.out.contains("but Consul runs on"), "{checked:?}");
 
-    // Consul 1.8.7 writes only its first auth method into a snapshot. So the backup lacks the
-    // second method, and `verify` reports that method's binding rule. Saving the backup also leaves
-    // such a snapshot in the data directory.
+    // The backup is a snapshot, so it lacks the second auth method, and `verify` reports that
+    // method's binding rule. Saving the backup also leaves such a snapshot in the data directory.
     let backup_path = directory.0.join("backup.snap");
     let backup = backup_path.to_str().unwrap();
     let mut save = herald_testkit::command(consul());
     save.envs(variables).args(["snapshot", "save", backup]);
     assert!(save.output().unwrap().status.success());
     let verified = herald(&["snapshot", "verify", backup]).await;
+    // The line has: binding rules (1, such as "ID": its auth method "second" is missing)
     let names_the_method =
         |line: &str| line.contains("binding rules (1") && line.contains("second");
     assert!(verified.out.lines().any(names_the_method), "{verified:?}");

@@ -20,7 +20,7 @@ pub fn start_history(members: impl MemberSource, reader: Reader, raft: &Raft, ta
     raft.set_timestamp_rule(move |status| {
         // An existing history entry proves that all servers already supported timestamps.
         // Otherwise, all servers must support `KIND_LEAD`, the kind of operation that records a
-        // leader.
+        // leader. A server that supports this kind can also read timestamps.
         reader.state().history.count() > 0 || all_can_apply(KIND_LEAD, status, &members.members())
     });
     let announcer = Announcer { raft: raft.clone() };

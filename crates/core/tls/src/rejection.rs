@@ -94,9 +94,9 @@ impl From<webpki::Error> for Rejection {
             | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => Self::Algorithm,
             Error::UnsupportedCriticalExtension => Self::CriticalExtension,
             Error::NameConstraintViolation => Self::NameConstraint,
-            // `Leaf` hides version 1 of a peer's own certificate from webpki, so an unsupported
-            // version is that of an intermediate. A certificate of version 1 cannot say that it is
-            // a CA.
+            // If a peer's own certificate is X.509 v1, `Leaf` shows it to webpki as v3. So the
+            // certificate with the unsupported version is an intermediate, and an X.509 v1
+            // certificate cannot say that it is a CA.
             Error::EndEntityUsedAsCa | Error::UnsupportedCertVersion => Self::IssuerNotCa,
             Error::PathLenConstraintViolated => Self::PathLength,
             other => Self::Other(other),

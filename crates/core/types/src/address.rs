@@ -190,7 +190,7 @@ impl fmt::Display for Address {
 }
 
 /// Returns whether `ip` is `127.0.0.1` or `::1`. Instances on any node may have registered such an
-/// address, so it does not identify an owner in the catalog.
+/// address, so it does not show which node or service a client is.
 pub fn is_localhost(ip: IpAddr) -> bool {
     ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST
 }

@@ -74,8 +74,8 @@ impl FromStr for Locality {
     }
 }
 
-/// Which answers are limited to the client's zone. The modes are ordered from the fewest answers to
-/// the most, which [`RoutingHints::merge`] relies on.
+/// Which answers are limited to the client's zone. Each mode limits more kinds of answers than the
+/// one before it, and [`RoutingHints::merge`] relies on that order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalityMode {
     /// No answer is limited (`off`).

@@ -1,4 +1,8 @@
 //! The queue of check runs that are due or in flight. A run is one execution of a check.
+//!
+//! Each [`RunClass`] has a limit on concurrent runs. One service may use only a part of that limit,
+//! its *share*. A share consists of *slots*, one for each run that is ready to start or in flight.
+//! A run for which its service has no free slot is *deferred*.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,9 +15,8 @@ use herald_types::{CheckId, ServiceName};
 use super::Limits;
 use super::definition::CheckDefinition;
 
-/// One service may use a quarter of a run class's concurrency limit, so that its slow checks do not
-/// hold up the checks of other services. Each run within that share holds one of the service's
-/// slots.
+/// A service's share is a quarter of a run class's limit, so that its slow checks do not hold up
+/// the checks of other services.
 const SERVICE_SHARE_DIVISOR: usize = 4;
 
 /// Which concurrency limit a run counts against, in addition to the overall limit on concurrent
@@ -53,7 +56,8 @@ pub(super) struct RunJob {
 /// one run.
 ///
 /// **Invariant**: a queue with `max_len` ready runs accepts no further run. The check is then
-/// skipped until it is next due.
+/// skipped until it is next due. Cancelled runs count too, because they stay in the queue until
+/// [`RunQueue::pop`] skips them.
 ///
 /// **Invariant**: the runs of one service take at most its share of a class's limit.
 #[derive(Debug)]
@@ -212,7 +216,8 @@ impl RunQueue {
         }
     }
 
-    /// Returns whether any runs are ready to start.
+    /// Returns whether [`RunQueue::pop`] may find a run to start. Deferred runs do not count, but
+    /// cancelled runs that `pop` has not skipped yet do.
     pub(super) fn has_queued(&self, class: RunClass) -> bool {
         !self.queues[class as usize].ready.is_empty()
     }
@@ -257,7 +262,7 @@ mod tests {
         assert!(queue.push(&id("w"), Some(&web), RunClass::Light, clock::now()));
         assert_eq!(start_all(&mut queue), ["a", "b", "w"]);
 
-        // Neither a deferred run nor that of another service frees a slot.
+        // Cancelling `c` or `w` frees no slot of `slow`: `c` is deferred, and `w` belongs to `web`.
         queue.cancel(&id("c"));
         queue.cancel(&id("w"));
         assert!(!queue.has_queued(RunClass::Light));

@@ -58,9 +58,11 @@ struct Total {
 
 #[derive(Debug)]
 struct Totals {
-    /// The current round. Each buffer whose counts are added is one round.
+    /// The current round. Worker threads count queries in buffers (see the module `buffer`), and
+    /// adding the counts of one buffer to the totals is one round.
     round: u64,
-    /// By name and client.
+    /// The totals by name and client. The table has two parts: one for services, and one for
+    /// *missing* names, which were answered with NXDOMAIN.
     table: Table<(String, IpAddr), Total>,
 }
 
@@ -253,6 +255,7 @@ mod tests {
             let callers = Callers::new(&config, "n1".parse().unwrap(), leader, Box::new(classify));
             let agent = Self { tap: Tap::default(), inbox };
             *agent.tap.0.callers.lock() = Some(Arc::new(callers));
+            // The tap now has a place for the totals, but counting must also be switched on.
             agent.tap.count_callers();
             agent.report().await;
             agent

@@ -18,17 +18,21 @@
 //!
 //! TCP connections run on tokio and borrow their handlers from a pool.
 //!
-//! A worker also answers the external names that `Recursors` has cached. The crate
-//! `herald-dns-kernel` can have the kernel answer the most used names, with answers from
-//! [`Responder::precompute`].
+//! A worker also answers the external names that `Recursors` has cached. With the crate
+//! `herald-dns-kernel`, queries for the most used names need not reach a worker: the kernel replies
+//! with responses from [`Responder::precompute`].
 //!
-//! If a worker cannot answer from memory, the handler returns an `Action` that sends the query to
-//! `server::slow_path`. The slow path first tries `StaticZones`. Then it retries the lookup in
-//! memory, which reports any missing data as a `LookupMiss`. `Upstream` resolves each miss through
-//! the servers: it catches up with the Raft leader, fetches a name that a client agent has not
-//! cached, or executes a prepared query. `Upstream` reaches the servers through the traits
-//! `upstream::Cluster` and `upstream::NameCache`, which the agent implements. `Recursors` resolves
-//! external names, and `server::aliases` follows CNAMEs across all sources.
+//! If a worker cannot answer a query, the handler returns an `Action` that sends the query to
+//! `server::slow_path`, which may wait:
+//!
+//! 1. The slow path first tries `StaticZones`.
+//! 2. It repeats the worker's lookup to learn which data is missing, as a `LookupMiss`.
+//! 3. `Upstream` gets the missing data from the servers: it catches up with the Raft leader,
+//!    fetches a name that a client agent has not cached, or executes a prepared query.
+//!
+//! `Upstream` reaches the servers through the traits `upstream::Cluster` and `upstream::NameCache`,
+//! which the agent implements. The slow path also resolves external names through `Recursors`, and
+//! follows CNAMEs across all sources in `server::aliases`.
 //!
 //! The same code answers the names of a remote datacenter. It uses a cache of that datacenter's
 //! catalog, which `upstream::remote_dc` fills on the first miss and then keeps up to date. If a
@@ -42,16 +46,16 @@
 //!
 //! # Invariants
 //!
-//! - In the steady state, steps 3 and 4 do not lock, allocate or await. hickory allocates for every
-//!   record, so it stays off this path.
+//! - In the steady state, a worker's steps 3 and 4 do not lock, allocate or await. So they do not
+//!   use the DNS library hickory, which allocates for every record.
 //! - A worker takes no lock that a writer of the catalog holds, and never waits for another
 //!   worker.
 //! - A record that cannot be encoded is omitted; the query is still answered.
 //! - An unresponsive remote datacenter delays no local name.
 //! - For a given serial, the zone has the same content on all servers, whatever their own
 //!   configuration.
-//! - DNS reveals only what the agent's DNS token may read. The agent passes the token's
-//!   permissions in with the settings, so no query resolves a token.
+//! - DNS reveals only what the agent's DNS token may read. The settings include that token's
+//!   permissions, so no query has to look up a token.
 
 pub mod answer;
 mod config;

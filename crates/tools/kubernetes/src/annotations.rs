@@ -82,10 +82,12 @@ impl<'a> Settings<'a> {
         let metadata = &service.metadata;
         let annotations = &metadata.annotations.0;
 
-        // A valid `sync` annotation overrides this value below. So the second condition only
-        // matters for an invalid annotation, which must not remove a registered Service.
-        let is_synced = (context.sync_all && metadata.namespace != "kube-system")
-            || (context.is_registered && annotations.contains_key("sync"));
+        let is_synced_by_default = context.sync_all && metadata.namespace != "kube-system";
+        let has_invalid_sync =
+            annotations.get("sync").is_some_and(|text| parse_bool(text).is_err());
+        // An invalid `sync` annotation must not remove a registered Service. A valid one overrides
+        // this value in the loop below.
+        let is_synced = is_synced_by_default || (context.is_registered && has_invalid_sync);
         let template = Template {
             name: default_name(service),
             tags: vec!["k8s".to_owned()],
@@ -184,7 +186,7 @@ fn parse_port<'a>(service: &'a Service, text: &str) -> Result<MainPort<'a>, Reas
 }
 
 /// Parses a number whose prefix may give its base, as consul-k8s does for a port. As in Go, a
-/// leading 0 alone means octal.
+/// leading 0 that is not followed by `x`, `o` or `b` means octal.
 fn parse_go_integer(text: &str) -> Option<u16> {
     let text = text.to_ascii_lowercase();
     for (prefix, radix) in [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)] {

@@ -70,6 +70,7 @@ impl KeyServer {
         let address = listener.local_addr().unwrap();
         let site = Arc::new(Mutex::new(Site::default()));
         let served = Arc::clone(&site);
+        // Dropping `Tasks` does not stop its tasks, so the server runs until the test ends.
         Tasks::new().spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 answer(stream, &served).await;
@@ -86,7 +87,7 @@ impl KeyServer {
         format!("http://{}{path}", self.address)
     }
 
-    /// Sets the response at `path`. Headers may follow the `status`.
+    /// Sets the response at `path`. `status` is a code with its reason phrase, such as `200 OK`.
     pub(super) fn respond(&self, path: &str, status: &str, body: &str) {
         self.site.lock().responses.insert(path.to_owned(), response(status, body));
     }

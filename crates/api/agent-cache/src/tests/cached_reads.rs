@@ -1,4 +1,5 @@
-//! Tests that the entries of `?cached` reads take nothing from those of DNS names.
+//! Tests that `?cached` reads do not use up the fetches, entries or blocking queries that DNS names
+//! need.
 
 use herald_api::encoding::CachedRead;
 
@@ -50,7 +51,8 @@ async fn cached_reads_evict_no_name() {
 #[tokio::test(start_paused = true)]
 async fn cached_reads_delay_no_change_of_a_name() {
     let world = TestCache::new(Config::default());
-    // Together, the reads and the names are more than `MAX_BLOCKING_QUERIES`.
+    // The 500 reads and 501 names together exceed `MAX_BLOCKING_QUERIES` (1,000) by one. If they
+    // shared that limit, the last name, `s500`, would get no blocking query.
     for number in 0..500 {
         world.cache.fetch(cached_read(number)).await.unwrap();
     }

@@ -57,9 +57,9 @@ impl ServiceSelector {
         Ok(Self { name, is_mesh_request, selection })
     }
 
-    /// Returns the watch key (the part of the catalog that a read depends on) that `to_key` builds
-    /// from the service name. If no instance can match, returns the key of the service list,
-    /// because every read needs a watch key from which to take its Raft index.
+    /// Returns the read's watch key: the part of the catalog that the read depends on. `to_key`
+    /// builds the key from the service name. If no instance can match, returns the key of the
+    /// service list, because every read needs a watch key from which to take its Raft index.
     pub(super) fn watch_key(&self, to_key: fn(ServiceName) -> WatchKey) -> WatchKey {
         self.name.clone().map_or(WatchKey::Services, to_key)
     }
@@ -71,6 +71,10 @@ impl ServiceSelector {
         }
     }
 
+    /// Implements [`Read::scopes_if_hidden`](crate::Read::scopes_if_hidden). A service is hidden if
+    /// the caller may not learn that it exists. The index of the service's own watch key would
+    /// reveal that, so the read then depends on [`health_scopes`], which are the same for every
+    /// service.
     pub(super) fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
         let name = self.name.as_ref()?.as_str();
         // The servers' service is never hidden, because everyone knows that it exists. Every client
@@ -81,6 +85,7 @@ impl ServiceSelector {
         (!is_visible).then(health_scopes)
     }
 
+    /// Estimates the work of the read, expressed as a number of rows.
     pub(super) fn estimated_rows(&self, state: &State) -> usize {
         let name = self.name.as_ref();
         let entry = name.and_then(|name| state.catalog.service(name));
@@ -130,8 +135,10 @@ impl NodeSelector {
 
     pub(super) fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
         let needed = self.node_permission();
-        // The node was requested by ID, so the permission is that for all nodes.
-        if needed.is_tree {
+        // Only a request by ID needs the permission for all nodes.
+        let is_by_id = needed.is_tree;
+        if is_by_id {
+            // `may_observe` judges a single name, so it cannot be used for all nodes.
             return (!permissions.would_allow(needed)).then(health_scopes);
         }
         node_scopes_if_hidden(&self.name_or_id, permissions)
@@ -146,6 +153,7 @@ impl NodeSelector {
         }
     }
 
+    /// Estimates the work of the read, expressed as a number of rows.
     pub(super) fn estimated_rows(&self, state: &State) -> usize {
         let entry = self.find(state);
         let instances = entry.map_or(0, |entry| entry.instances().count());

@@ -37,8 +37,8 @@ pub(super) enum Command {
     LocalState {
         /// Whether the push/pull is part of a join.
         join: bool,
-        /// Whether to include this node's state. False when this node only fetches a peer's members
-        /// to check whether it may join them.
+        /// Whether to include this node's state. False for an inspection, in which this node only
+        /// fetches a peer's members, for example to check whether it may join them.
         offer: bool,
         /// Receives the encoded stream content.
         reply: Sender<Vec<u8>>,
@@ -95,7 +95,8 @@ pub(super) struct QueryResponses {
 
 /// State that the tasks of a pool share.
 pub(super) struct Shared {
-    /// Whether other members were alive when the agent last stopped, so that the pool rejoins them.
+    /// Whether the pool rejoins its former members by itself. It does if other members were alive
+    /// when the agent last stopped.
     pub(super) rejoins: bool,
     pub(super) scope: Scope,
     /// The bound address.
@@ -126,6 +127,8 @@ pub(super) struct Shared {
     pub(super) commands: mpsc::Sender<Command>,
     /// When the pool started. The protocol's clock counts from this instant.
     pub(super) started: Instant,
+    /// The protocol state: the serf layer, which contains the SWIM layer. In this module, "the
+    /// protocol" means both layers together.
     pub(super) serf: Mutex<Serf>,
 }
 
@@ -160,8 +163,8 @@ impl Shared {
         self.call(|reply| Command::LocalState { join, offer: true, reply }).await
     }
 
-    /// Returns an encoded push/pull that asks for a peer's state without revealing this node, or
-    /// `None` if the pool has stopped.
+    /// Returns the encoded request for an inspection: a push/pull that asks for a peer's state
+    /// without revealing this node. Returns `None` if the pool has stopped.
     pub(super) async fn inspection_request(&self) -> Option<Vec<u8>> {
         self.call(|reply| Command::LocalState { join: false, offer: false, reply }).await
     }

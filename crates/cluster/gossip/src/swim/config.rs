@@ -1,7 +1,9 @@
 //! SWIM timing and limits.
 //!
-//! A setting declared as `a|b` is named `a` for the LAN pool and `b` for the WAN pool. In the name
-//! that `/v1/agent/self` shows, `*` is replaced with `LAN` or `WAN`.
+//! One declaration covers both pools. For example,
+//! `gossip_lan.gossip_nodes|gossip_wan.gossip_nodes` gives the setting's key for the LAN pool and
+//! for the WAN pool. `Gossip*GossipNodes` is its name in `/v1/agent/self`, where `*` is replaced
+//! with `LAN` or `WAN`.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -50,7 +52,8 @@ keys! {
                 .shown("Gossip*GossipNodes"),
         /// How long a dead node still receives gossip. LAN 30 s, WAN 60 s.
         gossip_to_the_dead: Duration = Duration::from_secs(30),
-        /// Maximum packet payload in bytes, after subtracting the overhead of label and encryption.
+        /// Maximum size of a packet in bytes. The pool subtracts the overhead of label and
+        /// encryption from this value before it starts the protocol.
         max_packet_bytes: usize = 1_400,
         /// Maximum number of known nodes, including dead ones.
         max_nodes: usize = 65_536,

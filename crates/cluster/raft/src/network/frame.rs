@@ -183,8 +183,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 /// buffer.
 ///
 /// # Errors
-/// `write` failed, or the message is too large. If `write` failed, `out` is left empty. If the
-/// message is too large, `out` is unchanged.
+/// `write` failed, or the message is too large. If `write` failed, the frames that were already in
+/// `out` are lost too. If the message is too large, they remain.
 pub(super) fn append_frame(
     out: &mut Vec<u8>,
     write: impl FnOnce(Vec<u8>) -> io::Result<Vec<u8>>,

@@ -4,7 +4,8 @@
 //! **Invariant**: after every operation, such a check is passing if its node has a session named
 //! `Definition.SessionName`, and critical otherwise.
 //!
-//! Source: the Go sources of Consul 1.22. No such server was compared.
+//! Source: the Go sources of Consul 1.22. The behaviour was not compared with a running server of
+//! that version.
 
 use std::collections::BTreeSet;
 
@@ -27,12 +28,15 @@ impl Sessions {
         }
         let names = self.names_on(&node.name);
         for check in checks.iter_mut().filter(|check| is_session_check(check)) {
-            // As with any check, writing `critical` must invalidate the sessions that depend on the
-            // check, so that status is not corrected here. `check_update` corrects it afterwards,
-            // from the sessions that remain.
-            let invalidates = check.status == Status::Critical
+            // Sessions may also depend on a session check, as on any other check. Writing
+            // `critical` must invalidate those sessions, so the check stays critical for now.
+            // `check_update` corrects the check afterwards, from the sessions that remain.
+            let invalidates_sessions = check.status == Status::Critical
                 && !self.depending_on(&node.name, check.id.as_str()).is_empty();
-            if !invalidates && let Some(corrected) = with_implied_status(check, &names) {
+            if invalidates_sessions {
+                continue;
+            }
+            if let Some(corrected) = with_implied_status(check, &names) {
                 *check = corrected;
             }
         }
@@ -73,7 +77,8 @@ impl Sessions {
 /// Returns `check` with the status that it must have if its node's sessions have these `names`.
 /// Returns `None` if it already has that status.
 fn with_implied_status(check: &Check, names: &BTreeSet<&str>) -> Option<Check> {
-    // The output does not have the session's ID, which a reader of the check may not be allowed to see.
+    // The check's `output` omits the session's ID, which a reader of the check may not be allowed
+    // to see.
     let (status, output) = if names.contains(session_name(check)) {
         (Status::Passing, "the session exists")
     } else {
@@ -89,6 +94,7 @@ fn with_implied_status(check: &Check, names: &BTreeSet<&str>) -> Option<Check> {
 /// the passthrough fields, which herald stores without decoding them, so it takes no memory in
 /// other checks.
 fn session_name(check: &Check) -> &str {
+    // In both functions, `read_map!` declares `name`, which stays empty if the key is absent.
     fn definition<'a>(reader: &mut Reader<'a>) -> Result<&'a str, ReadError> {
         read_map!(reader {
             b"SessionName" => name = reader.string()?,

@@ -1,8 +1,9 @@
-//! Limits a resource shared by all connections, with a quota per address so that one address cannot
-//! exhaust it. A *source* is a client address. The resource is counted in *units*, whose meaning
-//! the caller chooses.
+//! Limits a resource shared by all connections, in total and per client address, so that one
+//! address cannot exhaust it. The resource is counted in *units*, whose meaning the caller chooses.
+//! The total and each address have a semaphore of units, and a [`Quota`] is the handle through
+//! which a connection reserves them.
 //!
-//! **Invariant**: a reservation takes the same amount from the address's quota and from the total.
+//! **Invariant**: a reservation takes the same amount from the address's semaphore and the total.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -15,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Minimum number of tracked client addresses before the idle ones are removed.
 const MIN_SWEEP_SIZE: usize = 64;
 
-/// The total capacity and the quotas of all addresses. Clones share them.
+/// The semaphores of the total and of all addresses. Clones share them.
 #[derive(Clone, Debug)]
 pub struct QuotaPool(Arc<Inner>);
 
@@ -28,14 +29,14 @@ struct Inner {
 
 #[derive(Debug, Default)]
 struct Addresses {
-    /// The quota of each client address. An address is idle once nothing uses its quota.
+    /// The semaphore of each client address. An address is idle once nothing uses its semaphore.
     semaphores: HashMap<IpAddr, Weak<Semaphore>>,
     /// The map size at which idle addresses are next swept (removed from the map).
     sweep_at: usize,
 }
 
 /// A handle for reserving capacity. It draws on a total and, if it comes from a [`QuotaPool`], also
-/// on the quota of one address.
+/// on the semaphore of one address.
 #[derive(Clone, Debug)]
 pub struct Quota {
     total: Arc<Semaphore>,
@@ -49,9 +50,9 @@ pub struct Reservation {
     per_address: Option<OwnedSemaphorePermit>,
 }
 
-/// A buffer that several responses (its *senders*) send at the same time. The buffer occupies
-/// memory only once, so it is charged once to the total, and once to each address to which it is
-/// being sent.
+/// A buffer that is sent to several clients at the same time, such as a cached response. Each
+/// transfer of the buffer is a *sender*. The buffer occupies memory only once, so it is charged
+/// once to the total, and once to each address to which it is being sent.
 #[derive(Clone, Debug, Default)]
 pub struct SharedBytes {
     /// The content.
@@ -59,8 +60,11 @@ pub struct SharedBytes {
     permits: Arc<Mutex<SharedPermits>>,
 }
 
-/// The permits that the senders of [`SharedBytes`] hold, by the memory address of their semaphore.
-type SharedPermits = HashMap<usize, Weak<OwnedSemaphorePermit>>;
+/// The permits that the senders of [`SharedBytes`] hold, by semaphore.
+type SharedPermits = HashMap<SemaphoreId, Weak<OwnedSemaphorePermit>>;
+
+/// Identifies a semaphore by its location in memory.
+type SemaphoreId = usize;
 
 /// One sender's hold on the capacity that is reserved for [`SharedBytes`]. The capacity is released
 /// when the last sender drops its reservation.
@@ -77,8 +81,8 @@ impl SharedBytes {
     }
 
     /// Reserves `units` of `quota` if they are available now. If another sender already holds a
-    /// permit on the total, or on the quota of the same address, that permit is shared instead of
-    /// being acquired again.
+    /// permit on the total, or on the semaphore of the same address, that permit is shared instead
+    /// of being acquired again.
     pub fn try_reserve(&self, quota: &Quota, units: usize) -> Option<SharedReservation> {
         let units = u32::try_from(units).ok()?;
         let mut permits = self.permits.lock();
@@ -125,8 +129,8 @@ impl QuotaPool {
     pub fn for_address(&self, address: IpAddr) -> Quota {
         let address = address.to_canonical();
         let mut addresses = self.0.addresses.lock();
-        // The map holds weak references: a quota lives only while a connection or reservation uses
-        // it.
+        // The map holds weak references: a semaphore lives only while a connection or reservation
+        // uses it.
         let existing = addresses.semaphores.get(&address).and_then(Weak::upgrade);
         let per_address = existing.unwrap_or_else(|| {
             let per_address = Arc::new(Semaphore::new(self.0.max_per_address));

@@ -46,7 +46,8 @@ pub(crate) fn report(
     state.query.is_partial = true;
 
     // An answer with the TC (truncated) flag needs no log line: the client knows that the answer is
-    // incomplete, and can retry over TCP.
+    // incomplete, and can retry over TCP. The flag is never set for `a_record_limit`, because that
+    // limit applies over TCP too.
     let signals_truncation = context.settings.enable_truncate
         && omission.limit != AnswerLimit::Addresses
         && context.client != ClientKind::Tcp;
@@ -83,6 +84,7 @@ fn log_partial_answer(
         (AnswerLimit::MessageSize, ClientKind::Tcp) => "no message can be longer",
         (AnswerLimit::MessageSize, _) => "dns_config.enable_truncate",
     };
+    // For example: "clients without EDNS see 3 of 8 instances: dns_config.udp_answer_limit".
     let line = format!("{client} see {coverage} of {service}: {hint}");
 
     // Log from another thread: the log may be a full pipe, and a thread that answers queries must

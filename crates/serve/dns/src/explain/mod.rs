@@ -1,10 +1,12 @@
 //! Explains to operators why a question gets its answer, over HTTP and on the command line.
 //!
 //! The submodule `answers` sends the question through the real answering code three times: over UDP
-//! without EDNS, over UDP with EDNS, and over TCP. The submodule `rule` uses the real name parsers
-//! to determine which form of name this is (its rule: service, node, reverse and so on) and what it
-//! refers to. The submodule `instances` derives from the catalog why each instance is included or
-//! excluded.
+//! without EDNS, over UDP with EDNS, and over TCP.
+//!
+//! A *rule* is a form of name, such as a service, node or reverse name. The submodule `rule` uses
+//! the real name parsers to find the question's rule, and what the name refers to.
+//!
+//! The submodule `instances` derives from the catalog why each instance is included or excluded.
 //!
 //! None of this is on the hot path: it allocates, and scans all instances of a service.
 //!
@@ -37,7 +39,8 @@ pub use herald_wire::explanation::{
 /// Maximum number of instances that are listed individually.
 pub const MAX_INSTANCES: usize = 1_000;
 
-/// Maximum length of a string about one instance, in characters.
+/// Maximum number of characters that an explanation quotes of a registered value, such as an
+/// address or a check's output.
 const MAX_CHARACTERS: usize = 512;
 
 /// Maximum number of characters of an unknown record type that are quoted in the error message.
@@ -112,7 +115,7 @@ impl Question {
 
     fn name(&self) -> Name {
         let mut name = Name::default();
-        name.parse(&self.wire).expect("`parse` only produces valid names");
+        name.parse(&self.wire).expect("`Question::parse` only produces valid names");
         name
     }
 

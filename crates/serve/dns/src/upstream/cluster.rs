@@ -34,7 +34,9 @@ pub trait Cluster: Debug + Send + Sync {
     /// Lists the datacenters that the servers know, including this one.
     fn list_datacenters(&self) -> UpstreamFuture<'_, Vec<Datacenter>>;
 
-    /// Waits until the failover lists have been fetched once. A server has them already.
+    /// Waits until the failover lists have been fetched once. A service's failover list names the
+    /// datacenters that DNS tries while the service has no usable local instance. On a server,
+    /// which always has the lists, this returns immediately.
     fn load_failovers(&self) -> BoxFuture<'_, ()>;
 
     /// Starts a cache that fills `catalog` from a remote datacenter, until `tasks` are stopped.
@@ -90,12 +92,12 @@ pub enum UpstreamError {
 /// How [`NameCache::fetch`] looks up a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchMode {
-    /// A cached result is enough.
+    /// A cached result is enough. If the name does not exist, the cache remembers that only
+    /// briefly.
     Cached,
     /// The result must reflect the leader's state at the time of the call.
     Fresh,
-    /// A cached result is enough. The cache keeps the result up to date even if the name does not
-    /// exist.
+    /// Like `Cached`, but the cache keeps the result up to date even if the name does not exist.
     Watched,
 }
 
@@ -123,8 +125,9 @@ pub struct PreparedQueryCall {
     pub datacenter: Datacenter,
     /// The name of this agent's node.
     pub agent: String,
-    /// Whether the result must reflect the leader's state.
+    /// Whether the result of this call must reflect the leader's state.
     pub fresh: bool,
-    /// Whether a stale result is acceptable if no fresh one is available.
+    /// Whether DNS may fall back to a second call without `fresh` if this call is `fresh` and
+    /// fails.
     pub(super) allow_stale: bool,
 }

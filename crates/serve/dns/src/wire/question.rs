@@ -60,6 +60,9 @@ pub(crate) struct QuestionBuffers {
 }
 
 /// Decodes the packet in `buffer[..length]`.
+///
+/// If the question lacks its type or class, the missing fields are written to `buffer` after
+/// `length`. Such a packet is malformed if `buffer` has no space for them.
 pub(crate) fn decode(buffer: &mut [u8], length: usize, buffers: &mut QuestionBuffers) -> Packet {
     let QuestionBuffers { name, edns } = buffers;
     *edns = None;
@@ -136,11 +139,16 @@ fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Qu
     let end = name_end + QUESTION_TAIL_BYTES;
 
     let [in0, in1] = CLASS_IN.to_be_bytes();
-    match *buffer.get(name_end..length.min(end))? {
-        // The packet has both fields, only the type, or neither. Half a field is malformed.
+    // The packet may end before the type and the class do.
+    let received_end = length.min(end);
+    match *buffer.get(name_end..received_end)? {
+        // Both fields are present.
         [_, _, _, _] => {}
+        // The class is missing.
         [type0, type1] => buffer.get_mut(name_end..end)?.copy_from_slice(&[type0, type1, in0, in1]),
+        // Both fields are missing.
         [] => buffer.get_mut(name_end..end)?.copy_from_slice(&[0, 0, in0, in1]),
+        // Half a field is malformed.
         _ => return None,
     }
 
@@ -244,9 +252,9 @@ impl<'a, 'e> RecordReader<'a, 'e> {
         Some(taken)
     }
 
-    /// Skips a name, which must be complete. A pointer must lead to an offset before the labels
-    /// that it terminates (RFC 1035 §4.1.4: "a prior occurance of the same name"), which rules out
-    /// loops.
+    /// Skips a name, which must be complete. A pointer ends a sequence of labels, and its target
+    /// must lie before the start of that sequence (RFC 1035 §4.1.4: "a prior occurance of the same
+    /// name"). This rules out loops.
     fn skip_name(&mut self) -> Option<()> {
         if self.packet.get(self.offset) == Some(&0) {
             self.offset += 1;
@@ -261,6 +269,8 @@ impl<'a, 'e> RecordReader<'a, 'e> {
         loop {
             let byte = *self.packet.get(position)?;
             let length = usize::from(byte);
+            // The byte's two high bits say what it is: 00 a label's length, 11 the start of a
+            // pointer.
             if length <= MAX_LABEL_BYTES {
                 name_bytes += 1 + length;
                 position += 1 + length;
@@ -271,7 +281,7 @@ impl<'a, 'e> RecordReader<'a, 'e> {
                     self.offset = after_first_pointer.unwrap_or(position);
                     return Some(());
                 }
-            } else if byte >= POINTER_TAG {
+            } else if byte & POINTER_TAG == POINTER_TAG {
                 let low_byte = *self.packet.get(position + 1)?;
                 let target = usize::from(u16::from_be_bytes([byte & !POINTER_TAG, low_byte]));
                 if target >= segment_start || target < HEADER_BYTES {
@@ -283,6 +293,7 @@ impl<'a, 'e> RecordReader<'a, 'e> {
                 position = target;
                 segment_start = target;
             } else {
+                // The high bits 01 and 10 are reserved.
                 return None;
             }
         }

@@ -66,7 +66,9 @@ impl LeaderCall for TransferLeader {
         let target =
             if self.id.is_empty() { None } else { Some(leader.find_peer_by_id(&self.id)?.id) };
 
-        if target != Some(raft.id()) {
+        // A transfer to the leader itself succeeds without doing anything.
+        let is_to_itself = target == Some(raft.id());
+        if !is_to_itself {
             let is_transferred = raft.transfer_leadership(target).await;
             if !is_transferred {
                 let reason =
@@ -175,7 +177,8 @@ impl Api {
                 dead.push(voter);
             }
         }
-        if dead.is_empty() || alive.len() > dead.len() {
+        let is_only_server = alive.is_empty() && dead.is_empty();
+        if is_only_server || alive.len() > dead.len() {
             return None;
         }
 

@@ -64,6 +64,7 @@ async fn cache_stays_within_its_bound() {
         let key = number.to_string();
         set(&fixture, &key, bytes).await;
         assert!(call(&fixture, "KVS.Get", json!({"Key": key})).await.len() > bytes);
+        // The lower bound shows that the cache is never emptied, even by the oversized value.
         assert!((10_000..=100_000).contains(&metric(&metrics, "bytes")), "{number}");
     }
 }

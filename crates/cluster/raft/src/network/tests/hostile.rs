@@ -3,6 +3,10 @@
 //!
 //! The fixture comes from the parent module. `Fixture::new` takes the cluster ids of the leader,
 //! which dials, and of the follower, which is a mock node that listens.
+//!
+//! `entries` takes the indexes of the log entries and the size of each entry's command.
+//! `encode_request` takes a buffer, the request's number and its body. `append_entries` returns two
+//! nested results: the outer error is a network failure, the inner one a rejection by the follower.
 
 use proptest::prelude::*;
 
@@ -65,7 +69,8 @@ async fn server_of_another_cluster_is_rejected() {
 async fn wrong_server_at_an_address_is_detected() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let peer = fixture.peer();
-    let mut client = fixture.network.new_client(ServerId(3), &peer).await;
+    let not_the_follower = ServerId(3);
+    let mut client = fixture.network.new_client(not_the_follower, &peer).await;
 
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
 
@@ -78,14 +83,14 @@ async fn wrong_server_at_an_address_is_detected() {
 async fn other_version_is_rejected_with_a_reason() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
-    let bytes = message::encode_handshake(VERSION + 1, &hello(Purpose::Log)).unwrap();
+    let other_version = VERSION + 1;
+    let bytes = message::encode_handshake(other_version, &hello(Purpose::Log)).unwrap();
 
     let Welcome::Rejected(text) = send_handshake(&mut connection, &bytes).await else {
         panic!("the connection was accepted");
     };
 
-    // The message names the caller's version, `VERSION + 1`.
-    assert!(text.contains("version 3"), "{text}");
+    assert!(text.contains(&format!("version {other_version}")), "{text}");
     wait_for_close(&mut connection).await;
     fixture.wait_for_rejection(RejectReason::Version).await;
 }
@@ -183,6 +188,7 @@ async fn non_contiguous_entries_are_rejected() {
     let mut connection = raw_connection(&fixture).await;
     let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Log)).unwrap();
     let mut request = entries(5..=7, 1);
+    // Leave a gap between the entries 5 and 7.
     request.entries.remove(1);
     encode_request(&mut bytes, 1, Request::Append(request));
 

@@ -1,7 +1,10 @@
 //! Tests of a mux (a yamux session) whose peer violates the protocol or exceeds limits.
 //!
-//! `header` and `Frame::bare` take a frame's type, flags, stream ID and length. `data` and
-//! `Frame::data` take its flags, stream ID and payload.
+//! `header` and `Frame::bare` take a frame's type, flags, stream ID and length field. Only in a
+//! data frame is that field a length. It holds the increment of a window update, the value of a
+//! ping, or the error code of a go-away.
+//!
+//! `data` and `Frame::data` take a frame's flags, stream ID and payload.
 
 use super::*;
 use crate::yamux::WINDOW;
@@ -147,7 +150,7 @@ async fn syn_flood_pauses_reading_and_times_out() {
 #[tokio::test(start_paused = true)]
 async fn opened_and_reset_streams_do_not_accumulate() {
     let mut mux = AcceptingMux::start_with_buffer(settings(), 1_024);
-    // Drop every stream as soon as it is accepted.
+    // Close the channel that receives accepted streams, so that each stream is dropped at once.
     mux.opened.close();
     for round in 0..10_000 {
         let stream_id = 2 * round + 1;
@@ -226,9 +229,13 @@ async fn unsent_bytes_are_bounded_across_streams() {
         write.await.unwrap_err();
     }
     let memory = mux.memory();
-    // Once 2 MiB are unsent, each of the 100 streams may buffer only 4 KiB. A queue may allocate
-    // twice its length.
-    assert!(memory < 2 * ((2 << 20) + 100 * 4_096), "{memory}");
+    // These two values mirror `CONGESTION_THRESHOLD_BYTES` and `MAX_UNSENT_BYTES_CONGESTED`: once
+    // the mux has 2 MiB unsent, each stream may buffer only 4 KiB.
+    let congestion_threshold = 2 << 20;
+    let congested_stream_limit = 4_096;
+    let max_unsent = congestion_threshold + streams.len() * congested_stream_limit;
+    // A queue may allocate twice its length.
+    assert!(memory < 2 * max_unsent, "{memory}");
 
     // Each stream continues once its window reopens.
     for (stream, stream_id) in streams.iter_mut().zip((1..200).step_by(2)) {

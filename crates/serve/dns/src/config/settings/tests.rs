@@ -54,9 +54,11 @@ fn longest_zone_matches() {
     assert_eq!(zone("xconsul"), "outside");
     assert_eq!(zone("."), "outside");
     assert_eq!(zone("1.0.0.10.in-addr.arpa"), "static");
-    // These match the standard zone `in-addr.arpa`, the configured zone, and `arpa`.
+    // This matches the standard zone `in-addr.arpa`.
     assert_eq!(zone("1.0.0.11.in-addr.arpa"), "reverse 2");
+    // This matches the configured reverse zone.
     assert_eq!(zone("1.0.168.192.in-addr.arpa"), "reverse 4");
+    // This matches only `arpa`.
     assert_eq!(zone("e164.arpa"), "reverse 1");
 }
 

@@ -1,7 +1,11 @@
-//! The task that prefetches names for failovers, and stops watching unused datacenters. An entry is
-//! a local copy of one remote service or node that is kept up to date, and a datacenter is
-//! *watched* while this agent keeps a cache of it. A service's *failover list* names the
-//! datacenters that DNS tries while the service has no usable local instance.
+//! The task that maintains this agent's caches of remote datacenters.
+//!
+//! A datacenter is *watched* while this agent keeps a cache of it. The cache holds *entries*:
+//! copies of remote services or nodes, which are kept up to date. A service's *failover list* names
+//! the datacenters that DNS tries while the service has no usable local instance.
+//!
+//! In each round, the task prefetches the entries that a failover would need, and stops watching
+//! the datacenters that are not in use.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +24,10 @@ use super::watched::WatchedDatacenter;
 
 /// Delay between two rounds of this task.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Time limit for the reads of one round.
+/// Time in which a round may fetch the list of datacenters and start reads.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for one read.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a client agent refreshes the list of datacenters while it uses them.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a datacenter without entries is no longer watched.
@@ -42,9 +48,10 @@ pub(super) async fn run(datacenters: Datacenters) {
         let list = datacenters.0.list.load_full();
         let is_used = list.watched().next().is_some() || !failovers.is_empty();
         let has_work = if datacenters.is_client_agent() {
-            // A client agent may cache a service before it learns that the service has a failover
-            // list, so any cached service may mean work. The count must exceed 1, because the
-            // `consul` service is always cached.
+            // A client agent has work while it uses remote datacenters, or must retry fetching
+            // their list. It may also cache a service before it learns that the service has a
+            // failover list, so any cached service may mean work. The count must exceed 1, because
+            // the `consul` service is always cached.
             is_used || datacenters.listing_failed() || backend.catalog.catalog().service_count() > 1
         } else {
             // A server has work whenever it knows a remote datacenter.
@@ -56,8 +63,9 @@ pub(super) async fn run(datacenters: Datacenters) {
         }
 
         let deadline = clock::now() + ROUND_TIMEOUT;
-        // If the last fetch of the list of datacenters failed, retry it on every round. Otherwise
-        // refresh the list only occasionally.
+        // `refresh` fetches the list of datacenters if the list is older than the given age. After
+        // a failure, pass `LIST_TTL`, which is no longer than the delay between two rounds, so that
+        // every round retries. Otherwise refresh the list only occasionally.
         if datacenters.listing_failed() {
             datacenters.refresh(LIST_TTL, deadline).await;
         } else if datacenters.is_client_agent() && is_used {
@@ -101,7 +109,8 @@ async fn prefetch(
     if clock::now() >= round_deadline {
         return;
     }
-    let deadline = clock::now() + ROUND_TIMEOUT;
+    let deadline = clock::now() + READ_TIMEOUT;
+    // The read only has to create the entry, so it need not reflect the remote leader's state.
     let fresh = false;
     datacenters.fetch_name(datacenter, CatalogKey::Service(service), fresh, deadline).await;
 }
