@@ -106,6 +106,7 @@ async fn restore_into_servers_with_the_same_names_keeps_their_nodes_and_raises_i
 
     let mut new = TestCluster::empty();
     new.add_named("s1", 2, &["-bootstrap"]);
+    new.wait_for_leader().await;
     new.wait_for_addresses("consul", &[new.servers[0].ip]).await;
     succeeds(&new.servers[0], &format!("snapshot restore {path}")).await;
 
