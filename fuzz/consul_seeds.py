@@ -22,8 +22,19 @@ ROOT = {"RootCert": "root", "Active": True}
 PARTS = {"ChunkMap": {7: [{"OpNum": 7, "Term": 2, "Data": b"\2"}, None]}}
 # Both tables are by type byte.
 RECORDS = {
-    2: KEY, 3: SESSION, 7: QUERY, 9: {"MinQuorum": 3}, 13: ROOT, 14: {"RootCert": "root", "PrivateKey": "key"},
-    16: {"Key": "acl-token-bootstrap", "Value": 1}, 17: TOKEN, 19: POLICY, 23: POLICY, 25: RULE, 27: METHOD, 29: PARTS,
+    2: KEY,
+    3: SESSION,
+    7: QUERY,
+    9: {"MinQuorum": 3},
+    13: ROOT,
+    14: {"RootCert": "root", "PrivateKey": "key"},
+    16: {"Key": "acl-token-bootstrap", "Value": 1},
+    17: TOKEN,
+    19: POLICY,
+    23: POLICY,
+    25: RULE,
+    27: METHOD,
+    29: PARTS,
 }
 COMMANDS = {
     1: {"Node": "n1", "ServiceID": "web"},
@@ -59,6 +70,7 @@ def pack(value):
 
 def logs():
     """Yields logs that register a node and then have a command, whole or in two parts."""
+
     def entry(index, data, extensions=b""):
         return {"Index": index, "Term": 2, "Type": 0, "Data": data, "Extensions": extensions}
 
