@@ -545,17 +545,21 @@ async fn sighup_reloads_the_configuration() {
     let mut agent = AgentProcess::start(program(), &arguments).await;
     let id = agent.child.id().unwrap();
 
-    directory.write("a.json", r#"{"log_level": "error", "datacenter": "other"}"#);
+    // The previous reload may still be reading the file, and must not find it truncated: an empty
+    // file is valid, and resets the log level.
+    let replace_file = |text| std::fs::rename(directory.write("next", text), &file).unwrap();
+
+    replace_file(r#"{"log_level": "error", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent.wait_for_line(&["[INFO]  agent: ", "hangup"]).await;
 
     // The reload has set the log level to `error`, so no more INFO lines are logged. The next
     // reload sets it to `warn`, which lets the warning about `datacenter` through.
-    directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
+    replace_file(r#"{"log_level": "warn", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent.wait_for_line(&["[WARN]  agent: ", "require a restart: datacenter"]).await;
 
-    directory.write("a.json", "{\n\"serevr\": true}");
+    replace_file("{\n\"serevr\": true}");
     signal(id, "HUP");
     agent
         .wait_for_line(&[
