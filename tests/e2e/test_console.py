@@ -41,7 +41,6 @@ def assert_accessible(page, what):
     assert not overflows(page), what
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("name", ["s2", "app-01"])
 def test_each_page_shows_the_state_of_the_cluster(browser, seeded_agents, name):
     with browser.console(seeded_agents[name]) as page:
@@ -67,7 +66,6 @@ def test_each_page_shows_the_state_of_the_cluster(browser, seeded_agents, name):
         assert not page.locator("header").get_by_role("link", name=re.compile("Access|Log in")).count()
 
 
-@pytest.mark.quick
 def test_consuls_link_opens_a_service_and_the_log_is_live(browser, server):
     def shows_a_line():
         server.put("agent/reload")
@@ -148,7 +146,6 @@ def stored_value(server, key):
     return None
 
 
-@pytest.mark.quick
 def test_keys_are_created_edited_and_moved(browser, server, client):
     # The largest flags do not fit into a number of JavaScript.
     flags = 2**64 - 1
@@ -224,7 +221,6 @@ def move_delete_and_upload_folder(page, server):
     expect_text(page, "deep/")
 
 
-@pytest.mark.quick
 def test_session_is_ended(browser, server, client):
     with browser.console(client) as page:
         server.put("session/create", {"Name": "doomed"})
@@ -234,7 +230,6 @@ def test_session_is_ended(browser, server, client):
         expect_text(page, "No sessions")
 
 
-@pytest.mark.quick
 def test_maintenance_is_undone(browser, client):
     with browser.console(client) as page:
         visit(page, "nodes/app-01", "2 of 2 up")
@@ -250,7 +245,6 @@ def test_maintenance_is_undone(browser, client):
         expect_text(page, "herald maint -http-addr=127.0.0.27:8500 -enable")
 
 
-@pytest.mark.quick
 def test_deregistration_is_undone(browser, server, client):
     before = server.get("health/checks/billing")[0]
     instance = before["ServiceID"]

@@ -12,7 +12,6 @@ from support.browser import NARROWEST, PACKAGES, PHONE, WIDE, accessibility_faul
 pytestmark = [pytest.mark.shared_sandbox, needs(*PACKAGES)]
 
 
-@pytest.mark.quick
 @needs("bind9-dnsutils")
 def test_callers_and_live_queries_are_shown(browser):
     agent = seeded.start_alone("counting", "127.0.0.39", "-hcl=dns_config { callers { enabled = true } }")
@@ -167,7 +166,6 @@ def delete_slowly(page, agent, kind, noun, name):
     eventually(f"the {noun} is gone", lambda: name not in [row["Name"] for row in agent.get(f"acl/{kind}")])
 
 
-@pytest.mark.quick
 def test_access_is_managed_and_enforced(browser):
     root = str(uuid.uuid4())
     keys = f'enabled = true, default_policy = "deny", tokens {{ initial_management = "{root}" }}'

@@ -5,8 +5,6 @@ import socket
 import time
 from pathlib import Path
 
-import pytest
-
 from support import HERALD, Agent, becomes, eventually, needs, pages, run
 from support.agent import stop_all
 from support.migration import (
@@ -35,7 +33,6 @@ def start_consul_in_shell(agent):
     return shell
 
 
-@pytest.mark.quick
 @needs("bind9-dnsutils", "procps")
 def test_steps_of_the_page_and_the_way_back_keep_services_keys_and_a_lock(consul):
     Path("/run/bin/consul").symlink_to(consul)
@@ -161,7 +158,6 @@ def differences(expected, found, path=""):
         yield f"{path}: {str(expected)[:300]} became {str(found)[:300]}"
 
 
-@pytest.mark.quick
 @needs("bind9-dnsutils")
 def test_answers_are_the_same_from_consuls_directory_and_from_its_archive(consul):
     agent_tokens = {"master": TOKEN, "agent": TOKEN, "default": TOKEN}
@@ -198,7 +194,6 @@ def test_answers_are_the_same_from_consuls_directory_and_from_its_archive(consul
     compare("archive")
 
 
-@pytest.mark.quick
 def test_server_that_has_missed_writes_does_not_bootstrap_alone(consul):
     servers, _ = datacenter(**FAST)
     first, second, third = servers
@@ -214,7 +209,6 @@ def test_server_that_has_missed_writes_does_not_bootstrap_alone(consul):
     assert eventually("a read", lambda: first.get("kv/a?raw")) == "new"
 
 
-@pytest.mark.quick
 @needs("nftables")
 def test_empty_server_denies_no_service_after_the_first_sync_of_an_agent_has_failed(consul):
     agent = machine("c1", "127.0.0.21", service={"name": "web"}).start(program=consul)
@@ -230,7 +224,6 @@ def test_empty_server_denies_no_service_after_the_first_sync_of_an_agent_has_fai
     assert recovery.denials == 0, recovery
 
 
-@pytest.mark.quick
 def test_log_goes_to_syslog():
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
         daemon.bind("log")

@@ -16,7 +16,7 @@ import pytest
 from support import WORK, Prober, attempt, becomes, dns, eventually, http, kill, needs, pages, read_log, run, start
 from support.wan import Datacenter
 
-pytestmark = [pytest.mark.quick, needs("bind9-dnsutils", "dnsmasq-base", "unbound")]
+pytestmark = needs("bind9-dnsutils", "dnsmasq-base", "unbound")
 
 WEB = "web.service.consul"
 LOCALITIES = {1: "eu/eu-1a", 2: "eu/eu-1b", 3: "us/us-1a"}
