@@ -108,7 +108,7 @@ async fn add_hidden(fixture: &Fixture, names: &[&str], rng: &mut StdRng) {
     for &name in names {
         for (node, service) in [(name, name), (name, "open-web"), ("open-0", name)] {
             let mut instance = json!({"ID": format!("{name}-{service}"), "Service": service});
-            // Only hidden services get random tags. Whoever may read a service may also read its
+            // Only hidden services get random tags. A reader of a service may also read its
             // tags, even those of an instance on a hidden node.
             if service == name {
                 instance["Tags"] = json!(HIDDEN[..rng.random_range(0..=HIDDEN.len())]);

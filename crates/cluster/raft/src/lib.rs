@@ -184,7 +184,7 @@ impl Raft {
         let context = context.clone();
 
         // The Raft thread sets this flag when it starts the proposal, and the caller sets it when
-        // it gives up waiting. Whoever sets it first decides whether the command is proposed.
+        // it gives up waiting. The first to set it decides whether the command is proposed.
         let is_claimed = Arc::new(AtomicBool::new(false));
         let claim = Arc::clone(&is_claimed);
         let proposal = async move {

@@ -44,7 +44,7 @@ pub(super) enum Source {
 
 impl State {
     /// Returns this state for a backup: without the chunks of an unfinished restore, and without
-    /// the key of the CA of client agents. Whoever has that key could pose as a server to Consul's
+    /// the key of the CA of client agents. Anyone with that key could pose as a server to Consul's
     /// agents.
     #[must_use]
     pub fn for_backup(&self) -> Self {

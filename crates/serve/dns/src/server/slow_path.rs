@@ -94,7 +94,7 @@ pub struct SlowPathSources {
     pub settings: Arc<ArcSwap<Settings>>,
     /// Signals when the initial state is loaded.
     pub freshness: Arc<Freshness>,
-    /// Passes each sent answer on to whoever listens to the DNS traffic.
+    /// Passes each sent answer on to the tap, which feeds the query log and dnstap.
     pub tap: Tap,
 }
 

@@ -92,7 +92,7 @@ struct WorkerLoop<'a, H> {
     limiter: Arc<ResponseLimiter>,
     /// This worker's own counters.
     shard: &'a MetricsShard,
-    /// Passes the sent answers on to whoever listens to the DNS traffic.
+    /// Passes the sent answers on to the tap, which feeds the query log and dnstap.
     tap: Producer,
 }
 
