@@ -27,6 +27,7 @@ mod message;
 mod metrics;
 pub(crate) mod outcome;
 mod receive;
+mod rejection;
 mod send;
 mod server;
 mod split;

@@ -8,6 +8,7 @@
 //! **Invariant**: this server's cluster id is sent only to callers that already know it.
 
 use std::collections::HashSet;
+use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use super::inbound::{InboundPeer, VotedCluster};
 use super::link::{LinkReader, LinkWriter, write_and_flush};
 use super::message::{self, Handshake, Hello, Purpose, VERSION, Welcome};
 use super::metrics::{NetworkMetrics, RejectReason};
+use super::rejection::Rejection;
 use crate::peer::PeerService;
 use crate::proposer::MAX_COMMAND_BYTES;
 use crate::types::ServerId;
@@ -56,10 +58,6 @@ const MAX_FORWARDED_MESSAGE_BYTES: usize = MAX_COMMAND_BYTES + (64 << 10);
 /// is full, it is cleared.
 const MAX_LOGGED_ADDRESSES: usize = 1_024;
 
-/// The end of the message that rejects a caller without a cluster id. `Server::log_rejection`
-/// recognizes that rejection by this text.
-const NO_CLUSTER_YET: &str = "is in no cluster yet";
-
 /// Serves other servers' connections.
 pub(super) struct Server {
     id: ServerId,
@@ -77,9 +75,6 @@ pub(super) struct Server {
     /// The addresses whose rejection has already been logged as a warning.
     logged: Mutex<HashSet<IpAddr>>,
 }
-
-/// Why a connection is rejected, with the message that is both logged and sent to the peer.
-struct Rejection(RejectReason, String);
 
 impl Server {
     pub(super) fn new(
@@ -110,7 +105,7 @@ impl Server {
         // The permit is taken before reading, so that silent peers cannot hold an unbounded number
         // of tasks.
         let Ok(handshake_permit) = self.handshakes.try_acquire(peer.ip()) else {
-            return Err(Rejection(RejectReason::Crowded, "too many connections".to_owned()));
+            return Err(Rejection::TooManyHandshakes);
         };
 
         let (reader, mut writer) = tokio::io::split(connection);
@@ -118,20 +113,15 @@ impl Server {
         let hello = read_hello(&mut reader).await?;
         let accepted = match hello {
             Handshake::Supported(hello) => self.accept_caller(&hello, peer.ip()),
-            Handshake::OtherVersion(version) => {
-                let text = format!(
-                    "unsupported Raft protocol version {version}; this server supports {VERSION}"
-                );
-                Err(Rejection(RejectReason::Version, text))
-            }
+            Handshake::OtherVersion(version) => Err(Rejection::OtherVersion(version)),
         };
         // Send the reason, so that the caller can log why it was rejected.
-        if let Err(Rejection(_, text)) = &accepted {
-            send_welcome(&mut writer, &Welcome::Rejected(text.clone())).await?;
+        if let Err(rejection) = &accepted {
+            send_welcome(&mut writer, &Welcome::Rejected(rejection.to_string())).await?;
         }
         let inbound = accepted?;
 
-        let welcome = self.build_welcome(inbound.purpose).map_err(disconnected)?;
+        let welcome = self.build_welcome(inbound.purpose).map_err(Rejection::Io)?;
         send_welcome(&mut writer, &welcome).await?;
         // The peer now holds a member or non-member permit instead.
         drop(handshake_permit);
@@ -182,7 +172,7 @@ impl Server {
             match error.kind() {
                 ErrorKind::InvalidData => {
                     self.metrics.violations.inc();
-                    self.log_rejection(peer, &error.to_string());
+                    self.log_rejection(peer, &error);
                 }
                 ErrorKind::TimedOut => self.metrics.record_rejected(RejectReason::Silent),
                 ErrorKind::QuotaExceeded => self.metrics.record_rejected(RejectReason::Crowded),
@@ -199,12 +189,10 @@ impl Server {
         if let Some(to) = hello.to
             && to != self.id
         {
-            let text = format!("this is server {}, not {to}", self.id);
-            return Err(Rejection(RejectReason::Target, text));
+            return Err(Rejection::OtherTarget { ours: self.id, expected: to });
         }
         if from == self.id {
-            let text = format!("{from} is this server's own id");
-            return Err(Rejection(RejectReason::Target, text));
+            return Err(Rejection::OwnId(from));
         }
 
         // Membership is checked by address, not by the claimed id, so that a peer outside the
@@ -212,8 +200,7 @@ impl Server {
         let is_member = self.service.is_member(address);
         let limiter = if is_member { &self.members } else { &self.non_members };
         let Ok(permit) = limiter.try_acquire(address) else {
-            let text = format!("too many connections from {address}");
-            return Err(Rejection(RejectReason::Crowded, text));
+            return Err(Rejection::TooManyConnections(address));
         };
 
         Ok(InboundPeer {
@@ -239,33 +226,26 @@ impl Server {
             return Ok(None);
         }
         let Some(theirs) = hello.cluster else {
-            let text = format!("{} {NO_CLUSTER_YET}", hello.from);
-            return Err(Rejection(RejectReason::Cluster, text));
+            return Err(Rejection::NoCluster(hello.from));
         };
         match self.service.cluster_id() {
             None => Ok(Some(theirs)),
             Some(ours) if ours == theirs => Ok(None),
-            Some(_) => {
-                // The message repeats the caller's cluster id, and never reveals this server's.
-                let text = format!("this server is in another cluster than {theirs:032x}");
-                Err(Rejection(RejectReason::Cluster, text))
-            }
+            Some(_) => Err(Rejection::OtherCluster(theirs)),
         }
     }
 
     /// Logs a rejection, as a warning the first time for an address and at debug level after that.
-    fn log_rejection(&self, peer: SocketAddr, text: &str) {
+    fn log_rejection(&self, peer: SocketAddr, cause: &dyn Display) {
         let mut logged = self.logged.lock();
         if logged.len() >= MAX_LOGGED_ADDRESSES {
             logged.clear();
         }
-        // During bootstrap, a server can connect before it has the cluster id. It retries by
-        // itself, so that rejection is not worth a warning. `insert` returns whether the address is
-        // new.
-        if !text.ends_with(NO_CLUSTER_YET) && logged.insert(peer.ip()) {
-            tracing::warn!("rejected a Raft connection from {peer}: {text}");
+        let is_first = logged.insert(peer.ip());
+        if is_first {
+            tracing::warn!("rejected a Raft connection from {peer}: {cause}");
         } else {
-            tracing::debug!("rejected a Raft connection from {peer}: {text}");
+            tracing::debug!("rejected a Raft connection from {peer}: {cause}");
         }
     }
 }
@@ -273,9 +253,16 @@ impl Server {
 impl ConnectionHandler for Server {
     fn serve(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Err(Rejection(reason, text)) = self.run(connection, peer).await {
-                self.metrics.record_rejected(reason);
-                self.log_rejection(peer, &text);
+            let Err(rejection) = self.run(connection, peer).await else {
+                return;
+            };
+            self.metrics.record_rejected(rejection.reason());
+            if let Rejection::NoCluster(_) = rejection {
+                // During bootstrap, a server can connect before it has the cluster id. It retries
+                // by itself, so this is not worth a warning.
+                tracing::debug!("rejected a Raft connection from {peer}: {rejection}");
+            } else {
+                self.log_rejection(peer, &rejection);
             }
         })
     }
@@ -301,28 +288,20 @@ fn max_message_bytes(purpose: Purpose) -> usize {
 async fn read_hello(reader: &mut LinkReader) -> Result<Handshake<Hello>, Rejection> {
     let frame = match timeout(HELLO_TIMEOUT, reader.next_frame()).await {
         Ok(Ok(Some(frame))) => frame,
-        Ok(Ok(None)) => return Err(disconnected("the peer disconnected before the handshake")),
+        Ok(Ok(None)) => return Err(Rejection::Disconnected),
         Ok(Err(error)) if error.kind() == ErrorKind::InvalidData => {
-            return Err(Rejection(RejectReason::Garbage, error.to_string()));
+            return Err(Rejection::Malformed(error));
         }
-        Ok(Err(error)) => return Err(disconnected(error)),
-        Err(_) => {
-            let text = format!("no handshake within {HELLO_TIMEOUT:?}");
-            return Err(Rejection(RejectReason::Silent, text));
-        }
+        Ok(Err(error)) => return Err(Rejection::Io(error)),
+        Err(_) => return Err(Rejection::ReadTimeout(HELLO_TIMEOUT)),
     };
-    message::decode_handshake(&frame)
-        .map_err(|error| Rejection(RejectReason::Garbage, error.to_string()))
+    message::decode_handshake(&frame).map_err(Rejection::Malformed)
 }
 
 async fn send_welcome(writer: &mut LinkWriter, welcome: &Welcome) -> Result<(), Rejection> {
-    let bytes = message::encode_handshake(VERSION, welcome).map_err(disconnected)?;
+    let bytes = message::encode_handshake(VERSION, welcome).map_err(Rejection::Io)?;
     match timeout(HELLO_TIMEOUT, write_and_flush(writer, &bytes)).await {
-        Ok(written) => written.map_err(disconnected),
-        Err(_) => Err(disconnected("timed out writing the handshake response")),
+        Ok(written) => written.map_err(Rejection::Io),
+        Err(_) => Err(Rejection::WriteTimeout),
     }
-}
-
-fn disconnected(cause: impl std::fmt::Display) -> Rejection {
-    Rejection(RejectReason::Gone, cause.to_string())
 }
