@@ -1,11 +1,11 @@
-//! Method errors, and the only place that parses the error messages of servers.
+//! Method errors, and the only place that parses the messages with which servers report them.
 
 use std::fmt::Display;
 
 use herald_acl::AccessDenied;
 use herald_raft::{FreshnessError, ProposeError};
+use herald_rpc::remote_error::{HOP_PREFIX, NO_LEADER, mentions_no_leader, strip_hop_prefixes};
 use herald_rpc::{CallError, CallerError, RATE_LIMIT_EXCEEDED, ServiceError};
-pub(super) use herald_rpc::{HOP_PREFIX, UNREACHABLE_PREFIX};
 use herald_store::{StoreError, UnknownKind, catalog, cluster};
 
 use super::TableFullError;
@@ -150,7 +150,7 @@ impl RemoteError {
             Self::Denied(text)
         } else if bare_message.starts_with(RATE_LIMIT_EXCEEDED) {
             Self::RateLimited(text)
-        } else if contains("No cluster leader") || bare_message.starts_with("Not ready: ") {
+        } else if mentions_no_leader(message) || bare_message.starts_with("Not ready: ") {
             Self::Unavailable(text)
         } else {
             Self::Failed(text)
@@ -221,9 +221,7 @@ impl MethodError {
             Self::Consistency(FreshnessError::NoLeader) | Self::Propose(ProposeError::NoLeader) => {
                 true
             }
-            Self::Remote(RemoteError::Unavailable(message)) => {
-                message.ends_with("No cluster leader")
-            }
+            Self::Remote(RemoteError::Unavailable(message)) => message.ends_with(NO_LEADER),
             _ => false,
         }
     }
@@ -315,24 +313,6 @@ impl From<MethodError> for ServiceError {
     fn from(error: MethodError) -> Self {
         Self::Method(error.to_string())
     }
-}
-
-/// Strips the prefixes that forwarding hops have added to a message.
-fn strip_hop_prefixes(mut message: &str) -> &str {
-    while let Some(rest) = message.strip_prefix(HOP_PREFIX) {
-        message = rest;
-    }
-    message
-}
-
-/// Returns whether the message says that a server could not forward the call, as a Consul server
-/// does when its leader is dead.
-pub(super) fn is_forwarding_failure(message: &str) -> bool {
-    let bare_message = strip_hop_prefixes(message);
-    // `EOF` counts only if it follows a hop prefix, which shows that it was the server's own
-    // outgoing call that was cut off.
-    bare_message.starts_with(UNREACHABLE_PREFIX)
-        || (bare_message != message && bare_message == "EOF")
 }
 
 /// Returns whether the message says that the request is invalid, or that a table rejected the

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use herald_gossip::membership::Membership;
 use herald_msgpack::Writer;
+use herald_rpc::remote_error::UNREACHABLE_PREFIX;
 use herald_rpc::{BoxFuture, Call, CallResult, Reply, ServiceError};
 use herald_runtime::conn_limit::quota::SharedBytes;
 use herald_runtime::metrics::Metrics;
@@ -15,7 +16,7 @@ use super::auto_encrypt::AutoEncrypt;
 use super::call::Api;
 use super::call::read::PreparedRead;
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
-use super::error::{MethodError, UNREACHABLE_PREFIX};
+use super::error::MethodError;
 use super::method::{Lookup, Read, Write};
 use super::response::{Encoder, RowIter, encoder};
 use super::server::ReadMeta;

@@ -43,6 +43,7 @@ mod drain;
 mod listener;
 mod metrics;
 mod pool;
+pub mod remote_error;
 mod retries;
 mod rotation;
 mod serve;
@@ -100,12 +101,6 @@ pub const AUTO_ENCRYPT_SIGN: &str = "AutoEncrypt.Sign";
 /// The start of the error for a call that exceeds a rate limit. Consul's agents respond with HTTP
 /// status 429 to an error that contains these words.
 pub const RATE_LIMIT_EXCEEDED: &str = "RPC rate limit exceeded";
-
-/// Prefix that each hop adds to an error that it relays from the next hop.
-pub const HOP_PREFIX: &str = "rpc error making call: ";
-
-/// Prefix of the error from a server that could not reach the next hop.
-pub const UNREACHABLE_PREFIX: &str = "rpc error getting client: ";
 
 /// An incoming RPC.
 #[derive(Clone, Copy, Debug)]

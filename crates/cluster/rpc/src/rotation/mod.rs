@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use herald_runtime::clock;
 use herald_runtime::task::Tasks;
 
-use super::{CallError, HOP_PREFIX, Pool, UNREACHABLE_PREFIX};
+use super::{CallError, Pool, remote_error};
 
 /// Total time for which a call waits for a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(7);
@@ -30,8 +30,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_micros(437_500);
 /// A call is retried only if this much time is left, since a timeout would be less informative than
 /// the previous error.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(500);
-/// The error message of a server that knows no leader.
-const NO_LEADER: &str = "No cluster leader";
 /// Minimum interval at which the servers are put back in their preferred order, which is the order
 /// that they had before any call failed. Jitter lengthens the interval by up to 50%.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
@@ -178,11 +176,7 @@ impl RotatePolicy {
             CallError::TooManyQueries { .. } => false,
             CallError::Deadline(_) => self == Self::ExceptRejections,
             CallError::Remote(_) if self == Self::ConnectionErrors => false,
-            CallError::Remote(message) => {
-                // Each server that relayed the error has put this prefix in front of it.
-                let message = message.trim_start_matches(HOP_PREFIX);
-                message.starts_with(NO_LEADER) || message.starts_with(UNREACHABLE_PREFIX)
-            }
+            CallError::Remote(message) => remote_error::was_not_forwarded(message),
         }
     }
 }
@@ -299,7 +293,7 @@ impl Caller {
                 CallError::Remote(_) if self.policy == RotatePolicy::ConnectionErrors => {
                     return Err(error.into());
                 }
-                CallError::Remote(message) if message.contains(NO_LEADER) => {
+                CallError::Remote(message) if remote_error::mentions_no_leader(message) => {
                     // A server without a leader would have failed the call sooner. So if a blocking
                     // query ran for this long, there was a leader during it, and the wait for a
                     // leader starts over.

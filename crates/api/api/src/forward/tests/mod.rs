@@ -12,12 +12,12 @@ use proptest::prelude::*;
 use serde_json::Value;
 
 use herald_msgpack::{Reader, Writer};
+use herald_rpc::remote_error::HOP_PREFIX;
 use herald_store::catalog::Catalog;
 use herald_store::catalog::fragment::Fragment;
 
 use super::*;
 use crate::RemoteError;
-use crate::error::HOP_PREFIX;
 use crate::wire::{ResponseRows, read_response};
 
 /// Each method, with the kind of rows that it returns and the field that holds them.
