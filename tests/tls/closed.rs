@@ -78,6 +78,8 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
     let client = Server::spawn("c", ip, Directory::new(), &arguments);
     wait_for_write(&client).await;
     cluster.wait_for_addresses("consul", &[server.ip]).await;
+    // A call over TLS has a span too, whose fields the search for secrets below must cover.
+    wait_for_log(server, &format!("served a call: ok=true rpc=KVS.Apply peer={ip}")).await;
 
     let mut secrets = vec![gossip_key(server).await];
     for role in ["client", "server"] {
