@@ -287,9 +287,9 @@ def simulate_dead_agents(port):
             query, client = failing.recvfrom(1500)
             reply = query[:2] + bytes([query[2] | 0x84, 2]) + query[4:]
             # A real agent that is not ready holds the query for a second before it fails. This one waits less.
-            threading.Timer(0.3, failing.sendto, [reply, client]).began()
+            threading.Timer(0.3, failing.sendto, [reply, client]).start()
 
-    threading.Thread(target=fail_all, daemon=True).began()
+    threading.Thread(target=fail_all, daemon=True).start()
     return {"ended": "127.0.0.2", "silent": "127.0.0.3", "failing": "127.0.0.4"}
 
 
