@@ -204,7 +204,7 @@ def test_consul_lock_works(server, consul, command, refusal, prefix):
         becomes("held\n", lambda: read_log("lock"))
         assert "timeout during lock acquisition" in refusal("lock", "-try=200ms", prefix, "true")
         session = server.get(f"kv/{prefix}/.lock")[0]["Session"]
-        server.put(server, f"session/destroy/{session}")
+        server.put(f"session/destroy/{session}")
         holder.wait(30)
 
     semaphore = "lock", "-n=2", f"{prefix}/slots"
