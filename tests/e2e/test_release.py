@@ -217,8 +217,10 @@ def restart_under_a_lock(machine, server):
     """A lock held through the client agent survives restarts, even without the package's configuration."""
 
     def state():
+        # Read the key first: it is missing until the lock is held, and by then the session exists.
+        lock = server.get("kv/job/.lock")
         sessions = [session["ID"] for session in server.get("session/list")]
-        return [server.get("kv/job/.lock"), sessions, server.get("catalog/service/web")]
+        return [lock, sessions, server.get("catalog/service/web")]
 
     machine.run("""cp /etc/herald.d/herald.hcl /root; echo 'data_dir = "/var/lib/herald"' >/etc/herald.d/herald.hcl""")
     machine.run("systemctl restart herald; systemd-run --unit holder herald lock -child-exit-code job sleep infinity")
