@@ -71,6 +71,10 @@ def test_steps_of_the_page_and_the_way_back_keep_services_keys_and_a_lock(consul
     expect_services_and_lock()
     run_next_block(servers[0])  # The way back: export the keys.
     run_next_block(*servers)  # Stop herald.
+    for server in servers:
+        # Consul rejoins through one random member of this file, so by chance the servers may find only each other.
+        (server.data / "serf/local.snapshot").unlink()
+        shells[server].execute(f"CLIENT={first.address}")
     run_next_block(*servers)  # Start Consul.
     run_next_block(servers[0])  # Import the keys.
     assert not blocks
