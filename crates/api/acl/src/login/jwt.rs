@@ -609,6 +609,19 @@ mod tests {
         fetching_from(&server).check_source().await.unwrap();
     }
 
+    #[tokio::test]
+    async fn https_source_uses_the_ca_that_is_set_for_its_kind() {
+        // The CA is parsed before the connection is made, so no server is needed.
+        let url = "https://127.0.0.1:1";
+        for settings in [
+            json!({"JWKSURL": url, "JWKSCACert": "invalid"}),
+            json!({"OIDCDiscoveryURL": url, "OIDCDiscoveryCACert": "invalid"}),
+        ] {
+            let method = JwtConfig::new(&AnyValue(settings)).unwrap();
+            assert_error(method.check_source().await, "the CA is not a certificate in PEM format");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn unknown_signature_causes_a_fetch_at_most_once_a_second() {
         let server = KeyServer::start().await;
