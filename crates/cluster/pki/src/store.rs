@@ -292,6 +292,22 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
+    fn files_that_root_writes_belong_to_the_owner_of_the_directory() {
+        let server = Agent::first_server();
+        let store = &server.store;
+        let agent_uid = 12_345;
+        std::os::unix::fs::chown(&store.directory, Some(agent_uid), None).unwrap();
+
+        store.advance_to(1).unwrap();
+
+        for name in ["generation", "client.secret", "server.secret"] {
+            let owner = store.directory.join(name).metadata().unwrap().uid();
+            assert_eq!(owner, agent_uid, "{name}");
+        }
+    }
+
+    #[test]
     fn failed_write_leaves_no_temporary_file() {
         let agent = Agent::empty();
         let store = &agent.store;
