@@ -308,6 +308,15 @@ mod tests {
     }
 
     #[test]
+    fn builtin_policies_have_the_ids_and_names_of_consul() {
+        let [management, read_only] = Policy::builtins();
+        assert_eq!(management.id, "00000000-0000-0000-0000-000000000001");
+        assert_eq!(management.name, "global-management");
+        assert_eq!(read_only.id, "00000000-0000-0000-0000-000000000002");
+        assert_eq!(read_only.name, "builtin/global-read-only");
+    }
+
+    #[test]
     fn builtin_policies_cover_every_resource() {
         for (builtin, access) in Policy::builtins().into_iter().zip([Access::Write, Access::Read]) {
             assert!(!builtin.description.is_empty());
