@@ -424,6 +424,22 @@ mod tests {
     }
 
     #[test]
+    fn denials_are_exported_as_a_metric() {
+        let datacenter: Datacenter = "dc1".parse().unwrap();
+        let node: NodeName = "n1".parse().unwrap();
+        let metrics = Metrics::new();
+        let tasks = Tasks::new();
+        let control =
+            AccessControl::start(denying(), (&datacenter, &node), None, &[], &metrics, &tasks)
+                .unwrap();
+
+        control.denials.inc();
+
+        let text = metrics.to_openmetrics();
+        assert!(text.lines().any(|line| line == "herald_acl_denials_total 1"), "{text}");
+    }
+
+    #[test]
     fn dry_run_takes_enabled_acls_that_allow_by_default() {
         assert!(start(Config { enabled: true, ..Config::default() }).is_dry_run());
         assert!(!start(Config::default()).is_dry_run());

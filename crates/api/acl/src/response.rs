@@ -106,4 +106,24 @@ mod tests {
         assert_eq!(expanded.token.accessor, "a");
         assert!(expanded.policies.is_empty() && expanded.roles.is_empty());
     }
+
+    #[test]
+    fn template_is_listed_with_its_rules_unrendered() {
+        let template = Template::find("builtin/node").unwrap();
+        let written = json!(TemplateDescription::from(template));
+        assert_eq!(written["TemplateName"], "builtin/node");
+        assert_eq!(written["Description"], "Serves as the agent token of one node");
+        assert!(written["Template"].as_str().unwrap().starts_with(r#"node "{{.Name}}" {"#));
+    }
+
+    #[test]
+    fn template_has_a_schema_only_if_it_needs_a_name() {
+        let describe = |name: &str| TemplateDescription::from(Template::find(name).unwrap());
+        assert_eq!(describe("builtin/dns").schema, "");
+
+        let service = describe("builtin/service");
+        let schema: serde_json::Value = serde_json::from_str(&service.schema).unwrap();
+        assert_eq!(schema["required"], json!(["name"]));
+        assert_eq!(schema["properties"]["name"]["type"], "string");
+    }
 }
