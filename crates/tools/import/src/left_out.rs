@@ -21,8 +21,8 @@ pub struct LeftOut(BTreeMap<String, Tally>);
 #[derive(Clone, Debug, Default)]
 struct Tally {
     count: u64,
-    /// Some of the objects, each as its name and the reason why it was left out.
-    examples: BTreeSet<String>,
+    /// The rejected objects, each as its name and the reason why it was left out.
+    rejected: BTreeSet<String>,
 }
 
 /// Names a type of record or command that herald has no table for. Returns `None` if Consul 1.22
@@ -55,18 +55,14 @@ impl LeftOut {
         self.0.entry(category.to_owned()).or_default().count += 1;
     }
 
-    /// Counts an object that herald cannot store. The first ones in `category` serve as examples.
+    /// Counts an object that herald cannot store.
     pub(crate) fn reject(&mut self, category: &str, name: &str, reason: impl Display) {
         let tally = self.0.entry(category.to_owned()).or_default();
-        let example = format!("{}: {reason}", quote_truncated(name));
+        let is_new = tally.rejected.insert(format!("{}: {reason}", quote_truncated(name)));
         // Count a named object only once, although the log repeats it for each write. Objects
         // without a name cannot be told apart, so they all count.
-        if !name.is_empty() && tally.examples.contains(&example) {
-            return;
-        }
-        tally.count += 1;
-        if tally.examples.len() < MAX_EXAMPLES {
-            tally.examples.insert(example);
+        if is_new || name.is_empty() {
+            tally.count += 1;
         }
     }
 
@@ -86,10 +82,10 @@ impl Tally {
     /// Describes this tally of `category`, such as `intentions (3)`.
     fn describe(&self, category: &str) -> String {
         let count = self.count;
-        if self.examples.is_empty() {
+        if self.rejected.is_empty() {
             return format!("{category} ({count})");
         }
-        let examples = self.examples.iter().join("; ");
+        let examples = self.rejected.iter().take(MAX_EXAMPLES).join("; ");
         format!("{category} ({count}, such as {examples})")
     }
 }

@@ -64,3 +64,13 @@ fn at_most_20_objects_of_a_kind_are_named() {
     assert!(text.starts_with("keys (22, "), "{text}");
     assert_eq!(text.matches("bad").count(), 20);
 }
+
+#[test]
+fn objects_beyond_the_named_ones_also_count_once() {
+    let mut left_out = LeftOut::default();
+    for number in (0..22).chain(0..22) {
+        left_out.reject("keys", &number.to_string(), "bad");
+    }
+    let text = left_out.to_string();
+    assert!(text.starts_with("keys (22, "), "{text}");
+}
