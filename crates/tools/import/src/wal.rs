@@ -241,11 +241,40 @@ fn committed_payloads(bytes: &[u8]) -> Result<Vec<&[u8]>, SegmentError> {
                 offset += FRAME_HEADER_BYTES;
                 write_start = offset;
             }
-            // These are the zeros with which the file was created, or remains of a torn write.
             _ => break,
         }
     }
+
+    // The frames end at the zeros with which the file was created, at the remains of a torn write,
+    // or at a corrupted frame header. Only the last of these can have an intact write after it.
+    let damaged = first_damaged.unwrap_or(write_start);
+    // A corrupted length may have skipped writes, so search from the start of the damaged write.
+    // A corrupted commit frame is not found by that search, so also search from the frame's end.
+    for start in [damaged, offset + FRAME_HEADER_BYTES] {
+        if bytes.get(start..).is_some_and(contains_intact_write) {
+            return Err(SegmentError::Checksum(damaged));
+        }
+    }
     Ok(committed)
+}
+
+/// Searches for an intact write without relying on the lengths of frames. The write must begin at
+/// the start of `bytes` or after a commit frame.
+fn contains_intact_write(bytes: &[u8]) -> bool {
+    let (words, _) = bytes.as_chunks::<ALIGNMENT_BYTES>();
+    let mut write_start = 0;
+    for (position, word) in words.iter().enumerate() {
+        let [COMMIT_FRAME, 0, 0, 0, checksum @ ..] = *word else {
+            continue;
+        };
+        let write = words[write_start..position].as_flattened();
+        // The checksum of no bytes is 0, so the 64-bit integer 3 looks like an empty write.
+        if !write.is_empty() && crc32c::crc32c(write) == u32::from_le_bytes(checksum) {
+            return true;
+        }
+        write_start = position + 1;
+    }
+    false
 }
 
 /// Decodes an entry, except for the time at its end.
@@ -334,6 +363,51 @@ mod tests {
         assert_eq!(damage(0), Err(SegmentError::Checksum(0)));
         assert_eq!(damage(1), Err(SegmentError::Checksum(HEADER_BYTES + WRITE_BYTES)));
         assert_eq!(damage(2), Ok(vec![10, 11]));
+    }
+
+    #[test]
+    fn no_changed_byte_before_the_last_write_silently_drops_entries() {
+        let mut intact = file(&[10, 11, 12]);
+        let last_write = intact.len() - WRITE_BYTES;
+        // With the zeros of a preallocated file, a wrong length can point beyond the last write.
+        intact.resize(512, 0);
+        for position in 0..last_write {
+            for value in 0..=u8::MAX {
+                let mut bytes = intact.clone();
+                bytes[position] = value;
+                if let Ok(indexes) = indexes(&segment(10, 0), &bytes) {
+                    assert_eq!(indexes, [10, 11, 12], "byte {position} is {value}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn zeroed_range_is_an_error_if_an_intact_write_follows() {
+        let second_write = HEADER_BYTES + WRITE_BYTES;
+        let mut bytes = file(&[10, 11, 12, 13]);
+        bytes[second_write..][..WRITE_BYTES + FRAME_HEADER_BYTES].fill(0);
+        assert_eq!(indexes(&segment(10, 0), &bytes), Err(SegmentError::Checksum(second_write)));
+    }
+
+    #[test]
+    fn last_write_may_lack_any_of_its_parts() {
+        let intact = file(&[10, 11, 12]);
+        let last_write = intact.len() - WRITE_BYTES;
+        for position in (last_write..intact.len()).step_by(ALIGNMENT_BYTES) {
+            let mut bytes = intact.clone();
+            bytes[position..][..ALIGNMENT_BYTES].fill(0);
+            assert_eq!(indexes(&segment(10, 0), &bytes), Ok(vec![10, 11]));
+        }
+    }
+
+    #[test]
+    fn payload_of_a_torn_write_may_look_like_commit_frames() {
+        let mut bytes = file(&[10]);
+        // The frame header has not reached the disk, but the payload has.
+        bytes.extend([0; FRAME_HEADER_BYTES]);
+        bytes.extend(u64::from(COMMIT_FRAME).to_le_bytes().repeat(2));
+        assert_eq!(indexes(&segment(10, 0), &bytes), Ok(vec![10]));
     }
 
     #[test]
