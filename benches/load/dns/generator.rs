@@ -1,9 +1,9 @@
 //! A generator of DNS queries over UDP that uses less CPU per query than the server does.
 //!
 //! Queries are sent in batches with UDP segmentation offload (`UDP_SEGMENT` in udp(7)), so that one
-//! core can send more queries than another core can answer. Latency is measured from the return of
-//! the send call to the kernel's receive timestamp on the response. It therefore excludes time that
-//! this program spends waiting to be scheduled.
+//! core can send more queries than another core can answer. Latency is measured from the start of
+//! the send call to the kernel's receive timestamp on the response. It therefore excludes the time
+//! for which a response waits until this program reads it.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -216,10 +216,13 @@ impl Generator {
         let control = [ControlMessage::UdpGsoSegments(&(length as u16))];
         let fd = client.socket.as_raw_fd();
         let slices = [IoSlice::new(&self.datagram)];
+        // Read the clock first. A server on the same core may preempt this thread, and answer
+        // before the call returns.
+        let sent_at = since_epoch();
         sendmsg::<SockaddrStorage>(fd, &slices, &control, MsgFlags::empty(), None)?;
 
         // `SEGMENTS` divides `MESSAGE_IDS`, so the IDs never wrap around within a send.
-        client.sent_at[first_id..][..SEGMENTS].fill(since_epoch());
+        client.sent_at[first_id..][..SEGMENTS].fill(sent_at);
         stats.sent += SEGMENTS;
         Ok(())
     }
