@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 
 use herald_health::{CheckResult, CheckSettings, RunnerConfig};
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_testkit::Directory;
 use herald_types::Status;
 
@@ -180,7 +180,7 @@ fn docker(args: &[&str]) -> anyhow::Result<()> {
 #[ignore = "needs a Docker engine and a static busybox"]
 async fn the_real_engine_runs_programs_in_a_container() {
     let socket = Path::new("/var/run/docker.sock");
-    let started = tokio::task::spawn_blocking(Container::start).await;
+    let started = spawn_blocking(Container::start).await;
     let container = started.unwrap().expect("a container starts");
     let script = |script| in_container(&container.0, &["/bin/sh", "-c", script]);
 

@@ -12,6 +12,7 @@ use itertools::Itertools;
 use tokio::time::sleep;
 
 use herald_runtime::clock::monotonic;
+use herald_runtime::task::spawn_blocking;
 use herald_testkit::Signal;
 
 use super::{Cluster, client_name, detection};
@@ -282,7 +283,7 @@ pub(super) async fn inject(
 /// Runs an `nft` command on a blocking thread, because the other clusters are being timed on the
 /// current thread.
 async fn nft(command: String) -> Result<()> {
-    tokio::task::spawn_blocking(move || output(&["nft", &command]).map(drop)).await?
+    spawn_blocking(move || output(&["nft", &command]).map(drop)).await?
 }
 
 /// Waits for a restarted agent. Returns the time from when its HTTP port opens until its instance

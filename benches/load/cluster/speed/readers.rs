@@ -9,6 +9,8 @@ use anyhow::{Result, bail};
 use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
 use tokio::sync::Semaphore;
 
+use herald_runtime::task::spawn_blocking;
+
 use super::{INITIAL_OUTPUT, instance};
 use crate::agent::{Agent, CATALOG_REGISTER, wait_until_idle};
 use crate::bench::{Bench, Program, full_or_smoke};
@@ -171,7 +173,7 @@ async fn query_dns(server: &Agent, seconds: u64) -> Result<LoadStats> {
         Ok(stats)
     };
     // The generator blocks its thread, and the readers must keep running on this one.
-    tokio::task::spawn_blocking(query).await?
+    spawn_blocking(query).await?
 }
 
 /// Returns the highest resident memory that any server has had so far, in MB.

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::task::spawn_blocking;
 
 use herald_config::Config;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{Incoming, Outgoing, TlsMode};
 use herald_runtime::metrics::{Metrics, metrics};
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_tls::{FileVersions, Protocol, Tls};
 use herald_types::MemberStatus;
 

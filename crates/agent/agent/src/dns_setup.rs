@@ -5,13 +5,12 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use herald_config::Config;
 use herald_dns as dns;
 use herald_leader as leader;
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store as store;
 
 use super::StartError;

@@ -11,7 +11,6 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore, oneshot, watch};
-use tokio::task::spawn_blocking;
 
 use herald_api::Capacity;
 use herald_dns as dns;
@@ -20,7 +19,7 @@ use herald_http::control::{ReloadError, ReloadFuture};
 use herald_local::{FilesError, Local};
 use herald_operator::backups;
 use herald_runtime::rate_limit::RequestLimiter;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_tls::{Renewal, TlsError};
 use herald_types::Network;
 

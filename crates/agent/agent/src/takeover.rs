@@ -18,8 +18,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
-
 use herald_api::{Api, TokenKind};
 use herald_config::Identity;
 use herald_gossip::membership::Membership;
@@ -28,7 +26,7 @@ use herald_gossip::tags::{self, Role};
 use herald_import::{Directory, ImportError, LogPosition};
 use herald_raft::Raft;
 use herald_runtime::clock;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::catalog::NodeEntry;
 use herald_store::{Reader, snapshot};
 use herald_types::{Consistency, Member, MemberStatus, NodeName, RequestContext};

@@ -9,12 +9,11 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use herald_runtime::clock::{self, Utc};
 use herald_runtime::log::{FileConfig, FileError, LogFile};
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::{Tasks, named};
+use herald_runtime::task::{Tasks, named, spawn_blocking};
 use herald_types::excerpt::truncate_utf8;
 
 /// Maximum number of lines that wait for the disk.

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 
 use herald_api::{Api, MethodError, Permission, Permissions, Resource, Server, TokenKind, Write};
 use herald_runtime::clock;
+use herald_runtime::task::spawn_blocking;
 use herald_store::State;
 use herald_store::catalog::state::{AddressOwner, Catalog};
 use herald_types::{NodeName, RequestContext, ServiceName, is_localhost};
@@ -231,8 +232,7 @@ impl Write for List {
         let catalog = server.reader.catalog();
         // Lock before spawning, so that concurrent lists cannot occupy many threads.
         let mut totals = server.unreplicated_state::<Mutex<Totals>>().lock_owned().await;
-        let list =
-            tokio::task::spawn_blocking(move || self.list(&mut totals, &catalog, &permissions));
+        let list = spawn_blocking(move || self.list(&mut totals, &catalog, &permissions));
         // This fails only while the server is stopping.
         Ok(list.await.unwrap_or_default())
     }

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
+use herald_runtime::task::spawn_blocking;
 use herald_runtime::retry::FailureLog;
 
 use super::serf::{LamportTime, SavedMember, SavedState, SnapshotRecord};

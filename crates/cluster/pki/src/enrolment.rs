@@ -14,11 +14,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use herald_rpc::{BoxFuture, ConnectionHandler, IoStream, dial, protocol};
 use herald_runtime::log::OncePerAddress;
+use herald_runtime::task::spawn_blocking;
 use herald_tls::Tls;
 use herald_types::NodeName;
 

@@ -13,6 +13,8 @@ use nix::time::ClockId;
 
 use herald_types::Timestamp;
 
+use crate::simulation;
+
 /// Returns the monotonic time for async code. Tests can pause this clock.
 pub fn now() -> tokio::time::Instant {
     tokio::time::Instant::now()
@@ -30,6 +32,9 @@ pub fn monotonic() -> std::time::Instant {
 /// # Panics
 /// The kernel has no such clock. Linux has had it since 2.6.39.
 pub fn since_boot() -> Duration {
+    if let Some(host) = simulation::host() {
+        return host.since_boot();
+    }
     #[cfg(target_os = "linux")]
     let clock = ClockId::CLOCK_BOOTTIME;
     // On macOS, this clock keeps running during sleep.
@@ -40,6 +45,9 @@ pub fn since_boot() -> Duration {
 
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set before it.
 pub fn since_epoch() -> Duration {
+    if let Some(host) = simulation::host() {
+        return host.since_epoch();
+    }
     // A DNS worker reads this twice for each batch, and `SystemTime` would add a checked subtraction.
     match ClockId::CLOCK_REALTIME.now() {
         Ok(now) if now.tv_sec() >= 0 => Duration::from(now),

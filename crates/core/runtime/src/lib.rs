@@ -11,6 +11,7 @@
 //! - `private_file`: atomic writes of files that hold secrets.
 //! - `rate_limit`: limits on the rate of requests and answers per client.
 //! - `retry`: backoff after a failure, and logging of the first failure and the recovery.
+//! - `simulation`: the interface through which a simulator replaces the operating system.
 //! - `stream`: a byte stream of any transport.
 //! - `task`: spawning, cancelling and joining tasks and threads.
 //! - `udp`: UDP sockets that talk to one peer.
@@ -26,6 +27,7 @@ pub mod negative_cache;
 pub mod private_file;
 pub mod rate_limit;
 pub mod retry;
+pub mod simulation;
 pub mod stream;
 pub mod task;
 pub mod udp;

@@ -9,9 +9,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
+use tokio::runtime;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+use crate::simulation;
+
+/// Maximum wait for the blocking work of a thread's own runtime, once its task has returned.
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The tasks and threads of one agent. Clones share the same set.
 #[derive(Clone, Debug, Default)]
@@ -70,8 +75,42 @@ impl Tasks {
         })));
     }
 
+    /// Runs `future` on a new thread called `name`, so that it may block, and so that no other
+    /// work delays it. `runtime` configures that thread's runtime; see [`thread_runtime`]. The future
+    /// must end by itself when the agent stops. The tasks that it has spawned end with it.
+    ///
+    /// A simulated machine has only one thread, so there this spawns an ordinary task.
+    ///
+    /// # Errors
+    /// The OS cannot create the thread or its runtime.
+    pub fn spawn_on_thread(
+        &self,
+        name: &str,
+        mut runtime: runtime::Builder,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) -> io::Result<()> {
+        if simulation::is_active() {
+            self.spawn_draining(future);
+            return Ok(());
+        }
+        let future: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(future);
+        // Spawn the thread before the runtime exists. Otherwise a failure to spawn it would drop the
+        // runtime here, which panics in async code.
+        let (sender, built) = mpsc::sync_channel::<runtime::Runtime>(1);
+        self.spawn_thread(name, move || {
+            if let Ok(runtime) = built.recv() {
+                runtime.block_on(future);
+                runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+            }
+        })?;
+        // The send cannot fail, because the thread waits for it.
+        drop(sender.send(runtime.build()?));
+        Ok(())
+    }
+
     /// Runs `body` on a new thread called `name` (the OS shows at most 15 bytes of it). `body` must
-    /// watch [`Tasks::stopping`] and return promptly.
+    /// watch [`Tasks::stopping`] and return promptly. A simulation cannot run such a thread, so
+    /// prefer [`Tasks::spawn_on_thread`].
     ///
     /// # Errors
     /// The OS cannot create the thread.
@@ -105,10 +144,14 @@ impl Tasks {
         // `TaskTracker::wait` completes only once the tracker is closed.
         self.tracker.close();
 
+        let threads = std::mem::take(&mut *self.threads.lock());
+        if threads.is_empty() {
+            return tokio::time::timeout(limit, self.tracker.wait()).await.is_ok();
+        }
+
         // A thread join cannot be cancelled, and the runtime waits for its blocking threads at
         // shutdown. So a separate thread does the joins, and the blocking task waits for it no
         // longer than `limit`.
-        let threads = std::mem::take(&mut *self.threads.lock());
         let (result_sender, join_result) = mpsc::sync_channel(1);
         let builder = std::thread::Builder::new().name("herald-join".to_owned());
         let joiner = builder.spawn(move || {
@@ -127,6 +170,53 @@ impl Tasks {
         };
         tokio::time::timeout(limit, finished).await.unwrap_or(false)
     }
+}
+
+/// Returns the settings of a runtime for [`Tasks::spawn_on_thread`]: one thread, with timers but
+/// without sockets.
+pub fn thread_runtime() -> runtime::Builder {
+    let mut builder = runtime::Builder::new_current_thread();
+    builder.enable_time();
+    builder
+}
+
+/// Runs `work`, which may block, on the runtime's pool of threads. The work goes on if the handle is
+/// dropped.
+///
+/// On a simulated machine, a task waits for as long as the work would take, and then does it. So
+/// `work` must not wait for another task; [`spawn_blocking_future`] is for work that does.
+#[expect(clippy::disallowed_methods, reason = "the one place that spawns blocking work")]
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    if simulation::is_active() {
+        return spawn_simulated(Box::new(work));
+    }
+    tokio::task::spawn_blocking(work)
+}
+
+/// Takes a box, so that Tokio's task code is compiled once for each result type and not for each
+/// closure.
+#[expect(clippy::disallowed_methods, reason = "blocking work is not cancelled")]
+fn spawn_simulated<T: Send + 'static>(
+    work: Box<dyn FnOnce() -> T + Send>,
+) -> tokio::task::JoinHandle<T> {
+    tokio::spawn(async move {
+        simulation::blocking_time().await;
+        work()
+    })
+}
+
+/// Like [`spawn_blocking`], for work that both blocks and waits for other tasks.
+#[expect(clippy::disallowed_methods, reason = "blocking work is not cancelled")]
+pub fn spawn_blocking_future<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    if simulation::is_active() {
+        return tokio::spawn(work);
+    }
+    let runtime = runtime::Handle::current();
+    tokio::task::spawn_blocking(move || runtime.block_on(work))
 }
 
 /// Runs a background loop in a span, so that its lines at `DEBUG` and `TRACE` have the field
@@ -159,6 +249,22 @@ mod tests {
             .unwrap();
 
         assert!(tasks.stop(Duration::from_secs(10)).await);
+    }
+
+    #[tokio::test]
+    async fn task_on_a_thread_has_timers_and_is_awaited_by_stop() {
+        let tasks = Tasks::new();
+        let stopping = tasks.stopping();
+        let (sender, mut thread_name) = tokio::sync::oneshot::channel();
+        let body = async move {
+            stopping.cancelled().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            sender.send(std::thread::current().name().map(str::to_owned)).unwrap();
+        };
+        tasks.spawn_on_thread("own", thread_runtime(), body).unwrap();
+
+        assert!(tasks.stop(Duration::from_secs(10)).await);
+        assert_eq!(thread_name.try_recv().unwrap().as_deref(), Some("own"));
     }
 
     #[tokio::test]

@@ -17,14 +17,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
 use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::Reservation;
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::retry::FailureLog;
-use herald_runtime::task::{Tasks, named};
+use herald_runtime::task::{Tasks, named, spawn_blocking};
 use herald_types::TokenSecret;
 
 use super::Shared;

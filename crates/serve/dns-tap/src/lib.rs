@@ -37,12 +37,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tokio::task::spawn_blocking;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::retry::FailureLog;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::Reader;
 use herald_types::{NodeName, Transport};
 

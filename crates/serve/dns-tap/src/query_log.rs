@@ -5,9 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use tokio::task::spawn_blocking;
-
 use herald_runtime::retry::FailureLog;
+use herald_runtime::task::spawn_blocking;
 
 use crate::outlet::Chunk;
 use crate::tail::Tail;

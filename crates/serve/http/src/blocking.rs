@@ -1,6 +1,6 @@
 //! Runs work that may block outside the threads that serve requests.
 
-use tokio::task::spawn_blocking;
+use herald_runtime::task::spawn_blocking;
 
 use crate::error::{ApiError, ApiResult};
 

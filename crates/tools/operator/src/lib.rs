@@ -23,7 +23,7 @@ pub mod watchdog;
 
 use std::io;
 
-use tokio::task::spawn_blocking;
+use herald_runtime::task::spawn_blocking;
 
 /// Runs file I/O on a thread that may block.
 async fn blocking<T: Send + 'static>(

@@ -13,12 +13,11 @@ use cadence::{
     BufferedUdpMetricSink, Counted as _, Gauged as _, Metric, MetricBuilder, StatsdClient,
     Timed as _,
 };
-use tokio::task::spawn_blocking;
 
 use herald_document::{Field, keys};
 use herald_runtime::metrics::{Family, Kind, Metrics};
 use herald_runtime::retry::FailureLog;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 
 keys! {
     /// The receivers of metrics.

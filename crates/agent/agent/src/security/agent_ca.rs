@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use herald_api::{Api, AutoEncrypt};
@@ -15,7 +14,7 @@ use herald_pki::agent_ca::{Summary, create_request, join_pem};
 use herald_pki::{PkiError, Store};
 use herald_runtime::clock;
 use herald_runtime::retry::{Backoff, FailureLog};
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::cluster::Cluster;
 use herald_store::{Reader, Scope};
 use herald_tls::{Protocol, Tls};

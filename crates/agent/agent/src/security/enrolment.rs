@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep_until, timeout};
 
 use herald_acl::TokenKind;
@@ -21,7 +20,7 @@ use herald_pki::{PkiError, Role, Store};
 use herald_rpc::{BoxFuture, ConnectionHandler};
 use herald_runtime::clock;
 use herald_runtime::retry::Backoff;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_tls::{Tls, TlsError};
 use herald_types::{MemberStatus, NodeName, RequestContext};
 

@@ -10,13 +10,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
-
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::ROTATION;
 use herald_pki::{PkiError, Store};
 use herald_runtime::retry::FailureLog;
+use herald_runtime::task::spawn_blocking;
 use herald_types::Member;
 
 /// Interval at which the data directory and the tags are compared.

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use tokio::task::spawn_blocking;
-
 use herald_api::{Api, methods};
 use herald_config::Config;
 use herald_dns as dns;
@@ -11,7 +9,7 @@ use herald_gossip::admission::WanAdmission;
 use herald_gossip::membership::Membership;
 use herald_raft::Raft;
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::Reader;
 
 use crate::dns_setup::ActiveDnsSettings;

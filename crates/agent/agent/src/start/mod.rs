@@ -9,8 +9,8 @@ mod front;
 mod management;
 mod node;
 
-use tokio::task::spawn_blocking;
 
+use herald_runtime::task::spawn_blocking;
 use herald_config::Config;
 use herald_local::{self as local, events};
 use herald_operator::{process_metrics, watchdog};

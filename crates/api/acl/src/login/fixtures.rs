@@ -12,9 +12,8 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::spawn_blocking;
 
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 
 /// Signs JWTs with a new Ed25519 key.
 pub(super) struct Issuer(Ed25519KeyPair);

@@ -9,13 +9,13 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use url::{Position, Url};
 
 use herald_document::tolerant;
 use herald_http_client::{HttpAddress, HttpClient, HttpResponse, Method, Target};
 use herald_runtime::clock;
+use herald_runtime::task::spawn_blocking;
 use herald_tls::{TlsClient, TlsSettings};
 
 use super::signature::{Algorithm, Jwk, PublicKey, SignedJwt};

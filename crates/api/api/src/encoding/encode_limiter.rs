@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
 use herald_runtime::conn_limit::quota::{Quota, Reservation};
+use herald_runtime::task::spawn_blocking;
 
 /// Maximum wait for a permit.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,6 +8,7 @@ use hyper::header::{HOST, HeaderName, HeaderValue};
 use url::{Position, Url};
 
 use herald_http_client::{HttpAddress, HttpClient, HttpResponse, Method, RequestError, Target};
+use herald_runtime::task::spawn_blocking;
 use herald_tls::{TlsClient, TlsSettings};
 
 /// Maximum size of a response. A page of 1,000 instances has about 10 MB.
@@ -121,5 +122,5 @@ impl Request {
 async fn system_tls() -> io::Result<TlsClient> {
     // Loading the system's CAs reads files.
     let load = || TlsClient::new(&TlsSettings::default()).map_err(io::Error::other);
-    tokio::task::spawn_blocking(load).await?
+    spawn_blocking(load).await?
 }

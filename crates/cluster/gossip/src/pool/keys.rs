@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
+
+use herald_runtime::task::spawn_blocking;
 
 use super::shared::{QueryResponses, Shared};
 use crate::keyring::{Key, KeyError, Keyring, KeyringError};

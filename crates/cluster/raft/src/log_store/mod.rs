@@ -38,9 +38,8 @@ use openraft::storage::{
 };
 use openraft::{LogState, OptionalSend};
 use tokio::sync::{oneshot, watch};
-use tokio::task::spawn_blocking;
 
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 
 use self::disk::Disk;
 use self::metadata::{LogChange, LogMetadata, MetadataUpdate};

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use tokio::time::timeout;
+
+use herald_runtime::task::spawn_blocking;
 
 use super::message::{ByteString, Envelope, Request, Response};
 use crate::peer::{NodeFailure, PeerService};

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::errors::StreamingError;
-use tokio::task::spawn_blocking;
+
+use herald_runtime::task::spawn_blocking;
 
 use super::failure::{await_response, network_error, unexpected_response, unreachable_error};
 use super::link::{Link, PendingResponse};

@@ -9,9 +9,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use async_trait::async_trait;
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::task::spawn_blocking;
 
 use herald_runtime::clock;
+use herald_runtime::task::spawn_blocking;
 use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 
-use herald_runtime::task::named;
+use herald_runtime::task::{named, spawn_blocking};
 
 use crate::core::Core;
 use crate::problem::{Problem, ProblemKind};

@@ -6,10 +6,9 @@ use std::path::Path;
 
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
-use tokio::task::spawn_blocking;
 
 use herald_runtime::clock;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 
 use crate::log_store::{DirLock, LogStore};
 use crate::snapshots::{LoadedSnapshot, SnapshotStore};

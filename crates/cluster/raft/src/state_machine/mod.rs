@@ -31,11 +31,10 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use recovery::AppliedPosition;
 use thread::{ApplyThread, CommittedEntry};
-use tokio::task::spawn_blocking;
 
 use herald_runtime::clock;
 use herald_runtime::retry::Backoff;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_store::{State, Writer};
 use herald_types::Index;
 

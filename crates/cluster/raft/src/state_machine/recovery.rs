@@ -10,8 +10,8 @@ use std::io;
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
+use herald_runtime::task::spawn_blocking;
 use herald_runtime::clock;
 use herald_store::{Command, CorruptState, State, Writer, stored};
 use herald_types::Index;

@@ -9,11 +9,12 @@ use std::{fmt, io};
 
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 
 use herald_http_client::Target;
 use herald_http_client::exchange::format_io_error;
 use herald_runtime::clock;
+use herald_runtime::task::spawn_blocking;
 
 use super::address_filter::{AddressFilter, BlockedAddress};
 use super::deadline::Deadline;

@@ -21,6 +21,7 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use parking_lot::Mutex;
 
 use herald_runtime::clock;
+use herald_runtime::task::spawn_blocking;
 
 use super::*;
 use crate::handler::{Action, QuerySummary, ReceivedQuery, Transport};
@@ -485,7 +486,7 @@ async fn queued_queries_are_answered_on_shutdown() {
     let tasks = engine.tasks.clone();
     // Stop the engine while 99 queries are still queued. All 100 must be answered.
     let stop = async { assert!(tasks.stop(Duration::from_secs(10)).await) };
-    let receiving = tokio::task::spawn_blocking(move || {
+    let receiving = spawn_blocking(move || {
         for _ in 0..100 {
             release.send(()).unwrap();
         }

@@ -28,11 +28,11 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::{Metrics, metrics, set_count};
+use herald_runtime::task::spawn_blocking;
 use herald_store::zone::Serial;
 use herald_store::{Reader, State};
 

@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
+use herald_runtime::task::spawn_blocking;
 use herald_acl::login::{JwtConfig, KeyCache, bind};
 use herald_acl::object::{
     AuthMethod, Digest, Object as _, Token, is_builtin, is_uuid, missing_builtins,

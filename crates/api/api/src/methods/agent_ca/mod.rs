@@ -12,7 +12,6 @@
 
 mod records;
 
-use tokio::task::spawn_blocking;
 use tokio::time::sleep_until;
 
 use herald_pki::PkiError;
@@ -22,6 +21,7 @@ use herald_pki::agent_ca::{
 use herald_pki::enrolment::AUTO_ENCRYPT_LIFETIME;
 use herald_rpc::{AUTO_ENCRYPT_SIGN, Call, CallResult, ServiceError};
 use herald_runtime::clock;
+use herald_runtime::task::spawn_blocking;
 use herald_store::cluster::{AgentCa, AgentRoot, Cluster, Operation};
 use herald_store::{Scope, State};
 use herald_types::{Consistency, RequestContext, Timestamp};
