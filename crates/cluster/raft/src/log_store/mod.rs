@@ -39,7 +39,7 @@ use openraft::storage::{
 use openraft::{LogState, OptionalSend};
 use tokio::sync::{oneshot, watch};
 
-use herald_runtime::task::{Tasks, spawn_blocking};
+use herald_runtime::task::{Tasks, spawn_blocking, thread_runtime};
 
 use self::disk::Disk;
 use self::metadata::{LogChange, LogMetadata, MetadataUpdate};
@@ -425,7 +425,8 @@ impl RaftLogStorage<Types> for LogStore {
 /// Spawns the writer thread of an on-disk log.
 fn spawn_writer(shared: &Arc<Shared>, tasks: &Tasks) -> Result<(), OpenError> {
     let writer = Arc::clone(shared);
-    tasks.spawn_thread("herald-log", move || writer.run_writer()).map_err(OpenError::Thread)?;
+    let writing = async move { writer.run_writer().await };
+    tasks.spawn_on_thread("herald-log", thread_runtime(), writing).map_err(OpenError::Thread)?;
 
     // Notify the writer of shutdown, so that it stops waiting for disk space.
     let stopping = tasks.stopping();

@@ -22,11 +22,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 
-use herald_runtime::clock;
 use herald_runtime::retry::FailureLog;
+use herald_runtime::{clock, simulation};
 
 use super::disk::Disk;
 use super::metadata::{LogChange, MetadataUpdate};
@@ -88,7 +88,7 @@ pub(super) struct FoundEntries {
 /// The state that the log's users share with the writing thread.
 pub(super) struct Shared {
     state: Mutex<State>,
-    work_available: Condvar,
+    work_available: Notify,
     capacity_available: Notify,
     /// `None` for an in-memory log, which has no writer thread.
     disk: Option<Disk>,
@@ -127,6 +127,15 @@ struct Queue {
     lowest_index: Option<u64>,
 }
 
+/// What the writer does next.
+enum Step {
+    Write(Queue),
+    Shrink,
+    /// Waits for changes, at most until this time.
+    Wait(Option<Instant>),
+    Close,
+}
+
 impl Shared {
     /// Creates the shared state for a log that was just opened.
     pub(super) fn new(window: Window, disk: Option<Disk>) -> Self {
@@ -141,7 +150,7 @@ impl Shared {
         };
         Self {
             state: Mutex::new(state),
-            work_available: Condvar::new(),
+            work_available: Notify::new(),
             capacity_available: Notify::new(),
             disk,
             status: watch::Sender::new(LogStatus::Open),
@@ -291,11 +300,11 @@ impl Shared {
     }
 
     /// Runs the writer loop until the log closes.
-    pub(super) fn run_writer(&self) {
+    pub(super) async fn run_writer(&self) {
         let Some(disk) = &self.disk else { return };
         let mut status = LogStatus::Closed;
-        while let Some(queue) = self.next_batch(disk) {
-            if let Err(error) = self.write_batch(disk, &queue) {
+        while let Some(queue) = self.next_batch(disk).await {
+            if let Err(error) = self.write_batch(disk, &queue.changes, queue.required_space()).await {
                 tracing::error!("the log accepts no more writes: {error}");
                 status = LogStatus::Failed(error.to_string().into());
                 // Close the file first, since a waiter may reopen it immediately.
@@ -315,18 +324,19 @@ impl Shared {
     }
 
     /// Runs `write`, and records how long it takes.
-    fn timed(&self, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    async fn timed(&self, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.write_times.lock().begin(clock::monotonic());
+        simulation::blocking_time().await;
         let written = write();
         self.write_times.lock().end(clock::monotonic());
         written
     }
 
-    /// Writes a batch, waiting for space if the disk is full.
-    fn write_batch(&self, disk: &Disk, queue: &Queue) -> io::Result<()> {
+    /// Writes a batch. If the disk is full, waits until `required_bytes` are free.
+    async fn write_batch(&self, disk: &Disk, changes: &[LogChange], required_bytes: u64) -> io::Result<()> {
         let mut failure_log = FailureLog::default();
         loop {
-            let error = match self.timed(|| disk.write(&queue.changes)) {
+            let error = match self.timed(|| disk.write(changes)).await {
                 Ok(()) => {
                     failure_log.succeeded(|| {
                         tracing::info!("disk space is available again: the log accepts writes");
@@ -342,11 +352,11 @@ impl Shared {
                 tracing::error!(
                     "{error}: this server stores no more writes until disk space is freed; at least {} \
                      MiB must be free",
-                    required_space(queue) >> 20
+                    required_bytes >> 20
                 );
                 self.status.send_replace(LogStatus::DiskFull);
             });
-            self.wait_for_space(disk, required_space(queue), error)?;
+            self.wait_for_space(disk, required_bytes, error).await?;
         }
     }
 
@@ -354,10 +364,10 @@ impl Shared {
     ///
     /// # Errors
     /// If the log is closed meanwhile, returns the original error, `full`.
-    fn wait_for_space(&self, disk: &Disk, bytes: u64, full: io::Error) -> io::Result<()> {
+    async fn wait_for_space(&self, disk: &Disk, bytes: u64, full: io::Error) -> io::Result<()> {
         loop {
             // A full disk must not block shutdown.
-            if self.wait_for_close(SPACE_POLL_INTERVAL) {
+            if self.wait_for_close(SPACE_POLL_INTERVAL).await {
                 return Err(full);
             }
             // If the free space is unknown, just try.
@@ -369,66 +379,51 @@ impl Shared {
     }
 
     /// Waits for `timeout`, or until the log should close. Returns whether the log should close.
-    fn wait_for_close(&self, timeout: Duration) -> bool {
+    async fn wait_for_close(&self, timeout: Duration) -> bool {
         let until = clock::monotonic() + timeout;
-        let mut state = self.state.lock();
         loop {
             let now = clock::monotonic();
-            if state.should_close(now) {
+            if self.state.lock().should_close(now) {
                 return true;
             }
             if now >= until {
                 return false;
             }
-            let wake_at = state.shutdown_deadline.map_or(until, |deadline| deadline.min(until));
-            self.wait(&mut state, Some(wake_at - now));
+            let shutdown_deadline = self.state.lock().shutdown_deadline;
+            let wake_at = shutdown_deadline.map_or(until, |deadline| deadline.min(until));
+            self.wait(Some(wake_at)).await;
         }
     }
 
     /// Waits for changes, and returns them. Returns `None` once the log should close and nothing is
     /// queued. Shrinks the log while it waits, if that is due.
-    fn next_batch(&self, disk: &Disk) -> Option<Queue> {
-        let mut state = self.state.lock();
+    async fn next_batch(&self, disk: &Disk) -> Option<Queue> {
         loop {
-            let now = clock::monotonic();
-            let should_close = state.should_close(now);
-            let commit_deadline = state.commit_dirty_since.map(|since| since + COMMIT_WRITE_DELAY);
-            // When closing, write the commit index without waiting for its delay.
-            let commit_due =
-                commit_deadline.is_some_and(|deadline| should_close || deadline <= now);
-            if !state.queue.changes.is_empty() || commit_due {
-                let batch = state.take_batch(commit_due, now);
-                drop(state);
-                // The queue is empty again, so blocked appends can continue.
-                self.capacity_available.notify_waiters();
-                return Some(batch);
-            }
-            if should_close {
-                return None;
-            }
-
-            if state.shrink_at.is_some_and(|deadline| deadline <= now) {
-                state.shrink_at = None;
-                MutexGuard::unlocked(&mut state, || {
-                    if let Err(error) = self.timed(|| disk.shrink()) {
+            let step = self.state.lock().next_step(clock::monotonic());
+            match step {
+                Step::Write(batch) => {
+                    // The queue is empty again, so blocked appends can continue.
+                    self.capacity_available.notify_waiters();
+                    return Some(batch);
+                }
+                Step::Close => return None,
+                Step::Shrink => {
+                    if let Err(error) = self.timed(|| disk.shrink()).await {
                         tracing::warn!("cannot shrink {}: {error}", disk.directory.display());
                     }
-                });
-                continue;
+                }
+                Step::Wait(deadline) => self.wait(deadline).await,
             }
-
-            let deadlines = [commit_deadline, state.shutdown_deadline, state.shrink_at];
-            let wake_at = deadlines.into_iter().flatten().min();
-            let timeout = wake_at.map(|deadline| deadline.saturating_duration_since(now));
-            self.wait(&mut state, timeout);
         }
     }
 
-    /// Releases the lock until there is work, or `timeout` has passed.
-    fn wait(&self, state: &mut Guard<'_>, timeout: Option<Duration>) {
-        match timeout {
-            Some(timeout) => _ = self.work_available.wait_for(state, timeout),
-            None => self.work_available.wait(state),
+    /// Waits until there may be work, or until `deadline`. `Notify` remembers a notification that
+    /// has come since the caller looked at the state, so none is missed.
+    async fn wait(&self, deadline: Option<Instant>) {
+        let notified = self.work_available.notified();
+        match deadline {
+            Some(deadline) => drop(tokio::time::timeout_at(deadline.into(), notified).await),
+            None => notified.await,
         }
     }
 
@@ -500,6 +495,27 @@ impl State {
         self.closing || self.shutdown_deadline.is_some_and(|deadline| deadline <= now)
     }
 
+    /// Decides what the writer does next, and takes the queued changes if it is to write them.
+    fn next_step(&mut self, now: Instant) -> Step {
+        let should_close = self.should_close(now);
+        let commit_deadline = self.commit_dirty_since.map(|since| since + COMMIT_WRITE_DELAY);
+        // When closing, write the commit index without waiting for its delay.
+        let commit_due = commit_deadline.is_some_and(|deadline| should_close || deadline <= now);
+        if !self.queue.changes.is_empty() || commit_due {
+            return Step::Write(self.take_batch(commit_due, now));
+        }
+        if should_close {
+            return Step::Close;
+        }
+        if self.shrink_at.is_some_and(|deadline| deadline <= now) {
+            self.shrink_at = None;
+            return Step::Shrink;
+        }
+
+        let deadlines = [commit_deadline, self.shutdown_deadline, self.shrink_at];
+        Step::Wait(deadlines.into_iter().flatten().min())
+    }
+
     /// Takes the queued changes. If `commit_due` is set, also adds a write of the commit index.
     fn take_batch(&mut self, commit_due: bool, now: Instant) -> Queue {
         // A purge schedules the shrinking, and each later batch postpones it.
@@ -529,6 +545,11 @@ impl Queue {
         self.entries < MAX_QUEUED_ENTRIES && self.bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES
     }
 
+    /// Returns the free space needed before a write of these changes is retried.
+    fn required_space(&self) -> u64 {
+        MIN_FREE_BYTES + 2 * self.bytes as u64
+    }
+
     /// Records that a queued change appends or truncates at `index`.
     fn note_index(&mut self, index: u64) {
         self.lowest_index = Some(self.lowest_index.map_or(index, |lowest| lowest.min(index)));
@@ -543,11 +564,6 @@ impl Queue {
             });
         }
     }
-}
-
-/// Returns the free space needed before `queue` is retried.
-fn required_space(queue: &Queue) -> u64 {
-    MIN_FREE_BYTES + 2 * queue.bytes as u64
 }
 
 /// Fails unless the entries have consecutive indexes.

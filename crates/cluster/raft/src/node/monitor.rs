@@ -11,14 +11,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use herald_runtime::clock;
-use herald_runtime::task::{Tasks, named};
+use herald_runtime::task::{Tasks, named, thread_runtime};
 
 use crate::core::Core;
 use crate::log_store::LogStore;
@@ -35,7 +36,7 @@ const STALE_CHECKS: u32 = 5;
 
 /// Stops the thread when dropped.
 pub(super) struct MonitorGuard {
-    _stop: SyncSender<()>,
+    _stop: DropGuard,
 }
 
 /// Spawns the thread, which checks once per `interval`. Call this on the Raft thread.
@@ -70,14 +71,14 @@ pub(super) fn start(
         not_admitted: Streak::default(),
     };
 
-    // Nothing is ever sent. Dropping `stop` disconnects the channel, which ends the loop.
-    let (stop, stopped) = mpsc::sync_channel(0);
-    tasks.spawn_thread("herald-monitor", move || {
-        while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+    let stop = CancellationToken::new();
+    let guard = MonitorGuard { _stop: stop.clone().drop_guard() };
+    tasks.spawn_on_thread("herald-monitor", thread_runtime(), async move {
+        while timeout(interval, stop.cancelled()).await.is_err() {
             monitor.check();
         }
     })?;
-    Ok(MonitorGuard { _stop: stop })
+    Ok(guard)
 }
 
 /// Shows the monitor that the Raft thread makes progress: sends openraft a request once per

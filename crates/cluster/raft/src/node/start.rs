@@ -8,7 +8,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use herald_runtime::metrics::Metrics;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, thread_runtime};
 use herald_store::Writer;
 
 use super::monitor::MonitorGuard;
@@ -66,12 +66,8 @@ pub(crate) async fn start(
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
     // Raft gets a runtime of its own, so that a busy main runtime cannot delay heartbeats.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .thread_name("herald-raft-io")
-        .max_blocking_threads(MAX_BLOCKING_THREADS)
-        .build()
-        .map_err(StartError::Thread)?;
+    let mut runtime = thread_runtime();
+    runtime.enable_io().thread_name("herald-raft-io").max_blocking_threads(MAX_BLOCKING_THREADS);
 
     let (ready, started) = oneshot::channel();
     let thread_metrics = metrics.clone();
@@ -93,12 +89,7 @@ pub(crate) async fn start(
         drop(thread_tasks);
         run(server, ready, stopping).await;
     };
-    tasks
-        .spawn_thread("herald-raft", move || {
-            runtime.block_on(main);
-            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-        })
-        .map_err(StartError::Thread)?;
+    tasks.spawn_on_thread("herald-raft", runtime, main).map_err(StartError::Thread)?;
 
     started.await.map_err(|_| StartError::ShuttingDown)?
 }

@@ -11,8 +11,8 @@ use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::mpsc;
 
-use herald_runtime::task::spawn_blocking;
 use herald_runtime::clock;
+use herald_runtime::task::spawn_blocking_future;
 use herald_store::{Command, CorruptState, State, Writer, stored};
 use herald_types::Index;
 
@@ -62,7 +62,7 @@ pub(crate) async fn recover(
     }
 
     let (chunks, queue) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let applying = spawn_blocking(move || apply(writer, state, queue));
+    let applying = spawn_blocking_future(apply(writer, state, queue));
     let read = read_log(log, committed, &mut position, &chunks).await;
     // Closing the channel ends the apply loop, also after a read error.
     drop(chunks);
@@ -137,11 +137,15 @@ pub(super) fn decode(index: Index, bytes: &[u8]) -> io::Result<Command> {
 }
 
 /// Applies every chunk in `queue`, then publishes the result.
-fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Chunk>) -> io::Result<Writer> {
+async fn apply(
+    writer: Writer,
+    state: State,
+    mut queue: mpsc::Receiver<Chunk>,
+) -> io::Result<Writer> {
     let start = clock::monotonic();
     let to_io_error = |corrupt: CorruptState| unrecoverable(&corrupt.to_string());
     let mut recovery = writer.recover(state).map_err(to_io_error)?;
-    while let Some(chunk) = queue.blocking_recv() {
+    while let Some(chunk) = queue.recv().await {
         apply_guarded(chunk, |commands| recovery.apply(commands)).map_err(to_io_error)?;
     }
     tracing::debug!("the log was applied in {:?}", start.elapsed());

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use herald_runtime::clock;
-use herald_runtime::task::Tasks;
+use herald_runtime::task::{Tasks, thread_runtime};
 use herald_store::{Command, Outcome, State, Writer};
 use herald_types::Index;
 
@@ -67,8 +67,8 @@ impl ApplyThread {
         let (requests, mut queue) = mpsc::channel(1);
         let applier = Arc::new(Mutex::new(Applier { writer, progress }));
         let shared = Arc::clone(&applier);
-        tasks.spawn_thread("herald-apply", move || {
-            while let Some(request) = queue.blocking_recv() {
+        tasks.spawn_on_thread("herald-apply", thread_runtime(), async move {
+            while let Some(request) = queue.recv().await {
                 shared.lock().handle(request);
             }
         })?;
