@@ -6,12 +6,10 @@
 //! **Invariant**: each stream has its own task, which ends when the stream or its mux closes.
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -20,6 +18,7 @@ use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::{Quota, QuotaPool};
 use herald_runtime::log::OncePerAddress;
 use herald_runtime::metrics::GaugeGuard;
+use herald_runtime::net::TcpStream;
 use herald_runtime::task::Tasks;
 use herald_tls::{ServerStream, Tls};
 
@@ -70,14 +69,8 @@ async fn hand_over(
         return handler.serve(Box::new(connection), peer).await;
     };
     let served = runtime.spawn(async move {
-        // Register the socket with the handler's runtime. Otherwise the listener's runtime, with
-        // which it is registered now, would have to wake the handler's for each message. If this
-        // fails, the socket still works, only more slowly.
-        if let Some(socket) = connection.socket()
-            && let Ok(duplicate) = socket.as_fd().try_clone_to_owned()
-            && let Ok(registered) = TcpStream::from_std(duplicate.into())
-        {
-            *socket = registered;
+        if let Some(socket) = connection.socket() {
+            socket.move_to_current_runtime();
         }
         handler.serve(Box::new(connection), peer).await;
     });

@@ -4,11 +4,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Socket, TcpKeepalive};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpSocket, TcpStream};
 
 use herald_runtime::log::warn_if_unsupported;
+use herald_runtime::net::TcpStream;
 use herald_tls::Tls;
 
 use super::{IoStream, protocol};
@@ -47,9 +47,9 @@ pub async fn dial_from(
     protocol_byte: u8,
     tls: Option<&Tls>,
 ) -> io::Result<Box<dyn IoStream>> {
-    let mut socket =
-        connect(source, server).await.map_err(|error| connect_error(server, &error))?;
-    set_socket_options(&SockRef::from(&socket));
+    let connected = TcpStream::connect_from(source, server).await;
+    let mut socket = connected.map_err(|error| connect_error(server, &error))?;
+    socket.set_options(set_socket_options);
 
     let mut connection: Box<dyn IoStream> = match tls {
         None => Box::new(socket),
@@ -68,19 +68,6 @@ pub async fn dial_from(
     // TLS may buffer the byte, and the server closes a connection that stays silent.
     connection.flush().await?;
     Ok(connection)
-}
-
-/// Connects to `server`, binding to `source` if both have the same address family.
-async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpStream> {
-    let source = match source {
-        Some(source) if source.is_ipv4() == server.is_ipv4() => source,
-        _ => return TcpStream::connect(server).await,
-    };
-    let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
-    socket.set_nonblocking(true)?;
-    // Only the source address matters, so port 0 lets the kernel pick the port.
-    socket.bind(&SocketAddr::new(source, 0).into())?;
-    TcpSocket::from_std_stream(socket.into()).connect(server).await
 }
 
 /// Returns the error for a connection attempt that timed out.

@@ -11,9 +11,9 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::DecodeError;
 use itertools::Itertools;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use herald_runtime::clock;
+use herald_runtime::net::TcpStream;
 use herald_runtime::udp::connect_udp;
 use herald_types::Transport;
 

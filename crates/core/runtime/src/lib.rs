@@ -8,6 +8,7 @@
 //! - `log`: log formatting, file rotation, live monitors, spans and rate limiting.
 //! - `metrics`: the metrics registry and the Prometheus text format.
 //! - `negative_cache`: a bounded set of keys that are known not to exist.
+//! - `net`: the sockets with which agents talk to each other.
 //! - `private_file`: atomic writes of files that hold secrets.
 //! - `rate_limit`: limits on the rate of requests and answers per client.
 //! - `retry`: backoff after a failure, and logging of the first failure and the recovery.
@@ -24,6 +25,7 @@ pub mod listen;
 pub mod log;
 pub mod metrics;
 pub mod negative_cache;
+pub mod net;
 pub mod private_file;
 pub mod rate_limit;
 pub mod retry;

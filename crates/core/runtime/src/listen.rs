@@ -24,6 +24,11 @@ impl Endpoint {
         Self::among(address, [])
     }
 
+    /// Creates the endpoint for `address` alone: a wildcard covers only its own family.
+    pub fn exact(address: SocketAddr) -> Self {
+        Self { address, is_dual_stack: false }
+    }
+
     /// Creates the endpoint for `address`. `listed` are all IP addresses that are configured for
     /// its port. If an address of the other family is listed, a wildcard covers only its own
     /// family, since two sockets cannot cover the same address.
@@ -63,7 +68,13 @@ impl Endpoint {
     /// # Errors
     /// The port is in use or not permitted, or the address does not belong to this machine.
     pub fn listen(&self) -> io::Result<TcpListener> {
+        self.listen_with(|_| {})
+    }
+
+    /// Like [`Self::listen`], but calls `set_options` before the first connection can arrive.
+    pub(crate) fn listen_with(&self, set_options: impl FnOnce(&Socket)) -> io::Result<TcpListener> {
         let socket = self.socket(Type::STREAM)?;
+        set_options(&socket);
         // This option lets a restarted agent bind while old connections linger in TIME_WAIT. It does
         // not let two listeners share the port.
         socket.set_reuse_address(true)?;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use herald_runtime::conn_limit::ConnectionLimiter;
 use herald_runtime::listen::canonical;
+use herald_runtime::net::{TcpListener, TcpStream};
 
 use super::config::is_allowed;
 use super::liveness::unresponsive_blockers;
@@ -68,7 +68,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
 /// Reads one request from `stream` and responds to it.
 async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> StreamOutcome {
     // `TCP_NODELAY` only reduces latency, so a failure to set it is harmless.
-    let _ = stream.set_nodelay(true);
+    stream.set_options(|socket| drop(socket.set_tcp_nodelay(true)));
     let content = match shared.stream_codec.read(&mut stream).await {
         Ok(content) => content,
         // The connection is broken, so an error message could not be delivered.

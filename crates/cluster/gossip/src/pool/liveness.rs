@@ -10,8 +10,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::net::UdpSocket;
 use tokio::time::timeout;
+
+use herald_runtime::listen::Endpoint;
+use herald_runtime::net::UdpSocket;
 
 use super::config::is_allowed;
 use super::outgoing::{dial_and_exchange, ping};
@@ -150,11 +152,11 @@ pub(super) async fn responds_to_udp_ping(shared: &Shared, name: &str, address: S
 
     let source = source_ip(shared.address.ip(), address);
     let exchange = async || {
-        let socket = UdpSocket::bind((source, 0)).await?;
-        socket.send_to(&datagram, address).await?;
+        let socket = UdpSocket::bind(Endpoint::exact(SocketAddr::new(source, 0)), |_| {})?;
+        socket.try_send_to(&datagram, address)?;
         // Only a member that has understood the ping responds at all, so the content of the
         // response does not matter, and a buffer of one byte is enough.
-        socket.recv(&mut [0; 1]).await
+        socket.recv_from(&mut [0; 1]).await
     };
     for _ in 0..UDP_PING_ATTEMPTS {
         if let Ok(Ok(_)) = timeout(PING_TIMEOUT / UDP_PING_ATTEMPTS, exchange()).await {

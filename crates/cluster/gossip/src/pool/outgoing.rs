@@ -4,8 +4,9 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use herald_runtime::net::TcpStream;
 
 use super::error::JoinFailure;
 use super::shared::Shared;

@@ -3,17 +3,12 @@
 use std::io;
 use std::net::{SocketAddr, SocketAddrV6};
 
-use socket2::{Socket, Type};
-use tokio::net::{TcpListener, UdpSocket};
-
 use herald_runtime::listen::{Endpoint, canonical};
+use herald_runtime::net::{TcpListener, UdpSocket};
 
 /// Number of ephemeral ports to try. The port that the kernel picks for TCP may already be in use
 /// for UDP.
 const MAX_PORT_ATTEMPTS: usize = 64;
-
-/// The TCP listen backlog.
-const BACKLOG: i32 = 256;
 
 /// The requested UDP receive buffer size: enough for a few thousand members responding at once.
 const RECEIVE_BUFFER_BYTES: usize = 2 * 1_024 * 1_024;
@@ -32,11 +27,7 @@ pub(crate) struct Sockets {
 /// The UDP socket of a pool.
 #[derive(Debug)]
 pub(crate) struct PacketSocket {
-    /// The handle for receiving, which is registered with the runtime.
-    receiver: UdpSocket,
-    /// A second, non-blocking handle to the socket. Sending never waits: a packet that the kernel
-    /// cannot accept immediately is dropped, as UDP allows.
-    sender: std::net::UdpSocket,
+    socket: UdpSocket,
     is_ipv6: bool,
 }
 
@@ -59,16 +50,17 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<Sockets> {
 impl PacketSocket {
     /// Waits until the socket may be readable.
     pub(crate) async fn ready(&self) -> io::Result<()> {
-        self.receiver.readable().await
+        self.socket.readable().await
     }
 
     /// Receives one datagram into `buffer` without waiting. Returns its length and sender.
     pub(crate) fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let (bytes, from) = self.receiver.try_recv_from(buffer)?;
+        let (bytes, from) = self.socket.try_recv_from(buffer)?;
         Ok((bytes, canonical(from)))
     }
 
-    /// Sends one datagram without waiting.
+    /// Sends one datagram without waiting. One that the kernel cannot accept immediately is
+    /// dropped, as UDP allows.
     pub(crate) fn send(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
         let to = match to {
             // An IPv6 socket reaches IPv4 peers only through mapped addresses.
@@ -78,43 +70,24 @@ impl PacketSocket {
             }
             to => to,
         };
-        self.sender.send_to(bytes, to).map(drop)
+        self.socket.try_send_to(bytes, to)
     }
 }
 
 /// Binds TCP to `address`, then UDP to the same port.
 fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
-    let endpoint = Endpoint::new(address);
-    let tcp_socket = socket(endpoint, Type::STREAM)?;
-    // `SO_REUSEADDR` lets a restarted agent bind while old streams linger in TIME_WAIT. It does not
-    // let two listeners share the port. The UDP socket allows no reuse at all.
-    tcp_socket.set_reuse_address(true)?;
-    tcp_socket.bind(&endpoint.address().into())?;
-    tcp_socket.listen(BACKLOG)?;
-    let listener = TcpListener::from_std(tcp_socket.into())?;
+    let listener = TcpListener::bind(address, |_| {})?;
 
     // Read the address back, so that UDP binds the port that the kernel picked for TCP.
     let bound = listener.local_addr()?;
-    let udp_socket = socket(endpoint, Type::DGRAM)?;
-    udp_socket.bind(&bound.into())?;
-    // The result is ignored: if the system does not allow a buffer of this size, an unprivileged
-    // process gets the largest one that it does allow.
-    let _ = udp_socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
-    let sender = std::net::UdpSocket::from(udp_socket);
-    let datagrams = PacketSocket {
-        receiver: UdpSocket::from_std(sender.try_clone()?)?,
-        sender,
-        is_ipv6: bound.is_ipv6(),
-    };
+    let socket = UdpSocket::bind(Endpoint::new(bound), |socket| {
+        // The result is ignored: if the system does not allow a buffer of this size, an
+        // unprivileged process gets the largest one that it does allow.
+        let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
+    })?;
+    let datagrams = PacketSocket { socket, is_ipv6: bound.is_ipv6() };
 
     Ok(Sockets { address: SocketAddr::new(address.ip(), bound.port()), datagrams, listener })
-}
-
-/// Creates an unbound, non-blocking socket for `endpoint`.
-fn socket(endpoint: Endpoint, kind: Type) -> io::Result<Socket> {
-    let socket = endpoint.socket(kind)?;
-    socket.set_nonblocking(true)?;
-    Ok(socket)
 }
 
 #[cfg(test)]
@@ -125,7 +98,7 @@ mod tests {
     async fn ephemeral_port_is_shared_by_udp_and_tcp() {
         let sockets = bind("127.0.21.200:0".parse().unwrap()).unwrap();
         assert_ne!(sockets.address.port(), 0);
-        let datagrams = sockets.datagrams.receiver.local_addr().unwrap();
+        let datagrams = sockets.datagrams.socket.local_addr().unwrap();
         assert_eq!(datagrams, sockets.address);
         assert_eq!(sockets.listener.local_addr().unwrap(), sockets.address);
     }
@@ -148,7 +121,7 @@ mod tests {
     #[ignore = "needs IPv6"]
     async fn ipv6_wildcard_reaches_ipv4_peers() {
         let sockets = bind("[::]:0".parse().unwrap()).unwrap();
-        let peer = UdpSocket::bind("127.0.21.203:0").await.unwrap();
+        let peer = tokio::net::UdpSocket::bind("127.0.21.203:0").await.unwrap();
         let peer_address = peer.local_addr().unwrap();
 
         sockets.datagrams.send(b"x", peer_address).unwrap();

@@ -6,8 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use itertools::Itertools;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tokio::time::timeout;
+
+use herald_runtime::net::TcpStream;
 
 /// Maximum number of addresses tried for one name.
 const MAX_ADDRESSES: usize = 64;
@@ -67,7 +69,7 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> Result<TcpStre
         Err(_) => return Err(DialError { address, cause: io::ErrorKind::TimedOut.into() }),
     };
     // There is only one message each way, so Nagle's algorithm would only add delay.
-    let _ = stream.set_nodelay(true);
+    stream.set_options(|socket| drop(socket.set_tcp_nodelay(true)));
     Ok(stream)
 }
 

@@ -8,15 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use socket2::Type;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 
 use herald_document::keys;
 use herald_runtime::conn_limit::quota::QuotaPool;
-use herald_runtime::listen::{Endpoint, canonical};
+use herald_runtime::listen::canonical;
 use herald_runtime::log::OncePerAddress;
 use herald_runtime::metrics::{GaugeGuard, Metrics};
+use herald_runtime::net::{TcpListener, TcpStream};
 use herald_runtime::retry::{Backoff, Retry};
 use herald_runtime::task::Tasks;
 use herald_tls::Tls;
@@ -30,8 +29,6 @@ use super::metrics::{RejectReason, RpcMetrics};
 use super::serve::CallServer;
 use super::{ConnectionHandler, Service, serve, yamux};
 
-/// Length of the kernel's accept queue.
-const BACKLOG: i32 = 1_024;
 /// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Upper bound on the configured handshake timeout.
@@ -139,7 +136,8 @@ impl Listener {
     pub fn bind(config: Config) -> Result<Self, StartError> {
         let requested = config.bind;
         let listen_error = |source: io::Error| StartError::Listen { address: requested, source };
-        let socket = listen(requested).map_err(listen_error)?;
+        // Accepted connections inherit `TCP_NODELAY` and the keepalive settings from this socket.
+        let socket = TcpListener::bind(requested, set_socket_options).map_err(listen_error)?;
         // The kernel picks the port if the requested one is 0.
         let port = socket.local_addr().map_err(listen_error)?.port();
         let address = SocketAddr::new(requested.ip(), port);
@@ -228,20 +226,6 @@ fn build_server(
         tasks: tasks.clone(),
         drain: Drain::default(),
     })
-}
-
-/// Creates a listening socket whose connections have TCP keepalive enabled.
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let endpoint = Endpoint::new(address);
-    let socket = endpoint.socket(Type::STREAM)?;
-    socket.set_nonblocking(true)?;
-    // This option lets a restarted server bind while its old connections are in `TIME_WAIT`.
-    socket.set_reuse_address(true)?;
-    // Accepted connections inherit `TCP_NODELAY` and the keepalive settings from this socket.
-    set_socket_options(&socket);
-    socket.bind(&endpoint.address().into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
 }
 
 async fn accept_loop(socket: TcpListener, server: Arc<Server>, limits: Arc<Limits>) {

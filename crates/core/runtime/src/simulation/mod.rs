@@ -6,12 +6,19 @@
 //! **Invariant**: without the feature `simulation`, [`host`] is the constant `None`, so the compiler
 //! removes every branch that depends on it.
 
+pub mod network;
+
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::network::Network;
+
 /// A simulated machine.
 pub trait Host: Send + Sync {
+    /// Returns the machine's network stack.
+    fn network(&self) -> &dyn Network;
+
     /// Returns the machine's wall-clock time since the Unix epoch.
     fn since_epoch(&self) -> Duration;
 

@@ -19,11 +19,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::net::TcpListener;
-
-use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
+use herald_runtime::net::TcpListener;
 use herald_runtime::task::Tasks;
+use herald_runtime::{clock, simulation};
 use tokio_util::sync::CancellationToken;
 
 use self::config::Config;
@@ -129,7 +128,9 @@ pub fn start<H: Handler>(
 
     // Bind before spawning anything, so that a port conflict leaves nothing running.
     let workers = config.worker_count();
-    let bound = socket::bind(config, workers)?;
+    // A worker is a thread that blocks in system calls. A simulated machine has neither, and serves
+    // only TCP.
+    let bound = if simulation::is_active() { Vec::new() } else { socket::bind(config, workers)? };
     let tls_listeners = socket::bind_tls(config)?;
     let addresses = bound.iter().map(|sockets| sockets.address).collect();
     let tls_addresses = tls_listeners.iter().map(|listener| listener.address).collect();
@@ -175,6 +176,12 @@ pub fn start<H: Handler>(
     for (socket, tls) in plain.chain(encrypted) {
         let listener = TcpListener::from_std(socket)?;
         tasks.spawn(Arc::clone(&server).accept(listener, tls, tasks.clone()));
+    }
+    if simulation::is_active() {
+        for ip in &config.addresses {
+            let listener = TcpListener::bind(SocketAddr::new(*ip, config.port), |_| {})?;
+            tasks.spawn(Arc::clone(&server).accept(listener, None, tasks.clone()));
+        }
     }
     Ok(Handle { addresses, tls_addresses, workers, metrics: dns_metrics })
 }

@@ -19,7 +19,6 @@ use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +28,7 @@ use herald_runtime::conn_limit::ConnectionLimiter;
 use herald_runtime::listen::canonical;
 use herald_runtime::log::OncePerAddress;
 use herald_runtime::metrics::GaugeGuard;
+use herald_runtime::net::{TcpListener, TcpStream};
 use herald_runtime::task::Tasks;
 use herald_tls::Tls;
 

@@ -144,7 +144,7 @@ async fn calls_are_cancelled_with_their_stream_mux_or_connection() {
     plain.write_all(&park).await.unwrap();
     listener.wait_for_parked(1).await;
     // With a linger time of zero, closing the socket sends a TCP reset.
-    plain.set_zero_linger().unwrap();
+    plain.set_options(|socket| socket.set_linger(Some(Duration::ZERO)).unwrap());
     drop(plain);
     listener.wait_for_parked(0).await;
     // One call was cancelled with its stream, one with its mux and one with its connection.
