@@ -1,7 +1,7 @@
 //! `herald snapshot`: saves, checks and restores backups.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::io::{self, IsTerminal as _, Read as _, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
@@ -143,7 +143,7 @@ fn is_special_file(path: &Path) -> bool {
 fn download(
     client: &HttpClient,
     path: &str,
-    file: &mut File,
+    file: &mut impl Write,
     progress: &mut Progress,
 ) -> Result<()> {
     let mut written: io::Result<()> = Ok(());

@@ -3,6 +3,7 @@
 
 use herald_document::{Node, Problem};
 use herald_pki::{Role, Store};
+use herald_runtime::fs;
 
 use crate::Config;
 use crate::security::{CertificateSource, Security, closed_cluster_store, store};
@@ -71,7 +72,7 @@ fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem
     let store = config.identity.data_dir.as_deref().map(closed_cluster_store);
     // An agent that has been in a closed cluster stays in it even without `secure` or a secret, so
     // that a missing flag cannot open the cluster. Only a configured CA overrides that.
-    let is_member = store.as_ref().is_some_and(|store| store.ca_file().exists());
+    let is_member = store.as_ref().is_some_and(|store| fs::is_present(store.ca_file()));
     let has_configured_ca = config.tls.rpc().has_ca();
     if !is_requested && (has_configured_ca || !is_member) {
         return Ok(None);

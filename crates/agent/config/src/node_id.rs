@@ -1,10 +1,9 @@
 //! Persists the node ID across restarts. An agent with a new ID counts as a different node.
 
-use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use herald_runtime::fs::{self, File};
 use herald_types::NodeId;
 
 use super::error::ConfigError;
@@ -55,13 +54,13 @@ pub(super) fn save(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
 
 /// Creates `data_dir` if it is missing, and replaces its node ID file atomically.
 fn write_file(data_dir: &Path, id: &str) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
+    fs::create_dir_all(data_dir, fs::PRIVATE_DIRECTORY)?;
 
     // Write a temporary file and rename it, because a half-written ID after a crash would prevent
     // the agent from starting.
     let path = file_path(data_dir);
     let temporary = path.with_extension("new");
-    let mut file = fs::File::create(&temporary)?;
+    let mut file = File::create(&temporary)?;
     file.write_all(id.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary, &path)

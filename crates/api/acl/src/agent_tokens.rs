@@ -2,13 +2,14 @@
 //! over HTTP.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 use tokio::sync::watch;
 
+use herald_runtime::fs;
 use herald_runtime::private_file;
 use herald_types::TokenSecret;
 
@@ -211,6 +212,8 @@ fn write(path: &Path, tokens: &Tokens) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::fixtures::{Directory, assert_error};
 

@@ -10,7 +10,6 @@
 //! compacted into a new file that replaces it.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -21,8 +20,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use herald_runtime::task::spawn_blocking;
+use herald_runtime::fs::{self, File};
 use herald_runtime::retry::FailureLog;
+use herald_runtime::task::spawn_blocking;
 
 use super::serf::{LamportTime, SavedMember, SavedState, SnapshotRecord};
 use super::swim::Name;
@@ -87,18 +87,18 @@ impl SnapshotFile {
     /// The file cannot be read or written, or is larger than 256 MiB.
     pub(crate) fn open(path: &Path, rejoin_after_leave: bool) -> io::Result<Self> {
         if let Some(directory) = path.parent() {
-            fs::create_dir_all(directory)?;
+            fs::create_dir_all(directory, fs::SHARED_DIRECTORY)?;
         }
-        let mut options = OpenOptions::new();
+        let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
         let mut file = options.open(path)?;
-        if file.metadata()?.len() > MAX_FILE_BYTES {
+        if file.size()? > MAX_FILE_BYTES {
             let text = format!("snapshot is longer than {MAX_FILE_BYTES} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
 
         let mut content = Vec::new();
-        (&file).take(MAX_FILE_BYTES).read_to_end(&mut content)?;
+        (&mut file).take(MAX_FILE_BYTES).read_to_end(&mut content)?;
         // Drop a last line torn by a crash, so that the next record starts on a new line.
         let last_newline = content.iter().rposition(|byte| *byte == b'\n');
         let complete_bytes = last_newline.map_or(0, |position| position + 1);
@@ -374,6 +374,8 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     // The two values of `rejoin_after_leave`.

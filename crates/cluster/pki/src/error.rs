@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use herald_runtime::fs;
+
 /// A certificate or key cannot be read, created or saved. No file is left half written.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
@@ -43,5 +45,5 @@ impl PkiError {
 
 /// Reads a text file.
 pub(crate) fn read_text(path: &Path) -> Result<String, PkiError> {
-    std::fs::read_to_string(path).map_err(|source| PkiError::Read { path: path.to_owned(), source })
+    fs::read_to_string(path).map_err(|source| PkiError::Read { path: path.to_owned(), source })
 }

@@ -12,14 +12,14 @@
 //!
 //! **Invariant**: each file is replaced atomically.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use herald_runtime::fs::{self, File};
 use herald_runtime::keyring::{Key, Keyring};
 
 use crate::authority::{Authority, agent_params, ca_params, certificate_pem, key_pem, read_pem};
@@ -88,8 +88,8 @@ impl Store {
     /// Returns whether the agent has joined in this role, so that it needs no secret any more.
     pub fn has_joined(&self, role: Role) -> bool {
         match role {
-            Role::Server => self.ca_file().exists() && self.ca_key_file().exists(),
-            Role::Client => self.identity_file().exists(),
+            Role::Server => fs::is_present(self.ca_file()) && fs::is_present(self.ca_key_file()),
+            Role::Client => fs::is_present(self.identity_file()),
         }
     }
 
@@ -135,7 +135,7 @@ impl Store {
     /// [`PkiError::Content`] if the agent already belongs to another cluster.
     pub fn trust(&self, secret: &JoinSecret) -> Result<(), PkiError> {
         let path = self.ca_file();
-        if !path.exists() {
+        if !fs::is_present(&path) {
             return self.write(&path, &certificate_pem(&secret.authority));
         }
         if self.ca_certificate()? == secret.authority {
@@ -241,15 +241,16 @@ impl Store {
     /// Writes `content` to the new file `temporary`, which only its owner can read, and renames
     /// that to `path`.
     fn write_and_rename(&self, temporary: &Path, path: &Path, content: &str) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let mut file =
-            OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary)?;
+        fs::create_dir_all(&self.directory, fs::PRIVATE_DIRECTORY)?;
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(temporary)?;
 
         // Give the file to the owner of the directory, so that the agent's user can still read it
         // after root has run `herald join-secret`.
-        let owner = self.directory.metadata()?.uid();
-        if file.metadata()?.uid() == ROOT_UID && owner != ROOT_UID {
-            fchown(&file, Some(owner), None)?;
+        if let Some(file) = file.as_std() {
+            let owner = self.directory.metadata()?.uid();
+            if file.metadata()?.uid() == ROOT_UID && owner != ROOT_UID {
+                fchown(file, Some(owner), None)?;
+            }
         }
 
         file.write_all(content.as_bytes())?;
@@ -262,6 +263,8 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::fixtures::{Agent, assert_error, assert_signed_by, certificates, parse};
 

@@ -22,6 +22,7 @@ use futures_util::TryStreamExt as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use openraft::{EntryPayload, Membership};
 
+use herald_runtime::fs;
 use herald_runtime::task::Tasks;
 
 use super::RecoveryProof;
@@ -212,8 +213,8 @@ impl StoppedServer {
             // Never overwrite a directory that was moved aside earlier: the operator may still need
             // that log.
             let new_path = self.directory.with_extension(format!("old-{number}"));
-            if !new_path.try_exists()? {
-                std::fs::rename(&self.directory, &new_path)?;
+            if !fs::exists(&new_path)? {
+                fs::rename(&self.directory, &new_path)?;
                 return Ok(new_path);
             }
         }

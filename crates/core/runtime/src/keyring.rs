@@ -5,13 +5,13 @@
 //! keyring file has serf's format, a JSON array of base64 keys with the primary first, and only the
 //! file's owner can read it.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use data_encoding::BASE64;
 
+use crate::fs::File;
 use crate::private_file;
 
 /// Maximum number of keys. An undecryptable packet costs one attempt per key.

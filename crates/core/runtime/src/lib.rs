@@ -3,6 +3,7 @@
 //! - `activation`: sockets inherited from systemd, and readiness notification.
 //! - `clock`: the only access to the monotonic and wall clocks.
 //! - `conn_limit`: limits on connections and memory, in total and per client address.
+//! - `fs`: the files in which an agent keeps its state.
 //! - `keyring`: the encryption keys of a gossip pool, and their file.
 //! - `listen`: what a wildcard address covers, and sockets that listen accordingly.
 //! - `log`: log formatting, file rotation, live monitors, spans and rate limiting.
@@ -20,6 +21,7 @@
 pub mod activation;
 pub mod clock;
 pub mod conn_limit;
+pub mod fs;
 pub mod keyring;
 pub mod listen;
 pub mod log;

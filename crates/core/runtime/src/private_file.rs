@@ -1,9 +1,9 @@
 //! Writes files that hold secrets.
 
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+
+use crate::fs::{self, File};
 
 /// Permissions that let only the owner read and write a file.
 const OWNER_ONLY: u32 = 0o600;
@@ -30,7 +30,7 @@ pub fn replace_with<T, E: From<io::Error>>(
     // A temporary file that an earlier attempt left behind could have other permissions or be a
     // symlink, so it is never reused.
     drop(fs::remove_file(&temporary));
-    let mut options = OpenOptions::new();
+    let mut options = File::options();
     options.write(true).create_new(true).mode(OWNER_ONLY);
     let mut file = options.open(&temporary)?;
 

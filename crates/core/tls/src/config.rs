@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 
+use herald_runtime::fs;
+
 use super::algorithms::{CipherSuites, Curves};
 use super::credentials;
 use super::provider::crypto_provider;
@@ -142,13 +144,13 @@ impl TlsConfig {
     /// Returns `cert_file`, unless the cluster has yet to issue it.
     pub(super) fn available_cert_file(&self) -> Option<&Path> {
         let path = self.cert_file.as_deref();
-        path.filter(|path| !self.is_issued || path.exists())
+        path.filter(|path| !self.is_issued || fs::is_present(path))
     }
 
     /// Returns `ca_file`, unless the cluster has yet to issue it.
     pub(super) fn available_ca_file(&self) -> Option<&Path> {
         let path = self.ca_file.as_deref();
-        path.filter(|path| !self.is_ca_issued || path.exists())
+        path.filter(|path| !self.is_ca_issued || fs::is_present(path))
     }
 
     /// Returns the current versions of the files, with blocking I/O.

@@ -9,6 +9,8 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SigningKey};
 
+use herald_runtime::fs;
+
 use super::authorities::Authorities;
 use super::leaf;
 use super::provider::{SUPPORTED_KEYS, load_key};
@@ -90,10 +92,9 @@ pub(super) fn read_identity(
 }
 
 fn read_key(path: &Path) -> Result<Arc<dyn SigningKey>, CredentialsError> {
-    let der = PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
-        pem::Error::Io(error) => read_error("key", path, error),
-        _ => CredentialsError::NoKey { path: path.to_owned() },
-    })?;
+    let content = fs::read(path).map_err(|error| read_error("key", path, error))?;
+    let der = PrivateKeyDer::from_pem_slice(&content)
+        .map_err(|_| CredentialsError::NoKey { path: path.to_owned() })?;
     load_key(&der).ok_or_else(|| CredentialsError::KeyType { path: path.to_owned() })
 }
 
@@ -144,7 +145,8 @@ fn read_certificates(
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let to_error = |error| read_error(kind, path, error);
-    let sections = CertificateDer::pem_file_iter(path).map_err(to_error)?;
+    let content = fs::read(path).map_err(|error| to_error(pem::Error::Io(error)))?;
+    let sections = CertificateDer::pem_slice_iter(&content);
     let certificates = sections.collect::<Result<Vec<_>, _>>().map_err(to_error)?;
     // A file without PEM sections parses without an error, so check for that here.
     if certificates.is_empty() {

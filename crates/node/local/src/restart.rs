@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout_at};
 
 use herald_api::{Api, MethodError};
 use herald_runtime::clock;
+use herald_runtime::fs;
 use herald_runtime::task::Tasks;
 use herald_store::cluster::RESTART_GRACE;
 use herald_types::{NodeId, NodeName, Timestamp};
@@ -66,7 +67,7 @@ impl RestartReporter {
         match retry(ANNOUNCE_TIMEOUT, begin).await {
             Ok(Some(until)) => {
                 tracing::info!("the servers expect this agent back within {RESTART_GRACE:?}");
-                if let Err(error) = std::fs::write(&self.file, until.0.to_string()) {
+                if let Err(error) = fs::write(&self.file, until.0.to_string()) {
                     tracing::warn!("cannot write {}: {error}", self.file.display());
                 }
             }
@@ -95,9 +96,9 @@ impl RestartReporter {
 
 /// Reads the end of the grace period from the file, and removes the file.
 fn take_file(path: &Path) -> Option<Timestamp> {
-    let text = std::fs::read_to_string(path).ok()?;
+    let text = fs::read_to_string(path).ok()?;
     // If the file stays, the next start merely ends the same grace period again.
-    drop(std::fs::remove_file(path));
+    drop(fs::remove_file(path));
     text.parse().ok().map(Timestamp)
 }
 

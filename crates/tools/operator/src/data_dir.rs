@@ -8,12 +8,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::sys::statvfs::statvfs;
 use prometheus_client::metrics::gauge::Gauge;
 
 use herald_api::Api;
 use herald_document::keys;
 use herald_raft::Raft;
+use herald_runtime::fs::{self, DiskSpace, disk_space};
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::private_file;
 use herald_runtime::task::Tasks;
@@ -65,20 +65,12 @@ pub struct NewerFormat {
     release: String,
 }
 
-/// The size of a file system, in bytes.
-#[derive(Clone, Copy, Debug)]
-struct DiskSpace {
-    /// What is available to this process.
-    free: u64,
-    total: u64,
-}
-
 /// Checks that this release can read the Raft directory. This does blocking I/O.
 ///
 /// # Errors
 /// [`NewerFormat`]. A file that cannot be read is no error, since reading the log also finds newer data.
 pub fn check_format(directory: &Path) -> Result<(), NewerFormat> {
-    let text = std::fs::read_to_string(directory.join(FORMAT_FILE)).unwrap_or_default();
+    let text = fs::read_to_string(directory.join(FORMAT_FILE)).unwrap_or_default();
     let (kind, release) = text.trim().split_once(' ').unwrap_or_default();
     match kind.parse() {
         Ok(kind) if kind > LATEST_KIND => {
@@ -180,17 +172,6 @@ fn enforce_reserve(config: Config, space: DiskSpace, api: &Api, metrics: &DiskMe
     api.capacity().set_disk_low(is_low);
     metrics.free.set(space.free.try_into().unwrap_or(i64::MAX));
     metrics.is_low.set(is_low.into());
-}
-
-/// Measures the file system that holds `path`.
-#[allow(clippy::useless_conversion, reason = "the counts have 32 bits on macOS")]
-fn disk_space(path: &Path) -> io::Result<DiskSpace> {
-    let disk = statvfs(path)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-    Ok(DiskSpace {
-        free: bytes(disk.blocks_available().into()),
-        total: bytes(disk.blocks().into()),
-    })
 }
 
 #[cfg(test)]

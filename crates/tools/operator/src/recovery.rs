@@ -19,6 +19,7 @@ use serde_json::Value;
 use herald_gossip::membership::Membership;
 use herald_gossip::tags;
 use herald_raft::{RecoverError, StoppedServer};
+use herald_runtime::fs;
 use herald_runtime::task::Tasks;
 use herald_types::{Member, MemberStatus, NodeId};
 
@@ -130,7 +131,7 @@ impl Recovery {
     pub fn find_files(directories: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {
         let paths = directories.into_iter().map(|directory| directory.join(FILE));
         // A file that cannot be examined is reported when it is read.
-        paths.filter(|path| path.try_exists().unwrap_or(true)).collect()
+        paths.filter(|path| fs::exists(path).unwrap_or(true)).collect()
     }
 
     /// Reads the first of `files` for the server `own_id`, whose log is in `directory`. Returns
@@ -148,7 +149,7 @@ impl Recovery {
             return Ok(None);
         };
         let unusable = |reason| RecoveryError::File(file.clone(), reason);
-        let text = std::fs::read(file).map_err(|error| unusable(PeersFileError::Read(error)))?;
+        let text = fs::read(file).map_err(|error| unusable(PeersFileError::Read(error)))?;
         let peers = parse(&text, own_id).map_err(unusable)?;
         Ok(Some(Self { files, directory: directory.to_owned(), own_id, peers }))
     }
@@ -188,7 +189,7 @@ impl Recovery {
             if file.starts_with(&self.directory) {
                 file = log_directory.join(FILE);
             }
-            std::fs::remove_file(file).map_err(RecoverError::from)?;
+            fs::remove_file(file).map_err(RecoverError::from)?;
         }
         tracing::warn!(
             "deleted {FILE} file after successful recovery: the cluster continues from the log of \

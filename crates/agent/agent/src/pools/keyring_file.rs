@@ -4,12 +4,11 @@
 //! The file takes precedence, because keys are rotated on a running pool while `encrypt` still
 //! holds the old key.
 
-use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use herald_gossip::keyring::{Key, Keyring, LoadError, SaveError};
+use herald_runtime::fs;
 
 /// The keys of a pool cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -67,15 +66,13 @@ fn create_parent_directory(file: &Path) -> Result<(), KeyringFileError> {
     let Some(directory) = file.parent() else {
         return Ok(());
     };
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(directory)
+    fs::create_dir_all(directory, fs::PRIVATE_DIRECTORY)
         .map_err(|source| KeyringFileError::Directory { path: directory.to_owned(), source })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
     use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -19,6 +19,7 @@ use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, 
 use herald_pki::{PkiError, Role, Store};
 use herald_rpc::{BoxFuture, ConnectionHandler};
 use herald_runtime::clock;
+use herald_runtime::fs;
 use herald_runtime::retry::Backoff;
 use herald_runtime::task::{Tasks, spawn_blocking};
 use herald_tls::{Tls, TlsError};
@@ -67,11 +68,11 @@ pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
         return Ok(false);
     };
     let secret = config.security.secret.as_ref();
-    let is_new = secret.is_none() && !store.ca_file().exists();
+    let is_new = secret.is_none() && !fs::is_present(store.ca_file());
     if let Some(secret) = secret {
         // `trust` writes the CA file. If that file exists but the agent has not joined, an earlier
         // start has tried a secret without success.
-        let has_tried_before = store.ca_file().exists() && is_pending(config);
+        let has_tried_before = fs::is_present(store.ca_file()) && is_pending(config);
         store.trust(secret)?;
         if has_tried_before {
             // The keyring files hold the gossip key of the earlier secret, and would take
@@ -103,7 +104,7 @@ fn remove_keyrings(config: &Config) {
     let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
     for file in pools.filter_map(|pool| pool.keyring_file.as_ref()) {
         // If a file cannot be removed, the join fails later and reports the wrong key.
-        drop(std::fs::remove_file(file));
+        drop(fs::remove_file(file));
     }
 }
 
@@ -119,7 +120,7 @@ pub(crate) fn load_files(config: &Config) -> Result<(), CredentialsError> {
         let issued = store.issue_own_certificate(config.identity.node.as_str(), &name);
         match issued.and_then(|()| store.write_secrets()) {
             // A full disk must not keep a server from starting with the files of its last run.
-            Err(error @ PkiError::Write { .. }) if store.identity_file().exists() => {
+            Err(error @ PkiError::Write { .. }) if fs::is_present(store.identity_file()) => {
                 tracing::warn!("{error}");
             }
             result => result?,

@@ -6,11 +6,11 @@
 //! never decreases. After a power failure the commit file may be outdated or torn, so it is only a
 //! hint that is verified against the log.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use herald_runtime::fs::{self, File};
 use herald_store::stored::{Decoder, Encoder};
 
 use crate::codec::{add_checksum, decode_log_id, encode_log_id, verify_checksum};
@@ -31,7 +31,7 @@ pub(super) struct CommitFile(File);
 impl CommitFile {
     /// Returns whether `directory` has the file.
     pub(super) fn exists_in(directory: &Path) -> io::Result<bool> {
-        directory.join(FILE_NAME).try_exists()
+        fs::exists(directory.join(FILE_NAME))
     }
 
     /// Opens or creates the file in `directory`. Also returns the id of the last committed entry,

@@ -2,9 +2,10 @@
 //!
 //! **Invariant**: only one process holds the lock. The OS releases it when the process exits.
 
-use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::TryLockError;
 use std::path::{Path, PathBuf};
+
+use herald_runtime::fs::{self, File};
 
 use super::error::{OpenError, open_io_error};
 
@@ -29,14 +30,12 @@ impl DirLock {
         // Reject a log of an older release before anything in the directory is touched. That
         // release can then still open the log and save a snapshot.
         let old_log = directory.join(OLD_LOG_FILE);
-        if old_log.try_exists().map_err(open_error)? {
+        if fs::exists(&old_log).map_err(open_error)? {
             return Err(OpenError::OlderFormat { path: directory });
         }
 
-        let mut builder = DirBuilder::new();
         // The log holds all replicated state, so only the owner may read it.
-        builder.recursive(true).mode(0o700);
-        builder.create(&directory).map_err(open_error)?;
+        fs::create_dir_all(&directory, fs::PRIVATE_DIRECTORY).map_err(open_error)?;
 
         // Lock the directory rather than a segment, since segments come and go.
         let lock = File::open(&directory).map_err(open_error)?;

@@ -1,6 +1,5 @@
 //! The log's directory: the folder of segments, the commit file and the lock.
 
-use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -8,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+
+use herald_runtime::fs::{self, File};
 
 use super::committed::{CommitFile, verify_commit};
 use super::dir_lock::DirLock;
@@ -53,7 +54,7 @@ impl Disk {
         let DirLock { directory, lock } = dir_lock;
         let open_error = |error| open_io_error(&directory, error);
         let folder = directory.join(SEGMENTS);
-        if !folder.try_exists().map_err(open_error)? {
+        if !fs::exists(&folder).map_err(open_error)? {
             // The commit file is created after the segments, so it proves that they once existed.
             if CommitFile::exists_in(&directory).map_err(open_error)? {
                 return Err(corrupt_error(&folder, "the folder is missing"));
@@ -138,7 +139,7 @@ impl Disk {
 /// without a segment counts as damage.
 fn create_segments(directory: &Path) -> io::Result<()> {
     let unfinished = directory.join(NEW_SEGMENTS);
-    if unfinished.try_exists()? {
+    if fs::exists(&unfinished)? {
         fs::remove_dir_all(&unfinished)?;
     }
     Segments::create(&unfinished)?;

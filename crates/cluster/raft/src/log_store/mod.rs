@@ -52,7 +52,7 @@ use super::types::{Entry, LogId, LogPosition, ServerId, Types, Vote};
 pub(super) use self::dir_lock::DirLock;
 pub(crate) use self::error::OpenError;
 pub(super) use self::error::remedy;
-pub(super) use self::status::{LogStatus, free_space, is_disk_full};
+pub(super) use self::status::{LogStatus, is_disk_full};
 
 /// Maximum bytes of recent entries cached in memory, for followers that are close behind.
 const MAX_RECENT_BYTES: usize = 16 << 20;

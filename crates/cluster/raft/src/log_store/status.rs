@@ -1,10 +1,7 @@
 //! The status of a log, and classification of disk errors.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
-
-use nix::sys::statvfs::statvfs;
 
 /// Whether a log can be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,15 +27,4 @@ impl LogStatus {
 pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
-}
-
-/// Returns the free bytes on the file system that contains `path`.
-///
-/// # Errors
-/// `statvfs` failed.
-#[allow(clippy::useless_conversion, reason = "the count has 32 bits on macOS")]
-pub(crate) fn free_space(path: &Path) -> io::Result<u64> {
-    let disk = statvfs(path)?;
-    // Count available blocks rather than free ones, which include those reserved for root.
-    Ok(u64::from(disk.blocks_available()).saturating_mul(disk.fragment_size()))
 }

@@ -26,13 +26,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 
 use herald_runtime::retry::FailureLog;
-use herald_runtime::{clock, simulation};
+use herald_runtime::{clock, fs, simulation};
 
 use super::disk::Disk;
 use super::metadata::{LogChange, MetadataUpdate};
 use super::record::approximate_size;
 use super::segments::EntryRange;
-use super::status::{LogStatus, free_space, is_disk_full};
+use super::status::{LogStatus, is_disk_full};
 use super::window::Window;
 use super::write_times::WriteTimes;
 use crate::types::{Entry, LogId, Types};
@@ -304,7 +304,8 @@ impl Shared {
         let Some(disk) = &self.disk else { return };
         let mut status = LogStatus::Closed;
         while let Some(queue) = self.next_batch(disk).await {
-            if let Err(error) = self.write_batch(disk, &queue.changes, queue.required_space()).await {
+            if let Err(error) = self.write_batch(disk, &queue.changes, queue.required_space()).await
+            {
                 tracing::error!("the log accepts no more writes: {error}");
                 status = LogStatus::Failed(error.to_string().into());
                 // Close the file first, since a waiter may reopen it immediately.
@@ -333,7 +334,12 @@ impl Shared {
     }
 
     /// Writes a batch. If the disk is full, waits until `required_bytes` are free.
-    async fn write_batch(&self, disk: &Disk, changes: &[LogChange], required_bytes: u64) -> io::Result<()> {
+    async fn write_batch(
+        &self,
+        disk: &Disk,
+        changes: &[LogChange],
+        required_bytes: u64,
+    ) -> io::Result<()> {
         let mut failure_log = FailureLog::default();
         loop {
             let error = match self.timed(|| disk.write(changes)).await {
@@ -371,7 +377,7 @@ impl Shared {
                 return Err(full);
             }
             // If the free space is unknown, just try.
-            let available = free_space(&disk.directory).unwrap_or(u64::MAX);
+            let available = fs::disk_space(&disk.directory).map_or(u64::MAX, |space| space.free);
             if available >= bytes {
                 return Ok(());
             }

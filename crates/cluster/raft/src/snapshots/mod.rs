@@ -9,9 +9,7 @@
 mod header;
 mod storage;
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use openraft::alias::SnapshotOf;
 
+use herald_runtime::fs::{self, File};
 use herald_store as store;
 use herald_store::State;
 
@@ -74,11 +73,11 @@ impl SnapshotImage {
     /// Returns the size in bytes.
     ///
     /// # Errors
-    /// The file's metadata cannot be read.
+    /// The file cannot be opened.
     pub(super) fn size(&self) -> io::Result<u64> {
         match self {
             Self::Memory(bytes) => Ok(bytes.len() as u64),
-            Self::Disk(path) => Ok(path.metadata()?.len()),
+            Self::Disk(path) => File::open(path.as_path())?.size(),
         }
     }
 
@@ -246,7 +245,7 @@ pub(super) fn write(
 
 /// Removes an unneeded file. If that fails, it is removed at the next start.
 fn remove(path: &Path) {
-    if let Err(error) = std::fs::remove_file(path) {
+    if let Err(error) = fs::remove_file(path) {
         tracing::debug!("cannot remove {}: {error}", path.display());
     }
 }

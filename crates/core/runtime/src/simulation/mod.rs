@@ -6,18 +6,23 @@
 //! **Invariant**: without the feature `simulation`, [`host`] is the constant `None`, so the compiler
 //! removes every branch that depends on it.
 
+pub mod disk;
 pub mod network;
 
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::disk::Disk;
 use self::network::Network;
 
 /// A simulated machine.
 pub trait Host: Send + Sync {
     /// Returns the machine's network stack.
     fn network(&self) -> &dyn Network;
+
+    /// Returns the machine's file system.
+    fn disk(&self) -> &dyn Disk;
 
     /// Returns the machine's wall-clock time since the Unix epoch.
     fn since_epoch(&self) -> Duration;

@@ -1,6 +1,7 @@
 //! Discards the results of checks after a reboot, which has also stopped the checked services.
 
 use herald_health::{CheckKind, CheckResult};
+use herald_runtime::fs;
 use herald_types::Status;
 
 use super::{JournalContent, Record, SavedHealth};
@@ -10,7 +11,7 @@ const REBOOTED: &str = "The machine has restarted, and the check has had no resu
 
 /// Returns the ID that Linux has given this boot of the machine. It is empty on other systems.
 pub fn boot_id() -> String {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id");
     id.unwrap_or_default().trim().to_owned()
 }
 

@@ -6,12 +6,12 @@
 //! **Invariant**: after a failed append, the file is either truncated to its previous length or
 //! rewritten before the next append.
 
-use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+
+use herald_runtime::fs::{self, File, OpenOptions};
 
 use super::record::{self, LineError, Record};
 use super::{FileError, OpenError};
@@ -87,7 +87,7 @@ struct Replacement {
 
 /// Returns the valid lines of a file without changing it.
 pub(super) fn peek(path: &Path, kind: JournalKind) -> Vec<Vec<Record>> {
-    let bytes = std::fs::read(path).unwrap_or_default();
+    let bytes = fs::read(path).unwrap_or_default();
     let content = read(&bytes, kind).unwrap_or_default();
     content.lines
 }
@@ -102,7 +102,7 @@ impl Journal {
         kind: JournalKind,
     ) -> Result<(Self, Vec<Vec<Record>>), OpenError> {
         let path = directory.join(kind.name);
-        let bytes = match std::fs::read(&path) {
+        let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             // A missing file is treated as empty. An empty file counts as torn, so the rewrite
             // below creates the file.
@@ -119,7 +119,7 @@ impl Journal {
         quarantine(&path, &content.damaged)?;
         // Rewrite a new, torn or damaged file, so that appends start after a valid line.
         let (file, length) = if content.damaged.is_empty() && !content.torn {
-            let file = OpenOptions::new()
+            let file = File::options()
                 .append(true)
                 .open(&path)
                 .map_err(|source| FileError::new("open", &path, source))?;
@@ -286,7 +286,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<Replacement, FileError> {
         Ok(replacement) => Ok(replacement),
         Err(source) => {
             // A failure to remove the file is ignored, because the next attempt removes it too.
-            drop(std::fs::remove_file(&temporary));
+            drop(fs::remove_file(&temporary));
             Err(FileError::new("write", path, source))
         }
     }
@@ -295,7 +295,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<Replacement, FileError> {
 /// Writes `text` to the file `temporary`, and renames that to `path`.
 fn write_and_rename(temporary: &Path, path: &Path, text: &[u8]) -> io::Result<Replacement> {
     // A crash may have left the temporary file behind.
-    if let Err(error) = std::fs::remove_file(temporary)
+    if let Err(error) = fs::remove_file(temporary)
         && error.kind() != io::ErrorKind::NotFound
     {
         return Err(error);
@@ -311,7 +311,7 @@ fn write_and_rename(temporary: &Path, path: &Path, text: &[u8]) -> io::Result<Re
         Some(parent) => Some(File::open(parent)?),
         None => None,
     };
-    std::fs::rename(temporary, path)?;
+    fs::rename(temporary, path)?;
     // The rename is only durable once the directory is synced.
     let dir_synced = match directory {
         Some(directory) => {
@@ -325,7 +325,7 @@ fn write_and_rename(temporary: &Path, path: &Path, text: &[u8]) -> io::Result<Re
 /// Returns options for appending. A new file is only accessible to its owner, since registrations
 /// may hold secrets.
 fn append_options() -> OpenOptions {
-    let mut options = OpenOptions::new();
+    let mut options = File::options();
     options.append(true).mode(0o600);
     options
 }

@@ -12,12 +12,12 @@
 //! their checks.
 
 use std::collections::BTreeSet;
-use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::TryLockError;
 use std::path::Path;
 use std::time::Duration;
 
 use herald_health::CheckResult;
+use herald_runtime::fs::{self, File};
 use herald_store::catalog::NodeEntry;
 use herald_types::{CheckId, ServiceId};
 
@@ -101,10 +101,7 @@ impl JournalFiles {
     pub(super) fn open(data_dir: &Path) -> Result<(Self, JournalContent), OpenError> {
         let directory = data_dir.join("local");
         // Only the owner may access the directory, since registrations may hold secrets.
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory)
+        fs::create_dir_all(&directory, fs::PRIVATE_DIRECTORY)
             .map_err(|source| FileError::new("write", &directory, source))?;
 
         // Lock before opening the journals, because opening may rewrite them.
@@ -138,7 +135,7 @@ impl JournalFiles {
         content: &mut JournalContent,
     ) -> Result<(), FileError> {
         let current = boot_id();
-        if std::fs::read_to_string(path).is_ok_and(|saved| saved == current) {
+        if fs::read_to_string(path).is_ok_and(|saved| saved == current) {
             return Ok(());
         }
 
@@ -150,7 +147,7 @@ impl JournalFiles {
         }
         // Neither file needs a sync: only another reboot could lose these writes.
         self.checks.append(&lines)?;
-        std::fs::write(path, current).map_err(|source| FileError::new("write", path, source))
+        fs::write(path, current).map_err(|source| FileError::new("write", path, source))
     }
 
     /// Appends registrations, each atomically, and syncs them to disk. `snapshot` must return all

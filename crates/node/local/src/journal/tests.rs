@@ -255,7 +255,7 @@ fn entry_that_only_a_rewrite_has_written_can_be_removed() {
 /// Returns a file that can be written and truncated, but on which `fsync` fails. It is the procfs
 /// file that holds this thread's name.
 fn unsyncable_file() -> File {
-    let file = fs::OpenOptions::new().append(true).open("/proc/thread-self/comm").unwrap();
+    let file = File::options().append(true).open("/proc/thread-self/comm").unwrap();
     assert!(file.set_len(0).is_ok() && file.sync_data().is_err());
     file
 }

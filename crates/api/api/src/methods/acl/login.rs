@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use herald_runtime::task::spawn_blocking;
 use herald_acl::login::{JwtConfig, KeyCache, bind};
 use herald_acl::object::{
     AuthMethod, Digest, Object as _, Token, is_builtin, is_uuid, missing_builtins,
 };
 use herald_acl::{AccessDenied, Permission};
+use herald_runtime::fs;
+use herald_runtime::task::spawn_blocking;
 use herald_store::acl::{Acl, AclError, Kind, Mode, Operation};
 use herald_store::{State, StoreError};
 use herald_types::excerpt::truncate_utf8;
@@ -126,7 +127,7 @@ impl Write for Bootstrap {
         if reset_index.is_some() {
             for file in access.bootstrap_reset_files.clone() {
                 // A file that remains does no harm, because the next bootstrap needs another index.
-                drop(spawn_blocking(|| std::fs::remove_file(file)).await);
+                drop(spawn_blocking(|| fs::remove_file(file)).await);
             }
         }
         tracing::info!(accessor = %token.accessor, "ACL bootstrap created a management token");
@@ -136,7 +137,7 @@ impl Write for Bootstrap {
 
 /// Reads the index with which an operator allows another bootstrap. This does blocking I/O.
 fn read_reset_index(file: &std::path::Path) -> Option<Index> {
-    let text = std::fs::read_to_string(file).ok()?;
+    let text = fs::read_to_string(file).ok()?;
     text.trim().parse().ok().map(Index)
 }
 

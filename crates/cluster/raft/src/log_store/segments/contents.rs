@@ -1,12 +1,12 @@
 //! What a log's segments hold: its metadata, and where each of its entries is.
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
+use herald_runtime::fs::File;
 use herald_store::stored::StoredError;
 
 use super::format::{Record, records};

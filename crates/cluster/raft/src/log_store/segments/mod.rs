@@ -21,15 +21,15 @@ mod format;
 mod tail;
 
 use std::collections::VecDeque;
-use std::fs::{self, DirBuilder, File};
+use std::ffi::OsStr;
 use std::io::{self, Read as _};
 use std::ops::Range;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use herald_runtime::fs::{self, File};
 use herald_store::stored::StoredError;
 
 use self::contents::{Contents, SegmentFile};
@@ -66,7 +66,7 @@ struct Replayed {
 impl Segments {
     /// Creates `folder` with an empty log.
     pub(super) fn create(folder: &Path) -> io::Result<()> {
-        DirBuilder::new().mode(0o700).create(folder)?;
+        fs::create_dir_all(folder, fs::PRIVATE_DIRECTORY)?;
         let header =
             Header { number: FIRST_SEGMENT, salt: rand::random(), previous_end: 0, next_index: 0 };
         Tail::create(folder, header, &[])?;
@@ -197,7 +197,7 @@ impl Segments {
             Err(error) => {
                 // The failure may have come after the new file got its name. Its header records
                 // where this segment ends, so this segment must then not grow.
-                tail.is_sealed = path_of(&self.folder, number).try_exists().unwrap_or(true);
+                tail.is_sealed = fs::exists(path_of(&self.folder, number)).unwrap_or(true);
                 return Err(error);
             }
         };
@@ -376,9 +376,8 @@ fn damaged_batch(folder: &Path, number: u64, offset: u64) -> OpenError {
 /// Returns the numbers of the segments in `folder`, in order.
 fn list(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
-    for entry in fs::read_dir(folder)? {
-        let name = entry?.file_name();
-        if let Some(name) = name.to_str()
+    for path in fs::list(folder)? {
+        if let Some(name) = path.file_name().and_then(OsStr::to_str)
             && let Some(digits) = name.strip_suffix(".log")
             && let Ok(number) = digits.parse::<u64>()
         {

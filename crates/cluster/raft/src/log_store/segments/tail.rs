@@ -1,11 +1,12 @@
 //! The last segment of the log: creates its file, appends batches and records the progress.
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use herald_runtime::fs::{self, File};
 
 use super::contents::SegmentFile;
 use super::format::{FIRST_BATCH_OFFSET, Header, PROGRESS_OFFSET, Progress};

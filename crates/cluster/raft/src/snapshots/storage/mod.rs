@@ -1,7 +1,6 @@
 //! Stores the two latest snapshots, either in memory or in `snapshots/` in the data directory as
 //! `<term>-<index>.snapshot`.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,10 +9,10 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use herald_runtime::fs::{self, File};
 use herald_store::State;
 
 use super::{PartialSnapshot, ReceiveSlot, Sink, SnapshotError, SnapshotImage, TempFile, remove};
-use crate::log_store::free_space;
 use crate::types::SnapshotMeta;
 
 const SNAPSHOT_EXTENSION: &str = "snapshot";
@@ -151,7 +150,7 @@ impl SnapshotStore {
         // If the latest snapshot's file has been removed, count its size as 0 rather than fail,
         // since a new snapshot is then needed all the more.
         let needed = newest.size().unwrap_or(0) + LOG_RESERVE_BYTES;
-        let Ok(free) = free_space(directory) else {
+        let Ok(fs::DiskSpace { free, .. }) = fs::disk_space(directory) else {
             return Ok(());
         };
         if free >= needed {
@@ -209,7 +208,7 @@ impl SnapshotStore {
         let sink = match &self.0.directory {
             None => Sink::Memory(Vec::new()),
             Some(directory) => {
-                fs::create_dir_all(directory)?;
+                fs::create_dir_all(directory, fs::SHARED_DIRECTORY)?;
                 // Each file gets a unique name, since a local snapshot may be written while another
                 // is received.
                 let number = self.0.next_temp_number.fetch_add(1, Ordering::Relaxed);
@@ -266,7 +265,8 @@ impl SnapshotStore {
                 let final_path = directory.join(file_name(meta));
                 if let Err(error) = fs::rename(path.as_path(), &final_path) {
                     // An earlier attempt may have renamed it already.
-                    let is_renamed = error.kind() == io::ErrorKind::NotFound && final_path.exists();
+                    let is_renamed =
+                        error.kind() == io::ErrorKind::NotFound && fs::is_present(&final_path);
                     if !is_renamed {
                         return Err(error);
                     }
@@ -293,7 +293,7 @@ impl SnapshotStore {
         if let SnapshotImage::Disk(path) = image
             // A file that has its final name has been persisted, and is still needed.
             && is_partial(path)
-            && path.exists()
+            && fs::is_present(path.as_path())
         {
             remove(path);
         }
@@ -352,10 +352,9 @@ fn parse_file_name(path: &Path) -> Option<FilePosition> {
 
 /// Removes unfinished files from `directory`, and returns its snapshots, newest first.
 fn list_snapshots(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    fs::create_dir_all(directory)?;
+    fs::create_dir_all(directory, fs::SHARED_DIRECTORY)?;
     let mut snapshots = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
+    for path in fs::list(directory)? {
         match parse_file_name(&path) {
             Some(position) => snapshots.push((position, path)),
             None if is_partial(&path) => remove(&path),
