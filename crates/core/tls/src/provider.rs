@@ -1,17 +1,30 @@
-//! The cryptography behind TLS: that of ring, and the additions in `ecdsa`.
+//! The cryptography behind TLS (that of ring, and the additions in `ecdsa`), and its clock.
 
 use std::sync::{Arc, LazyLock};
 
 use rustls::SignatureScheme;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{PrivateKeyDer, SignatureVerificationAlgorithm};
+use rustls::pki_types::{PrivateKeyDer, SignatureVerificationAlgorithm, UnixTime};
 use rustls::sign::SigningKey;
+use rustls::time_provider::TimeProvider;
 use webpki::ring::{ECDSA_P256_SHA256, ECDSA_P256_SHA384, ECDSA_P384_SHA256, ECDSA_P384_SHA384};
+
+use herald_runtime::clock;
 
 use super::ecdsa::{
     P256_SHA512, P384_SHA512, P521_SHA256, P521_SHA384, P521_SHA512, P521Group, P521Key,
 };
+
+/// Gives rustls the agent's wall clock, by which it checks the dates of certificates.
+#[derive(Debug)]
+pub(super) struct WallClock;
+
+impl TimeProvider for WallClock {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(clock::since_epoch()))
+    }
+}
 
 /// The private keys that [`load_key`] accepts.
 pub const SUPPORTED_KEYS: &str =

@@ -11,7 +11,7 @@ use super::authorities::Authorities;
 use super::config::TlsConfig;
 use super::error::TlsError;
 use super::leaf;
-use super::provider::signature_algorithms;
+use super::provider::{WallClock, signature_algorithms};
 use super::rejection::Purpose;
 
 /// Which server certificates a client accepts. The server must always hold the certificate's key.
@@ -46,7 +46,7 @@ impl Trust {
     ) -> Result<ClientConfig, TlsError> {
         // rustls accepts a custom verifier only through `dangerous`, however strict the verifier
         // is.
-        let builder = ClientConfig::builder_with_provider(config.provider())
+        let builder = ClientConfig::builder_with_details(config.provider(), Arc::new(WallClock))
             .with_protocol_versions(&config.min_version.and_later())
             .map_err(TlsError::Versions)?
             .dangerous()

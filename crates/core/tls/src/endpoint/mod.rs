@@ -36,6 +36,7 @@ use super::error::{TlsError, explain_handshake_error};
 use super::expiry::{self, ChainExpiry};
 use super::flaw::{Flaw, Severity};
 use super::leaf::verify_name;
+use super::provider::WallClock;
 use super::trust::Trust;
 
 const NOT_ISSUED: &str = "this agent has not received its certificate yet";
@@ -437,7 +438,7 @@ fn build_acceptor(
     identity: &Arc<CertifiedKey>,
     verifier: Option<ClientVerifier>,
 ) -> Result<TlsAcceptor, TlsError> {
-    let with_versions = ServerConfig::builder_with_provider(config.provider())
+    let with_versions = ServerConfig::builder_with_details(config.provider(), Arc::new(WallClock))
         .with_protocol_versions(&config.min_version.and_later())
         .map_err(TlsError::Versions)?;
     let with_verifier = match verifier {
