@@ -20,6 +20,7 @@ use ring::digest::{Context, Digest, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use herald_runtime::clock;
+use herald_runtime::simulation;
 
 use crate::snapshot::{self, SnapshotError};
 use crate::{LATEST_KIND, State};
@@ -359,7 +360,8 @@ impl Write for Measure {
 }
 
 /// Starts `work` on a new thread with a low priority, so that it delays neither DNS nor Raft. The
-/// work goes on if the returned future is dropped.
+/// work goes on if the returned future is dropped. On a simulated machine, the work is done before
+/// this returns, so it must not wait for a task there.
 ///
 /// # Errors
 /// The thread cannot be created. The future fails if `work` panics.
@@ -369,12 +371,17 @@ pub fn spawn<T: Send + 'static>(
     let (sender, result) = tokio::sync::oneshot::channel();
     // A pooled thread would keep the low priority for later work, because only root can raise a
     // priority again.
-    std::thread::Builder::new().name("herald-archive".to_owned()).spawn(move || {
-        // On Linux, `nice` affects only this thread. Elsewhere it would affect the whole process.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::process::nice(THREAD_NICENESS);
-        drop(sender.send(work()));
-    })?;
+    let thread =
+        std::thread::Builder::new().name("herald-archive".to_owned()).spawn(move || {
+            // On Linux, `nice` affects only this thread. Elsewhere it would affect the whole process.
+            #[cfg(target_os = "linux")]
+            let _ = rustix::process::nice(THREAD_NICENESS);
+            drop(sender.send(work()));
+        })?;
+    // In a simulation, nothing may run beside the machine's one thread.
+    if simulation::is_active() {
+        drop(thread.join());
+    }
     Ok(async { result.await.map_err(io::Error::other) })
 }
 

@@ -14,12 +14,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{duplex, empty};
+use futures_util::future::maybe_done;
+use tokio::io::{DuplexStream, duplex, empty};
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::io::SyncIoBridge;
 
 use herald_raft::{FreshnessError, ProposeError};
 use herald_rpc::{Archive, Call, CallError, CallerError, ServiceError, Upload};
+use herald_runtime::simulation;
 use herald_store::archive::{self, ArchiveError, Contents};
 use herald_store::cluster::{self, Operation};
 use herald_store::{Phase, State, snapshot};
@@ -185,7 +187,7 @@ impl Server {
         let state = self.reader.state();
         let term = self.raft.status().term;
         let index = state.latest_index().max(Index(1));
-        let (write_end, read_end) = duplex(PIPE_BYTES);
+        let (write_end, read_end) = archive_pipe();
         let blocking_writer = SyncIoBridge::new(write_end);
         let saving = archive::spawn(move || {
             // Writing fails only if the caller has gone.
@@ -320,22 +322,33 @@ impl Server {
     }
 }
 
+/// Creates a pipe between the network and the thread that works on an archive. In a simulation that
+/// thread cannot wait for the network, so there the pipe holds the whole archive.
+fn archive_pipe() -> (DuplexStream, DuplexStream) {
+    duplex(if simulation::is_active() { usize::MAX } else { PIPE_BYTES })
+}
+
 /// Reads an uploaded archive, and verifies it on a thread of its own.
 async fn receive(
     upload: Upload<'_>,
     max_bytes: u64,
     convert: fn(&Contents) -> Result<State, ArchiveError>,
 ) -> Result<VerifiedArchive, MethodError> {
-    let (mut write_end, read_end) = duplex(PIPE_BYTES);
+    let (mut write_end, read_end) = archive_pipe();
+    // If the upload fails, the pipe closes, and the thread reports an archive that ends early.
+    let copying = async move { herald_rpc::copy(upload, &mut write_end).await };
+    let mut copying = pin!(maybe_done(copying));
+    // See `archive_pipe`.
+    if simulation::is_active() {
+        copying.as_mut().await;
+    }
+
     let blocking_reader = SyncIoBridge::new(read_end);
     let spawned = archive::spawn(move || verify(blocking_reader, max_bytes, convert));
     let mut verifying = pin!(spawned.map_err(internal)?);
-
-    // If the upload fails, the pipe closes, and the thread reports an archive that ends early.
-    let copying = async move { herald_rpc::copy(upload, &mut write_end).await };
     let joined = tokio::select! {
         result = &mut verifying => result,
-        _ = copying => verifying.await,
+        () = copying => verifying.await,
     };
     // The outer error is a failure of the thread, and the inner one an unusable archive.
     let verified = joined.map_err(internal)?;
