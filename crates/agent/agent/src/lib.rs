@@ -75,10 +75,12 @@ use herald_dns as dns;
 use herald_gossip::membership::Membership;
 use herald_http as http;
 use herald_http::control::{LeaveFuture, ReloadFuture};
+use herald_http_client::HttpClient;
 use herald_local::{self as local, Local};
 use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_runtime::metrics::Metrics;
+use herald_store::Reader;
 
 use self::layers::Layers;
 
@@ -108,6 +110,7 @@ pub struct Agent {
     layers: Layers,
     metrics: Metrics,
     raft: Option<raft::Raft>,
+    reader: Reader,
     dns: Option<dns::Handle>,
     http: http::Handle,
     /// The address of the RPC server. `None` on a client agent.
@@ -154,6 +157,21 @@ impl Agent {
     /// Returns the agent's gossip pools.
     pub fn membership(&self) -> &Membership {
         &self.membership
+    }
+
+    /// Returns a client of the agent's HTTP API that needs no socket.
+    pub fn http_client(&self) -> &HttpClient {
+        self.http.client()
+    }
+
+    /// Returns a server's Raft handle, or `None` on a client agent.
+    pub fn raft(&self) -> Option<&raft::Raft> {
+        self.raft.as_ref()
+    }
+
+    /// Returns a server's replicated state, or the part of it that a client agent has cached.
+    pub fn state(&self) -> &Reader {
+        &self.reader
     }
 
     /// Returns the agent's metrics.

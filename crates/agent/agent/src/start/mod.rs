@@ -9,14 +9,13 @@ mod front;
 mod management;
 mod node;
 
-
-use herald_runtime::task::spawn_blocking;
 use herald_config::Config;
 use herald_local::{self as local, events};
 use herald_operator::{process_metrics, watchdog};
 use herald_rpc as rpc;
 use herald_runtime::activation;
 use herald_runtime::metrics::Metrics;
+use herald_runtime::task::spawn_blocking;
 
 use self::core::Core;
 use super::logging::LogHandles;
@@ -113,6 +112,7 @@ async fn start_components(
         layers: layers.clone(),
         metrics: metrics.clone(),
         raft: core.raft,
+        reader: core.reader,
         dns: core.dns,
         http,
         rpc: server_address,
