@@ -1,0 +1,5 @@
+//! Runs real agents on a simulated network, disk and clock.
+
+#![allow(dead_code, reason = "nothing runs a cluster yet")]
+
+mod machine;
