@@ -3,3 +3,7 @@
 #![allow(dead_code, reason = "nothing runs a cluster yet")]
 
 mod machine;
+mod network;
+mod plan;
+mod report;
+mod world;
