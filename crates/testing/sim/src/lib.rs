@@ -2,6 +2,7 @@
 
 #![allow(dead_code, reason = "nothing runs a cluster yet")]
 
+mod checks;
 mod machine;
 mod network;
 mod plan;
