@@ -6,5 +6,6 @@ mod checks;
 mod machine;
 mod network;
 mod plan;
+mod programs;
 mod report;
 mod world;
