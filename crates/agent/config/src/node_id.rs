@@ -63,5 +63,6 @@ fn write_file(data_dir: &Path, id: &str) -> io::Result<()> {
     let mut file = File::create(&temporary)?;
     file.write_all(id.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&temporary, &path)
+    fs::rename(&temporary, &path)?;
+    fs::sync_name(&path)
 }

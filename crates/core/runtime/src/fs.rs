@@ -272,18 +272,53 @@ pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 
 /// Creates a directory and its missing parents, with the permissions `mode`. Succeeds if the
 /// directory exists.
+///
+/// Unlike the standard library's function, this makes the directories durable. A file that has
+/// been synced is still lost in a power failure if the directory that it is in is lost.
 pub fn create_dir_all(path: impl AsRef<Path>, mode: u32) -> io::Result<()> {
     let path = path.as_ref();
-    let Some(host) = simulation::host() else {
-        return std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    };
-    if host.disk().exists(path)? {
+    // As in the standard library, the empty path stands for the current directory.
+    if path.as_os_str().is_empty() {
         return Ok(());
+    }
+    if exists(path)? {
+        // The operator or an earlier process may have created it without a sync. A failure is
+        // ignored, because the parent may be on a file system that cannot be synced.
+        drop(sync_name(path));
+        // This fails if `path` is a file.
+        return create_dir(path, mode);
     }
     if let Some(parent) = path.parent() {
         create_dir_all(parent, mode)?;
     }
-    host.disk().create_dir(path)
+    create_dir(path, mode)?;
+    match sync_name(path) {
+        // A directory may allow writes but no reads, and then cannot be opened for the sync.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        result => result,
+    }
+}
+
+/// Creates one directory. Succeeds if it exists.
+fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
+    match simulation::host() {
+        Some(host) => host.disk().create_dir(path),
+        None => std::fs::DirBuilder::new().recursive(true).mode(mode).create(path),
+    }
+}
+
+/// Makes it durable that `path` has been created, renamed into place or removed, by syncing its
+/// directory.
+pub fn sync_name(path: &Path) -> io::Result<()> {
+    File::open(directory_of(path))?.sync_all()
+}
+
+/// Returns the directory that contains `path`. For a bare file name, that is the current one.
+fn directory_of(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
 }
 
 /// Measures the file system that holds `path`.
@@ -297,4 +332,31 @@ pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     // Count available blocks rather than free ones, which include those reserved for root.
     let free = bytes(disk.blocks_available().into());
     Ok(DiskSpace { free, total: bytes(disk.blocks().into()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn creates_missing_directories_with_the_mode_but_none_in_place_of_a_file() {
+        let root = std::env::temp_dir().join(format!("herald-fs-{}", std::process::id()));
+        let inner = root.join("outer/inner");
+
+        create_dir_all(&inner, PRIVATE_DIRECTORY).unwrap();
+        create_dir_all(&inner, SHARED_DIRECTORY).unwrap();
+        for directory in [&root, &inner] {
+            assert_eq!(directory.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+        }
+
+        let file = root.join("file");
+        write(&file, "").unwrap();
+        let error = create_dir_all(&file, PRIVATE_DIRECTORY).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+        let error = create_dir_all(file.join("below"), PRIVATE_DIRECTORY).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
+        remove_dir_all(&root).unwrap();
+    }
 }

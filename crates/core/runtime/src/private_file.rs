@@ -45,8 +45,7 @@ pub fn replace_with<T, E: From<io::Error>>(
     }
     let result = written?;
 
-    // Syncing the directory makes the rename durable.
-    File::open(directory_of(path))?.sync_all()?;
+    fs::sync_name(path)?;
     Ok(result)
 }
 
@@ -55,12 +54,4 @@ fn temporary_path(path: &Path) -> PathBuf {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
     PathBuf::from(temporary)
-}
-
-/// Returns the directory that contains `path`. For a bare file name, that is the current one.
-fn directory_of(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    }
 }

@@ -8,9 +8,8 @@
 //! is deleted only after that. A server without a leader saves nothing, since outdated backups would
 //! replace good ones.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -23,6 +22,7 @@ use herald_api::Api;
 use herald_api::methods::operator::Backup;
 use herald_document::keys;
 use herald_runtime::clock::{self, Utc};
+use herald_runtime::fs::{PRIVATE_DIRECTORY, create_dir_all};
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::private_file;
 use herald_runtime::task::Tasks;
@@ -201,7 +201,7 @@ struct Directory {
 impl Directory {
     /// Writes a snapshot, and deletes older ones so that `retain` remain. Returns its path.
     fn save(&self, state: &State, term: u64, retain: usize) -> io::Result<PathBuf> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        create_dir_all(&self.path, PRIVATE_DIRECTORY)?;
         // A crash during a save leaves a temporary file.
         for leftover in self.list(&format!("{EXTENSION}.tmp"))? {
             fs::remove_file(leftover)?;

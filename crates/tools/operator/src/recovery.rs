@@ -189,7 +189,9 @@ impl Recovery {
             if file.starts_with(&self.directory) {
                 file = log_directory.join(FILE);
             }
-            fs::remove_file(file).map_err(RecoverError::from)?;
+            fs::remove_file(&file).map_err(RecoverError::from)?;
+            // If a power failure brought the file back, the server would start another recovery.
+            fs::sync_name(&file).map_err(RecoverError::from)?;
         }
         tracing::warn!(
             "deleted {FILE} file after successful recovery: the cluster continues from the log of \

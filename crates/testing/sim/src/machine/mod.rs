@@ -283,6 +283,8 @@ impl Host for Hardware {
 mod tests {
     use super::*;
 
+    const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+
     /// How far the clocks have advanced, in ms.
     #[derive(Debug, PartialEq, Eq)]
     struct Advance {
@@ -292,11 +294,10 @@ mod tests {
 
     /// Runs 100 ticks after `prepare`, and one more with the process running.
     fn advance_after(prepare: impl FnOnce(&mut Machine)) -> Advance {
-        let ip = IpAddr::from([10, 0, 0, 1]);
         let mut net = turmoil_net::Net::new();
-        let id = net.add_host(ip);
+        let id = net.add_host(IP);
         let _entered = net.enter();
-        let mut machine = Machine::new(ip, id, 0);
+        let mut machine = Machine::new(IP, id, 0);
         let start = machine.start_process(clock::now);
 
         prepare(&mut machine);
@@ -322,6 +323,21 @@ mod tests {
     fn monotonic_clock_stands_still_while_the_machine_is_suspended() {
         let advance = advance_after(|machine| machine.run_state = RunState::Suspended);
         assert_eq!(advance, Advance { monotonic: 1, since_boot: 101 });
+    }
+
+    #[test]
+    fn directories_that_an_agent_creates_survive_a_power_failure() {
+        let mut net = turmoil_net::Net::new();
+        let id = net.add_host(IP);
+        let _entered = net.enter();
+        for seed in 0..20 {
+            let mut machine = Machine::new(IP, id, seed);
+            machine.enter(|| fs::create_dir_all("/data/raft", fs::PRIVATE_DIRECTORY)).unwrap();
+
+            machine.power_cycle();
+
+            assert!(machine.enter(|| fs::is_present("/data/raft")), "seed {seed}");
+        }
     }
 
     #[test]
