@@ -29,7 +29,7 @@ jobs:
       - run: .ci/full binary
       - name: List the other groups
         id: list
-        # The simulation needs more memory than a runner has.
+        # The simulation of gossip needs more memory than a runner has.
         run: |
           groups=$(.ci/full --list | cut -d : -f 1 | jq -Rnc '[inputs] - ["binary", "simulation"]')
           echo "groups=$groups" >>"$GITHUB_OUTPUT"
