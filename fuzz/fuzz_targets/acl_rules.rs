@@ -3,21 +3,24 @@
 #![no_main]
 
 use herald_acl::object::{Policy, Token};
-use herald_acl::rule::{self, Rule};
+use herald_acl::rule::Rule;
 use herald_acl::{Access, AccessControl, suggest_rules};
+use herald_config::RULE_PARSER;
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
-    let Ok(parsed) = rule::parse(text) else {
+    let Ok(parsed) = RULE_PARSER.parse(text) else {
         return;
     };
     let mut rules = parsed.rules;
-    assert_eq!(rule::parse(&print(&rules)).unwrap().rules, rules);
+    assert_eq!(RULE_PARSER.parse(&print(&rules)).unwrap().rules, rules);
 
     // Treat the rules that allow something as the permissions that a token needs. The policy
     // suggested for them must grant each one.
     rules.retain(|rule| rule.access != Access::Deny);
     let policy = Policy { rules: Some(print(&suggest_rules(&rules))), ..Policy::default() };
-    let permissions = AccessControl::default().compile(&Token::default(), &[], &[policy]).unwrap();
+    let mut access = AccessControl::default();
+    access.rule_parser = RULE_PARSER;
+    let permissions = access.compile(&Token::default(), &[], &[policy]).unwrap();
     for rule in &rules {
         assert!(permissions.grants(rule.permission()), "{rule}");
     }

@@ -71,7 +71,7 @@ async fn put_key_and_query(fixture: &Fixture, name: &str, service: &str) {
 /// read them. The token `allowed` may read only names that start with `open`. The token `denied`
 /// may read all names except those that start with `closed`.
 async fn visible_history() -> Fixture {
-    let fixture = start_server().await.with_acls();
+    let fixture = start_server().await.with_acls(herald_config::RULE_PARSER);
     // Make this server add a timestamp to every command.
     fixture.raft().set_timestamp_rule(|_| true);
     // The server refuses an unknown token only once it has stored its built-in ACL objects. Wait

@@ -83,7 +83,7 @@ async fn fixture_with_acl() -> Fixture {
     let location = NodeCoordinate { node: "safe".parse().unwrap(), coordinate: Coordinate::ORIGIN };
     fixture.write(Operation::Coordinate(vec![location])).await;
 
-    let fixture = fixture.with_acls();
+    let fixture = fixture.with_acls(herald_config::RULE_PARSER);
     fixture.grant("none", "").await;
     fixture
         .grant("both", r#"node "safe" { policy = "read" } service "vault" { policy = "read" }"#)

@@ -249,7 +249,7 @@ fn check_state(imported: &Imported) -> Vec<Finding> {
     for row in acl.all(Policy::KIND) {
         let policy = Policy::from_row(acl, row);
         let rules = policy.rules.as_deref().unwrap_or_default();
-        if let Err(problem) = herald_acl::rule::parse(rules) {
+        if let Err(problem) = herald_config::RULE_PARSER.parse(rules) {
             let text =
                 format!("herald cannot read the rules of the policy {}: {problem}", policy.name);
             let fix = "rewrite them; until then, its tokens would be refused";

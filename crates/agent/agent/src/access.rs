@@ -28,6 +28,7 @@ pub(super) fn start(
     let data_dir = identity.state_dir();
     AccessControl::start(
         config.acl.clone(),
+        herald_config::RULE_PARSER,
         (&identity.datacenter, &identity.node),
         data_dir.as_deref(),
         &identity.operator_dirs(),

@@ -77,6 +77,7 @@ use std::time::Duration;
 
 use nix::syslog::Facility;
 
+use herald_acl::rule::RuleParser;
 use herald_api as api;
 use herald_dns as dns;
 use herald_document::keys;
@@ -111,6 +112,9 @@ pub use node_id::NodeIdFileError;
 pub use restart_keys::RestartKeys;
 pub use security::closed_cluster_store;
 pub use security::{CertificateSource, Security};
+
+/// Parses the rules of ACL policies, which have the syntax of configuration files.
+pub const RULE_PARSER: RuleParser = RuleParser::new(herald_hcl::parse_unmerged);
 
 // Each field is `name: Type = default => how it is read`. `key` and `integer` read the named
 // setting, `nested()` means that the field's type declares settings of its own, and `derived()`

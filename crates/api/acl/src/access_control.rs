@@ -26,7 +26,7 @@ use crate::dry_run::DryRun;
 use crate::object::{ANONYMOUS_SECRET, Digest, Object as _, Policy, Role, Token};
 use crate::permission::AccessDenied;
 use crate::permissions::{Permissions, SourcedRule};
-use crate::rule;
+use crate::rule::RuleParser;
 use crate::unknown_tokens::UnknownTokens;
 
 /// The cache is emptied when its weight exceeds this. A token weighs its number of rules plus
@@ -40,6 +40,8 @@ const TOKEN_WEIGHT: usize = 10;
 pub struct AccessControl {
     /// The settings at startup. The current tokens are in `tokens`.
     pub config: Config,
+    /// Parses the rules of policies.
+    pub rule_parser: RuleParser,
     /// The agent's own tokens.
     pub tokens: AgentTokens,
     /// The tokens that another server did not know when this agent sent them.
@@ -109,6 +111,7 @@ impl AccessControl {
     /// [`StartError`].
     pub fn start(
         config: Config,
+        rule_parser: RuleParser,
         (datacenter, node): (&Datacenter, &NodeName),
         data_dir: Option<&Path>,
         operator_dirs: &[PathBuf],
@@ -138,6 +141,7 @@ impl AccessControl {
             datacenter: datacenter.to_string(),
             node: node.to_string(),
             config,
+            rule_parser,
             ..Self::default()
         }))
     }
@@ -172,7 +176,7 @@ impl AccessControl {
         let node = serde_json::Value::from(&*self.node);
         let text =
             format!("agent {node} {{ policy = \"write\" }} node {node} {{ policy = \"read\" }}");
-        let rules = sourced_rules("the recovery token".to_owned(), &text).unwrap_or_default();
+        let rules = self.sourced_rules("the recovery token".to_owned(), &text).unwrap_or_default();
         Some(Permissions::new(&format!("agent-recovery:{}", self.node), rules))
     }
 
@@ -224,7 +228,7 @@ impl AccessControl {
             } else {
                 format!("policy {:?}", policy.name)
             };
-            granted.extend(sourced_rules(source, text).map_err(unresolvable)?);
+            granted.extend(self.sourced_rules(source, text).map_err(unresolvable)?);
         }
 
         let mut permissions = Permissions::new(&token.accessor, granted);
@@ -257,6 +261,20 @@ impl AccessControl {
         let policy_ids = token.policy_ids(&roles);
         let policies: Vec<_> = policy_ids.iter().filter_map(|id| Policy::find(acl, id)).collect();
         self.compile(token, &roles, &policies)
+    }
+
+    /// Parses the rules in `text`, and labels each with `source`.
+    fn sourced_rules(
+        &self,
+        source: String,
+        text: &str,
+    ) -> Result<Vec<SourcedRule>, UnparsableRules> {
+        let parsed = match self.rule_parser.parse(text) {
+            Ok(parsed) => parsed,
+            Err(problem) => return Err(UnparsableRules { label: source, problem }),
+        };
+        let source: Arc<str> = source.into();
+        Ok(parsed.rules.into_iter().map(|rule| (rule, Arc::clone(&source))).collect())
     }
 
     /// Returns the cached permissions of a token, unless some object has changed since they were
@@ -335,16 +353,6 @@ fn unresolvable(reason: impl Display) -> AccessDenied {
     AccessDenied::Refused(format!("the token cannot be resolved: {reason}"))
 }
 
-/// Parses the rules in `text`, and labels each with `source`.
-fn sourced_rules(source: String, text: &str) -> Result<Vec<SourcedRule>, UnparsableRules> {
-    let parsed = match rule::parse(text) {
-        Ok(parsed) => parsed,
-        Err(problem) => return Err(UnparsableRules { label: source, problem }),
-    };
-    let source: Arc<str> = source.into();
-    Ok(parsed.rules.into_iter().map(|rule| (rule, Arc::clone(&source))).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use herald_runtime::log::FileConfig;
@@ -352,7 +360,7 @@ mod tests {
     use herald_types::Timestamp;
 
     use super::*;
-    use crate::fixtures::{Directory, Objects, assert_error, links, policy, role};
+    use crate::fixtures::{Directory, Objects, RULE_PARSER, assert_error, links, policy, role};
     use crate::object::{ContentHash, ServiceIdentity};
     use crate::permission::{Access, Resource};
 
@@ -379,6 +387,7 @@ mod tests {
         let metrics = Metrics::new();
         AccessControl::start(
             config,
+            RULE_PARSER,
             (&datacenter, &node),
             Some(directory),
             &operator_dirs,
@@ -429,9 +438,16 @@ mod tests {
         let node: NodeName = "n1".parse().unwrap();
         let metrics = Metrics::new();
         let tasks = Tasks::new();
-        let control =
-            AccessControl::start(denying(), (&datacenter, &node), None, &[], &metrics, &tasks)
-                .unwrap();
+        let control = AccessControl::start(
+            denying(),
+            RULE_PARSER,
+            (&datacenter, &node),
+            None,
+            &[],
+            &metrics,
+            &tasks,
+        )
+        .unwrap();
 
         control.denials.inc();
 

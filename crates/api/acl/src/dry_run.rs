@@ -166,7 +166,7 @@ fn covers(wider: &Rule, rule: &Rule) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rule::parse;
+    use crate::fixtures::parse;
 
     #[test]
     fn suggestion_is_short_and_grants_what_was_used() {

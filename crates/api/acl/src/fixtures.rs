@@ -11,6 +11,15 @@ use herald_store::acl::{Acl, Mode, Operation};
 use herald_store::{Command, Outcome, Writer, open_server};
 
 use crate::object::{AnyValue, AuthMethod, Link, Object, Policy, Role, new_id};
+use crate::rule::{ParsedRules, RuleParser};
+
+/// The parser that an agent supplies.
+pub(crate) const RULE_PARSER: RuleParser = RuleParser::new(herald_hcl::parse_unmerged);
+
+/// Parses the rules of a policy.
+pub(crate) fn parse(text: &str) -> Result<ParsedRules, Problem> {
+    RULE_PARSER.parse(text)
+}
 
 /// Asserts that `result` is an error whose text contains `expected`.
 #[track_caller]

@@ -346,7 +346,7 @@ fn readable_names(rules: &NameRules<SourcedRule>) -> NameRules<bool> {
 mod tests {
     use super::*;
     use crate::dry_run::DryRun;
-    use crate::rule::parse;
+    use crate::fixtures::parse;
 
     fn permissions(policies: &[&str]) -> Permissions {
         let rules = policies.iter().flat_map(|text| parse(text).unwrap().rules);

@@ -10,7 +10,6 @@ use std::fmt;
 use strum::VariantArray as _;
 
 use herald_document::{Entry, Node, Problem, Value, closest_match, quote_truncated};
-use herald_hcl as hcl;
 
 use crate::permission::{Access, Permission, Resource};
 
@@ -45,13 +44,39 @@ pub struct ParsedRules {
     pub unknown: Vec<Problem>,
 }
 
-/// Parses the rules of a policy.
+/// Parses the rules of policies.
 ///
-/// # Errors
-/// The first syntax error or invalid rule, with its line.
-pub fn parse(text: &str) -> Result<ParsedRules, Problem> {
+/// The agent supplies the parser of the syntax, so that the API and the crates above it do not
+/// depend on it. The default is for disabled ACLs: it rejects every policy.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RuleParser {
+    parse_document: Option<ParseDocument>,
+}
+
+/// Parses HCL or JSON, and retains repeated keys. `source` names the text in error messages.
+type ParseDocument = fn(source: &str, text: &str) -> Result<Node, Problem>;
+
+impl RuleParser {
+    /// Creates a parser from `herald_hcl::parse_unmerged`.
+    pub const fn new(parse_document: ParseDocument) -> Self {
+        Self { parse_document: Some(parse_document) }
+    }
+
+    /// Parses the rules of a policy.
+    ///
+    /// # Errors
+    /// The first syntax error or invalid rule, with its line.
+    pub fn parse(self, text: &str) -> Result<ParsedRules, Problem> {
+        let Some(parse_document) = self.parse_document else {
+            return Err(Problem::for_key("rules", "ACLs are disabled"));
+        };
+        read_rules(&parse_document("rules", text)?)
+    }
+}
+
+fn read_rules(document: &Node) -> Result<ParsedRules, Problem> {
     let mut parsed = ParsedRules::default();
-    for entry in hcl::parse_unmerged("rules", text)?.entries() {
+    for entry in document.entries() {
         let key = entry.key.to_ascii_lowercase();
         let resource_name = key.strip_suffix("_prefix").unwrap_or(&key);
         let is_prefix = resource_name != key;
@@ -186,6 +211,7 @@ fn unknown_resource(entry: &Entry) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::parse;
 
     fn shown(text: &str) -> Vec<String> {
         parse(text).unwrap().rules.iter().map(Rule::to_string).collect()
@@ -202,6 +228,11 @@ mod tests {
         ] {
             assert_eq!(shown(text), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn default_parser_fails_rather_than_dropping_rules() {
+        assert!(RuleParser::default().parse(r#"operator = "deny""#).is_err());
     }
 
     #[test]

@@ -154,7 +154,7 @@ fn is_valid_name(name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::fixtures::assert_error;
-    use crate::rule;
+    use crate::fixtures::parse;
 
     #[test]
     fn templates_have_the_ids_of_consul_and_valid_rules() {
@@ -170,7 +170,7 @@ mod tests {
             assert_eq!(template.id(), format!("00000000-0000-0000-0000-{number:012}"));
             assert_eq!(template.needs_name(), needs_name, "{name}");
             assert_eq!(template.render("").is_err(), needs_name, "{name}");
-            let parsed = rule::parse(&template.render("web").unwrap()).unwrap();
+            let parsed = parse(&template.render("web").unwrap()).unwrap();
             assert!(parsed.unknown.is_empty(), "{name}");
         }
     }

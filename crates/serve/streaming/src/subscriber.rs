@@ -301,6 +301,7 @@ mod tests {
 
     use herald_acl::AccessControl;
     use herald_acl::object::{Policy, Token};
+    use herald_acl::rule::RuleParser;
     use herald_runtime::metrics::Metrics;
 
     use super::*;
@@ -326,7 +327,9 @@ mod tests {
     /// `topic`.
     fn subscriber_of(topic: &Topic, snapshot_version: u64) -> Subscriber {
         let policy = Policy { rules: Some(RULES.into()), ..Policy::default() };
-        let permissions = AccessControl::default().compile(&Token::default(), &[], &[policy]);
+        let mut access = AccessControl::default();
+        access.rule_parser = RuleParser::new(herald_hcl::parse_unmerged);
+        let permissions = access.compile(&Token::default(), &[], &[policy]);
         Subscriber {
             topic: Some(topic.subscribe()),
             snapshot_version,

@@ -21,6 +21,8 @@ use herald_document::{Fields, quote_truncated};
 use herald_store::acl::{self as store, Acl, Kind, Mode, ObjectRow, Operation};
 use herald_wire::{Decode, Encode, decode, encode};
 
+use crate::rule::RuleParser;
+
 pub use self::auth_method::{AuthMethod, BindingRule, SelectorError};
 pub use self::auth_validation::{AuthMethodError, BindingRuleError};
 pub use self::builtins::missing_builtins;
@@ -97,12 +99,20 @@ pub trait Object:
     /// Returns the create index, the modify index and the hash.
     fn versions(&mut self) -> VersionFields<'_>;
 
-    /// Validates a write, and fills in what the server determines. `old` is the object that it
-    /// replaces.
+    /// Validates a write except for its rules, and fills in what the server determines. `old` is
+    /// the object that it replaces.
     ///
     /// # Errors
     /// The write is invalid.
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), Self::PrepareError>;
+
+    /// Validates the rules of a policy that is being written. Other objects have none.
+    ///
+    /// # Errors
+    /// The rules are too large or invalid.
+    fn validate_rules(&self, _: RuleParser) -> Result<(), Self::PrepareError> {
+        Ok(())
+    }
 
     /// Returns the fields by which the store finds, expires and deletes the object. The ID and the
     /// body are left empty, for [`Object::to_operation`] to fill in.

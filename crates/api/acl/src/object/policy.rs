@@ -17,7 +17,7 @@ use super::{
     validate_name,
 };
 use crate::permission::{Access, Resource};
-use crate::rule::{self, MAX_RULES_BYTES, Rule};
+use crate::rule::{MAX_RULES_BYTES, Rule, RuleParser};
 
 /// The ID of the built-in policy `global-management`.
 pub const MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";
@@ -162,7 +162,24 @@ impl Object for Policy {
         {
             return Err(PolicyError::BuiltinChanged);
         }
-        validate_rules(&self.name, text)
+        Ok(())
+    }
+
+    fn validate_rules(&self, parser: RuleParser) -> Result<(), PolicyError> {
+        let text = self.rules.as_deref().unwrap_or_default();
+        if text.len() > MAX_RULES_BYTES {
+            return Err(PolicyError::RulesTooLarge(text.len()));
+        }
+
+        let content = parser.parse(text).map_err(PolicyError::Rules)?;
+        if let Some(problem) = content.unknown.into_iter().next() {
+            return Err(PolicyError::Rules(problem));
+        }
+        if !content.ignored.is_empty() {
+            let ignored = content.ignored.iter().unique().join(", ");
+            tracing::warn!(policy = %self.name, "rules for these resources have no effect: {ignored}");
+        }
+        Ok(())
     }
 
     fn keys(&self) -> store::Object {
@@ -233,24 +250,6 @@ fn rules_for_everything(access: Access) -> String {
         .join("\n")
 }
 
-/// Validates the rules of the policy named `policy`, and warns of those that have no effect.
-fn validate_rules(policy: &str, text: &str) -> Result<(), PolicyError> {
-    let bytes = text.len();
-    if bytes > MAX_RULES_BYTES {
-        return Err(PolicyError::RulesTooLarge(bytes));
-    }
-
-    let parsed = rule::parse(text).map_err(PolicyError::Rules)?;
-    if let Some(problem) = parsed.unknown.into_iter().next() {
-        return Err(PolicyError::Rules(problem));
-    }
-    if !parsed.ignored.is_empty() {
-        let ignored = parsed.ignored.iter().unique().join(", ");
-        tracing::warn!(%policy, "rules for these resources have no effect: {ignored}");
-    }
-    Ok(())
-}
-
 /// Returns the keys of an object that the store also finds by `name`, ignoring case.
 fn named(name: &str) -> store::Object {
     store::Object { name: name.to_ascii_lowercase().into(), ..store::Object::default() }
@@ -261,7 +260,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::fixtures::{Objects, assert_error, links, policy, read, role, try_read};
+    use crate::fixtures::{
+        Objects, RULE_PARSER, assert_error, links, parse, policy, read, role, try_read,
+    };
+
+    /// Validates a new policy, as a server does.
+    fn validate(mut policy: Policy) -> Result<(), PolicyError> {
+        policy.prepare(None, &Acl::default())?;
+        policy.validate_rules(RULE_PARSER)
+    }
 
     #[test]
     fn policy_that_was_read_can_be_sent_back() {
@@ -275,23 +282,22 @@ mod tests {
 
     #[test]
     fn invalid_policy_is_refused() {
-        for (mut invalid, expected) in [
+        for (invalid, expected) in [
             (policy(&"p".repeat(129), ""), "must not exceed 128"),
             (policy("builtin/mine", ""), "are reserved"),
             (policy("p", "key {"), "Failed to parse ACL rules"),
             (policy("p", r#"keys "a" { policy = "read" }"#), "unknown resource"),
             (Policy { datacenters: vec!["a b".to_owned()], ..policy("p", "") }, "atacenter"),
         ] {
-            assert_error(invalid.prepare(None, &Acl::default()), expected);
+            assert_error(validate(invalid), expected);
         }
-        policy("team/p", r#"mesh = "read""#).prepare(None, &Acl::default()).unwrap();
+        validate(policy("team/p", r#"mesh = "read""#)).unwrap();
     }
 
     #[test]
     fn rules_have_at_most_256_kib() {
-        let acl = Acl::default();
-        policy("p", &" ".repeat(262_144)).prepare(None, &acl).unwrap();
-        assert_error(policy("p", &" ".repeat(262_145)).prepare(None, &acl), "has 262145 bytes");
+        validate(policy("p", &" ".repeat(262_144))).unwrap();
+        assert_error(validate(policy("p", &" ".repeat(262_145))), "has 262145 bytes");
     }
 
     #[test]
@@ -320,7 +326,7 @@ mod tests {
     fn builtin_policies_cover_every_resource() {
         for (builtin, access) in Policy::builtins().into_iter().zip([Access::Write, Access::Read]) {
             assert!(!builtin.description.is_empty());
-            let rules = rule::parse(&builtin.rules.unwrap()).unwrap().rules;
+            let rules = parse(&builtin.rules.unwrap()).unwrap().rules;
             let granted: Vec<_> = rules.iter().map(Rule::permission).collect();
             let all = |resource: &Resource| resource.access(access, "").for_tree();
             assert_eq!(granted, Resource::VARIANTS.iter().map(all).collect::<Vec<_>>());

@@ -6,7 +6,7 @@
 use itertools::Itertools as _;
 
 use herald_acl::object::{Object as _, Token};
-use herald_acl::rule::{self, MAX_RULES_BYTES, Rule};
+use herald_acl::rule::{MAX_RULES_BYTES, Rule};
 use herald_acl::{
     Access, AccessControl, DRY_RUN_REPORT_INTERVAL, DefaultPolicy, Permission, Resource,
     suggest_rules,
@@ -49,13 +49,22 @@ record! {
 /// Reports rules that a token has lacked. The call is made with that token, so nobody can report
 /// for a token that they could not use anyway. Only herald has this method.
 #[derive(Debug)]
-pub(super) struct Report(Vec<Rule>);
+pub(super) struct Report(ReportRequest);
 
 /// A report exceeds the size limit. None of its findings were stored.
 #[derive(Debug, thiserror::Error)]
 #[error("the report has {bytes} bytes, at most {MAX_RULES_BYTES} are allowed")]
 struct ReportTooLarge {
     bytes: usize,
+}
+
+impl Report {
+    fn of(rules: impl IntoIterator<Item = Rule>) -> Self {
+        // Send only possible findings. The server would discard the other rules, and their names
+        // could make the report too large.
+        let mut findings = rules.into_iter().filter(is_possible_finding);
+        Self(ReportRequest { rules: findings.join("\n") })
+    }
 }
 
 impl Write for Report {
@@ -69,15 +78,11 @@ impl Write for Report {
         if bytes > MAX_RULES_BYTES {
             return Err(MethodError::invalid(ReportTooLarge { bytes }));
         }
-        let parsed = rule::parse(&request.rules).map_err(MethodError::invalid)?;
-        Ok(Self(parsed.rules))
+        Ok(Self(request))
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        // Send only possible findings. The server would discard the other rules, and their names
-        // could make the report too large.
-        let mut findings = self.0.iter().filter(|rule| is_possible_finding(rule));
-        encode(&ReportRequest { rules: findings.join("\n") })
+        encode(&self.0)
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
@@ -85,7 +90,9 @@ impl Write for Report {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
-        let is_dry_run = server.config.access.config.default_policy == DefaultPolicy::Allow;
+        let access = &server.config.access;
+        let parsed = access.rule_parser.parse(&self.0.rules).map_err(MethodError::invalid)?;
+        let is_dry_run = access.config.default_policy == DefaultPolicy::Allow;
         if !is_dry_run {
             return Ok(());
         }
@@ -96,8 +103,8 @@ impl Write for Report {
         // The ID of a finding is the token's accessor ID, a slash and the rule.
         let prefix = format!("{accessor}/");
         let state = server.reader.state();
-        let mut new_ids: Vec<_> = self
-            .0
+        let mut new_ids: Vec<_> = parsed
+            .rules
             .iter()
             .filter(|rule| is_possible_finding(rule))
             .map(|rule| format!("{prefix}{rule}"))
@@ -193,7 +200,7 @@ fn suggestions(access: &AccessControl, acl: &Acl) -> Vec<Suggestion> {
             continue;
         };
         let text = findings.map(|(_, rule)| rule).join("\n");
-        let Ok(parsed) = rule::parse(&text) else {
+        let Ok(parsed) = access.rule_parser.parse(&text) else {
             continue;
         };
 
@@ -255,7 +262,7 @@ pub(super) async fn report_findings(api: Api) {
                 continue;
             }
             // A failed report is not repeated: the next use of the permission records it again.
-            if let Err(error) = api.write(&context, Report(Vec::from_iter(rules))).await {
+            if let Err(error) = api.write(&context, Report::of(rules)).await {
                 tracing::debug!("failed to report findings of the dry run: {error}");
             }
         }
@@ -279,11 +286,11 @@ mod tests {
     #[test]
     fn overlong_name_does_not_cost_a_forwarded_report_its_findings() {
         let overlong = service_write(&"a".repeat(MAX_RULES_BYTES));
-        let request = Report(vec![overlong, service_write("web")]).encode_request();
+        let request = Report::of([overlong, service_write("web")]).encode_request();
 
         let received = Report::new(decode(&request).unwrap()).unwrap();
 
-        assert_eq!(received.0, [service_write("web")]);
+        assert_eq!(received.0.rules, service_write("web").to_string());
     }
 
     #[test]

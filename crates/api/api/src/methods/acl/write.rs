@@ -94,6 +94,8 @@ impl<T: Methods> Write for Set<T> {
         wait_for_links(server, &object).await;
         let prepared = object.prepare(old.as_ref(), &server.reader.state().acl);
         prepared.map_err(|reason| invalid(T::KIND, reason))?;
+        let parser = server.config.access.rule_parser;
+        object.validate_rules(parser).map_err(|reason| invalid(T::KIND, reason))?;
         if let Some(method) = (&object as &dyn Any).downcast_ref() {
             check_auth_method(method, server).await?;
         }

@@ -27,7 +27,7 @@ fn sign_request(node: &str, token: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn agent_gets_certificates_with_rising_indexes_for_its_own_node_only() {
-    let mut fixture = Fixture::new().await.with_acls();
+    let mut fixture = Fixture::new().await.with_acls(crate::methods::fixture::RULE_PARSER);
     fixture.service.auto_encrypt = Some(Arc::new(settings()));
     // A cluster can store a CA only in a format that has one.
     let format = Format { kind: LATEST_KIND, release: "test".into() };

@@ -166,7 +166,7 @@ mod tests {
     /// Registers the instance `web` on the nodes `a` and `b`, and returns the nodes on which a
     /// token with `rules` finds it. An empty `node` searches all nodes.
     async fn nodes_found(node: &str, rules: &[&str]) -> Vec<String> {
-        let fixture = Fixture::new().await.with_acls();
+        let fixture = Fixture::new().await.with_acls(crate::methods::fixture::RULE_PARSER);
         for name in ["a", "b"] {
             let registration = Registration {
                 node: Node::new(name.parse().unwrap(), Address::from_text("10.0.0.1")),

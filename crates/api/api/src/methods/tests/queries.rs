@@ -121,7 +121,7 @@ async fn with_query(token: &str) -> (Fixture, Value) {
 /// `query:read`. The token `none` has no permission, and `root` has all.
 async fn with_query_and_acl(token: &str) -> (Fixture, Value) {
     let (fixture, id) = with_query(token).await;
-    let fixture = fixture.with_acls();
+    let fixture = fixture.with_acls(crate::methods::fixture::RULE_PARSER);
     fixture.grant("none", "").await;
     for secret in
         ["query:read", "query:write", "node:read", "service:read", "node:read service:read"]
