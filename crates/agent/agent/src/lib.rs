@@ -98,8 +98,10 @@ pub use security::{OPEN_NOTICE, join_instructions};
 pub use state::recovery_files;
 pub use version::{REVISION, VERSION};
 
-/// How long a stopping server waits for the calls that other agents have in flight.
-const RPC_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a stopping server waits for the calls that other agents have in flight. That covers
+/// a slow sync or an election, and the whole stop still fits in the 10 s that Docker allows.
+const RPC_DRAIN_TIMEOUTS: rpc::DrainTimeouts =
+    rpc::DrainTimeouts { disconnect: Duration::from_millis(500), calls: Duration::from_secs(3) };
 /// Timeout for transferring leadership to another server. It leaves time for a second attempt, and
 /// for the followers to learn of the new leader.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -210,7 +212,7 @@ impl Agent {
     }
 
     /// Stops accepting connections, lets work in flight finish, and stops every task and thread.
-    /// This takes at most 6 seconds. Returns whether everything finished in time.
+    /// This takes at most 9 seconds. Returns whether everything finished in time.
     ///
     /// A leader first transfers leadership, and a server then sends client agents to the other
     /// servers, so that no write fails and no client waits for an election.
@@ -222,7 +224,7 @@ impl Agent {
             drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.step_down()).await);
         }
         if let Some(drain) = &self.rpc_drain {
-            drain.run(RPC_DRAIN_TIMEOUT).await;
+            drain.run(RPC_DRAIN_TIMEOUTS).await;
         }
         let finished = self.layers.stop().await;
         // Remove the PID file only once the ports are closed.

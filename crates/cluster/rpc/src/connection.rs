@@ -382,7 +382,7 @@ impl Server {
 
         // A drain waits until the tokens of all muxes are dropped.
         let _open = self.drain.muxes.token();
-        let draining = self.drain.started.cancelled();
+        let draining = self.drain.port_closed.cancelled();
         let close_reason = yamux::serve_until(connection, self.mux.clone(), draining, accept).await;
         tracing::debug!("session with {peer} ended: {close_reason}");
         self.metrics.muxes.with([close_reason.into()]).inc();

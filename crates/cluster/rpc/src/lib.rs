@@ -63,7 +63,7 @@ pub use herald_runtime::stream::IoStream;
 
 pub use self::archive::{Archive, Upload};
 pub use self::dial::{dial, dial_from};
-pub use self::drain::Drain;
+pub use self::drain::{Drain, DrainTimeouts};
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallClass, CallError, Pool, PoolConfig};
 pub use self::retries::RetryBudget;

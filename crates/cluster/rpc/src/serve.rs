@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
 use herald_runtime::log::in_span;
@@ -60,6 +62,8 @@ pub(super) struct CallServer {
     pub(super) metrics: RpcMetrics,
     /// Maximum size of a request, in bytes.
     pub(super) max_request_bytes: usize,
+    /// Counts the calls for whose responses a drain waits.
+    pub(super) in_flight: TaskTracker,
 }
 
 /// A caller's identity and quotas.
@@ -77,6 +81,12 @@ pub(super) struct PeerContext {
     pub(super) response_memory: Quota,
     /// Quota of open streams, without the reserve.
     pub(super) streams: Quota,
+}
+
+impl PeerContext {
+    fn call<'a>(&self, method: &'a str, body: &'a [u8]) -> Call<'a> {
+        Call { method, body, peer: self.peer, verified: self.verified }
+    }
 }
 
 /// The kind of channel on which the calls arrive.
@@ -191,11 +201,7 @@ impl CallServer {
         let mut reader = ValueReader::new(stream, context.request_memory.clone());
         let Request { header, body } = self.receive(&mut reader).await?;
         let outcome = match body {
-            Ok(body) if header.method == method => {
-                let call =
-                    Call { method, body: &body, peer: context.peer, verified: context.verified };
-                self.call(call).await
-            }
+            Ok(body) if header.method == method => self.call(context.call(method, &body)).await,
             Ok(_) => {
                 Err(ServiceError::BadRequest(format!("rpc: this connection serves only {method}")))
             }
@@ -216,6 +222,7 @@ impl CallServer {
             let receiving = self.receive(reader);
             let Request { header, body } =
                 tokio::time::timeout(REQUEST_TIMEOUT, receiving).await??;
+            let _in_flight = body.as_ref().ok().and_then(|body| self.track(&header, body, context));
             let outcome = match body {
                 Ok(body) => self.handle(reader, &header, &body, context, transport).await?,
                 // The header was valid, so the error can still be sent to the caller.
@@ -233,6 +240,20 @@ impl CallServer {
             }
         }
         Ok(())
+    }
+
+    /// Makes a drain wait until the returned token is dropped. A blocking query gets none: it may
+    /// last for minutes, and the agent can retry it at another server.
+    fn track(
+        &self,
+        header: &RequestHeader,
+        body: &[u8],
+        context: &PeerContext,
+    ) -> Option<TaskTrackerToken> {
+        if self.service.is_blocking(context.call(&header.method, body)) {
+            return None;
+        }
+        Some(self.in_flight.token())
     }
 
     /// Reads one request. An invalid body does not make this function fail: its error is returned
@@ -264,8 +285,7 @@ impl CallServer {
         context: &PeerContext,
         transport: &mut CallTransport,
     ) -> Result<CallResult, ServeError> {
-        let call =
-            Call { method: &header.method, body, peer: context.peer, verified: context.verified };
+        let call = context.call(&header.method, body);
 
         // A blocking query that the agent makes for a client of its API must not occupy a reserved
         // stream.

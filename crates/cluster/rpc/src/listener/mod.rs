@@ -179,10 +179,11 @@ impl Listener {
         let drain = server.drain.clone();
 
         // A drain drops the loop, which closes the socket.
-        let drain_started = drain.started.clone();
+        let Drain { started, port_closed, .. } = drain.clone();
         let accepting = accept_loop(self.socket, server, limits);
         tasks.spawn_named("rpc-accept", async move {
-            drain_started.run_until_cancelled(accepting).await;
+            started.run_until_cancelled(accepting).await;
+            port_closed.cancel();
         });
         drain
     }
@@ -196,6 +197,7 @@ fn build_server(
     rpc_metrics: RpcMetrics,
     tasks: &Tasks,
 ) -> Arc<Server> {
+    let drain = Drain::default();
     Arc::new(Server {
         mux: yamux::Settings {
             max_streams: config.max_streams,
@@ -208,6 +210,7 @@ fn build_server(
             service: handlers.service,
             metrics: rpc_metrics.clone(),
             max_request_bytes: config.max_request_bytes,
+            in_flight: drain.calls.clone(),
         },
         raft: handlers.raft,
         enrolment: handlers.enrolment,
@@ -224,7 +227,7 @@ fn build_server(
         streams: QuotaPool::new(MAX_STREAMS, MAX_STREAMS_PER_PEER),
         reserved_streams: QuotaPool::new(RESERVED_STREAMS, RESERVED_STREAMS_PER_PEER),
         tasks: tasks.clone(),
-        drain: Drain::default(),
+        drain,
     })
 }
 

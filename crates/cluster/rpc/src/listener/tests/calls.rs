@@ -230,7 +230,8 @@ async fn drain_keeps_calls_in_flight_and_refuses_new_ones_before_they_are_sent()
 
     // The drain starts when the `select!` below first polls it, and must not end while the parked
     // call is in flight.
-    let mut drained = std::pin::pin!(listener.drain.run(Duration::MAX));
+    let timeouts = crate::DrainTimeouts { disconnect: Duration::MAX, calls: Duration::MAX };
+    let mut drained = std::pin::pin!(listener.drain.run(timeouts));
     // Calls succeed until the pool learns of the drain, so repeat until one fails. The error must
     // be `Connect`, which means that nothing was sent.
     let refused = async {
@@ -250,4 +251,21 @@ async fn drain_keeps_calls_in_flight_and_refuses_new_ones_before_they_are_sent()
     // Cancelling the last call closes the mux, which ends the drain.
     drop(parked);
     drained.await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_waits_for_a_slow_write_but_not_for_a_blocking_query() {
+    let mut listener = TestListener::start(config());
+    let mut query = listener.duplex(&[protocol::RPC]).await;
+    query.write_all(&request(1, "Test.Park", b"\x80")).await.unwrap();
+    let mut write = listener.duplex(&[protocol::RPC]).await;
+    write.write_all(&request(1, "Test.Slow", b"\x2a")).await.unwrap();
+    listener.wait_for_parked(2).await;
+
+    let timeouts = crate::DrainTimeouts { disconnect: SLOW_CALL_TIME / 4, calls: Duration::MAX };
+    tokio::time::timeout(2 * SLOW_CALL_TIME, listener.server.drain.run(timeouts)).await.unwrap();
+    listener.tasks.stop(TIMEOUT).await;
+
+    let expected = response(1, "Test.Slow", "", b"\x2a");
+    assert_eq!(read_bytes(&mut write, expected.len()).await, expected);
 }

@@ -20,6 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The response to `Status.Leader` that was recorded from a Consul server.
 const LEADER: &[u8] = b"\xb0127.0.0.81:27300";
 
+/// How long a call to `Test.Slow` is parked.
+const SLOW_CALL_TIME: Duration = Duration::from_secs(2);
+
 /// A service with one method for each way a call can end.
 struct TestService {
     /// The number of parked calls, that is, calls to `Test.Park`, which never completes.
@@ -56,6 +59,10 @@ impl Service for TestService {
                 "Test.Echo" => Ok(call.body.to_vec().into()),
                 "Test.Fail" => Err(ServiceError::Method("no such node".to_owned())),
                 "Test.Park" => self.park().await,
+                "Test.Slow" => {
+                    drop(tokio::time::timeout(SLOW_CALL_TIME, self.park()).await);
+                    Ok(call.body.to_vec().into())
+                }
                 "Test.Panic" => panic!("simulated bug in the service"),
                 "Test.Large" => Ok(large_value(call.body).into()),
                 "Status.Leader" => Ok(LEADER.to_vec().into()),
