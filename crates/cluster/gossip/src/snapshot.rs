@@ -173,10 +173,7 @@ impl SnapshotFile {
         // Set the flag in case the directory sync fails, because `self.file` would then still refer
         // to the replaced file.
         self.needs_compaction = true;
-        // The rename is durable only once the directory is synced.
-        if let Some(directory) = self.path.parent() {
-            File::open(directory)?.sync_all()?;
-        }
+        fs::sync_name(&self.path)?;
 
         // The old handle refers to the replaced file.
         self.file = file;

@@ -256,8 +256,7 @@ impl Store {
         file.write_all(content.as_bytes())?;
         file.sync_all()?;
         fs::rename(temporary, path)?;
-        // The rename is durable only once the directory is synced.
-        File::open(&self.directory)?.sync_all()
+        fs::sync_name(path)
     }
 }
 

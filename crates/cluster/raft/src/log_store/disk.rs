@@ -143,6 +143,7 @@ fn create_segments(directory: &Path) -> io::Result<()> {
         fs::remove_dir_all(&unfinished)?;
     }
     Segments::create(&unfinished)?;
-    fs::rename(&unfinished, directory.join(SEGMENTS))?;
-    File::open(directory)?.sync_all()
+    let segments = directory.join(SEGMENTS);
+    fs::rename(&unfinished, &segments)?;
+    fs::sync_name(&segments)
 }

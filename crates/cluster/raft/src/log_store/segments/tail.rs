@@ -102,7 +102,7 @@ impl Tail {
         file.set_len(self.end)?;
         file.sync_data()?;
         self.zeroed_end = self.end;
-        File::open(folder)?.sync_all()
+        fs::sync_name(&path_of(folder, self.header.number))
     }
 
     /// Writes and syncs `batch`. With `records_progress`, also writes the progress up to the start

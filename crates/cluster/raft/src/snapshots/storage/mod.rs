@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use herald_runtime::fs::{self, File};
+use herald_runtime::fs;
 use herald_store::State;
 
 use super::{PartialSnapshot, ReceiveSlot, Sink, SnapshotError, SnapshotImage, TempFile, remove};
@@ -272,7 +272,7 @@ impl SnapshotStore {
                     }
                 }
                 // The rename must be durable before the log is purged up to this snapshot.
-                File::open(directory)?.sync_all()?;
+                fs::sync_name(&final_path)?;
                 SnapshotImage::Disk(Arc::new(final_path))
             }
             (image, _) => image,
