@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use herald_document::Problem;
 use herald_runtime::metrics::Metrics;
+use herald_runtime::simulation::rare_branch;
 use herald_runtime::task::Tasks;
 use herald_store::acl::{Acl, Kind};
 use herald_types::{Datacenter, Index, NodeName, TokenSecret};
@@ -330,7 +331,7 @@ impl AccessControl {
         let mut cache = self.cache.write();
         cache.weight += TOKEN_WEIGHT + permissions.rule_count();
         // Emptying the cache also drops the entries of deleted tokens, which nothing looks up.
-        if cache.weight > MAX_CACHE_WEIGHT {
+        if cache.weight > MAX_CACHE_WEIGHT || rare_branch("the token cache is full") {
             *cache = Cache::default();
         }
         let permissions = Arc::new(permissions);

@@ -20,6 +20,7 @@ use herald_api::{MAX_LAST_CONTACT, MethodError};
 use herald_runtime::clock;
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::negative_cache::NegativeCache;
+use herald_runtime::simulation::rare_branch;
 use herald_runtime::task::Tasks;
 use herald_store::partial::{AbsentNames, Presence};
 use herald_store::{Reader, Writer};
@@ -675,7 +676,7 @@ impl CacheTask {
             let names = self.entries.len() - self.response_entries;
             (names, self.shared.config.max_entries)
         };
-        if count < max {
+        if count < max && !rare_branch("the agent cache is full") {
             return Ok(());
         }
 
@@ -683,7 +684,7 @@ impl CacheTask {
         let frees_capacity =
             |key: &CacheKey| if is_address { key.is_address() } else { !key.is_read() };
         // Evict at least enough for the new entry to fit.
-        let evict_count = (count - max + 1).max(max / EVICTION_DIVISOR);
+        let evict_count = (count.saturating_sub(max) + 1).max(max / EVICTION_DIVISOR);
         for oldest in self.oldest_first(now).filter(frees_capacity).take(evict_count) {
             self.remove(&oldest)?;
         }
@@ -747,7 +748,8 @@ impl CacheTask {
 
         let mut unused = Vec::new();
         for (cache_key, entry) in &self.entries {
-            if !is_pinned(cache_key) && now - entry.last_used > max_idle(cache_key) {
+            let is_idle = now - entry.last_used > max_idle(cache_key);
+            if !is_pinned(cache_key) && (is_idle || rare_branch("a cached name is idle")) {
                 unused.push(cache_key.clone());
             }
         }

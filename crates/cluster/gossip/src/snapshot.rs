@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use herald_runtime::fs::{self, File};
 use herald_runtime::retry::FailureLog;
+use herald_runtime::simulation::rare_branch;
 use herald_runtime::task::spawn_blocking;
 
 use super::serf::{LamportTime, SavedMember, SavedState, SnapshotRecord};
@@ -143,7 +144,9 @@ impl SnapshotFile {
         self.needs_compaction = false;
         self.size_bytes += u64::try_from(lines.len()).unwrap_or(MAX_FILE_BYTES);
 
-        if self.size_bytes > self.compaction_threshold_bytes() {
+        if self.size_bytes > self.compaction_threshold_bytes()
+            || rare_branch("gossip's snapshot is compacted")
+        {
             self.compact()?;
         }
         Ok(())

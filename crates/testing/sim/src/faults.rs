@@ -10,7 +10,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::agent::{DATA_DIR, Signal};
 use crate::datacenter::Datacenter;
-use crate::machine::{Machine, NORMAL_BLOCKING_MS, RunState};
+use crate::machine::{Machine, NORMAL_BLOCKING_MS, RareBranches, RunState};
 use crate::network::{Filter, Link};
 use crate::plan::{Fault, FaultKind, MAX_DRIFT_PERCENT, Target, pick};
 use crate::programs::operator;
@@ -57,6 +57,7 @@ enum Effect {
     /// The wall clock has been set forward by this many seconds.
     ClockJump(i64),
     FastClock,
+    RareBranches,
 }
 
 impl Faults {
@@ -98,7 +99,7 @@ impl Faults {
 
     fn start(&mut self, fault: Fault, datacenter: &mut Datacenter, programs: &Machine) {
         let agents = match fault.kind {
-            FaultKind::Blackout => (0..datacenter.hosts.len()).collect(),
+            FaultKind::Blackout | FaultKind::RareBranches => (0..datacenter.hosts.len()).collect(),
             _ => vec![self.resolve(fault.target, datacenter)],
         };
         if !self.can_start(fault.kind, &agents, datacenter) {
@@ -200,6 +201,12 @@ impl Faults {
                 }
                 Effect::ClockJump(seconds) => host.machine.step_wall_clock(-seconds),
                 Effect::FastClock => host.machine.clock_drift_percent = 0,
+                Effect::RareBranches => {
+                    let branches = host.machine.replace_rare_branches(None);
+                    for (name, taken) in branches.iter().flat_map(RareBranches::counts) {
+                        self.world.count_by(&format!("rare branch: {name}"), taken);
+                    }
+                }
             }
         }
     }
@@ -214,7 +221,7 @@ fn exclusive_group(kind: FaultKind) -> Option<FaultKind> {
     match kind {
         Kill | PowerFailure | Blackout | Restart | Stop | Leave | WipeLog | Replace | Pause
         | Suspend => Some(Kill),
-        SlowDisk | FullDisk | FastClock => Some(kind),
+        SlowDisk | FullDisk | FastClock | FaultKind::RareBranches => Some(kind),
         _ => None,
     }
 }
@@ -394,6 +401,14 @@ impl Injection<'_> {
                 machine.clock_drift_percent = percent;
                 self.world.state().has_exceeded_drift |= percent > TOLERATED_DRIFT_PERCENT;
                 Effect::FastClock
+            }
+            FaultKind::RareBranches => {
+                self.details = vec!["of all agents".to_owned()];
+                for host in &datacenter.hosts {
+                    host.machine
+                        .replace_rare_branches(Some(RareBranches::new(self.random.random())));
+                }
+                Effect::RareBranches
             }
             kind => unreachable!("{kind} is no fault of a machine"),
         }

@@ -111,6 +111,8 @@ pub(crate) enum FaultKind {
     ClockJump,
     /// The clocks run up to 10 % fast.
     FastClock,
+    /// The code of all agents takes some of its rare branches.
+    RareBranches,
     /// An operator transfers the leadership.
     TransferLeader,
     /// An operator saves a snapshot, and restores it when the fault ends.

@@ -148,7 +148,11 @@ impl World {
 
     /// Counts one occurrence of `event`.
     pub(crate) fn count(&self, event: &str) {
-        *self.state().report.counts.entry(event.to_owned()).or_default() += 1;
+        self.count_by(event, 1);
+    }
+
+    pub(crate) fn count_by(&self, event: &str, occurrences: u64) {
+        *self.state().report.counts.entry(event.to_owned()).or_default() += occurrences;
     }
 
     /// Adds an observation to the trace, by which two runs of a seed are compared.

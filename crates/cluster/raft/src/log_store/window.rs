@@ -7,6 +7,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use herald_runtime::simulation::rare_branch;
+
 use crate::types::{Entry, LogId};
 
 use super::metadata::LogMetadata;
@@ -158,9 +160,12 @@ impl Window {
     /// Evicts the oldest durable entries from memory while the window is over its size limit.
     pub(super) fn set_durable(&mut self, index: u64) {
         self.durable = index.min(self.next);
-        let Some(max_recent_bytes) = self.max_recent_bytes else {
+        let Some(mut max_recent_bytes) = self.max_recent_bytes else {
             return;
         };
+        if rare_branch("log entries are evicted from memory") {
+            max_recent_bytes = 0;
+        }
         // An entry that is not durable exists only here, so it stays even over the limit.
         while self.recent_bytes > max_recent_bytes
             && self.recent_first() < self.durable

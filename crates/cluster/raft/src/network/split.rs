@@ -2,6 +2,8 @@
 
 use openraft::EntryPayload;
 
+use herald_runtime::simulation::rare_branch;
+
 use super::bounded::MAX_ENTRIES;
 use crate::types::{AppendRequest, Entry, LogId};
 
@@ -14,8 +16,14 @@ const MEMBER_BYTES: usize = 128;
 
 /// Splits a request into one or more consecutive requests of limited size.
 pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
+    let has_several = request.entries.len() > 1;
+    let max_bytes = if has_several && rare_branch("an append request is split") {
+        0
+    } else {
+        MAX_REQUEST_BYTES
+    };
     let within_count = request.entries.len() <= MAX_ENTRIES;
-    if within_count && request.entries.iter().map(entry_size).sum::<usize>() <= MAX_REQUEST_BYTES {
+    if within_count && request.entries.iter().map(entry_size).sum::<usize>() <= max_bytes {
         return vec![request];
     }
 
@@ -31,8 +39,7 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     let mut current_bytes = 0;
     for entry in request.entries {
         let bytes = entry_size(&entry);
-        let is_full =
-            current_bytes + bytes > MAX_REQUEST_BYTES || current.entries.len() == MAX_ENTRIES;
+        let is_full = current_bytes + bytes > max_bytes || current.entries.len() == MAX_ENTRIES;
         // A part always takes its first entry, however large.
         if is_full && let Some(last) = current.entries.last() {
             // Each part names the last entry of the part before it as its previous entry, which the

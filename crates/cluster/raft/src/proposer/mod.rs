@@ -22,6 +22,7 @@ use tokio_util::task::TaskTracker;
 use herald_runtime::clock;
 use herald_runtime::conn_limit::quota::{Quota, Reservation};
 use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::simulation::rare_branch;
 use herald_runtime::task::named;
 use herald_store::{Command, Outcome, stored};
 use herald_types::RequestContext;
@@ -90,6 +91,9 @@ impl ForwardInbox {
     pub(super) async fn submit(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
         let _in_flight = self.in_flight.token();
         let count = commands.len();
+        if rare_branch("the leader's backlog is full") {
+            return vec![Err(SubmitError::Backlog); count];
+        }
         let bytes: usize = commands.iter().map(Bytes::len).sum();
         let Some(reservation) = self.backlog.try_reserve(bytes).map(Arc::new) else {
             return vec![Err(SubmitError::Backlog); count];
@@ -233,7 +237,8 @@ impl Proposer {
     ) -> Result<Result<Outcome, SubmitError>, ProposeError> {
         // The last free slots of the queue are for this server's own commands.
         let has_only_reserved_slots = self.queue.capacity() <= RESERVED_QUEUE_LENGTH;
-        if has_only_reserved_slots && !context.is_own {
+        if (has_only_reserved_slots && !context.is_own) || rare_branch("the proposal queue is full")
+        {
             return Err(self.queue_full());
         }
 

@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use herald_runtime::clock;
 use herald_runtime::log::in_span;
 use herald_runtime::metrics::{GaugeGuard, Metrics, metrics};
+use herald_runtime::simulation::rare_branch;
 use herald_runtime::task::Tasks;
 
 pub use self::call_limits::CallClass;
@@ -312,6 +313,9 @@ impl Inner {
         server: &Arc<ServerState>,
         class: CallClass,
     ) -> io::Result<(Arc<Mux>, CallStream)> {
+        if rare_branch("an RPC request cannot be sent") {
+            return Err(dial::timeout_error(server.address));
+        }
         let mux = self.get_or_dial(server).await?;
         if let Ok(stream) = mux.take_stream(class, &self.budget).await {
             return Ok((mux, stream));

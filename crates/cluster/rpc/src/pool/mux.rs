@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use herald_runtime::clock;
 use herald_runtime::metrics::GaugeGuard;
+use herald_runtime::simulation::rare_branch;
 
 use super::{CallClass, CallError};
 use crate::codec::{
@@ -209,6 +210,9 @@ async fn round_trip(
     let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
     let max_header_bytes = MAX_HEADER_BYTES + MAX_ERROR_BYTES;
     let header_bytes = reader.next_value(max_header_bytes).await?.ok_or_else(eof)?;
+    if rare_branch("an RPC response is lost") {
+        return Err(eof().into());
+    }
     let header = ResponseHeader::read(&header_bytes)?;
     // An error response has a body too, so it is always read.
     let response_body = reader.next_value(max_bytes).await?.ok_or_else(eof)?;

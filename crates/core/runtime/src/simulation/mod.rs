@@ -32,6 +32,9 @@ pub trait Host: Send + Sync {
 
     /// Returns how long the next piece of blocking work takes, such as a write to the disk.
     fn blocking_time(&self) -> Duration;
+
+    /// Decides whether the code takes the rare branch called `name` this time.
+    fn takes_rare_branch(&self, name: &'static str) -> bool;
 }
 
 thread_local! {
@@ -60,6 +63,15 @@ pub fn host() -> Option<Arc<dyn Host>> {
 #[inline]
 pub fn is_active() -> bool {
     host().is_some()
+}
+
+/// Returns whether to take a branch that is always correct but seldom needed, such as evicting an
+/// entry or failing a send. On a real machine, this is `false`. FoundationDB calls this "buggify".
+///
+/// The simulator counts the branch under `name`.
+#[inline]
+pub fn rare_branch(name: &'static str) -> bool {
+    host().is_some_and(|host| host.takes_rare_branch(name))
 }
 
 /// On a simulated machine, waits for as long as the blocking work that follows would take. The work

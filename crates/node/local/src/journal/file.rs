@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use herald_runtime::fs::{self, File, OpenOptions};
+use herald_runtime::simulation::rare_branch;
 
 use super::record::{self, LineError, Record};
 use super::{FileError, OpenError};
@@ -145,7 +146,9 @@ impl Journal {
 
     /// Returns whether the file should be rewritten.
     pub(super) fn needs_rewrite(&self) -> bool {
-        self.poisoned || self.valid_len >= self.rewrite_at
+        self.poisoned
+            || self.valid_len >= self.rewrite_at
+            || rare_branch("the journal is compacted")
     }
 
     /// Appends lines, all or none.

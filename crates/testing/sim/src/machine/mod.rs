@@ -5,6 +5,7 @@
 //! runtime kills the process.
 
 mod disk;
+mod rare;
 mod sockets;
 
 use std::cell::Cell;
@@ -26,6 +27,7 @@ use herald_runtime::simulation::{self, Host};
 use herald_runtime::{clock, fs};
 
 use self::disk::Disk;
+pub(crate) use self::rare::RareBranches;
 use self::sockets::Sockets;
 
 /// The step in which time advances. Tokio's timers have the same resolution.
@@ -78,6 +80,7 @@ struct Hardware {
     clocks: Mutex<Clocks>,
     random: Mutex<SmallRng>,
     blocking_ms: Mutex<RangeInclusive<u64>>,
+    rare_branches: Mutex<Option<RareBranches>>,
 }
 
 /// The readings of the clocks when the process started. While there is no process, they are the
@@ -102,6 +105,7 @@ impl Machine {
             clocks: Mutex::new(clocks),
             random: Mutex::new(random),
             blocking_ms: Mutex::new(NORMAL_BLOCKING_MS),
+            rare_branches: Mutex::default(),
         };
         let machine = Self {
             ip,
@@ -178,6 +182,14 @@ impl Machine {
     /// Sets how long each write to the disk, and other blocking work, takes.
     pub(crate) fn set_blocking_ms(&self, range: RangeInclusive<u64>) {
         *self.hardware.blocking_ms.lock() = range;
+    }
+
+    /// Sets which rare branches the code takes, and returns the previous setting.
+    pub(crate) fn replace_rare_branches(
+        &self,
+        branches: Option<RareBranches>,
+    ) -> Option<RareBranches> {
+        std::mem::replace(&mut self.hardware.rare_branches.lock(), branches)
     }
 
     /// Lets one [`TICK`] of true time pass.
@@ -271,6 +283,10 @@ impl Host for Hardware {
 
     fn since_boot(&self) -> Duration {
         self.read_clocks().since_boot
+    }
+
+    fn takes_rare_branch(&self, name: &'static str) -> bool {
+        self.rare_branches.lock().as_mut().is_some_and(|branches| branches.takes(name))
     }
 
     fn blocking_time(&self) -> Duration {

@@ -30,6 +30,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use herald_runtime::fs::{self, File};
+use herald_runtime::simulation::rare_branch;
 use herald_store::stored::StoredError;
 
 use self::contents::{Contents, SegmentFile};
@@ -171,7 +172,8 @@ impl Segments {
 
     /// Starts the next segment if the last one is full, or is sealed (see `Tail::is_sealed`).
     fn rotate_if_due(&self, tail: &mut Tail) -> io::Result<()> {
-        let is_due = tail.is_sealed || (tail.end >= SEGMENT_BYTES && !tail.has_failed_batch);
+        let is_full = tail.end >= SEGMENT_BYTES || rare_branch("the log's segment is full");
+        let is_due = tail.is_sealed || (is_full && !tail.has_failed_batch);
         if !is_due {
             return Ok(());
         }
