@@ -7,10 +7,11 @@ use rand::rngs::StdRng;
 
 use herald_raft::Status;
 
-use crate::agent::{AgentHost, JoinSecrets};
+use crate::agent::AgentHost;
 use crate::checks::replicas::Replicas;
 use crate::machine::Machine;
 use crate::network::{Network, endpoints};
+use crate::settings::JoinSecrets;
 use crate::world::{PROGRAMS_IP, World, ip_of};
 
 /// How often the servers' states are compared. A digest takes as long as writing a snapshot.

@@ -19,6 +19,7 @@ mod network;
 mod plan;
 mod programs;
 mod report;
+mod settings;
 mod world;
 
 use std::panic::{self, AssertUnwindSafe};
