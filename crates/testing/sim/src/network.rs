@@ -4,6 +4,7 @@
 //! connection, as a real one does, and does not close it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ pub(crate) struct Link {
 pub(crate) enum Filter {
     /// Drops the packets on these links.
     Cut(BTreeSet<Link>),
+    /// Cuts half of the links in both directions, and other ones after each `period_ms`.
+    Flap { period_ms: u32, seed: u64 },
     /// Drops the packets to this address.
     DropPort(SocketAddr),
     /// Refuses new connections to this address.
@@ -63,6 +66,10 @@ pub(crate) struct Network {
     /// For each connection that a server has answered but that is not established yet, the number
     /// that the client must acknowledge. The key is the client's address and the server's.
     half_open: BTreeMap<[SocketAddr; 2], u32>,
+    /// The connections that are not in `half_open` yet, because the answer is still in the kernel.
+    unanswered: BTreeSet<[SocketAddr; 2]>,
+    /// The time of the current tick.
+    now: Duration,
 }
 
 impl Network {
@@ -91,6 +98,8 @@ impl Network {
             in_flight: BTreeMap::new(),
             last_arrival: BTreeMap::new(),
             half_open: BTreeMap::new(),
+            unanswered: BTreeSet::new(),
+            now: Duration::ZERO,
         };
         (network, ids)
     }
@@ -124,14 +133,32 @@ impl Network {
         }
     }
 
+    /// Resets a machine's connections that their peers have forgotten, as TCP's keepalive would.
+    /// turmoil-net has none. Returns the number of connections that remain open.
+    pub(crate) fn probe_connections(&mut self, ip: IpAddr) -> usize {
+        let mut open = 0;
+        for entry in turmoil_net::netstat(ip).entries {
+            let Some(peer) = entry.peer else {
+                continue;
+            };
+            let at_peer = turmoil_net::netstat(peer.ip()).entries;
+            if !at_peer.iter().any(|other| other.local == peer && other.peer == Some(entry.local)) {
+                self.deliver(reset(peer, entry.local));
+            } else if matches!(
+                entry.state,
+                Some(NetstatState::Established | NetstatState::CloseWait)
+            ) {
+                open += 1;
+            }
+        }
+        open
+    }
+
     /// Takes what the machines have sent since the last tick, and delivers what is due. Calls
     /// `observe` for each packet that arrives.
     pub(crate) fn tick(&mut self, now: Duration, mut observe: impl FnMut(&Packet)) {
-        let mut sent = Vec::new();
-        self.kernels.egress_all(&mut sent);
-        for packet in sent {
-            self.send(packet, now);
-        }
+        self.now = now;
+        self.collect_sent();
 
         while let Some(due) = self.in_flight.first_entry()
             && *due.key() <= now
@@ -142,6 +169,15 @@ impl Network {
                     self.deliver(packet);
                 }
             }
+        }
+    }
+
+    fn collect_sent(&mut self) {
+        let mut sent = Vec::new();
+        self.kernels.egress_all(&mut sent);
+        self.unanswered.clear();
+        for packet in sent {
+            self.send(packet, self.now);
         }
     }
 
@@ -167,6 +203,11 @@ impl Network {
             for filter in self.filters.values() {
                 match filter {
                     Filter::Cut(links) if links.contains(&link) => return,
+                    Filter::Flap { period_ms, seed }
+                        if is_down(link, *seed, now.as_millis() / u128::from(*period_ms)) =>
+                    {
+                        return;
+                    }
                     Filter::DropPort(address) if *address == destination => return,
                     Filter::Loss(percent) if self.random.random_ratio(*percent, 100) => return,
                     Filter::RefusePort(address) if *address == destination && opens_connection => {
@@ -191,19 +232,36 @@ impl Network {
     }
 
     fn deliver(&mut self, packet: Packet) {
+        let Transport::Tcp(segment) = &packet.payload else {
+            return self.kernels.deliver(packet);
+        };
+        let ends = endpoints(&packet);
+        if segment.flags.syn && !segment.flags.ack {
+            self.unanswered.insert(ends);
+        }
+        if segment.flags.rst && self.unanswered.contains(&ends) {
+            self.collect_sent();
+        }
         // turmoil-net never frees a connection that is reset during its handshake, and its port can
         // then not be bound again. So complete the handshake first.
-        if let Transport::Tcp(segment) = &packet.payload
-            && !segment.flags.syn
-            && let Some(ack) = self.half_open.remove(&endpoints(&packet))
-            && segment.flags.rst
+        if segment.flags.rst
+            && let Some(ack) = self.half_open.remove(&ends)
         {
             let flags = TcpFlags { ack: true, ..TcpFlags::default() };
             let payload = Transport::Tcp(TcpSegment { ack, flags, ..segment.clone() });
             self.kernels.deliver(Packet { payload, ..packet.clone() });
+        } else if self.half_open.get(&ends) == Some(&segment.ack) {
+            self.half_open.remove(&ends);
         }
         self.kernels.deliver(packet);
     }
+}
+
+/// Returns whether a link that flaps is down in the period with this number.
+fn is_down(link: Link, seed: u64, period: u128) -> bool {
+    let mut hasher = DefaultHasher::new();
+    (seed, period, link.from.min(link.to), link.from.max(link.to)).hash(&mut hasher);
+    hasher.finish().is_multiple_of(2)
 }
 
 /// Returns the source and the destination of a packet.

@@ -36,11 +36,13 @@ const CONTENT_PATH: &str = "/content";
 #[derive(Clone, Debug)]
 pub(crate) struct Disk(Arc<Mutex<State>>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct State {
     root: Directory,
     random: SmallRng,
     is_full: bool,
+    /// The percentage of changes that fail with an I/O error.
+    error_percent: u32,
     /// The number of changes that still succeed, or `None` if no power failure is due.
     changes_until_failure: Option<u32>,
     /// Whether every change fails, because the power has failed or the process is dead.
@@ -88,6 +90,7 @@ impl Disk {
             root: Directory::default(),
             random: SmallRng::seed_from_u64(seed),
             is_full: false,
+            error_percent: 0,
             changes_until_failure: None,
             is_frozen: false,
         })))
@@ -96,6 +99,23 @@ impl Disk {
     /// Sets whether files can grow.
     pub(crate) fn set_full(&self, is_full: bool) {
         self.0.lock().is_full = is_full;
+    }
+
+    /// Sets the percentage of writes, syncs and renames that fail.
+    pub(crate) fn set_error_percent(&self, percent: u32) {
+        self.0.lock().error_percent = percent;
+    }
+
+    /// Runs `body`, which is not the agent's code, as if the disk had no fault.
+    pub(crate) fn without_faults<T>(&self, body: impl FnOnce() -> T) -> T {
+        let faulty = self.0.lock().clone();
+        self.set_full(false);
+        self.set_error_percent(0);
+        self.set_frozen(false);
+        let result = body();
+        let mut state = self.0.lock();
+        *state = State { random: state.random.clone(), ..faulty };
+        result
     }
 
     /// Lets `changes` more writes, syncs and renames succeed, and then freezes the disk. That is how
@@ -136,6 +156,10 @@ impl Disk {
         }
         if state.is_frozen {
             return Err(io::Error::other("the machine has lost its power"));
+        }
+        let percent = state.error_percent;
+        if state.random.random_ratio(percent, 100) {
+            return Err(nix::Error::EIO.into());
         }
         Ok(())
     }

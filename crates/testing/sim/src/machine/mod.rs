@@ -22,7 +22,6 @@ use tokio::runtime::{self, Runtime};
 use tokio::time::Instant;
 use turmoil_net::HostId;
 
-use herald_runtime::simulation::disk::Disk as _;
 use herald_runtime::simulation::{self, Host};
 use herald_runtime::{clock, fs};
 
@@ -223,6 +222,16 @@ impl Machine {
         self.enter_machine(body)
     }
 
+    /// Runs `body` on this machine on behalf of its operator, whom no fault of the disk affects.
+    pub(crate) fn administer<T>(&self, body: impl FnOnce() -> T) -> T {
+        self.disk().without_faults(|| self.enter(body))
+    }
+
+    /// Returns the number of tasks in the process.
+    pub(crate) fn task_count(&self) -> usize {
+        self.process.as_ref().map_or(0, |process| process.metrics().num_alive_tasks())
+    }
+
     fn enter_machine<T>(&self, body: impl FnOnce() -> T) -> T {
         turmoil_net::set_current(self.id);
         let outer = RUNNING.replace(Some(self.ip));
@@ -234,17 +243,12 @@ impl Machine {
     /// Gives the boot a new ID, by which an agent notices that the machine has rebooted.
     fn boot(&self) {
         let id: u64 = self.hardware.random.lock().random();
-        let disk = self.disk();
-        // /proc is not on the disk, so it must not be affected by a disk that is full.
-        let was_full = disk.space().free == 0;
-        disk.set_full(false);
-        let written = self.enter(|| {
+        let written = self.administer(|| {
             let directory = Path::new(BOOT_ID_FILE).parent().expect("the path has a directory");
             fs::create_dir_all(directory, fs::SHARED_DIRECTORY)?;
             fs::write(BOOT_ID_FILE, id.to_string())
         });
         written.expect("the disk accepts writes");
-        disk.set_full(was_full);
     }
 }
 
