@@ -8,22 +8,23 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use herald_agent::{Agent, ExitReason};
-use herald_config::{Config, Flags};
-use herald_raft::Raft;
+use herald_agent::{Agent, ExitReason, StartError};
+use herald_config::{Config, Flags, closed_cluster_store};
+use herald_raft::{Raft, Role};
 use herald_runtime::fs;
+use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store::Reader;
 
 use crate::machine::Machine;
 use crate::network::Network;
-use crate::settings::{DATA_DIR, JoinSecrets, settings};
+use crate::settings::{DATA_DIR, JoinSecrets, raft_directory, settings};
 use crate::world::World;
 
 /// How long the service manager waits before it restarts an agent that has failed.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// The service manager kills an agent that takes longer than this to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The service manager kills an agent that takes longer than this to stop, as herald's unit does.
+const STOP_TIMEOUT: Duration = Duration::from_secs(35);
 /// The least time without a process. In it, the kernel closes the old process's connections.
 const MIN_DOWNTIME: Duration = Duration::from_millis(5);
 
@@ -50,8 +51,12 @@ pub(crate) struct AgentHost {
     pub(crate) number: usize,
     pub(crate) name: String,
     pub(crate) machine: Machine,
-    /// How often the agent has been started.
-    pub(crate) starts: u32,
+    /// Whether a bit has changed in the Raft directory, which may then keep the server from starting.
+    pub(crate) has_damaged_log: bool,
+    /// Whether the disk fails some writes.
+    pub(crate) has_io_errors: bool,
+    /// Whether the disk has given the current process a reason to stop Raft.
+    may_stop_raft: bool,
     /// The number of faults that keep the agent from starting.
     pub(crate) holds: u32,
     next_start: Duration,
@@ -64,6 +69,9 @@ pub(crate) struct AgentHost {
 #[derive(Default)]
 struct ProcessState {
     server: Option<Server>,
+    metrics: Option<Metrics>,
+    /// Whether the process has ended because Raft did not start.
+    has_rejected_log: bool,
     /// Why the process has ended.
     exit: Option<String>,
 }
@@ -79,7 +87,9 @@ impl AgentHost {
             number,
             name: world.cluster.name(number),
             machine,
-            starts: 0,
+            has_damaged_log: false,
+            has_io_errors: false,
+            may_stop_raft: false,
             holds: 0,
             next_start: Duration::ZERO,
             process: Arc::default(),
@@ -88,19 +98,36 @@ impl AgentHost {
         }
     }
 
+    /// Returns how often the agent has been started.
+    pub(crate) fn starts(&self) -> u32 {
+        self.world.state().agents[self.number].starts
+    }
+
+    /// Returns whether the agent has been asked to stop, and still runs.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.machine.has_process() && self.signal.is_none()
+    }
+
     /// Returns the handles of a server that is running.
     pub(crate) fn server(&self) -> Option<Server> {
         self.process.lock().server.clone()
     }
 
-    /// Reads the secrets that the first server of a closed cluster writes.
+    /// Returns the metrics of an agent that is running.
+    pub(crate) fn metrics(&self) -> Option<Metrics> {
+        self.process.lock().metrics.clone()
+    }
+
+    /// Does what `herald join-secret` does on a server of a closed cluster, and reads the secrets.
     pub(crate) fn read_join_secrets(&self) -> Option<JoinSecrets> {
         let read = |file: &str| {
-            let path = Path::new(DATA_DIR).join("secure").join(file);
-            let text = self.machine.enter(|| fs::read_to_string(path)).ok()?;
+            let text = fs::read_to_string(Path::new(DATA_DIR).join("secure").join(file)).ok()?;
             Some(text.trim().to_owned())
         };
-        Some(JoinSecrets { server: read("server.secret")?, client: read("client.secret")? })
+        self.machine.administer(|| {
+            closed_cluster_store(Path::new(DATA_DIR)).write_secrets().ok()?;
+            Some(JoinSecrets { server: read("server.secret")?, client: read("client.secret")? })
+        })
     }
 
     /// Does what a service manager does: notices that the process has ended, and starts it again.
@@ -110,19 +137,47 @@ impl AgentHost {
         if let Some(reason) = exit {
             self.world.note(&format!("{} {reason}", self.name));
             let has_failed = self.signal.is_some();
+            let has_rejected_log = self.process.lock().has_rejected_log;
             self.kill();
+            if has_rejected_log && self.has_damaged_log {
+                self.world.count("a damaged log is rejected");
+                self.wipe(&raft_directory());
+            }
             if has_failed {
                 self.world.count("an agent fails");
                 self.next_start = self.world.now() + RESTART_DELAY;
             }
         }
 
+        self.may_stop_raft |= self.has_io_errors || self.has_damaged_log;
         let lacks_secret = self.world.cluster.is_closed && self.number > 0 && secrets.is_none();
         let is_due = self.holds == 0 && self.world.now() >= self.next_start;
         if !self.machine.has_process() && is_due && !lacks_secret {
             self.start(secrets);
             // The old process's connections linger, and turmoil-net has no `SO_REUSEADDR`.
             network.reset_connections(self.machine.ip);
+        }
+    }
+
+    /// Does what the guide tells an operator to do with a server on which Raft has stopped. A server
+    /// that has stopped without a cause is left alone, so that the run fails.
+    pub(crate) fn repair(&mut self) {
+        let Some(Server { raft, .. }) = self.server() else {
+            return;
+        };
+        let is_left_out = raft.is_left_out();
+        let has_stopped = raft.status().role == Role::Stopped;
+        // The last handle must be dropped on its machine.
+        drop(raft);
+        if is_left_out && self.world.state().is_recovering {
+            self.world.count("a server stands down");
+            self.world.note(&format!("{} has stood down, and its log is removed", self.name));
+            self.kill();
+            self.wipe(&raft_directory());
+        } else if has_stopped && self.may_stop_raft && self.signal.is_some() {
+            self.world.count("a disk stops Raft");
+            self.world.note(&format!("{} is restarted, because Raft has stopped", self.name));
+            self.send_signal(Signal::Stop);
         }
     }
 
@@ -146,10 +201,11 @@ impl AgentHost {
         self.next_start = self.world.now() + MIN_DOWNTIME;
     }
 
-    /// Removes a directory for good. The process must have ended.
-    pub(crate) fn wipe(&self, directory: &Path) {
+    /// Removes the data directory or the Raft directory for good. The process must have ended.
+    pub(crate) fn wipe(&mut self, directory: &Path) {
         // It may be missing already.
-        drop(self.machine.enter(|| fs::remove_dir_all(directory)));
+        drop(self.machine.administer(|| fs::remove_dir_all(directory)));
+        self.has_damaged_log = false;
         self.machine.disk().sync_directories();
     }
 
@@ -157,8 +213,9 @@ impl AgentHost {
         let settings = settings(&self.world.cluster, self.number, secrets);
         let (sender, signal) = oneshot::channel();
         self.signal = Some(sender);
-        self.starts += 1;
-        if self.starts > 1 {
+        self.may_stop_raft = false;
+        self.world.state().agents[self.number].starts += 1;
+        if self.starts() > 1 {
             self.world.note(&format!("{} starts", self.name));
         }
 
@@ -195,11 +252,14 @@ impl Process {
     ) -> anyhow::Result<String> {
         let variable = ("settings".to_owned(), settings.to_string());
         let config = Config::load(&Flags { variable: Some(variable), ..Flags::default() })?;
-        let agent = Agent::start(&config).await?;
+        let started = Agent::start(&config).await;
+        self.state.lock().has_rejected_log = matches!(started, Err(StartError::Raft(_)));
+        let agent = started?;
 
         self.world.state().agents[self.number].http = Some(agent.http_client().clone());
         let server = |raft: &Raft| Server { raft: raft.clone(), state: agent.state().clone() };
         self.state.lock().server = agent.raft().map(server);
+        self.state.lock().metrics = Some(agent.metrics().clone());
 
         let signal = tokio::select! {
             signal = signal => signal?,

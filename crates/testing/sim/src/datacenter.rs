@@ -1,21 +1,30 @@
 //! The agents' machines and the network between them, and the checks that look inside the servers.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use herald_raft::Status;
+use herald_raft::{Role, ServerId, Status};
+use herald_store::State;
+use herald_types::Index;
 
-use crate::agent::AgentHost;
+use crate::agent::{AgentHost, Server};
 use crate::checks::replicas::Replicas;
+use crate::checks::residents::{Presence, RESIDENT, RESIDENTS_KEY, Residents};
+use crate::checks::resources;
 use crate::machine::Machine;
 use crate::network::{Network, endpoints};
+use crate::plan::Event;
+use crate::report::Violation;
 use crate::settings::JoinSecrets;
 use crate::world::{PROGRAMS_IP, World, ip_of};
 
 /// How often the servers' states are compared. A digest takes as long as writing a snapshot.
 const DIGEST_INTERVAL: Duration = Duration::from_millis(500);
+/// How often an operator looks for servers on which Raft has stopped.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The agents and their network.
 pub(crate) struct Datacenter {
@@ -23,8 +32,16 @@ pub(crate) struct Datacenter {
     pub(crate) network: Network,
     /// The server that leads in the highest term.
     pub(crate) leader: Option<usize>,
+    /// What a new agent of a closed cluster joins with.
+    pub(crate) secrets: Option<JoinSecrets>,
+    pub(crate) residents: Residents,
+    /// The index of each server's state when it was last checked.
+    checked: Vec<Index>,
     term: u64,
-    secrets: Option<JoinSecrets>,
+    elections: u32,
+    /// The log index of the latest restore that any server has applied.
+    restored_at: u64,
+    next_repairs: Duration,
     replicas: Replicas,
     next_digests: Duration,
     world: World,
@@ -46,7 +63,12 @@ impl Datacenter {
             hosts,
             network,
             leader: None,
+            residents: Residents::default(),
+            checked: vec![Index::ZERO; world.cluster.servers],
             term: 0,
+            elections: 0,
+            restored_at: 0,
+            next_repairs: Duration::ZERO,
             secrets: None,
             replicas: Replicas::default(),
             next_digests: Duration::ZERO,
@@ -58,11 +80,15 @@ impl Datacenter {
     /// Lets one tick pass for the network and every agent.
     pub(crate) fn tick(&mut self) {
         let world = &self.world;
-        if world.cluster.is_closed && self.secrets.is_none() {
+        if world.cluster.is_closed && self.secrets.is_none() && self.hosts[0].server().is_some() {
             self.secrets = self.hosts[0].read_join_secrets();
         }
         for host in &mut self.hosts {
             host.supervise(self.secrets.as_ref(), &mut self.network);
+        }
+        if world.now() >= self.next_repairs {
+            self.next_repairs += REPAIR_INTERVAL;
+            self.hosts.iter_mut().for_each(AgentHost::repair);
         }
 
         self.network.tick(world.now(), |packet| {
@@ -78,57 +104,148 @@ impl Datacenter {
         self.observe_servers();
     }
 
-    /// Returns whether the cluster survives the loss of one server's log: all servers run and vote,
-    /// and have complete logs.
-    pub(crate) fn can_lose_a_log(&self) -> bool {
-        let servers = self.world.cluster.servers;
-        let is_complete = |status: &Status| {
-            let voters = status.servers.iter().filter(|server| server.voter).count();
-            voters == servers && !status.joint_consensus && !status.log_incomplete
-        };
-        let is_sound = |host: &AgentHost| {
-            host.server().is_some_and(|server| is_complete(&server.raft.status()))
-        };
-        servers >= 3 && self.hosts[..servers].iter().all(is_sound)
+    /// Returns whether all servers of the primary datacenter run, vote and have complete logs, and
+    /// no other server votes. The cluster then survives the loss of one log.
+    pub(crate) fn is_at_full_strength(&self) -> bool {
+        let hosts = &self.hosts[..self.world.cluster.servers];
+        let servers: Vec<_> = hosts.iter().filter_map(AgentHost::server).collect();
+        let ids = servers.iter().map(|server| server.raft.id()).collect();
+        let is_sound = |server: &Server| is_full_voter(&server.raft.status(), &ids);
+        // During a recovery, two clusters may have the same servers.
+        let is_one_cluster = servers
+            .windows(2)
+            .all(|pair| pair[0].raft.recovery_proofs() == pair[1].raft.recovery_proofs());
+        servers.len() == hosts.len()
+            && is_one_cluster
+            && servers.iter().all(is_sound)
+            && !hosts.iter().any(AgentHost::is_stopping)
+    }
+
+    /// Begins or ends a recovery, which replaces the log. Terms and indexes may then go back.
+    pub(crate) fn set_recovering(&mut self, is_recovering: bool) {
+        self.term = 0;
+        self.restored_at = 0;
+        self.replicas = Replicas::default();
+        let mut state = self.world.state();
+        state.is_recovering = is_recovering;
+        state.history += 1;
+        if !is_recovering {
+            state.recoveries += 1;
+        }
     }
 
     /// Follows the leadership and restores, and checks the servers' states.
     fn observe_servers(&mut self) {
-        let world = &self.world;
-        let takes_digests = world.now() >= self.next_digests;
+        let takes_digests = self.world.now() >= self.next_digests;
         if takes_digests {
             self.next_digests += DIGEST_INTERVAL;
         }
 
-        for host in &self.hosts[..world.cluster.servers] {
-            let Some(server) = host.server() else {
+        for number in 0..self.world.cluster.servers {
+            let Some(server) = self.hosts[number].server() else {
                 continue;
             };
             let status = server.raft.status();
             if status.is_leader() && status.term > self.term {
                 self.term = status.term;
-                self.leader = Some(host.number);
-                world.count("a leader is elected");
-                world.note(&format!("{} leads in term {}", host.name, status.term));
+                self.leader = Some(number);
+                self.world.record_event(Event::Election(self.elections));
+                self.elections += 1;
+                self.world.count("a leader is elected");
+                self.world
+                    .note(&format!("{} leads in term {}", self.hosts[number].name, status.term));
             }
 
             let state = server.state.state();
-            let restored_at = state.cluster.restored_at().0;
-            if restored_at > world.history() {
-                world.state().history = restored_at;
-                world.count("a snapshot is restored");
-                world.note(&format!("a snapshot is restored at index {restored_at}"));
+            if state.applied() == self.checked[number] && !takes_digests {
+                continue;
             }
-
-            let index = state.applied().0;
-            world.check(self.replicas.record_index(&host.name, host.starts, index));
-            // The first server to reach an index sets the digest, and the others are compared when
-            // they reach the same index.
-            if (takes_digests || self.replicas.has_digest(index))
-                && self.replicas.needs_digest(&host.name, index)
-            {
-                world.check(self.replicas.record_digest(&host.name, index, state.digest()));
+            self.checked[number] = state.applied();
+            let checked = self.check_residents(&state);
+            self.world.check(checked);
+            if !self.world.state().is_recovering {
+                let checked = self.check_state(number, &state, takes_digests);
+                self.world.check(checked);
             }
         }
+    }
+
+    fn check_residents(&mut self, state: &State) -> Result<(), Violation> {
+        if state.kv.entries.get(RESIDENTS_KEY).is_none() {
+            return Ok(());
+        }
+        for host in &self.hosts[..self.world.cluster.primary_agents()] {
+            let node = state.catalog.node(&host.name.parse().expect("the name is valid"));
+            let presence = match node {
+                None => Presence::NoNode,
+                Some(node)
+                    if node
+                        .instances()
+                        .any(|instance| instance.service.id.as_str() == RESIDENT) =>
+                {
+                    Presence::NodeAndService
+                }
+                Some(_) => Presence::NodeOnly,
+            };
+            self.residents.observe(&host.name, presence)?;
+        }
+        Ok(())
+    }
+
+    fn check_state(
+        &mut self,
+        server: usize,
+        state: &State,
+        takes_digests: bool,
+    ) -> Result<(), Violation> {
+        let world = &self.world;
+        let host = &self.hosts[server];
+        let restored_at = state.cluster.restored_at().0;
+        if restored_at > self.restored_at {
+            self.restored_at = restored_at;
+            world.state().history += 1;
+            world.count("a snapshot is restored");
+            world.note(&format!("a snapshot is restored at index {restored_at}"));
+        }
+
+        let index = state.applied().0;
+        self.replicas.record_index(&host.name, host.starts(), index)?;
+        if !self.replicas.needs_digest(&host.name, index) {
+            return Ok(());
+        }
+        self.replicas.record_serial(&host.name, state.zone.version().map(|zone| zone.serial))?;
+        resources::check_kv_bytes(&world.cluster, state.kv.bytes())?;
+        // The first server to reach an index sets the digest, and the others are compared when
+        // they reach the same index.
+        if takes_digests || self.replicas.has_digest(index) {
+            self.replicas.record_digest(&host.name, index, state.digest())?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a server has a complete log, by which exactly `voters` vote.
+fn is_full_voter(status: &Status, voters: &BTreeSet<ServerId>) -> bool {
+    let known = status.servers.iter().filter(|server| server.voter).map(|server| &server.id);
+    known.eq(voters)
+        && !status.joint_consensus
+        && !status.log_incomplete
+        && status.role != Role::Stopped
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_raft::Peer;
+
+    use super::*;
+
+    #[test]
+    fn replaced_server_does_not_count_while_its_old_id_votes() {
+        let peer = Peer { name: "s".to_owned(), address: ([10, 0, 0, 1], 8300).into() };
+        let voter = |id| herald_raft::Server { id: ServerId(id), peer: peer.clone(), voter: true };
+        let status = Status { servers: [1, 2, 3].map(voter).into(), ..Status::default() };
+
+        assert!(is_full_voter(&status, &[1, 2, 3].map(ServerId).into()));
+        assert!(!is_full_voter(&status, &[1, 2, 4].map(ServerId).into()));
     }
 }

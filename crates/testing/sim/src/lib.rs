@@ -1,7 +1,7 @@
 //! Runs real agents on a simulated network, disk and clock, injects faults, and checks what must
 //! hold. A seed determines everything. `docs/simulation.md` is the guide.
 //!
-//! - `plan` draws the cluster and the faults from the seed.
+//! - `plan` draws the `cluster` and the faults from the seed.
 //! - `machine` and `network` take the place of the operating system, on turmoil-net and turmoil-fs.
 //! - `agent` starts and stops a real agent on a machine, and `datacenter` holds all of them.
 //! - `faults` injects the faults.
@@ -11,6 +11,7 @@
 
 mod agent;
 mod checks;
+mod cluster;
 mod datacenter;
 mod faults;
 mod log;
@@ -20,6 +21,7 @@ mod plan;
 mod programs;
 mod report;
 mod settings;
+mod shell;
 mod world;
 
 use std::panic::{self, AssertUnwindSafe};
@@ -31,14 +33,21 @@ use rand::{RngExt as _, SeedableRng as _};
 use self::datacenter::Datacenter;
 use self::faults::Faults;
 use self::machine::{Machine, TICK};
-use self::plan::{FAULT_PHASE, Fault, Plan};
+use self::plan::{Fault, Plan};
+use self::shell::Shell;
 use self::world::{Phase, World};
 
+pub use self::cluster::Cluster;
 pub use self::log::print_logs;
 pub use self::report::{Property, Report, Violation};
 
 /// The message of the first panic. Tokio catches the panics of tasks, so a hook records them.
 static PANIC: OnceLock<String> = OnceLock::new();
+
+/// Returns the cluster that `seed` chooses.
+pub fn cluster_of(seed: u64) -> Cluster {
+    Plan::new(seed).cluster
+}
 
 /// Runs `seed`, with only the faults that have these numbers, or with all for `None`.
 ///
@@ -72,31 +81,16 @@ pub fn run(seed: u64, only_faults: Option<&[usize]>) -> Report {
 
 /// Advances time until the run has finished.
 fn drive(world: &World, datacenter: &mut Datacenter, programs: &mut Machine, faults: Vec<Fault>) {
-    programs.start_process(|| world.tasks.spawn(programs::run(world.clone())));
-    let goes_on = |phase| world.phase() == phase && PANIC.get().is_none();
-    let tick = |datacenter: &mut Datacenter, programs: &mut Machine| {
+    let shell = Shell::default();
+    programs.start_process(|| world.tasks.spawn(programs::run(world.clone(), shell.clone())));
+    let mut faults = Faults::new(faults, world.clone(), shell.clone());
+    while world.phase() != Phase::Finished && PANIC.get().is_none() {
+        if world.phase() < Phase::Settling {
+            faults.tick(datacenter, programs);
+        }
+        shell.tick(datacenter);
         datacenter.tick();
         programs.tick();
         world.advance(TICK);
-    };
-
-    while goes_on(Phase::Forming) {
-        tick(datacenter, programs);
-    }
-
-    let earliest_end = world.now() + FAULT_PHASE;
-    let mut faults = Faults::new(faults, world.clone());
-    while goes_on(Phase::Faults) {
-        faults.tick(datacenter, programs);
-        tick(datacenter, programs);
-        let is_quiet = faults.have_ended() && world.state().commands_in_flight == 0;
-        if is_quiet && world.now() >= earliest_end && goes_on(Phase::Faults) {
-            world.note("the faults have ended");
-            world.state().phase = Phase::Settling;
-        }
-    }
-
-    while goes_on(Phase::Settling) {
-        tick(datacenter, programs);
     }
 }

@@ -3,16 +3,18 @@
 //! **Invariant**: leaving out some faults changes nothing else in the plan, so a list of faults can
 //! be shrunk.
 
-use std::fmt;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use strum::VariantArray as _;
+
+use crate::cluster::{Cluster, pick};
 
 /// Faults start within this time after the cluster has formed.
 pub(crate) const FAULT_PHASE: Duration = Duration::from_secs(45);
+/// The duration of a permanent fault.
+pub(crate) const FOREVER: Duration = Duration::from_secs(24 * 3_600);
 /// No clock runs faster than true time by more than this.
 pub(crate) const MAX_DRIFT_PERCENT: u32 = 10;
 
@@ -23,23 +25,6 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<Fault>,
 }
 
-/// The agents and their settings. Agents are numbered from 0, the servers first.
-#[derive(Clone, Debug)]
-pub(crate) struct Cluster {
-    pub(crate) servers: usize,
-    pub(crate) clients: usize,
-    /// Whether ACLs are on, and deny by default.
-    pub(crate) has_acls: bool,
-    /// Whether agents need a join secret, and use TLS and encrypted gossip.
-    pub(crate) is_closed: bool,
-    /// Each server's `performance.raft_multiplier`.
-    pub(crate) raft_multipliers: Vec<u8>,
-    pub(crate) snapshot_threshold: u64,
-    pub(crate) trailing_logs: u64,
-    /// The latency of a healthy link is up to this many ms.
-    pub(crate) max_latency_ms: u64,
-}
-
 /// Something that goes wrong, or that an operator does.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fault {
@@ -47,11 +32,28 @@ pub(crate) struct Fault {
     pub(crate) number: usize,
     pub(crate) kind: FaultKind,
     pub(crate) target: Target,
-    /// The time since the cluster formed.
-    pub(crate) start: Duration,
+    pub(crate) start: Start,
     pub(crate) duration: Duration,
     /// Decides the details, such as which links are cut.
     pub(crate) seed: u64,
+}
+
+/// When a fault starts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Start {
+    pub(crate) after: Event,
+    pub(crate) delay: Duration,
+}
+
+/// Something that happens at most once in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Event {
+    /// The agents start for the first time.
+    Boot,
+    /// The election with this number, counted from 0, is won in the primary datacenter.
+    Election(u32),
+    /// The cluster works, and the programs start.
+    Formed,
 }
 
 /// The agent that a fault strikes. It is looked up when the fault starts.
@@ -73,6 +75,8 @@ pub(crate) enum FaultKind {
     Split,
     /// Any subset of the links is cut, each direction by itself.
     CutLinks,
+    /// Each pair of agents loses and regains its link, again and again.
+    Flap,
     /// The target can send but not receive, or the reverse.
     OneWay,
     /// Packets to the target's RPC or gossip port are dropped.
@@ -103,6 +107,10 @@ pub(crate) enum FaultKind {
     Replace,
     SlowDisk,
     FullDisk,
+    /// Some of the target's writes and syncs fail.
+    IoErrors,
+    /// A bit changes in a server's log or in one of its snapshots.
+    FlipBit,
     /// The process is paused.
     Pause,
     /// The machine is suspended.
@@ -119,7 +127,46 @@ pub(crate) enum FaultKind {
     Restore,
     /// An operator replaces the gossip key of a closed cluster.
     RotateGossipKey,
+    /// A majority of the servers is lost, and an operator recovers the others with `peers.json`.
+    Recover,
+    /// All servers lose their logs, and an operator restores a snapshot onto them.
+    Rebuild,
 }
+
+/// Related kinds of faults.
+struct Group {
+    kinds: &'static [FaultKind],
+    /// How many of them a run may have.
+    counts: &'static [usize],
+}
+
+const GROUPS: [Group; 8] = {
+    #[allow(clippy::enum_glob_use, reason = "the table names every variant")]
+    use FaultKind::*;
+    [
+        Group { kinds: &[Isolate, Split, CutLinks, OneWay, Flap], counts: &[0, 1, 1, 2] },
+        Group { kinds: &[DropPort, RefusePort, Loss, Delay, ResetConnections], counts: &[0, 0, 1] },
+        Group {
+            kinds: &[Kill, PowerFailure, Blackout, Restart, Stop, Pause, Suspend],
+            counts: &[1, 1, 2],
+        },
+        Group { kinds: &[Leave, WipeLog, Replace, FlipBit], counts: &[0, 1, 1, 2] },
+        Group { kinds: &[SlowDisk, FullDisk, IoErrors], counts: &[0, 0, 1] },
+        Group { kinds: &[ClockJump, FastClock], counts: &[0, 0, 0, 1] },
+        Group { kinds: &[RareBranches], counts: &[0, 0, 1] },
+        Group {
+            kinds: &[TransferLeader, Restore, RotateGossipKey, Recover, Rebuild],
+            counts: &[0, 0, 1, 2],
+        },
+    ]
+};
+
+/// The kinds that can be permanent, because they strike one agent only: those that silence it, and
+/// those that leave it half working.
+const PERMANENT_KINDS: [&[FaultKind]; 2] = [
+    &[FaultKind::Isolate, FaultKind::Kill, FaultKind::PowerFailure, FaultKind::Pause],
+    &[FaultKind::OneWay, FaultKind::DropPort, FaultKind::RefusePort, FaultKind::FullDisk],
+];
 
 impl Plan {
     /// Draws the plan of `seed`.
@@ -131,70 +178,37 @@ impl Plan {
     }
 }
 
-impl Cluster {
-    fn draw(random: &mut StdRng) -> Self {
-        let servers = pick(random, &[1, 3, 3, 3, 3, 5]);
-        Self {
-            servers,
-            clients: pick(random, &[0, 1, 1, 2, 2, 3, 5]),
-            has_acls: random.random_bool(0.5),
-            is_closed: random.random_bool(0.25),
-            raft_multipliers: (0..servers).map(|_| pick(random, &[1, 5, 5, 10])).collect(),
-            // Mostly small, so that snapshots are taken and sent all the time.
-            snapshot_threshold: pick(random, &[16, 64, 256, 65_536]),
-            trailing_logs: pick(random, &[1, 16, 128, 10_240]),
-            max_latency_ms: pick(random, &[0, 1, 5]),
-        }
+impl FaultKind {
+    /// Returns whether the fault may cost a server its log, at once or when it next starts.
+    pub(crate) fn endangers_log(self) -> bool {
+        matches!(
+            self,
+            Self::WipeLog | Self::Replace | Self::FlipBit | Self::Recover | Self::Rebuild
+        )
     }
 
-    pub(crate) fn agents(&self) -> usize {
-        self.servers + self.clients
-    }
-
-    /// Returns the node name of an agent: `s1`, `s2`, … and `c1`, `c2`, ….
-    pub(crate) fn name(&self, agent: usize) -> String {
-        match agent.checked_sub(self.servers) {
-            Some(client) => format!("c{}", client + 1),
-            None => format!("s{}", agent + 1),
-        }
-    }
-}
-
-impl fmt::Display for Cluster {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} servers, {} client agents", self.servers, self.clients)?;
-        if self.has_acls {
-            write!(formatter, ", ACLs")?;
-        }
-        if self.is_closed {
-            write!(formatter, ", closed")?;
-        }
-        write!(formatter, ", a snapshot every {} entries", self.snapshot_threshold)
+    /// Returns whether the cluster needs all its other agents to get over the fault.
+    pub(crate) fn needs_all_agents(self) -> bool {
+        self.endangers_log() || matches!(self, Self::Leave | Self::RotateGossipKey)
     }
 }
 
 fn draw_faults(cluster: &Cluster, random: &mut StdRng) -> Vec<Fault> {
-    // A run with few kinds of faults goes deeper than one with all of them.
-    let kind_count = random.random_range(2..=7);
-    let kinds: Vec<_> = FaultKind::VARIANTS.sample(random, kind_count).copied().collect();
+    let mut kinds = draw_kinds(cluster, random);
+    let has_permanent_fault = cluster.servers > 1 && random.random_bool(0.25);
+    if has_permanent_fault {
+        kinds.retain(|kind| !kind.needs_all_agents());
+    }
 
     let mut faults = Vec::new();
-    let mut start = Duration::ZERO;
-    loop {
-        // Faults come in bursts, because most bugs need a second fault during the first.
-        let max_gap_ms = pick(random, &[50, 1_000, 1_000, 8_000, 15_000]);
-        start += Duration::from_millis(random.random_range(1..=max_gap_ms));
-        if start >= FAULT_PHASE {
-            return faults;
-        }
-
+    for start in draw_starts(random) {
+        // These lie around the timeouts of the lease, of an election and of gossip.
+        let max_duration_ms = pick(random, &[100, 1_000, 5_000, 20_000]);
         let target = match random.random_range(0..3) {
             0 => Target::Leader,
             1 => Target::Follower(random.random_range(0..cluster.servers)),
             _ => Target::Agent(random.random_range(0..cluster.agents())),
         };
-        // These lie around the timeouts of the lease, of an election and of gossip.
-        let max_duration_ms = pick(random, &[100, 1_000, 5_000, 20_000]);
         faults.push(Fault {
             number: faults.len(),
             kind: pick(random, &kinds),
@@ -204,15 +218,64 @@ fn draw_faults(cluster: &Cluster, random: &mut StdRng) -> Vec<Fault> {
             seed: random.random(),
         });
     }
+
+    if has_permanent_fault && let Some(last) = faults.last_mut() {
+        let group = pick(random, &PERMANENT_KINDS);
+        last.kind = pick(random, group);
+        // A cluster can ignore any agent but its leader.
+        last.target = pick(random, &[Target::Leader, last.target]);
+        last.duration = FOREVER;
+    }
+    faults
 }
 
-/// Picks one of `choices`, which must not be empty.
-pub(crate) fn pick<T: Copy>(random: &mut impl rand::Rng, choices: &[T]) -> T {
-    *choices.choose(random).expect("there is a choice")
+/// Draws a few kinds. A run with few kinds goes deeper than one with all of them, but most bugs need
+/// kinds from different groups.
+fn draw_kinds(cluster: &Cluster, random: &mut StdRng) -> Vec<FaultKind> {
+    let mut kinds = Vec::new();
+    for group in GROUPS {
+        let count = pick(random, group.counts);
+        kinds.extend(group.kinds.sample(random, count));
+    }
+    kinds.retain(|kind| cluster.is_closed || *kind != FaultKind::RotateGossipKey);
+    kinds
+}
+
+fn draw_starts(random: &mut StdRng) -> Vec<Start> {
+    let mut starts = Vec::new();
+    // A cluster is at its weakest during the bootstrap, and just after an election.
+    for _ in 0..pick(random, &[0, 0, 0, 2]) {
+        starts.push(Start { after: Event::Boot, delay: draw_delay(random, &[50, 2_000]) });
+    }
+    for election in 0..pick(random, &[0, 0, 3, 8]) {
+        for _ in 0..random.random_range(1..=2) {
+            let delay = draw_delay(random, &[3, 30, 1_000]);
+            starts.push(Start { after: Event::Election(election), delay });
+        }
+    }
+
+    // Faults come in bursts, because most bugs need a second fault during the first.
+    let longest_gap_ms = pick(random, &[3_000, 15_000, 15_000]);
+    let mut delay = Duration::ZERO;
+    loop {
+        delay += draw_delay(random, &[50, 1_000, 1_000, longest_gap_ms / 2, longest_gap_ms]);
+        if delay >= FAULT_PHASE {
+            return starts;
+        }
+        starts.push(Start { after: Event::Formed, delay });
+    }
+}
+
+/// Draws a delay of up to one of `limits_ms`.
+fn draw_delay(random: &mut StdRng, limits_ms: &[u64]) -> Duration {
+    let longest_ms = pick(random, limits_ms);
+    Duration::from_millis(random.random_range(1..=longest_ms))
 }
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray as _;
+
     use super::*;
 
     #[test]
@@ -221,6 +284,16 @@ mod tests {
         for kind in FaultKind::VARIANTS {
             let mut faults = plans.iter().flat_map(|plan| &plan.faults);
             assert!(faults.any(|fault| fault.kind == *kind), "{kind}");
+        }
+    }
+
+    #[test]
+    fn permanent_fault_leaves_a_majority() {
+        let is_permanent = |fault: &&Fault| fault.duration == FOREVER;
+        for Plan { cluster, faults } in (0..100).map(Plan::new) {
+            let has_spare_server =
+                cluster.servers > 1 && !faults.iter().any(|fault| fault.kind.needs_all_agents());
+            assert!(faults.iter().filter(is_permanent).count() <= usize::from(has_spare_server));
         }
     }
 }

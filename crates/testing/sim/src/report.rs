@@ -19,7 +19,7 @@ pub enum Property {
     #[display("all servers have the same state at the same index")]
     EqualStates,
     /// Holds always.
-    #[display("a server's index does not go back")]
+    #[display("a server's index and serial do not go back")]
     IndexesRise,
     /// Holds always.
     #[display("a lock has one holder")]
@@ -28,15 +28,24 @@ pub enum Property {
     #[display("a session does not expire before its TTL")]
     SessionsLast,
     /// Holds always.
-    #[display("a deleted token writes nothing")]
-    DeletedTokensCannotWrite,
+    #[display("a revoked token writes nothing")]
+    RevokedTokensCannotWrite,
+    /// Holds always.
+    #[display("a deleted token does not come back")]
+    DeletedTokensStayRejected,
+    /// Holds always.
+    #[display("memory stays within its limits")]
+    MemoryIsBounded,
     /// Holds always.
     #[display("no agent denies a name that has existed throughout")]
     NamesAreNotDenied,
     /// Holds always.
     #[display("an agent keeps the registrations that it has acknowledged")]
     RegistrationsLast,
-    /// Holds before the first fault.
+    /// Holds always.
+    #[display("a node in the catalog keeps the services that its agent has")]
+    CatalogKeepsServices,
+    /// Holds once the faults of the bootstrap have ended.
     #[display("a new cluster forms")]
     ClusterForms,
     /// Holds once the faults have ended.
@@ -58,8 +67,20 @@ pub enum Property {
     #[display("DNS answers equal the catalog")]
     DnsConverges,
     /// Holds once the faults have ended.
-    #[display("no agent accepts a deleted token")]
-    DeletedTokensAreRejected,
+    #[display("no agent accepts a revoked token")]
+    RevokedTokensAreRejected,
+    /// Holds once the faults have ended.
+    #[display("every server catches up, and has no problem")]
+    ServersAreHealthy,
+    /// Holds once the faults have ended.
+    #[display("all agents list each other as alive")]
+    MembersAreAlive,
+    /// Holds once the faults have ended.
+    #[display("an operator's procedures succeed")]
+    ProceduresSucceed,
+    /// Holds once the programs have ended.
+    #[display("no task, connection or queue entry is left over")]
+    NothingIsLeftOver,
 }
 
 /// A property that did not hold.

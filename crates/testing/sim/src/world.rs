@@ -1,6 +1,7 @@
 //! What the programs share with the loop that drives the machines: the running agents, the true
 //! time, and the report.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -14,7 +15,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use herald_http_client::HttpClient;
 use herald_runtime::task::Tasks;
 
-use crate::plan::Cluster;
+use crate::cluster::Cluster;
+use crate::plan::{Event, FAULT_PHASE};
 use crate::report::{Report, Violation};
 
 /// The address of the machine on which the programs run.
@@ -24,6 +26,8 @@ pub(crate) const MANAGEMENT_TOKEN: &str = "00000000-0000-4000-8000-000000000001"
 pub(crate) const RPC_PORT: u16 = 8300;
 pub(crate) const GOSSIP_PORT: u16 = 8301;
 const DNS_PORT: u16 = 8600;
+/// How often a program looks whether a condition holds.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the address of an agent.
 pub(crate) fn ip_of(agent: usize) -> IpAddr {
@@ -55,18 +59,32 @@ pub(crate) struct World {
 }
 
 /// The part of a [`World`] that changes.
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(crate) struct State {
     pub(crate) phase: Phase,
     pub(crate) agents: Vec<AgentView>,
-    /// The log index of the latest restore that any server has applied. A restore starts a new
-    /// history, so programs compare only observations with the same value.
+    /// When each event has happened.
+    pub(crate) events: BTreeMap<Event, Duration>,
+    /// The number of the current history. A restore or a recovery starts a new one, so programs
+    /// compare only observations from the same history.
     pub(crate) history: u64,
+    /// Whether an operator is recovering or rebuilding the cluster. Nothing is compared meanwhile.
+    pub(crate) is_recovering: bool,
+    /// The number of recoveries and rebuilds that have ended. Unlike a restore, they may lower
+    /// the indexes.
+    pub(crate) recoveries: u32,
+    /// Whether the servers have started again with an empty catalog.
+    pub(crate) has_been_rebuilt: bool,
+    /// Whether a server has left the WAN pool, so that one datacenter may not know the other.
+    pub(crate) has_server_left: bool,
+    /// Whether a fault is active, other than a permanent one.
+    pub(crate) has_active_faults: bool,
+    /// The agent that has a permanent fault.
+    pub(crate) impaired: Option<usize>,
     /// The programs send more requests until this time, because a fault has just started or ended.
     pub(crate) busy_until: Duration,
     /// Whether a clock has run faster than the leader's lease allows for.
     pub(crate) has_exceeded_drift: bool,
-    /// The number of operator commands that have not ended.
-    pub(crate) commands_in_flight: usize,
     report: Report,
     random: SmallRng,
     trace: DefaultHasher,
@@ -77,6 +95,8 @@ pub(crate) struct State {
 pub(crate) struct AgentView {
     /// `None` unless the agent is running.
     pub(crate) http: Option<HttpClient>,
+    /// How often the agent has been started.
+    pub(crate) starts: u32,
     /// How often the machine has been replaced by an empty one.
     pub(crate) replacements: u32,
 }
@@ -86,10 +106,16 @@ impl World {
         let state = State {
             phase: Phase::Forming,
             agents: vec![AgentView::default(); cluster.agents()],
+            events: BTreeMap::from([(Event::Boot, Duration::ZERO)]),
             history: 0,
+            is_recovering: false,
+            recoveries: 0,
+            has_been_rebuilt: false,
+            has_server_left: false,
+            has_active_faults: false,
+            impaired: None,
             busy_until: Duration::ZERO,
             has_exceeded_drift: false,
-            commands_in_flight: 0,
             report: Report { cluster: cluster.to_string(), ..Report::default() },
             random: SmallRng::seed_from_u64(seed),
             trace: DefaultHasher::new(),
@@ -117,6 +143,46 @@ impl World {
     /// See [`State::history`].
     pub(crate) fn history(&self) -> u64 {
         self.state().history
+    }
+
+    /// Returns whether what was observed in `history` still binds the cluster.
+    pub(crate) fn is_current(&self, history: u64) -> bool {
+        let state = self.state();
+        state.history == history && !state.is_recovering
+    }
+
+    /// Returns the agents that have no permanent fault.
+    pub(crate) fn live_agents(&self) -> Vec<usize> {
+        let impaired = self.state().impaired;
+        (0..self.cluster.agents()).filter(|agent| Some(*agent) != impaired).collect()
+    }
+
+    /// Records that `event` has happened now.
+    pub(crate) fn record_event(&self, event: Event) {
+        let now = self.now();
+        self.state().events.insert(event, now);
+    }
+
+    /// Draws the time at which a program makes its last change. Some stop early, because each
+    /// change also repairs what a fault has done to the one before.
+    pub(crate) fn draw_last_change(&self) -> Duration {
+        self.now() + Duration::from_secs(self.random(1..=FAULT_PHASE.as_secs() * 3 / 2))
+    }
+
+    /// Repeats `attempt` until it succeeds. After `limit`, returns its last error.
+    pub(crate) async fn eventually<T, E, F: Future<Output = Result<T, E>>>(
+        &self,
+        limit: Duration,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, E> {
+        let deadline = self.now() + limit;
+        loop {
+            match attempt().await {
+                Err(_) if self.now() < deadline => {}
+                result => return result,
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Returns a random number for a program.

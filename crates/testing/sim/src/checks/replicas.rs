@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use herald_store::zone::Serial;
+
 use crate::report::{Property, Violation};
 
 /// What has been seen of the servers' states.
@@ -17,6 +19,7 @@ pub(crate) struct Replicas {
 struct Progress {
     process: u32,
     applied: u64,
+    serial: Option<Serial>,
     /// The latest index at which its digest was taken.
     compared: Option<u64>,
 }
@@ -31,8 +34,10 @@ impl Replicas {
     ) -> Result<(), Violation> {
         let Some(progress) = self.progress.get_mut(server).filter(|known| known.process == process)
         else {
-            self.progress
-                .insert(server.to_owned(), Progress { process, applied: index, compared: None });
+            self.progress.insert(
+                server.to_owned(),
+                Progress { process, applied: index, ..Progress::default() },
+            );
             return Ok(());
         };
         if index < progress.applied {
@@ -40,6 +45,25 @@ impl Replicas {
             return Err(Property::IndexesRise.violated(details));
         }
         progress.applied = index;
+        Ok(())
+    }
+
+    /// Records the serial of a server's zone, which is `None` until the zone is published.
+    pub(crate) fn record_serial(
+        &mut self,
+        server: &str,
+        serial: Option<Serial>,
+    ) -> Result<(), Violation> {
+        let Some(progress) = self.progress.get_mut(server) else {
+            return Ok(());
+        };
+        if let Some(previous) = progress.serial
+            && serial.is_none_or(|serial| previous.is_after(serial))
+        {
+            let details = format!("the serial of {server} went from {previous} to {serial:?}");
+            return Err(Property::IndexesRise.violated(details));
+        }
+        progress.serial = serial;
         Ok(())
     }
 
@@ -85,6 +109,17 @@ mod tests {
 
         let violation = replicas.record_index("s1", 2, 7).unwrap_err();
         assert_eq!(violation.property, Property::IndexesRise);
+    }
+
+    #[test]
+    fn serial_may_wrap_around_but_not_go_back() {
+        let mut replicas = Replicas::default();
+        replicas.record_index("s1", 1, 10).unwrap();
+        replicas.record_serial("s1", Some(Serial(u32::MAX))).unwrap();
+        replicas.record_serial("s1", Some(Serial(1))).unwrap();
+
+        assert!(replicas.record_serial("s1", Some(Serial(0))).is_err());
+        assert!(replicas.record_serial("s1", None).is_err());
     }
 
     #[test]

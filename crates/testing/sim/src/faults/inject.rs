@@ -2,27 +2,34 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
+use rand::seq::IteratorRandom as _;
 
-use crate::agent::Signal;
+use herald_runtime::fs::{self, File};
+
+use crate::agent::{AgentHost, Signal};
+use crate::cluster::pick;
 use crate::datacenter::Datacenter;
 use crate::machine::{Machine, RareBranches, RunState};
 use crate::network::{Filter, Link};
-use crate::plan::{Fault, FaultKind, MAX_DRIFT_PERCENT, pick};
-use crate::programs::operator;
-use crate::settings::DATA_DIR;
+use crate::plan::{Fault, FaultKind, MAX_DRIFT_PERCENT};
+use crate::programs::operator::Procedure;
+use crate::settings::{DATA_DIR, raft_directory};
+use crate::shell::Shell;
 use crate::world::{GOSSIP_PORT, RPC_PORT, World, ip_of};
 
 /// The drift that the leader's lease allows for. With more, only consistent reads are linearizable.
 const TOLERATED_DRIFT_PERCENT: u32 = 5;
 
 /// What must be undone when a fault ends.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     Nothing,
+    /// An operator is at work. The fault ends when that is done.
+    Procedure(Procedure),
     Filter,
     /// The agents are kept from starting.
     Down,
@@ -32,6 +39,7 @@ pub(super) enum Effect {
     PowerOff,
     SlowDisk,
     FullDisk,
+    IoErrors,
     /// The process does not get to run.
     NotRunning,
     /// The wall clock has been set forward by this many seconds.
@@ -48,6 +56,7 @@ pub(super) struct Injection<'a> {
     /// For the timeline: whom the fault strikes, and how.
     pub(super) details: Vec<String>,
     pub(super) world: &'a World,
+    pub(super) shell: &'a Shell,
 }
 
 impl Injection<'_> {
@@ -59,8 +68,13 @@ impl Injection<'_> {
         if let Some(effect) = self.stop_agent(datacenter) {
             return effect;
         }
-        if programs.enter(|| operator::start(self.fault, self.agent, self.world)) {
-            return Effect::Nothing;
+        if let Some(effect) = self.impair_disk(&mut datacenter.hosts[self.agent]) {
+            return effect;
+        }
+        let procedure =
+            programs.enter(|| Procedure::start(self.fault, self.agent, self.world, self.shell));
+        if let Some(procedure) = procedure {
+            return Effect::Procedure(procedure);
         }
         self.impair_machine(datacenter)
     }
@@ -89,6 +103,11 @@ impl Injection<'_> {
                 self.cut(|from, to| side.contains(&from) != side.contains(&to))
             }
             FaultKind::CutLinks => self.cut_random_links(),
+            FaultKind::Flap => {
+                let period_ms = pick(&mut self.random, &[300, 1_000, 2_000]);
+                self.details = vec![format!("every {period_ms} ms")];
+                Filter::Flap { period_ms, seed: self.random.random() }
+            }
             FaultKind::DropPort => Filter::DropPort(self.port()),
             FaultKind::RefusePort => Filter::RefusePort(self.port()),
             FaultKind::Loss => {
@@ -149,20 +168,71 @@ impl Injection<'_> {
             FaultKind::Kill => host.kill(),
             FaultKind::Restart => host.send_signal(Signal::Restart),
             FaultKind::Stop => host.send_signal(Signal::Stop),
-            FaultKind::Leave => host.send_signal(Signal::Leave),
+            FaultKind::Leave => {
+                host.send_signal(Signal::Leave);
+                datacenter.residents.exempt(&host.name);
+                self.world.state().has_server_left |= self.world.cluster.is_server(self.agent);
+            }
             FaultKind::WipeLog => {
                 host.kill();
-                host.wipe(&herald_config::raft_directory(Path::new(DATA_DIR)));
+                host.wipe(&raft_directory());
             }
             FaultKind::Replace => {
                 host.kill();
                 host.wipe(Path::new(DATA_DIR));
+                datacenter.residents.exempt(&host.name);
                 self.world.state().agents[self.agent].replacements += 1;
             }
             _ => return None,
         }
         host.holds += 1;
         Some(Effect::Down)
+    }
+
+    /// Applies a fault of a disk that keeps running.
+    fn impair_disk(&mut self, host: &mut AgentHost) -> Option<Effect> {
+        let machine = &host.machine;
+        match self.fault.kind {
+            FaultKind::SlowDisk => {
+                let max_ms = pick(&mut self.random, &[30, 300, 3_000]);
+                self.details.push(format!("up to {max_ms} ms"));
+                machine.set_blocking_ms(max_ms / 2..=max_ms);
+                Some(Effect::SlowDisk)
+            }
+            FaultKind::FullDisk => {
+                machine.disk().set_full(true);
+                Some(Effect::FullDisk)
+            }
+            FaultKind::IoErrors => {
+                let percent = pick(&mut self.random, &[2, 20, 100]);
+                self.details.push(format!("in {percent} %"));
+                machine.disk().set_error_percent(percent);
+                host.has_io_errors = true;
+                Some(Effect::IoErrors)
+            }
+            FaultKind::FlipBit => {
+                if let Some(path) = machine.administer(|| self.flip_bit()) {
+                    self.details.push(format!("in {}", path.display()));
+                    host.has_damaged_log = true;
+                }
+                Some(Effect::Nothing)
+            }
+            _ => None,
+        }
+    }
+
+    /// Damages a segment or a snapshot, and returns its path. There may be no such file yet.
+    fn flip_bit(&mut self) -> Option<PathBuf> {
+        let folder = raft_directory().join(pick(&mut self.random, &["segments", "snapshots"]));
+        let path = fs::list(folder).ok()?.into_iter().choose(&mut self.random)?;
+        let bytes = fs::read(&path).ok()?;
+        // A segment ends in zeros that hold no data.
+        let last_used = bytes.iter().rposition(|byte| *byte != 0)?;
+        let offset = self.random.random_range(0..=last_used);
+        let damaged = bytes[offset] ^ (1 << self.random.random_range(0..8));
+        let file = File::options().write(true).open(&path).ok()?;
+        file.write_all_at(&[damaged], offset as u64).ok()?;
+        Some(path)
     }
 
     /// Applies a fault of the hardware or the kernel.
@@ -183,16 +253,6 @@ impl Injection<'_> {
                     host.machine.disk().freeze_after(self.random.random_range(0..24));
                 }
                 Effect::PowerAboutToFail
-            }
-            FaultKind::SlowDisk => {
-                let max_ms = pick(&mut self.random, &[30, 300, 3_000]);
-                self.details.push(format!("up to {max_ms} ms"));
-                machine.set_blocking_ms(max_ms / 2..=max_ms);
-                Effect::SlowDisk
-            }
-            FaultKind::FullDisk => {
-                machine.disk().set_full(true);
-                Effect::FullDisk
             }
             FaultKind::Pause => {
                 machine.run_state = RunState::Paused;

@@ -1,18 +1,20 @@
 //! Starts the faults of a plan at their times, and ends them.
 
 mod inject;
+mod rules;
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
 use self::inject::{Effect, Injection};
+use self::rules::Situation;
 use crate::datacenter::Datacenter;
 use crate::machine::{Machine, NORMAL_BLOCKING_MS, RareBranches, RunState};
-use crate::plan::{Fault, FaultKind, Target};
-use crate::world::World;
+use crate::plan::{FOREVER, Fault, FaultKind, Start, Target};
+use crate::shell::Shell;
+use crate::world::{Phase, World};
 
 /// For this long after a fault has started or ended, the programs send more requests.
 const BUSY_TIME: Duration = Duration::from_millis(1_500);
@@ -21,11 +23,10 @@ const POWER_FAILURE_DEADLINE: Duration = Duration::from_millis(500);
 
 /// The faults that have not ended yet.
 pub(crate) struct Faults {
-    /// When the cluster had formed.
-    origin: Duration,
-    waiting: VecDeque<Fault>,
+    waiting: Vec<Fault>,
     active: Vec<ActiveFault>,
     world: World,
+    shell: Shell,
 }
 
 struct ActiveFault {
@@ -36,13 +37,8 @@ struct ActiveFault {
 }
 
 impl Faults {
-    /// Schedules `faults` from now on.
-    pub(crate) fn new(faults: Vec<Fault>, world: World) -> Self {
-        Self { origin: world.now(), waiting: faults.into(), active: Vec::new(), world }
-    }
-
-    pub(crate) fn have_ended(&self) -> bool {
-        self.waiting.is_empty() && self.active.is_empty()
+    pub(crate) fn new(faults: Vec<Fault>, world: World, shell: Shell) -> Self {
+        Self { waiting: faults, active: Vec::new(), world, shell }
     }
 
     /// Starts and ends the faults that are due. An operator's commands run on `programs`.
@@ -50,26 +46,42 @@ impl Faults {
         let now = self.world.now();
         for mut active in std::mem::take(&mut self.active) {
             let is_frozen = |agent: &usize| datacenter.hosts[*agent].machine.disk().is_frozen();
-            if active.effect == Effect::PowerAboutToFail
+            if matches!(active.effect, Effect::PowerAboutToFail)
                 && (now >= active.end || active.agents.iter().any(is_frozen))
             {
                 self.cut_power(&active.agents, datacenter);
                 active.effect = Effect::PowerOff;
                 active.end = now + active.fault.duration;
             }
-            if now < active.end {
-                self.active.push(active);
-            } else {
+            let is_over = match &active.effect {
+                Effect::Procedure(procedure) => procedure.has_ended(),
+                _ => now >= active.end,
+            };
+            if is_over {
                 self.end(&active, datacenter);
+            } else {
+                self.active.push(active);
             }
         }
 
-        while let Some(fault) = self.waiting.front().copied()
-            && self.origin + fault.start <= now
-        {
-            self.waiting.pop_front();
+        for fault in self.take_due(now) {
             self.start(fault, datacenter, programs);
         }
+        // A stop may take longer than its fault.
+        let impaired = self.world.state().impaired;
+        let is_stopping =
+            datacenter.hosts.iter().any(|host| host.is_stopping() && Some(host.number) != impaired);
+        let will_end = |active: &ActiveFault| active.end < FOREVER;
+        self.world.state().has_active_faults = is_stopping || self.active.iter().any(will_end);
+    }
+
+    fn take_due(&mut self, now: Duration) -> Vec<Fault> {
+        let events = &self.world.state().events;
+        let is_due = |fault: &mut Fault| {
+            let Start { after, delay } = fault.start;
+            events.get(&after).is_some_and(|time| *time + delay <= now)
+        };
+        self.waiting.extract_if(.., is_due).collect()
     }
 
     fn start(&mut self, fault: Fault, datacenter: &mut Datacenter, programs: &Machine) {
@@ -77,7 +89,7 @@ impl Faults {
             FaultKind::Blackout | FaultKind::RareBranches => (0..datacenter.hosts.len()).collect(),
             _ => vec![self.resolve(fault.target, datacenter)],
         };
-        if !self.can_start(fault.kind, &agents, datacenter) {
+        if !self.situation(&agents, datacenter).allows(&fault, agents[0]) {
             return;
         }
 
@@ -87,18 +99,28 @@ impl Faults {
             random: SmallRng::seed_from_u64(fault.seed),
             details: vec![datacenter.hosts[agents[0]].name.clone()],
             world: &self.world,
+            shell: &self.shell,
         };
         let effect = injection.apply(datacenter, programs);
         let Fault { number, kind, duration, .. } = fault;
         let details = injection.details.join(" ");
-        self.world.note(&format!("#{number} {kind} {details}, for {duration:?}"));
+        if duration == FOREVER {
+            self.world.note(&format!("#{number} {kind} {details}, permanently"));
+            self.world.count("a fault is permanent");
+            self.world.state().impaired = Some(agents[0]);
+        } else {
+            self.world.note(&format!("#{number} {kind} {details}, for {duration:?}"));
+        }
         self.world.count(&format!("fault {kind}"));
         self.world.record_fault(number);
 
         let now = self.world.now();
         self.world.state().busy_until = now + BUSY_TIME;
-        let lasts =
-            if effect == Effect::PowerAboutToFail { POWER_FAILURE_DEADLINE } else { duration };
+        let lasts = if matches!(effect, Effect::PowerAboutToFail) {
+            POWER_FAILURE_DEADLINE
+        } else {
+            duration
+        };
         self.active.push(ActiveFault { fault, agents, end: now + lasts, effect });
     }
 
@@ -114,24 +136,18 @@ impl Faults {
         }
     }
 
-    /// Returns whether a fault is possible now, and whether Raft can survive it.
-    fn can_start(&self, kind: FaultKind, agents: &[usize], datacenter: &Datacenter) -> bool {
-        // A machine has one fault of each group at a time, so that each end undoes its own start.
-        let conflicts = |active: &ActiveFault| {
-            let shares_machine = active.agents.iter().any(|agent| agents.contains(agent));
-            let group = exclusive_group(kind);
-            shares_machine && group.is_some() && group == exclusive_group(active.fault.kind)
-        };
-        if self.active.iter().any(conflicts) {
-            return false;
-        }
-
-        let is_server = agents[0] < self.world.cluster.servers;
-        match kind {
-            FaultKind::WipeLog => is_server && datacenter.can_lose_a_log(),
-            FaultKind::Replace => !is_server || datacenter.can_lose_a_log(),
-            FaultKind::RotateGossipKey => self.world.cluster.is_closed,
-            _ => true,
+    /// Describes the cluster for a fault that is about to strike `agents`.
+    fn situation(&self, agents: &[usize], datacenter: &Datacenter) -> Situation<'_> {
+        let kind = |active: &ActiveFault| active.fault.kind;
+        let shares_machine =
+            |active: &&ActiveFault| active.agents.iter().any(|agent| agents.contains(agent));
+        Situation {
+            cluster: &self.world.cluster,
+            has_formed: self.world.phase() > Phase::Forming,
+            is_at_full_strength: datacenter.is_at_full_strength(),
+            damaged: datacenter.hosts.iter().position(|host| host.has_damaged_log),
+            active: self.active.iter().map(kind).collect(),
+            active_on_target: self.active.iter().filter(shares_machine).map(kind).collect(),
         }
     }
 
@@ -151,7 +167,7 @@ impl Faults {
     }
 
     fn end(&self, active: &ActiveFault, datacenter: &mut Datacenter) {
-        if active.effect == Effect::Nothing {
+        if matches!(active.effect, Effect::Nothing | Effect::Procedure(_)) {
             return;
         }
         self.world.note(&format!("#{} ends", active.fault.number));
@@ -161,7 +177,7 @@ impl Faults {
         for agent in &active.agents {
             let host = &mut datacenter.hosts[*agent];
             match active.effect {
-                Effect::Nothing | Effect::PowerAboutToFail => {}
+                Effect::Nothing | Effect::Procedure(_) | Effect::PowerAboutToFail => {}
                 Effect::Filter => datacenter.network.remove_filter(active.fault.number),
                 Effect::Down => host.holds -= 1,
                 Effect::PowerOff => {
@@ -170,6 +186,10 @@ impl Faults {
                 }
                 Effect::SlowDisk => host.machine.set_blocking_ms(NORMAL_BLOCKING_MS),
                 Effect::FullDisk => host.machine.disk().set_full(false),
+                Effect::IoErrors => {
+                    host.has_io_errors = false;
+                    host.machine.disk().set_error_percent(0);
+                }
                 Effect::NotRunning => {
                     host.machine.run_state = RunState::Running;
                     datacenter.network.set_online(host.machine.ip, true);
@@ -184,19 +204,5 @@ impl Faults {
                 }
             }
         }
-    }
-}
-
-/// Returns the kind that stands for the group of faults of which a machine has one at a time.
-fn exclusive_group(kind: FaultKind) -> Option<FaultKind> {
-    use FaultKind::{
-        Blackout, FastClock, FullDisk, Kill, Leave, Pause, PowerFailure, Replace, Restart,
-        SlowDisk, Stop, Suspend, WipeLog,
-    };
-    match kind {
-        Kill | PowerFailure | Blackout | Restart | Stop | Leave | WipeLog | Replace | Pause
-        | Suspend => Some(Kill),
-        SlowDisk | FullDisk | FastClock | FaultKind::RareBranches => Some(kind),
-        _ => None,
     }
 }

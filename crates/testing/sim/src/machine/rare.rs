@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::plan::pick;
+use crate::cluster::pick;
 
 /// The rare branches of one machine during one fault.
 pub(crate) struct RareBranches {

@@ -12,6 +12,7 @@ use herald_dns_client::{DnsQueryError, send_query};
 use herald_http_client::{HttpResponse, Method, RequestError, require_ok};
 use herald_types::Transport;
 
+use crate::cluster::PRIMARY;
 use crate::world::{MANAGEMENT_TOKEN, World, dns_address};
 
 /// A request is given up after this time. It is longer than the agents' own timeouts.
@@ -44,19 +45,37 @@ impl CallError {
 pub(crate) struct Client<'a> {
     pub(crate) agent: usize,
     pub(crate) token: &'a str,
+    /// The datacenter that requests and lookups are for, except those about the agent itself.
+    pub(crate) datacenter: &'static str,
     pub(crate) timeout: Duration,
     world: &'a World,
 }
 
 impl<'a> Client<'a> {
-    /// Creates a client that has the management token.
+    /// Creates a client of the primary datacenter that has the management token.
     pub(crate) fn new(world: &'a World, agent: usize) -> Self {
-        Self { agent, token: MANAGEMENT_TOKEN, timeout: REQUEST_TIMEOUT, world }
+        Self {
+            agent,
+            token: MANAGEMENT_TOKEN,
+            datacenter: PRIMARY,
+            timeout: REQUEST_TIMEOUT,
+            world,
+        }
     }
 
     /// Like [`Client::new`], for a random agent.
     pub(crate) fn of_any_agent(world: &'a World) -> Self {
         Self::new(world, world.random_agent())
+    }
+
+    /// Like [`Client::new`], for the first agent that has no permanent fault.
+    pub(crate) fn of_live_agent(world: &'a World) -> Self {
+        Self::new(world, world.live_agents()[0])
+    }
+
+    /// Like [`Client::new`], for the agent's own datacenter.
+    pub(crate) fn local(world: &'a World, agent: usize) -> Self {
+        Self { datacenter: world.cluster.datacenter(agent), ..Self::new(world, agent) }
     }
 
     /// Returns the agent's node name.
@@ -76,6 +95,11 @@ impl<'a> Client<'a> {
         Ok(require_ok(self.send(Method::PUT, path, body).await?)?)
     }
 
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), CallError> {
+        require_ok(self.send(Method::DELETE, path, Bytes::new()).await?)?;
+        Ok(())
+    }
+
     /// Sends a request, and returns the response whatever its status.
     pub(crate) async fn send(
         &self,
@@ -87,6 +111,7 @@ impl<'a> Client<'a> {
         let mut http = http.ok_or(CallError::NotRunning)?.with_token(Some(self.token));
         http.timeout = self.timeout;
 
+        let path = &self.with_datacenter(path);
         let started = self.world.now();
         let result = http.send(method.clone(), path, body).await;
         self.world.trace((path, result.as_ref().ok().map(|response| response.status)));
@@ -103,10 +128,22 @@ impl<'a> Client<'a> {
         Ok(result?)
     }
 
+    fn with_datacenter(&self, path: &str) -> String {
+        if self.datacenter == self.world.cluster.datacenter(self.agent)
+            || path.starts_with("/v1/agent/")
+        {
+            return path.to_owned();
+        }
+        let separator = if path.contains('?') { '&' } else { '?' };
+        format!("{path}{separator}dc={}", self.datacenter)
+    }
+
     /// Looks up a service, and returns the ports of its instances in ascending order. The list is
     /// empty if the agent denies the name.
     pub(crate) async fn lookup(&self, service: &str) -> Result<Vec<u16>, CallError> {
-        let question = format!("{service}.service.consul SRV").parse().expect("the name is valid");
+        let question = format!("{service}.service.{}.consul SRV", self.datacenter)
+            .parse()
+            .expect("the name is valid");
         let server = dns_address(self.agent);
         let answer = send_query(server, Transport::Tcp, &question, DNS_TIMEOUT).await?;
         self.world.trace(answer.ports());

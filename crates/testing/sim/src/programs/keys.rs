@@ -18,6 +18,8 @@ use crate::report::Violation;
 use crate::world::{Phase, World};
 
 const KEYS: u64 = 2;
+const FILLER_PATH: &str = "/v1/kv/filler";
+const FILLER_BYTES: usize = 4 << 10;
 /// The longest pause between two requests, in ms, normally and around a fault.
 const CALM_PAUSE_MS: u64 = 160;
 const BUSY_PAUSE_MS: u64 = 40;
@@ -73,6 +75,27 @@ pub(super) async fn run(world: World) {
     }
 }
 
+/// Writes large keys until the faults end, far beyond `limits.kv_max_bytes`.
+pub(super) async fn fill(world: World) {
+    let value = json!("x".repeat(FILLER_BYTES));
+    while world.phase() == Phase::Faults {
+        let client = Client::of_any_agent(&world);
+        let path = format!("{FILLER_PATH}/{}", world.random(0..=u64::MAX));
+        if client.put(&path, &value).await.is_err() {
+            world.count("a large key is rejected");
+        }
+        if world.random(1..=50) == 1 {
+            drop(remove_filler(&client).await);
+        }
+        world.pause(2 * CALM_PAUSE_MS).await;
+    }
+}
+
+/// Deletes the keys that [`fill`] has written.
+pub(super) async fn remove_filler(client: &Client<'_>) -> Result<(), CallError> {
+    client.delete(&format!("{FILLER_PATH}?recurse")).await
+}
+
 /// Decodes the response to a read of a key whose value is a number.
 pub(super) fn decode_version(response: HttpResponse) -> Result<Version, CallError> {
     if response.status == StatusCode::NOT_FOUND {
@@ -103,7 +126,7 @@ impl Operation {
         };
         self.world.count(&format!("{name} succeeds"));
         if let Err(Violation { property, details }) = checked
-            && self.history == self.world.history()
+            && self.world.is_current(self.history)
         {
             let details = format!("{details} ({name} of {} at {})", self.key, client.name());
             self.world.check(Err(property.violated(details)));

@@ -61,7 +61,11 @@ impl Contender<'_> {
         self.lock.lock().renewed(&id, sent);
 
         let key = format!("/v1/kv/lock/{}", self.history);
-        for _ in 0..world.random(1..=8) {
+        // Some sessions are renewed for several TTLs.
+        for _ in 0..world.random(1..=20) {
+            if world.phase() != Phase::Faults {
+                break;
+            }
             let acquire = format!("{key}?acquire={id}");
             if let Ok(response) = Client::of_any_agent(world).put(&acquire, &Value::Null).await
                 && decode(&response)
@@ -102,7 +106,7 @@ impl Contender<'_> {
     }
 
     fn check(&self, result: Result<(), Violation>) {
-        if self.history == self.world.history() {
+        if self.world.is_current(self.history) {
             self.world.check(result);
         }
     }

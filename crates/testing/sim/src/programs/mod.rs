@@ -4,6 +4,7 @@
 //! The programs run on a machine of their own, which has the true time and suffers no fault.
 
 mod client;
+mod health;
 mod keys;
 mod locks;
 mod names;
@@ -12,140 +13,104 @@ mod services;
 mod tokens;
 mod watches;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::json;
 use tokio::time::sleep;
 
-use self::client::{CallError, Client};
+use self::client::Client;
+use self::health::{cannot_write, check_available, check_idle};
 use self::tokens::Tokens;
 use self::watches::Watches;
+use crate::plan::{Event, FAULT_PHASE};
 use crate::report::{Property, Violation};
-use crate::world::{Phase, World};
+use crate::shell::Shell;
+use crate::world::{POLL_INTERVAL, Phase, World};
 
-/// A new cluster must form within this time.
-const FORMING_LIMIT: Duration = Duration::from_secs(60);
-/// Once the faults have ended, every property must hold within this time. The slowest mechanism is
-/// anti-entropy, which runs every 60 to 120 s.
-const SETTLING_LIMIT: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Once the faults have ended, the cluster must be available within this time. The slowest step is
+/// in gossip, where each member tries to reach a failed one every 30 s, with some probability.
+const AVAILABLE_LIMIT: Duration = Duration::from_secs(180);
+/// After that, every copy of the state must be current within this time. It is shorter than the
+/// interval of anti-entropy and the wait of the agents' blocking queries, which would hide a change
+/// that was missed.
+const CONVERGED_LIMIT: Duration = Duration::from_secs(45);
+/// After the programs have ended, the agents must be idle within this time.
+const IDLE_LIMIT: Duration = Duration::from_secs(180);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RaftConfiguration {
-    servers: Vec<RaftServer>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RaftServer {
-    node: String,
-    voter: bool,
-}
-
-/// Takes a run through its phases. The loop that injects the faults ends the second.
-pub(crate) async fn run(world: World) {
-    let formed = eventually(&world, FORMING_LIMIT, || prepare(&world)).await;
-    if let Err(violation) = formed {
-        return world.check(Err(Property::ClusterForms.violated(violation.to_string())));
-    }
-    world.note("the cluster has formed");
-    world.state().phase = Phase::Faults;
-
-    world.tasks.spawn(keys::run(world.clone()));
-    world.tasks.spawn(names::run(world.clone()));
-    locks::start(&world);
-    services::start(&world);
-    let watches = Watches::start(&world);
-    let tokens = Tokens::default();
-    if world.cluster.has_acls {
-        world.tasks.spawn(tokens.clone().run(world.clone()));
-    }
-
-    while world.phase() == Phase::Faults {
-        sleep(POLL_INTERVAL).await;
-    }
-    let check_settled = || async {
-        check_available(&world).await?;
-        watches.check_woken(&world).await?;
-        services::check_converged(&world).await?;
-        tokens.check_rejected(&world).await
-    };
-    world.check(eventually(&world, SETTLING_LIMIT, check_settled).await);
+/// Takes a run through its phases.
+pub(crate) async fn run(world: World, shell: Shell) {
+    world.check(run_phases(&world, &shell).await);
     world.state().phase = Phase::Finished;
 }
 
-/// Repeats `check` until it passes. After `limit`, returns its last violation.
-async fn eventually<F: Future<Output = Result<(), Violation>>>(
-    world: &World,
-    limit: Duration,
-    check: impl Fn() -> F,
-) -> Result<(), Violation> {
-    let deadline = world.now() + limit;
-    loop {
-        let result = check().await;
-        if result.is_ok() || world.now() >= deadline {
-            return result;
+async fn run_phases(world: &World, shell: &Shell) -> Result<(), Violation> {
+    let formed = world.eventually(FAULT_PHASE + AVAILABLE_LIMIT, || prepare(world, shell)).await;
+    formed.map_err(|violation| Property::ClusterForms.violated(violation.to_string()))?;
+    world.note("the cluster has formed");
+    world.record_event(Event::Formed);
+    world.state().phase = Phase::Faults;
+
+    // The programs get tasks of their own, so that they can be ended.
+    let mut programs = world.clone();
+    programs.tasks = world.tasks.child();
+    programs.tasks.spawn(keys::run(programs.clone()));
+    programs.tasks.spawn(names::run(programs.clone()));
+    locks::start(&programs);
+    services::start(&programs);
+    let watches = Watches::start(&programs);
+    let tokens = Tokens::default();
+    if world.cluster.has_acls {
+        programs.tasks.spawn(tokens.clone().run(programs.clone()));
+    }
+    if world.cluster.kv_max_bytes.is_some() {
+        programs.tasks.spawn(keys::fill(programs.clone()));
+    }
+
+    sleep(FAULT_PHASE).await;
+    wait_for_faults(world).await;
+    world.note("the faults have ended");
+    world.state().phase = Phase::Settling;
+
+    world.eventually(AVAILABLE_LIMIT, || check_available(world, shell)).await?;
+    world.note("the cluster is available");
+    let check_converged = || async {
+        if world.cluster.has_acls {
+            tokens.check_rejected(world).await?;
         }
+        names::check_resolved(world).await?;
+        services::check_converged(world).await?;
+        watches.check_woken(world).await
+    };
+    world.eventually(CONVERGED_LIMIT, check_converged).await?;
+
+    world.note("the programs end");
+    programs.tasks.stopping().cancel();
+    world.eventually(IDLE_LIMIT, || check_idle(world, shell)).await
+}
+
+async fn wait_for_faults(world: &World) {
+    while world.state().has_active_faults {
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Writes what the programs rely on, and checks that every agent has it.
-async fn prepare(world: &World) -> Result<(), Violation> {
-    check_available(world).await?;
-    let first = Client::new(world, 0);
+async fn prepare(world: &World, shell: &Shell) -> Result<(), Violation> {
+    let first = Client::of_live_agent(world);
     names::register(&first).await.map_err(cannot_write(&first))?;
     if world.cluster.has_acls {
-        tokens::create_policy(&first).await.map_err(cannot_write(&first))?;
+        tokens::create_fixed(world).await.map_err(cannot_write(&first))?;
     }
+    wait_for_faults(world).await;
+    check_available(world, shell).await?;
+    services::register_residents(world).await?;
 
     // A server makes its commit index durable with a delay. Before that, a power failure would
     // take it back to a state without the name.
     sleep(POLL_INTERVAL).await;
-    for agent in 0..world.cluster.agents() {
-        let client = Client::new(world, agent);
-        if !matches!(names::resolves(&client).await, Ok(true)) {
-            let details = format!("{} does not resolve a new service", client.name());
-            return Err(Property::DnsConverges.violated(details));
-        }
+    names::check_resolved(world).await?;
+    wait_for_faults(world).await;
+    if world.cluster.has_acls {
+        tokens::create_expiring(world).await.map_err(cannot_write(&first))?;
     }
     Ok(())
-}
-
-/// Checks that all agents run, can write and know the same leader, and that all servers vote.
-async fn check_available(world: &World) -> Result<(), Violation> {
-    let mut leaders = BTreeSet::new();
-    for agent in 0..world.cluster.agents() {
-        let client = Client::new(world, agent);
-        client.put("/v1/kv/probe", &json!(agent)).await.map_err(cannot_write(&client))?;
-        let leader: String =
-            client.get("/v1/status/leader").await.map_err(cannot_write(&client))?;
-        leaders.insert(leader);
-    }
-    if leaders.len() != 1 {
-        return Err(Property::AgentsCanWrite.violated(format!("the leaders are {leaders:?}")));
-    }
-
-    let first = Client::new(world, 0);
-    let RaftConfiguration { mut servers } =
-        first.get("/v1/operator/raft/configuration").await.map_err(cannot_write(&first))?;
-    servers.sort_by(|one, other| one.node.cmp(&other.node));
-    // The number of servers is odd, so none of them is a spare.
-    let expected = (0..world.cluster.servers).map(|server| world.cluster.name(server));
-    let names = servers.iter().map(|server| server.node.clone());
-    if !names.eq(expected) || !servers.iter().all(|server| server.voter) {
-        return Err(Property::LiveServersVote.violated(format!("the servers are {servers:?}")));
-    }
-    Ok(())
-}
-
-fn cannot_write(client: &Client<'_>) -> impl FnOnce(CallError) -> Violation {
-    let name = client.name();
-    move |error| match error {
-        CallError::NotRunning => Property::AgentsRun.violated(format!("{name} is not running")),
-        error => Property::AgentsCanWrite.violated(format!("at {name}: {error}")),
-    }
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::client::{CallError, Client};
 use crate::report::{Property, Violation};
-use crate::world::{Phase, World};
+use crate::world::World;
 
 /// A node without an agent, which no fault removes.
 pub(super) const EXTERNAL_NODE: &str = "external";
@@ -19,14 +19,27 @@ pub(super) async fn register(client: &Client<'_>) -> Result<(), CallError> {
     client.put("/v1/catalog/register", &body).await.map(drop)
 }
 
+/// Checks that every live agent has the service in DNS.
+pub(super) async fn check_resolved(world: &World) -> Result<(), Violation> {
+    for agent in world.live_agents() {
+        let client = Client::new(world, agent);
+        let result = resolves(&client).await;
+        if !matches!(result, Ok(true)) {
+            let details = format!("{} does not resolve {SERVICE}: {result:?}", client.name());
+            return Err(Property::DnsConverges.violated(details));
+        }
+    }
+    Ok(())
+}
+
 /// Returns whether an agent has the service in DNS.
-pub(super) async fn resolves(client: &Client<'_>) -> Result<bool, CallError> {
+async fn resolves(client: &Client<'_>) -> Result<bool, CallError> {
     Ok(client.lookup(SERVICE).await? == [PORT])
 }
 
-/// Starts lookups at random agents until the run ends.
+/// Starts lookups at random agents until the task is cancelled.
 pub(super) async fn run(world: World) {
-    while world.phase() < Phase::Finished {
+    loop {
         let lookup_world = world.clone();
         world.tasks.spawn(async move { lookup_world.check(look_up(&lookup_world).await) });
         world.pause(MAX_PAUSE_MS).await;
@@ -35,8 +48,13 @@ pub(super) async fn run(world: World) {
 
 async fn look_up(world: &World) -> Result<(), Violation> {
     let client = Client::of_any_agent(world);
+    let is_remote = world.cluster.datacenter(client.agent) != client.datacenter;
     match resolves(&client).await {
         Ok(true) => world.count("lookup succeeds"),
+        // Until the snapshot was restored, the name did not exist.
+        Ok(false) if world.state().has_been_rebuilt => {}
+        // A datacenter whose servers have all left the WAN pool has no names.
+        Ok(false) if is_remote && world.state().has_server_left => {}
         Ok(false) => {
             let details = format!("{} has no instance of {SERVICE}", client.name());
             return Err(Property::NamesAreNotDenied.violated(details));

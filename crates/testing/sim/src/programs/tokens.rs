@@ -1,24 +1,32 @@
-//! Creates tokens, uses them at all agents, deletes them, and goes on using them.
+//! Creates tokens, uses them at all agents, revokes them, and goes on using them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use herald_http_client::{Method, require_ok};
+use herald_http_client::Method;
 
 use super::client::{CallError, Client, decode};
+use super::services::{SERVICES, SERVICES_TOKEN};
+use crate::checks::residents::RESIDENT;
 use crate::report::{Property, Violation};
+use crate::settings::{DNS_TOKEN, agent_token};
 use crate::world::{Phase, World};
 
-const POLICY: &str = "write-guarded";
 const PATH: &str = "/v1/kv/guarded";
+const RULES: &str = r#"key "guarded" { policy = "write" }"#;
 const MAX_PAUSE_MS: u64 = 300;
-/// The number of deleted tokens, counted from the latest, with which the final check reads.
+/// The number of revoked tokens, counted from the latest, with which the final check reads.
 const CHECKED_TOKENS: usize = 5;
+/// A management token that is created before the programs start, and expires during the run.
+const EXPIRING_TOKEN: &str = "00000000-0000-4000-8000-000000000004";
+/// The shortest lifetime that a token can have.
+const LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Deserialize)]
 struct Token {
@@ -28,52 +36,83 @@ struct Token {
     secret: String,
 }
 
-/// A token whose deletion has been acknowledged.
+#[derive(Deserialize)]
+struct Policy {
+    #[serde(rename = "ID")]
+    id: String,
+}
+
+/// A token whose deletion, or the loss of whose permission, has been acknowledged.
 #[derive(Clone)]
-struct DeletedToken {
+struct RevokedToken {
     secret: String,
     /// A restore may bring the token back.
     history: u64,
 }
 
-/// The tokens that have been deleted, the latest last.
+/// The tokens that have been revoked, the latest last.
 #[derive(Clone, Default)]
-pub(super) struct Tokens(Arc<Mutex<Vec<DeletedToken>>>);
+pub(super) struct Tokens(Arc<Mutex<Vec<RevokedToken>>>);
 
-/// Creates the policy of the tokens, unless it exists.
-pub(super) async fn create_policy(client: &Client<'_>) -> Result<(), CallError> {
-    let path = format!("/v1/acl/policy/name/{POLICY}");
-    if client.send(Method::GET, &path, Bytes::new()).await?.status == StatusCode::OK {
+/// Creates the tokens of the agents and the programs, unless they exist.
+pub(super) async fn create_fixed(world: &World) -> Result<(), CallError> {
+    let cluster = &world.cluster;
+    for agent in 0..cluster.agents() {
+        let node =
+            json!({"NodeName": cluster.name(agent), "Datacenter": cluster.datacenter(agent)});
+        create(world, &agent_token(agent), json!({"NodeIdentities": [node]})).await?;
+    }
+    create(world, DNS_TOKEN, json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}))
+        .await?;
+    let names = SERVICES.into_iter().chain([RESIDENT]);
+    let services: Value = names.map(|name| json!({"ServiceName": name})).collect();
+    create(world, SERVICES_TOKEN, json!({"ServiceIdentities": services})).await
+}
+
+async fn create(world: &World, secret: &str, mut token: Value) -> Result<(), CallError> {
+    let client = Client::of_live_agent(world);
+    let mut holder = client.clone();
+    holder.token = secret;
+    if holder.get::<Token>("/v1/acl/token/self").await.is_ok() {
         return Ok(());
     }
-    let policy = json!({"Name": POLICY, "Rules": r#"key "guarded" { policy = "write" }"#});
-    client.put("/v1/acl/policy", &policy).await.map(drop)
+    token["SecretID"] = json!(secret);
+    client.put("/v1/acl/token", &token).await.map(drop)
+}
+
+/// Creates the token that expires. The servers' clocks must be right meanwhile.
+pub(super) async fn create_expiring(world: &World) -> Result<(), CallError> {
+    let ttl = format!("{}s", LIFETIME.as_secs());
+    let token = json!({"Policies": [{"Name": "global-management"}], "ExpirationTTL": ttl});
+    create(world, EXPIRING_TOKEN, token).await
 }
 
 impl Tokens {
     /// Goes through one token after another until the faults end.
     pub(super) async fn run(self, world: World) {
         while world.phase() == Phase::Faults {
+            let tokens = self.clone();
+            let task_world = world.clone();
             // After an error, the token is abandoned.
-            drop(self.use_one(&world).await);
-            world.pause(MAX_PAUSE_MS).await;
+            world.tasks.spawn(async move { drop(tokens.use_one(&task_world).await) });
+            world.pause(10 * MAX_PAUSE_MS).await;
         }
     }
 
-    /// Checks that no agent lets one of the latest deleted tokens read, even stale.
+    /// Checks that no agent lets the expiring token or one of the latest revoked ones read.
     pub(super) async fn check_rejected(&self, world: &World) -> Result<(), Violation> {
-        let mut deleted = self.0.lock().clone();
-        deleted.retain(|token| token.history == world.history());
-        for token in deleted.iter().rev().take(CHECKED_TOKENS) {
-            for agent in 0..world.cluster.agents() {
-                let mut client = Client::new(world, agent);
-                client.token = &token.secret;
-                let response =
-                    client.send(Method::GET, &format!("{PATH}?stale"), Bytes::new()).await;
-                let status = response.map(|response| response.status);
-                if !matches!(status, Ok(StatusCode::FORBIDDEN)) {
-                    let details = format!("{} answers {status:?}", client.name());
-                    return Err(Property::DeletedTokensAreRejected.violated(details));
+        let mut revoked = self.0.lock().clone();
+        revoked.retain(|token| world.is_current(token.history));
+        let mut secrets = vec![EXPIRING_TOKEN];
+        secrets
+            .extend(revoked.iter().rev().take(CHECKED_TOKENS).map(|token| token.secret.as_str()));
+        for secret in secrets {
+            for agent in world.live_agents() {
+                let accepts = accepts_read(world, agent, secret).await;
+                if accepts != Some(false) {
+                    let details =
+                        format!("{} accepts {secret}: {accepts:?}", world.cluster.name(agent));
+                    return Err(Property::RevokedTokensAreRejected.violated(details));
                 }
             }
         }
@@ -82,27 +121,37 @@ impl Tokens {
 
     async fn use_one(&self, world: &World) -> Result<(), CallError> {
         let history = world.history();
-        let body = json!({"Policies": [{"Name": POLICY}]});
-        let created = Client::of_any_agent(world).put("/v1/acl/token", &body).await?;
+        let client = Client::of_any_agent(world);
+        let name = format!("policy-{}", world.random(0..=u64::MAX));
+        let created = client.put("/v1/acl/policy", &json!({"Name": name, "Rules": RULES})).await?;
+        let Policy { id } = decode(&created);
+        let created = client.put("/v1/acl/token", &json!({"Policies": [{"ID": id}]})).await?;
         let Token { accessor, secret } = decode(&created);
 
-        // These writes put the token into the agents' caches.
-        for _ in 0..world.random(1..=4) {
+        // These writes put the tokens into the agents' caches.
+        for secret in [&secret, &secret, EXPIRING_TOKEN].map(str::to_owned) {
             let world = world.clone();
-            let secret = secret.clone();
             world.tasks.clone().spawn(async move { drop(write(&world, &secret).await) });
         }
-        world.pause(4 * MAX_PAUSE_MS).await;
+        world.pause(10 * MAX_PAUSE_MS).await;
 
-        let path = format!("/v1/acl/token/{accessor}");
-        require_ok(Client::of_any_agent(world).send(Method::DELETE, &path, Bytes::new()).await?)?;
-        world.count("a token is deleted");
-        let token = DeletedToken { secret, history };
+        let client = Client::of_any_agent(world);
+        let token = RevokedToken { secret, history };
+        let policy_path = format!("/v1/acl/policy/{id}");
+        match world.random(0..=3) {
+            0 => client.delete(&policy_path).await?,
+            1 => drop(client.put(&policy_path, &json!({"Name": name, "Rules": ""})).await?),
+            _ => {
+                client.delete(&format!("/v1/acl/token/{accessor}")).await?;
+                world.tasks.spawn(read_with_deleted(world.clone(), token.clone()));
+            }
+        }
+        world.count("a token is revoked");
         self.0.lock().push(token.clone());
 
         for _ in 0..world.random(1..=6) {
-            world.tasks.spawn(write_with_deleted(world.clone(), token.clone()));
-            world.pause(MAX_PAUSE_MS).await;
+            world.tasks.spawn(write_with_revoked(world.clone(), token.clone()));
+            world.pause(2 * MAX_PAUSE_MS).await;
         }
         Ok(())
     }
@@ -116,13 +165,49 @@ async fn write(world: &World, secret: &str) -> Result<String, CallError> {
     Ok(client.name())
 }
 
-async fn write_with_deleted(world: World, token: DeletedToken) {
+/// Returns whether an agent accepts a stale read with a token, or `None` if the read fails otherwise.
+async fn accepts_read(world: &World, agent: usize, secret: &str) -> Option<bool> {
+    let mut client = Client::local(world, agent);
+    client.token = secret;
+    match client.send(Method::GET, &format!("{PATH}?stale"), Bytes::new()).await.ok()?.status {
+        StatusCode::OK | StatusCode::NOT_FOUND => Some(true),
+        StatusCode::FORBIDDEN => Some(false),
+        _ => None,
+    }
+}
+
+async fn write_with_revoked(world: World, token: RevokedToken) {
     match write(&world, &token.secret).await {
-        Ok(agent) if token.history == world.history() => {
+        Ok(agent) if world.is_current(token.history) => {
             let details = format!("{agent} has accepted a write with {}", token.secret);
-            world.check(Err(Property::DeletedTokensCannotWrite.violated(details)));
+            world.check(Err(Property::RevokedTokensCannotWrite.violated(details)));
         }
         Ok(_) => {}
-        Err(_) => world.count("a write with a deleted token fails"),
+        Err(_) => world.count("a write with a revoked token fails"),
+    }
+}
+
+/// Reads at a client agent, which must not accept the token again once it has rejected it.
+async fn read_with_deleted(world: World, token: RevokedToken) {
+    let cluster = &world.cluster;
+    let Some(position) = world.random_agent().checked_rem(cluster.clients) else {
+        return;
+    };
+    let agent = cluster.servers + position;
+    let process = world.state().agents[agent].starts;
+    let mut has_rejected = false;
+    for _ in 0..world.random(2..=8) {
+        let accepts = accepts_read(&world, agent, &token.secret).await;
+        let is_same_process = world.state().agents[agent].starts == process;
+        if accepts == Some(true)
+            && has_rejected
+            && is_same_process
+            && world.is_current(token.history)
+        {
+            let details = format!("{} accepts {} again", cluster.name(agent), token.secret);
+            return world.check(Err(Property::DeletedTokensStayRejected.violated(details)));
+        }
+        has_rejected |= accepts == Some(false);
+        world.pause(MAX_PAUSE_MS).await;
     }
 }

@@ -32,6 +32,9 @@ pub(crate) struct Options {
     /// Runs at most this many seeds at a time. Default: one for each core.
     #[arg(long)]
     jobs: Option<usize>,
+    /// Skips the seeds that do not choose one datacenter with this many agents.
+    #[arg(long, num_args = 2, value_names = ["SERVERS", "CLIENTS"])]
+    agents: Option<Vec<usize>>,
 }
 
 /// The sums over all seeds that have run.
@@ -57,7 +60,9 @@ pub(crate) fn search(options: &Options) -> Result<bool> {
             let Some(seed) = options.seeds.iter().cloned().flatten().nth(position) else {
                 break;
             };
-            run_seed(seed, options.twice, &totals)?;
+            if is_selected(options, seed) {
+                run_seed(seed, options.twice, &totals)?;
+            }
         }
         Ok(())
     };
@@ -79,6 +84,14 @@ pub(crate) fn search(options: &Options) -> Result<bool> {
         simulated / cpu
     );
     Ok(failed.is_empty())
+}
+
+fn is_selected(options: &Options, seed: u64) -> bool {
+    let Some(agents) = &options.agents else {
+        return true;
+    };
+    let cluster = herald_sim::cluster_of(seed);
+    !cluster.has_secondary && *agents == [cluster.servers, cluster.clients]
 }
 
 fn should_stop(options: &Options, totals: &Totals) -> Result<bool> {
