@@ -4,7 +4,7 @@
 //! the port.)
 //!
 //! This module owns the history, the client loop and the checker. The caller executes each
-//! operation, since some tests run servers as processes and others in-process.
+//! operation.
 //!
 //! Each key is a separate register. Keys are checked independently, because a history is
 //! linearizable if the history of each register is. The search is exponential in the number of

@@ -62,15 +62,12 @@ mod proposer;
 mod recover;
 mod recovery_proof;
 mod signals;
-#[cfg(test)]
-mod simulated;
 mod snapshots;
 mod startup;
 mod state_machine;
 pub mod status;
 #[cfg(test)]
 mod tests;
-mod transport;
 pub mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,14 +88,14 @@ pub use log_store::reencode_entry;
 
 pub use config::{CompactionConfig, Config, QueueLimits};
 pub use hints::AddressHints;
-pub use node::Storage;
+pub use node::{Storage, start};
 pub use problem::Problem;
 pub use proposer::LOCAL_APPLY_TIMEOUT;
 pub use recover::{RecoverError, StoppedServer};
 pub use recovery_proof::RecoveryProof;
 #[cfg(fuzzing)]
 pub use snapshots::reencode_header;
-pub use startup::{start, start_single_node, start_single_node_at};
+pub use startup::{start_single_node, start_single_node_at};
 pub use status::{Role, Server, Status};
 pub use types::{ClusterRelation, Contact, Identity, Peer, ServerId};
 

@@ -25,7 +25,7 @@ mod inbound;
 mod link;
 mod message;
 mod metrics;
-pub(crate) mod outcome;
+mod outcome;
 mod receive;
 mod rejection;
 mod send;
@@ -55,7 +55,6 @@ use self::metrics::NetworkMetrics;
 use self::server::Server;
 use self::target::{Dialler, Target};
 use super::AddressHints;
-use super::node::Transport;
 use super::peer::PeerService;
 use super::signals::Signals;
 use super::types::{Peer, ServerId, Types};
@@ -109,6 +108,12 @@ impl Network {
         }
     }
 
+    /// Sets the [`Signals`] through which the network notifies the node of the requests that it
+    /// sends.
+    pub(super) fn with_signals(self, signals: Signals) -> Self {
+        Self { signals, ..self }
+    }
+
     /// Returns a client for the requests that do not come from openraft, such as writes forwarded
     /// to the leader. The client has its own connections.
     pub(super) fn peer_client(&self) -> Forwarder {
@@ -133,12 +138,6 @@ impl Network {
 
     fn target(&self, id: ServerId, peer: &Peer, purpose: Purpose) -> Arc<Target> {
         Target::new(&self.dialler, id, peer.address, purpose)
-    }
-}
-
-impl Transport for Network {
-    fn with_signals(self, signals: Signals) -> Self {
-        Self { signals, ..self }
     }
 }
 

@@ -38,8 +38,7 @@ use super::proposer::ForwardInbox;
 use super::snapshots::SnapshotStore;
 use super::types::Peer;
 
-pub(super) use super::transport::Transport;
-pub(super) use start::{NetworkParts, start};
+pub use start::start;
 pub use storage::Storage;
 
 /// One server's Raft node.

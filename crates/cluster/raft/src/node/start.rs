@@ -19,14 +19,13 @@ use crate::core::timers::{self, Timers};
 use crate::core::vote_guard::VoteGuard;
 use crate::core::{Core, OpenRaft};
 use crate::log_store::LogStore;
-use crate::peer::PeerClient;
+use crate::network::{self, Network};
 use crate::problem::Problems;
 use crate::proposer;
 use crate::signals::Signals;
 use crate::state_machine::{ApplyProgress, StateMachine, recover};
-use crate::transport::Transport;
 use crate::types::{ServerId, Types};
-use crate::{Raft, StartError, network};
+use crate::{AddressHints, Raft, StartError};
 
 /// Maximum wait for openraft to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,31 +36,21 @@ const STARTUP_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum threads for the blocking work of Raft's runtime.
 const MAX_BLOCKING_THREADS: usize = 4;
 
-/// The means by which a server reaches the others.
-pub(crate) struct NetworkParts<N> {
-    /// The transport for openraft.
-    pub(crate) network: N,
-    /// The client for other requests.
-    pub(crate) peer_client: Arc<dyn PeerClient>,
-    /// Tells `network` and `peer_client` which cluster id to send in handshakes.
-    pub(crate) cluster: watch::Sender<Option<u128>>,
-}
-
 /// A server that has started, with the thread that monitors it.
 struct RunningServer {
     handle: Raft,
     monitor: MonitorGuard,
 }
 
-/// Starts the server on its own thread. On return, the log has been applied up to the last known
-/// commit index.
+/// Starts Raft from `storage` on its own thread, applying commands through `writer`. On return, the
+/// log has been applied up to the last known commit index.
 ///
 /// # Errors
 /// [`StartError`].
-pub(crate) async fn start(
+pub async fn start(
     storage: Storage,
     writer: Writer,
-    network_parts: NetworkParts<impl Transport>,
+    hints: Arc<dyn AddressHints>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
@@ -76,7 +65,7 @@ pub(crate) async fn start(
         let interval = storage.config.monitor_interval;
         // `open` runs on the new thread, so that openraft spawns its tasks on that thread's
         // runtime.
-        let opened = open(storage, writer, network_parts, &thread_metrics, &thread_tasks).await;
+        let opened = open(storage, writer, hints, &thread_metrics, &thread_tasks).await;
         let server = opened.and_then(|handle| {
             let node = &handle.node;
             let monitor = monitor::start(&node.core, &node.log, interval, &thread_tasks)
@@ -136,15 +125,16 @@ async fn run(
 async fn open(
     storage: Storage,
     writer: Writer,
-    network_parts: NetworkParts<impl Transport>,
+    hints: Arc<dyn AddressHints>,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
     let Storage { config, mut log, snapshots, loaded } = storage;
-    let NetworkParts { network, peer_client, cluster } = network_parts;
-    // Publish the stored cluster id before openraft dials any server, or that server would reject
-    // the handshake.
-    cluster.send_replace(log.cluster_id());
+    // The network presents the cluster id in each handshake. A new server learns it only later.
+    let (cluster, cluster_id) = watch::channel(log.cluster_id());
+    let tls = config.tls.clone();
+    let network = Network::new(config.id, cluster_id, hints, tls, config.source, metrics, tasks);
+    let peer_client = Arc::new(network.peer_client());
 
     let (writer, position) = recover(writer, loaded, &mut log).await.map_err(log_error)?;
     let problems = Problems::default();
@@ -223,7 +213,7 @@ async fn start_background_tasks(node: &Node, signals: &Signals) {
 async fn start_openraft(
     id: ServerId,
     config: openraft::Config,
-    network: impl Transport,
+    network: Network,
     log: &LogStore,
     machine: StateMachine,
 ) -> Result<OpenRaft, StartError> {

@@ -97,7 +97,7 @@ async fn two_of_five_voters_return_without_their_logs_at_once() {
 #[tokio::test]
 async fn learners_that_are_promoted_at_once_are_admitted_first() {
     let mut cluster = Cluster::start(1).await;
-    let learners = [config(2, None), config(3, None)];
+    let learners = [cluster.new_config(2).await, cluster.new_config(3).await];
     let raft = cluster.leader().await.raft.clone();
     for learner in &learners {
         let add = MembershipChange::AddLearner(learner.id, learner.peer.clone());

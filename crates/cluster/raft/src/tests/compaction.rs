@@ -75,7 +75,7 @@ async fn damaged_snapshot_at_the_leader_is_replaced() {
         }
 
         // The log is purged, so a new server can catch up only from a snapshot.
-        let new = config(2, None);
+        let new = cluster.new_config(2).await;
         let add = MembershipChange::AddLearner(new.id, new.peer.clone());
         cluster.start_server(new).await;
         let leader = cluster.server(ServerId(1));

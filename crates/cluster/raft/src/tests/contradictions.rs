@@ -95,7 +95,7 @@ async fn leadership_transfer_to_a_non_voter_is_rejected() {
 
 #[tokio::test]
 async fn server_that_has_only_voted_is_not_initialized() {
-    let network = SimulatedNetwork::new(seed());
+    let network = Firewall::default();
     let server = TestServer::start(config(1, None), &network).await.unwrap();
     let node = &server.raft.node;
     let vote = VoteOf::<Types>::new(1, STRANGER);

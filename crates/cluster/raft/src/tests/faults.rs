@@ -10,6 +10,13 @@ use crate::types::Proposal;
 /// Long enough for several elections to take place.
 const SEVERAL_ELECTIONS: Duration = Duration::from_secs(4);
 
+/// A small snapshot takes three requests: its beginning, one chunk and its end.
+#[track_caller]
+fn assert_one_snapshot_received(server: &TestServer) {
+    let metrics = server.metrics.to_prometheus();
+    assert!(metrics.contains("raft_requests_received_total{kind=\"snapshot\"} 3\n"), "{metrics}");
+}
+
 #[tokio::test]
 async fn isolated_leader_rejects_fresh_reads_and_writes() {
     let mut cluster = Cluster::start(3).await;
@@ -139,7 +146,7 @@ async fn follower_that_lacks_purged_entries_gets_a_snapshot() {
     cluster.converge().await;
 
     assert!(cluster.server(lagging).reader.applied() >= last);
-    assert_eq!(cluster.network.snapshots(), 1);
+    assert_one_snapshot_received(cluster.server(lagging));
     cluster.stop().await;
 }
 
@@ -270,7 +277,7 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
 
     let index = successor.write().await;
     eventually("the deposed leader follows", async || old.reader.applied() >= index).await;
-    assert_eq!(cluster.network.snapshots(), 1);
+    assert_one_snapshot_received(old);
     cluster.stop().await;
 }
 

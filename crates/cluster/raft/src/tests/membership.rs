@@ -106,7 +106,7 @@ async fn server_is_added_promoted_updated_and_removed() {
     eventually("the learner becomes a voter", async || second.status().role == Role::Follower)
         .await;
 
-    let moved = Peer { name: "moved".to_owned(), address: ([127, 0, 0, 2], 8300).into() };
+    let moved = Peer { name: "moved".to_owned(), address: ([127, 0, 0, 2], 0).into() };
     change(MembershipChange::Update(id, moved.clone())).await.unwrap();
     let knows_new_address = |server: &TestServer| {
         let status = server.status();

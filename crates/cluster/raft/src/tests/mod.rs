@@ -1,11 +1,11 @@
-//! Tests of multi-server clusters on a simulated network. Its delays and losses come from a random
-//! seed, which each test prints.
+//! Tests of multi-server clusters on real threads, sockets and disks. Each follows one story. Random
+//! faults are the job of the simulation (`docs/simulation.md`).
 
 mod admission;
 mod compaction;
 mod contradictions;
 mod faults;
-mod history;
+mod firewall;
 mod leases;
 mod membership;
 mod recovery;
@@ -19,7 +19,7 @@ use herald_runtime::task::Tasks;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_store::{Reader, open_server};
 
-use super::simulated::SimulatedNetwork;
+use self::firewall::Firewall;
 use super::*;
 
 /// Timeout for anything that should eventually happen.
@@ -93,14 +93,16 @@ struct TestServer {
 }
 
 impl TestServer {
-    async fn start(config: Config, network: &SimulatedNetwork) -> Result<Self, StartError> {
+    async fn start(mut config: Config, network: &Firewall) -> Result<Self, StartError> {
         let (writer, reader) = open_server();
         let tasks = Tasks::new();
         let metrics = Metrics::new();
-        let transport = network.transport_for(config.id);
+        config.peer.address = network.open_port(config.id).await;
+        config.source = Some(firewall::source_of(config.id));
         let storage = Storage::open(config.clone(), &tasks).await?;
-        let raft = crate::node::start(storage, writer, transport, &metrics, &tasks).await?;
-        network.connect(&raft.node);
+        let raft =
+            crate::start(storage, writer, Arc::new(network.clone()), &metrics, &tasks).await?;
+        network.connect(&raft, &tasks);
         Ok(Self { raft, reader, tasks, config, metrics })
     }
 
@@ -174,18 +176,8 @@ async fn compact(server: &TestServer) {
 }
 
 struct Cluster {
-    network: SimulatedNetwork,
+    network: Firewall,
     servers: Vec<TestServer>,
-}
-
-/// Returns the seed from `HERALD_TEST_SEED`, or else a random one, and prints it.
-fn seed() -> u64 {
-    let seed: u64 = match std::env::var("HERALD_TEST_SEED") {
-        Ok(text) => text.parse().unwrap(),
-        Err(_) => rand::random(),
-    };
-    eprintln!("HERALD_TEST_SEED={seed}");
-    seed
 }
 
 /// Returns the configuration of the server with id `number`. Without a directory, its log is in
@@ -194,7 +186,8 @@ fn config(number: u128, directory: Option<PathBuf>) -> Config {
     Config {
         source: None,
         id: ServerId(number),
-        peer: Peer { name: format!("s{number}"), address: ([127, 0, 0, 1], 8300).into() },
+        // Nothing can listen here. A server gets its port when it starts.
+        peer: Peer { name: format!("s{number}"), address: ([127, 0, 0, 1], 0).into() },
         directory,
         multiplier: 1,
         compaction: CompactionConfig::default(),
@@ -226,7 +219,12 @@ impl Cluster {
     }
 
     async fn without_bootstrap(configs: Vec<Config>) -> Self {
-        let network = SimulatedNetwork::new(seed());
+        Self::behind(Firewall::default(), configs).await
+    }
+
+    /// Starts the servers at the ports that they have at `network`, without any partition.
+    async fn behind(network: Firewall, configs: Vec<Config>) -> Self {
+        network.heal();
         let mut servers = Vec::new();
         for config in configs {
             servers.push(TestServer::start(config, &network).await.unwrap());
@@ -269,6 +267,13 @@ impl Cluster {
     async fn stop_server(&mut self, id: ServerId) -> Config {
         let position = self.servers.iter().position(|server| server.id() == id);
         self.servers.remove(position.unwrap()).stop().await
+    }
+
+    /// Returns the configuration of a further in-memory server, with the address that it will have.
+    async fn new_config(&self, number: u128) -> Config {
+        let mut config = config(number, None);
+        config.peer.address = self.network.open_port(config.id).await;
+        config
     }
 
     async fn start_server(&mut self, config: Config) {
@@ -319,38 +324,5 @@ async fn any_server_accepts_writes_and_reads() {
     cluster.converge().await;
     let term = cluster.servers[0].status().term;
     assert!(cluster.servers.iter().all(|server| server.status().term == term));
-    cluster.stop().await;
-}
-
-#[tokio::test]
-async fn writes_succeed_on_a_lossy_network() {
-    let cluster = Cluster::start(5).await;
-    // Drop 3% of the messages, and delay the rest by up to 10 ms.
-    cluster.network.set_faults(30, Duration::from_millis(10));
-
-    let writes = (0..200).map(|number| {
-        let server = &cluster.servers[number % 5];
-        async move { server.propose().await }
-    });
-    let outcomes = futures_util::future::join_all(writes).await;
-
-    let mut indexes = Vec::new();
-    for outcome in outcomes {
-        match outcome {
-            Ok(Outcome::Applied { index, .. }) => indexes.push(index),
-            // The response was lost, so the outcome is unknown.
-            Err(ProposeError::Deadline { .. }) => {}
-            other => panic!("{other:?}"),
-        }
-    }
-    let count = indexes.len();
-    indexes.sort_unstable();
-    indexes.dedup();
-    assert_eq!(indexes.len(), count, "every command has its own index");
-    assert!(count > 100, "{count} of 200");
-
-    cluster.network.set_faults(0, Duration::ZERO);
-    cluster.converge().await;
-    assert!(cluster.servers[0].reader.applied() >= *indexes.last().unwrap());
     cluster.stop().await;
 }

@@ -32,11 +32,6 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     let index = cluster.leader().await.write().await;
     cluster.converge().await;
-    // Servers learn the cluster id in the handshake. The simulated network has none, so set the id
-    // by hand.
-    for server in &cluster.servers {
-        server.raft.node.log.set_cluster_id(1).await.unwrap();
-    }
     let network = cluster.network.clone();
     let data_dir = |number: &str| directory.0.join(number);
     let running = StoppedServer::open(&data_dir("1")).await;
@@ -141,7 +136,8 @@ async fn directory_without_a_log_is_left_unchanged() {
 #[tokio::test]
 async fn cluster_starts_again_without_an_entry_that_no_server_can_apply() {
     let directory = TempDir::new();
-    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
+    // A follower would reject an entry that it cannot decode, so only a single server commits it.
+    let mut cluster = Cluster::from_configs(directory.configs(1)).await;
     let leader = cluster.leader().await;
     let acknowledged = leader.write().await;
     let unusable = Proposal(bytes::Bytes::from_static(b"not a command"));

@@ -90,7 +90,7 @@ async fn missing_snapshot_fails_the_start_with_advice_for_the_operator() {
     let path = config.directory.as_ref().unwrap().join("snapshots");
     std::fs::remove_dir_all(path).unwrap();
 
-    let started = TestServer::start(config, &SimulatedNetwork::new(seed())).await;
+    let started = TestServer::start(config, &Firewall::default()).await;
     let Err(error @ StartError::Gap { .. }) = started else {
         panic!("it must not start");
     };
@@ -130,14 +130,15 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
     cluster.leader().await.write().await;
     cluster.converge().await;
     let [leader, behind, wiped] = cluster.roles().await;
-    cluster.network.isolate(behind);
+    let network = cluster.network.clone();
+    network.isolate(behind);
     let last_index = cluster.leader().await.write().await;
     let mut configs = cluster.stop().await;
     let wiped_config = configs.iter().find(|config| config.id == wiped).unwrap();
     std::fs::remove_dir_all(wiped_config.directory.as_ref().unwrap()).unwrap();
     let up_to_date = take_config(&mut configs, leader);
 
-    let mut cluster = Cluster::without_bootstrap(configs).await;
+    let mut cluster = Cluster::behind(network, configs).await;
     tokio::time::sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     assert!(cluster.servers.iter().all(|server| !server.status().is_leader()));
 
@@ -183,8 +184,10 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     cluster.leader().await.write().await;
     cluster.converge().await;
     let [leader, behind, wiped] = cluster.roles().await;
-    cluster.network.isolate(behind);
+    let network = cluster.network.clone();
+    network.isolate(behind);
     let last_index = cluster.leader().await.write().await;
+    let cluster_id = cluster.server(leader).raft.node.cluster_id().unwrap();
     let mut configs = cluster.stop().await;
     let up_to_date = take_config(&mut configs, leader);
     let behind_config = take_config(&mut configs, behind);
@@ -192,10 +195,10 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     std::fs::remove_dir_all(wiped_config.directory.as_ref().unwrap()).unwrap();
 
     // The wiped server receives all of the log except for the last entry.
-    let network = SimulatedNetwork::new(seed());
     let alone = TestServer::start(wiped_config, &network).await.unwrap();
     let request = partial_log_request(&up_to_date).await;
     let node = &alone.raft.node;
+    node.join_cluster(cluster_id).await.unwrap();
     let Ok(AppendResponse::NotAdmitted(incarnation)) = node.append(request.clone()).await else {
         panic!("the entries must be refused at first");
     };
@@ -218,7 +221,7 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
 
     // After a restart, it does not help to elect the outdated server.
     let wiped_config = alone.stop().await;
-    let mut cluster = Cluster::without_bootstrap(vec![behind_config, wiped_config]).await;
+    let mut cluster = Cluster::behind(network, vec![behind_config, wiped_config]).await;
     assert!(cluster.server(wiped).status().log_incomplete);
     tokio::time::sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     assert!(cluster.servers.iter().all(|server| !server.status().is_leader()));
