@@ -215,6 +215,7 @@ impl StoppedServer {
             let new_path = self.directory.with_extension(format!("old-{number}"));
             if !fs::exists(&new_path)? {
                 fs::rename(&self.directory, &new_path)?;
+                fs::sync_name(&new_path)?;
                 return Ok(new_path);
             }
         }

@@ -240,7 +240,7 @@ impl LogStore {
     /// # Errors
     /// The directory cannot be read.
     pub(super) fn exists_in(directory: &Path) -> io::Result<bool> {
-        let has = |name| directory.join(name).try_exists();
+        let has = |name| herald_runtime::fs::exists(directory.join(name));
         Ok(has(record::SEGMENTS)? || has(dir_lock::OLD_LOG_FILE)?)
     }
 
