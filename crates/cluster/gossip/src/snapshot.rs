@@ -93,6 +93,8 @@ impl SnapshotFile {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
         let mut file = options.open(path)?;
+        // The file may be new, and syncing its records would not save its name.
+        fs::sync_name(path)?;
         if file.size()? > MAX_FILE_BYTES {
             let text = format!("snapshot is longer than {MAX_FILE_BYTES} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
