@@ -213,9 +213,10 @@ impl SavedState {
                 continue;
             };
             if line == "leave" {
-                // A node that left on purpose must not rejoin its former peers on restart.
+                // A node that left on purpose must not rejoin its former peers on restart. It keeps
+                // the member clock, because its next join must be newer than this leave.
                 if !rejoin_after_leave {
-                    *self = Self::default();
+                    *self = Self { clock: self.clock, ..Self::default() };
                 }
                 continue;
             }
@@ -494,7 +495,7 @@ mod tests {
         let directory = TempDir::with_content("leave", content);
         let cleared = directory.saved_state(NO_REJOIN);
         assert_eq!(cleared.alive, [].into());
-        assert_eq!((cleared.clock, cleared.event_clock), (0, 4));
+        assert_eq!((cleared.clock, cleared.event_clock), (3, 4));
 
         let retained = directory.saved_state(REJOIN);
         assert_eq!(retained.alive.len(), 1);

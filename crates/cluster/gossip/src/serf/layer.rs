@@ -126,12 +126,17 @@ impl SerfLayer {
             former.insert(name, swim.max_nodes);
         }
 
+        // The join intent may be lost. With this status time, the push/pull of the join shows by
+        // itself that an earlier leave of this node is over.
+        let mut members = Members::new(own, swim.max_nodes);
+        members.join(&own.name, saved_state.clock);
+
         Self {
             name: own.name.clone(),
             gossip_interval: swim.gossip_interval,
             max_broadcast_bytes: swim.max_packet_bytes.saturating_sub(framing_bytes),
             admission,
-            members: Members::new(own, swim.max_nodes),
+            members,
             intents: IntentBuffer::default(),
             former,
             clock: resume(saved_state.clock),
@@ -279,7 +284,9 @@ impl SerfLayer {
     ) -> Result<(), SerfError> {
         self.ensure_not_leaving()?;
         // Persist before changing `self.leave`, because `persist` emits no records once the node is
-        // leaving.
+        // leaving. The intent gets the clock's current time, to which some peers add one, and the
+        // next run must be later than both.
+        self.persist(SnapshotRecord::Clock(self.clock.time().saturating_add(2)), actions);
         self.persist(SnapshotRecord::Leave, actions);
         self.leave = LeaveState::BroadcastingIntent(now + self.config.broadcast_timeout);
         self.broadcast_leave(now);

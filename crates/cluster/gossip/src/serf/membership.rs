@@ -257,10 +257,11 @@ impl SerfLayer {
     /// leave that the rest of the pool remembers.
     fn renew_join(&mut self, peer_clock: LamportTime, listed_time: Option<LamportTime>) {
         // A peer does not list a member that it considers to be leaving. The peer's clock is then
-        // the only upper bound on the time of that leave.
+        // the only upper bound on the time of that leave, and a join at the same time loses.
         let latest_leave = listed_time.unwrap_or(peer_clock.saturating_sub(1));
         let own = self.members.get(&self.name);
-        let is_join_outdated = own.is_some_and(|own| own.status_time < latest_leave);
+        let is_join_outdated =
+            own.is_some_and(|own| own.status_time < listed_time.unwrap_or(peer_clock));
         if is_join_outdated && self.join_announced && !self.is_leaving() {
             self.witness_own_leave(latest_leave);
             self.broadcast_join();

@@ -359,7 +359,10 @@ fn graceful_leave_is_seen_by_all_members() {
 
     network.feed(3, Input::Leave).unwrap();
     assert_eq!(network.feed(3, Input::Leave), Err(SerfError::Leaving));
-    assert_eq!(network.notices(3), [Notice::Persist(SnapshotRecord::Leave)]);
+    assert!(matches!(
+        network.notices(3)[..],
+        [Notice::Persist(SnapshotRecord::Clock(_)), Notice::Persist(SnapshotRecord::Leave)]
+    ));
 
     network.advance(Duration::from_secs(12));
     let notices = network.notices(3);

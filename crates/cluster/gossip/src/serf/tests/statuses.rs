@@ -487,3 +487,36 @@ fn ignore_old_skips_events_from_before_the_join() {
     harness.layer.merge(harness.now, AS_JOIN, &state, &mut harness.actions);
     assert_eq!(harness.take_notices().len(), 1);
 }
+
+#[test]
+fn join_is_renewed_for_a_peer_that_may_have_a_leave_at_the_same_time() {
+    let mut harness = Harness::new();
+    harness.join("m", 2);
+    harness.layer.broadcast_join();
+    let (_, joined_at) = harness.status("own").unwrap();
+
+    // A peer does not list a member that it considers to be leaving.
+    let state = PushPullState { time: joined_at + 1, ..PushPullState::default() };
+    harness.layer.merge(harness.now, AS_PERIODIC, &state, &mut harness.actions);
+
+    let (_, renewed_at) = harness.status("own").unwrap();
+    assert!(renewed_at > joined_at);
+}
+
+#[test]
+fn next_run_is_newer_than_a_leave_even_without_its_join_intent() {
+    let mut harness = Harness::new();
+    harness.layer.start_leave(harness.now, &mut harness.actions).unwrap();
+    let (_, left_at) = harness.status("own").unwrap();
+    let mut saved_state = SavedState::default();
+    for notice in &harness.actions.notices {
+        if let Notice::Persist(SnapshotRecord::Clock(time)) = notice {
+            saved_state.clock = *time;
+        }
+    }
+
+    let (_, started_at) = Harness::with_saved_state(&saved_state).status("own").unwrap();
+
+    // Peers may have recorded the leave one later.
+    assert!(started_at > left_at + 1);
+}
