@@ -458,6 +458,11 @@ impl Planner<'_> {
     }
 
     fn is_stable(&self, id: ServerId) -> bool {
+        // A server that is elected during its own removal leads as a learner. It has the whole log,
+        // but no observation shows that.
+        if id == self.local.id {
+            return true;
+        }
         let required = self.local.autopilot.stabilization_time;
         self.observations.get(&id).is_some_and(|observation| observation.caught_up_for >= required)
     }

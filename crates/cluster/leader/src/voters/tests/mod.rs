@@ -411,3 +411,9 @@ fn update_of_a_server_names_only_what_has_changed() {
     assert_eq!(describe(peer("t1", 1)), "s1 was renamed to t1");
     assert_eq!(describe(peer("t1", 2)), format!("s1 was renamed to t1 and {moved}"));
 }
+
+#[test]
+fn leader_that_has_lost_its_vote_is_promoted() {
+    let scenario = Scenario::new(&alive(1..=3), &[learner(1), voter(2), voter(3)]);
+    assert_eq!(scenario.change(), promote(&[1]));
+}
