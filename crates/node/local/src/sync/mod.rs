@@ -137,7 +137,10 @@ impl Syncer {
                             tracing::warn!("syncing to the catalog failed, will retry: {error}");
                         });
                     }
-                    self.back_off(backoff.next_delay()).await;
+                    let has_server_joined = self.back_off(backoff.next_delay()).await;
+                    if has_server_joined {
+                        full_sync_at = clock::now();
+                    }
                     // Retry without waiting for another change.
                     self.shared.sync_wake.notify_one();
                 }
@@ -150,12 +153,13 @@ impl Syncer {
         schedule::full_sync_delay(self.config.interval, self.config.nodes.get())
     }
 
-    /// Waits out the backoff after a failure, or less if a server joins.
-    async fn back_off(&self, backoff: Duration) {
+    /// Waits out the backoff after a failure, or less if a server joins. Returns whether one has.
+    async fn back_off(&self, backoff: Duration) -> bool {
         tokio::select! {
-            () = tokio::time::sleep(schedule::with_jitter(backoff)) => {}
+            () = tokio::time::sleep(schedule::with_jitter(backoff)) => false,
             () = self.shared.servers_wake.notified() => {
                 tokio::time::sleep(schedule::server_join_delay().min(backoff)).await;
+                true
             }
         }
     }
@@ -232,17 +236,24 @@ impl Syncer {
     /// Takes the pending entries. For a full sync, adds those that differ in the catalog.
     async fn collect_work(&self, is_full_sync: bool) -> Result<Round, MethodError> {
         let node = self.shared.node.load_full();
+        let servers = if self.api.may_reach_consul(&RequestContext::default()) {
+            compare::Servers::Consul
+        } else {
+            compare::Servers::Herald
+        };
 
         // Besides a full sync, a drain needs the catalog: it must not replace an operator's
         // maintenance there. Fetch before taking the pending entries, so that they are not lost if
         // the read fails.
         let needs_catalog = is_full_sync || self.shared.core().pending().has_service_maintenance();
         let stored = if needs_catalog {
-            // A stale read spares the leader; an outdated response is corrected by a later sync.
-            let context = RequestContext {
-                consistency: Consistency::Stale,
-                ..self.api.own_context(TokenKind::Agent)
+            // An outdated response would hide a difference until the next full sync. But Consul's
+            // servers would pass a read that is not stale to the leader, so spare them.
+            let consistency = match servers {
+                compare::Servers::Herald => Consistency::Default,
+                compare::Servers::Consul => Consistency::Stale,
             };
+            let context = RequestContext { consistency, ..self.api.own_context(TokenKind::Agent) };
             match self.api.fetch_own_node(&context, &node.name).await {
                 Ok(state) => Some(state),
                 // Treat the catalog as empty: an unusable agent token must not hold back the
@@ -252,11 +263,6 @@ impl Syncer {
             }
         } else {
             None
-        };
-        let servers = if self.api.may_reach_consul(&RequestContext::default()) {
-            compare::Servers::Consul
-        } else {
-            compare::Servers::Herald
         };
 
         let mut core = self.shared.core();
