@@ -9,6 +9,7 @@
 //! **Invariant**: the format is raised only to one that every server in the Raft configuration is
 //! known to read, including the dead ones.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 
 use herald_acl::Access;
 use herald_runtime::clock;
-use herald_store::cluster::{Format, Operation};
+use herald_store::cluster::{BASE_FORMAT, Format, Operation};
 use herald_store::{Command, LATEST_KIND};
 use herald_types::{Consistency, RequestContext};
 
@@ -28,8 +29,11 @@ use crate::wire::record;
 /// Delay between attempts to store the format of a new cluster.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The format of the oldest release that can share a cluster with this one. A new cluster gets it if
-/// one of its servers is older, or is not known to gossip.
+/// one of its servers is older, or stays unknown to gossip for [`UNKNOWN_SERVER_TIMEOUT`].
 const OLDEST_FORMAT: u16 = 41;
+/// How long the first format waits for a server that gossip does not list. A leader that has
+/// restarted just after the bootstrap may not have met all servers again.
+const UNKNOWN_SERVER_TIMEOUT: Duration = Duration::from_secs(300);
 /// The release that has introduced [`OLDEST_FORMAT`].
 const OLDEST_RELEASE: &str = "0.2.0";
 
@@ -61,6 +65,10 @@ record! {
 /// When this server first saw that the format could be raised. `None` while it cannot be.
 #[derive(Default)]
 struct UpgradedSince(Mutex<Option<Instant>>);
+
+/// When this server began to wait for unknown servers, in order to choose the first format.
+#[derive(Default)]
+struct WaitingSince(OnceLock<Instant>);
 
 impl LeaderCall for GetUpgrade {
     const METHOD: &'static str = "Operator.UpgradeStatus";
@@ -167,8 +175,23 @@ impl Server {
         if self.outdated_servers().is_empty() {
             return self.store_format(latest_format()).await;
         }
+        if self.waits_for_unknown_servers() {
+            return Err(MethodError::FormatPending(BASE_FORMAT));
+        }
         let oldest = Format { kind: OLDEST_FORMAT, release: OLDEST_RELEASE.into() };
         self.store_format(oldest).await
+    }
+
+    /// Returns whether the first format may yet be the latest, once gossip lists all servers.
+    fn waits_for_unknown_servers(&self) -> bool {
+        let gossip = self.gossip_servers();
+        let status = self.raft.status();
+        let mut known = status.servers.iter().filter_map(|server| gossip.find(server.id));
+        if known.any(|member| member.max_command_kind.is_none_or(|kind| kind < LATEST_KIND)) {
+            return false;
+        }
+        let since = *self.unreplicated_state::<WaitingSince>().0.get_or_init(clock::now);
+        clock::now() < since + UNKNOWN_SERVER_TIMEOUT
     }
 
     fn has_stored_format(&self) -> bool {
