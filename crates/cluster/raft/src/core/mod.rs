@@ -213,8 +213,13 @@ impl Core {
 
     /// Stops openraft, because a recovery has left this server out.
     pub(super) async fn stand_down(&self) {
+        self.stop(Problem::LeftOut).await;
+    }
+
+    /// Stops openraft because of `problem`.
+    pub(super) async fn stop(&self, problem: Problem) {
         self.lease.revoke();
-        self.problems.report(Problem::LeftOut);
+        self.problems.report(problem);
         // An error means that it has stopped already.
         drop(self.openraft.shutdown().await);
     }

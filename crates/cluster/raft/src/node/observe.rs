@@ -218,6 +218,7 @@ impl Observer {
             if has_openraft_ended || self.core.status.borrow().role == Role::Stopped {
                 break;
             }
+            self.stop_if_log_has_failed().await;
         }
 
         self.report_stop_reason().await;
@@ -227,6 +228,15 @@ impl Observer {
         status.leader = None;
         status.leader_address = None;
         self.publish(status);
+    }
+
+    /// openraft stops by itself only when one of its own writes fails. After the failure of another,
+    /// such as that of the cluster id, a new server would never get to such a write.
+    async fn stop_if_log_has_failed(&self) {
+        let log_status = self.core.log_status.borrow().clone();
+        if let LogStatus::Failed(reason) = log_status {
+            self.core.stop(Problem::Stopped(reason.to_string())).await;
+        }
     }
 
     /// Reports why openraft stopped, unless the stop was requested.
