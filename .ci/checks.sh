@@ -4,3 +4,6 @@
 step_consumers() { .ci/pytest test_consumers.py; }
 step_dns-clients() { tests/peers/dns/run --check; }
 step_documents() { .ci/pytest test_documents.py; }
+
+# Prints the seeds of the simulation that have found a fault.
+fixed_seeds() { grep -o '^[0-9]\+' crates/testing/sim/seeds.txt; }
