@@ -2,7 +2,7 @@
 
 use herald_gossip::serf::UserEvent;
 
-use super::{COALESCE, DELIVER_OLD_EVENTS, IGNORE_OLD_EVENTS, NO_COALESCE, Node};
+use super::{COALESCE, DELIVER_OLD_EVENTS, IGNORE_OLD_EVENTS, NO_COALESCE, Node, connect, setup};
 
 async fn next_event(events: &mut tokio::sync::broadcast::Receiver<UserEvent>) -> UserEvent {
     let limit = std::time::Duration::from_secs(10);
@@ -12,8 +12,12 @@ async fn next_event(events: &mut tokio::sync::broadcast::Receiver<UserEvent>) ->
 
 #[tokio::test]
 async fn events_reach_all_members_in_both_directions_once() {
-    // The three nodes listen on 127.0.21.70 and the following addresses.
-    let nodes = Node::cluster(["a", "b", "c"], 70).await;
+    let nodes = [setup("a", 70), setup("b", 71), setup("c", 72)].map(|mut node| {
+        // A push/pull could overtake an event's packet, and does not carry its `coalesce` flag.
+        node.config.swim.push_pull_interval = std::time::Duration::ZERO;
+        node.start()
+    });
+    connect(&nodes).await;
     let mut subscribers: Vec<_> = nodes.iter().map(|node| node.pool.subscribe_events()).collect();
 
     // `fire_event` returns the event's Lamport time.
@@ -54,12 +58,12 @@ async fn late_joiner_receives_earlier_events_unless_it_ignores_them() {
     founder.pool.fire_event("before", b"1", NO_COALESCE).await.unwrap();
     let target = [founder.address().to_string()];
 
-    let late_joiner = super::setup("b", 76).start();
+    let late_joiner = setup("b", 76).start();
     let mut late_joiner_events = late_joiner.pool.subscribe_events();
     assert_eq!(late_joiner.pool.join(&target, DELIVER_OLD_EVENTS).await.reached, 1);
     assert_eq!(next_event(&mut late_joiner_events).await.name, "before");
 
-    let ignoring_joiner = super::setup("c", 77).start();
+    let ignoring_joiner = setup("c", 77).start();
     let mut ignoring_joiner_events = ignoring_joiner.pool.subscribe_events();
     assert_eq!(ignoring_joiner.pool.join(&target, IGNORE_OLD_EVENTS).await.reached, 1);
 
