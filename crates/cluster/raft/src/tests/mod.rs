@@ -204,7 +204,7 @@ impl Cluster {
         Self::from_configs((1..=count).map(|number| config(number, None)).collect()).await
     }
 
-    /// Starts the servers, bootstraps the cluster and waits for a leader.
+    /// Starts the servers, bootstraps the cluster and waits until it can lose any one of them.
     async fn from_configs(configs: Vec<Config>) -> Self {
         let mut cluster = Self::without_bootstrap(configs).await;
         let peers = cluster
@@ -215,6 +215,11 @@ impl Cluster {
         let first = cluster.servers.first().unwrap();
         first.raft.bootstrap(peers).await.unwrap();
         cluster.leader().await;
+        // A follower cannot vote before the first leader has admitted it, and it has caught up.
+        eventually("all logs are complete", async || {
+            cluster.servers.iter().all(|server| !server.status().log_incomplete)
+        })
+        .await;
         cluster
     }
 
