@@ -30,6 +30,13 @@ pub fn was_not_forwarded(message: &str) -> bool {
     bare_message.starts_with(NO_LEADER) || bare_message.starts_with(UNREACHABLE_PREFIX)
 }
 
+/// Returns whether the server has rejected a write because its own disk is nearly full. Nothing was
+/// changed, and another server may accept the write.
+pub fn is_disk_low(message: &str) -> bool {
+    // The start of the message names the entry, so a caller could put any words there.
+    message.ends_with("free some space (limits.disk_reserve_bytes)")
+}
+
 /// Returns whether the server's connection to the next hop has failed, as that of a Consul server
 /// does when its leader is dead. The call may have been executed.
 pub fn is_forwarding_failure(message: &str) -> bool {

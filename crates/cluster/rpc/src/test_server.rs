@@ -213,6 +213,9 @@ fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
     match method {
         // 0xc0 is msgpack's nil.
         "Test.Fail" => response(sequence, method, "no such node", &[0xc0]),
+        "Test.DiskLow" => {
+            response(sequence, method, "free some space (limits.disk_reserve_bytes)", &[0xc0])
+        }
         "Test.NoLeader" => response(sequence, method, "No cluster leader", &[0xc0]),
         "Test.Twice" => [success(), success()].concat(),
         // This method responds with the wrong sequence number.

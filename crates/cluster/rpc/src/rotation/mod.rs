@@ -4,7 +4,7 @@
 //! observed behaviour of Consul agents with one and two servers.
 //!
 //! **Invariant**: a call is retried only if nothing was sent, or if the server reported that it has
-//! no leader.
+//! no leader or no disk space.
 
 use std::borrow::Cow;
 use std::io;
@@ -161,7 +161,8 @@ pub enum CallerError {
 pub enum RotatePolicy {
     /// Every error except a rejection of the call, by the server or by the limit on blocking
     /// queries. Another server would reject the call too, unless the first server is outdated. A
-    /// server that has no leader or cannot reach the next hop has not rejected the call.
+    /// server that has no leader or no disk space, or cannot reach the next hop, has not rejected
+    /// the call.
     ExceptRejections,
     /// Only connection errors. This is for calls that the server merely forwards to another server.
     ConnectionErrors,
@@ -176,7 +177,9 @@ impl RotatePolicy {
             CallError::TooManyQueries { .. } => false,
             CallError::Deadline(_) => self == Self::ExceptRejections,
             CallError::Remote(_) if self == Self::ConnectionErrors => false,
-            CallError::Remote(message) => remote_error::was_not_forwarded(message),
+            CallError::Remote(message) => {
+                remote_error::was_not_forwarded(message) || remote_error::is_disk_low(message)
+            }
         }
     }
 }
@@ -228,8 +231,8 @@ impl Caller {
     }
 
     /// Calls `method`. After `No cluster leader`, retries for up to 7 s, as long as half a second
-    /// remains before the deadline. After a failure to connect, tries each of the other servers
-    /// once.
+    /// remains before the deadline. After a failure to connect, or at a server that lacks disk
+    /// space, tries each of the other servers once.
     ///
     /// # Errors
     /// [`CallerError`], which says whether the call may have been executed.
@@ -314,6 +317,11 @@ impl Caller {
                 }
                 // Nothing was sent, so even a write is safe to retry on another server.
                 CallError::Connect { .. } if now < deadline => unreachable.push(server),
+                CallError::Remote(message)
+                    if remote_error::is_disk_low(message) && now < deadline =>
+                {
+                    unreachable.push(server);
+                }
                 // The call was rejected, is out of time, or may have been executed.
                 _ => return Err(error.into()),
             }

@@ -176,6 +176,17 @@ async fn rejection_does_not_change_the_server() {
 }
 
 #[tokio::test]
+async fn write_that_lacks_disk_space_is_tried_once_at_each_server() {
+    let servers = [TestServer::start().await, TestServer::start().await];
+    let client = TestCaller::new(&[servers[0].address, servers[1].address]);
+
+    let error = client.call("Test.DiskLow").await.unwrap_err();
+
+    assert!(remote_error::is_disk_low(&error.to_string()), "{error}");
+    assert_eq!(servers.map(|server| server.stats().count("Test.DiskLow")), [1, 1]);
+}
+
+#[tokio::test]
 async fn call_is_retried_until_there_is_a_leader() {
     let server = TestServer::start().await;
     let client = TestCaller::new(&[server.address]);

@@ -290,3 +290,9 @@ fn missing_leader_is_recognised_locally_and_from_a_server() {
     assert!(!disk_full.is_no_leader());
     assert!(!MethodError::NoServers.is_no_leader());
 }
+
+#[test]
+fn rpc_client_recognises_the_error_of_a_nearly_full_disk() {
+    let full = herald_store::capacity::TableFullError::Disk("key".to_owned());
+    assert!(herald_rpc::remote_error::is_disk_low(&MethodError::from(full).to_string()));
+}
