@@ -217,7 +217,7 @@ impl Cluster {
         cluster.leader().await;
         // A follower cannot vote before the first leader has admitted it, and it has caught up.
         eventually("all logs are complete", async || {
-            cluster.servers.iter().all(|server| !server.status().log_incomplete)
+            cluster.servers.iter().all(|server| server.status().has_state(server.id()))
         })
         .await;
         cluster
