@@ -346,6 +346,9 @@ impl<M: MemberSource> Reconciler<M> {
         }
 
         let removed = removals(&plan.operations, &catalog);
+        for entry in &removed {
+            self.verifier.record_removal(entry.node.name.as_str());
+        }
         // Release the snapshot before waiting for the commit.
         drop(catalog);
         self.propose(&plan.operations).await?;

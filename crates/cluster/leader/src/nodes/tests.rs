@@ -211,6 +211,28 @@ async fn new_leader_verifies_absences_that_were_gossiped_before_its_term() {
 }
 
 #[tokio::test]
+async fn old_leave_does_not_remove_the_node_of_an_agent_that_has_joined_again() {
+    let members = [client("living")];
+    let leader = start_leader(NEVER, &FakePool::new(&[])).await;
+    let reconciler = |status| {
+        let pool = FakePool::new(&with_status(&members, &[status]));
+        Reconciler::new(config(NEVER), pool, leader.reader.clone(), leader.raft.clone())
+    };
+    let mut registers = reconciler(MemberStatus::Alive);
+    let mut outdated = reconciler(MemberStatus::Left);
+    let reap = false;
+    registers.reconcile(reap).await.unwrap();
+    outdated.reconcile(reap).await.unwrap();
+    assert!(leader.node("living").is_none());
+
+    registers.reconcile(reap).await.unwrap();
+    outdated.reconcile(reap).await.unwrap();
+
+    assert!(leader.node("living").is_some());
+    leader.stop().await;
+}
+
+#[tokio::test]
 async fn periodic_reconciliation_restores_a_deregistered_node() {
     let pool = FakePool::new(&[client("c1")]);
     let leader = start_leader(Duration::from_millis(20), &pool).await;

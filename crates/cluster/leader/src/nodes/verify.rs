@@ -29,8 +29,8 @@ const MAX_PINGS: usize = 64;
 /// The state of the verifications that this server has made since it became the leader.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
-    /// Members whose failed or left status is unreliable. Either they had that status before this
-    /// server became leader, or they have responded to a ping despite it.
+    /// Members whose failed or left status is unreliable. They had that status before this server
+    /// became leader, they have responded to a ping despite it, or their node has been removed once.
     unreliable_status: HashSet<String>,
     /// The pings of each member that is being verified.
     pings: HashMap<String, PingHistory>,
@@ -48,6 +48,14 @@ impl Verifier {
     pub(super) fn mark_absences_unreliable(&mut self, members: &[Member]) {
         let absent = members.iter().filter(|member| is_absent(member));
         self.unreliable_status.extend(absent.map(|member| member.name.clone()));
+    }
+
+    /// Records that the node of the member `name` is being removed. If the node comes back, its agent
+    /// has probably joined again, and its registrations have outrun gossip. That agent would not
+    /// notice a second removal, so the leave must be confirmed first.
+    pub(super) fn record_removal(&mut self, name: &str) {
+        self.unreliable_status.insert(name.to_owned());
+        self.pings.remove(name);
     }
 
     /// Returns the members whose absence would change the catalog and is not confirmed yet.
