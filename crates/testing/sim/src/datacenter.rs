@@ -171,11 +171,19 @@ impl Datacenter {
     }
 
     fn check_residents(&mut self, state: &State) -> Result<(), Violation> {
-        if state.kv.entries.get(RESIDENTS_KEY).is_none() {
-            return Ok(());
-        }
+        let has_residents = state.kv.entries.get(RESIDENTS_KEY).is_some();
+        let has_been_rebuilt = self.world.state().has_been_rebuilt;
         for host in &self.hosts[..self.world.cluster.primary_agents()] {
             let node = state.catalog.node(&host.name.parse().expect("the name is valid"));
+            if !has_residents {
+                // Once an agent has begun to sync with new servers, a restore takes its services
+                // from them. That sync brings those that are still missing.
+                if has_been_rebuilt && node.is_some_and(|entry| entry.node.is_registered_by_agent())
+                {
+                    self.residents.exempt(&host.name);
+                }
+                continue;
+            }
             let presence = match node {
                 None => Presence::NoNode,
                 Some(node)

@@ -22,7 +22,7 @@ pub(crate) enum Presence {
 pub(crate) struct Residents(BTreeSet<String>);
 
 impl Residents {
-    /// Records that an agent has left or has lost its disk.
+    /// Records that an agent has left, has lost its disk, or is syncing with new servers.
     pub(crate) fn exempt(&mut self, agent: &str) {
         self.0.insert(agent.to_owned());
     }

@@ -75,7 +75,7 @@ pub(super) async fn register_residents(world: &World) -> Result<(), Violation> {
     for agent in 0..world.cluster.primary_agents() {
         let mut client = Client::new(world, agent);
         client.token = SERVICES_TOKEN;
-        let service = json!({"Name": RESIDENT, "Port": 1});
+        let service = json!({"Name": RESIDENT, "Port": first_port(agent)});
         client.put("/v1/agent/service/register", &service).await.map_err(failed)?;
     }
     let expected = agents_instances(world, PRIMARY, RESIDENT).await.map_err(failed)?;
@@ -101,13 +101,16 @@ pub(super) fn start(world: &World) {
                     possible_ports: BTreeSet::from([None]),
                     replacements: 0,
                     // No port is used twice, so a port identifies a registration.
-                    next_port: u16::try_from((agent + 1) * PORTS_PER_AGENT)
-                        .expect("a cluster is small"),
+                    next_port: first_port(agent),
                 };
                 owner.run().await;
             });
         }
     }
+}
+
+fn first_port(agent: usize) -> u16 {
+    u16::try_from((agent + 1) * PORTS_PER_AGENT).expect("a cluster is small")
 }
 
 impl Owner<'_> {
@@ -209,7 +212,7 @@ pub(super) async fn check_converged(world: &World) -> Result<(), Violation> {
             check_service(world, datacenter, service).await?;
         }
     }
-    Ok(())
+    check_service(world, PRIMARY, RESIDENT).await
 }
 
 async fn check_service(
