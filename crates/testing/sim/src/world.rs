@@ -245,3 +245,11 @@ impl World {
         Report { trace: state.trace.finish(), ..state.report.clone() }
     }
 }
+
+#[cfg(test)]
+impl World {
+    /// Returns a world with [`Cluster::example`], in which no agent runs.
+    pub(crate) fn example() -> Self {
+        Self::new(Cluster::example(), 0)
+    }
+}

@@ -33,7 +33,10 @@ pub(super) async fn check_available(world: &World, shell: &Shell) -> Result<(), 
         keys::remove_filler(&client).await.map_err(cannot_write(&client))?;
     }
     for agent in world.live_agents() {
-        check_members(world, agent).await?;
+        let client = Client::new(world, agent);
+        let members: Vec<Member> =
+            client.get("/v1/agent/members").await.map_err(cannot_write(&client))?;
+        check_members(world, agent, &members)?;
     }
     for agent in world.live_agents() {
         let mut client = Client::new(world, agent);
@@ -91,16 +94,14 @@ fn inspect(datacenter: &Datacenter, server: usize) -> Result<LiveServer, Violati
     })
 }
 
-async fn check_members(world: &World, agent: usize) -> Result<(), Violation> {
+/// Checks that the `members` which `agent` lists include the live agents of its datacenter.
+fn check_members(world: &World, agent: usize, members: &[Member]) -> Result<(), Violation> {
     let cluster = &world.cluster;
-    let client = Client::new(world, agent);
-    let members: Vec<Member> =
-        client.get("/v1/agent/members").await.map_err(cannot_write(&client))?;
     for other in world.live_agents() {
         let name = cluster.name(other);
         let status = members.iter().find(|member| member.name == name).map(|member| member.status);
         if cluster.datacenter(other) == cluster.datacenter(agent) && status != Some(ALIVE) {
-            let details = format!("{} has the status {status:?} for {name}", client.name());
+            let details = format!("{} has the status {status:?} for {name}", cluster.name(agent));
             return Err(Property::MembersAreAlive.violated(details));
         }
     }
@@ -125,4 +126,33 @@ fn measure(datacenter: &mut Datacenter, agent: usize) -> Usage {
         usage.gauges.insert(family.name, sum as usize);
     }
     usage
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FAILED: u8 = 4;
+
+    #[test]
+    fn only_the_impaired_agent_may_be_failed_or_missing() {
+        let world = World::example();
+        let members = [("s1", ALIVE), ("s2", ALIVE), ("s3", ALIVE), ("c1", FAILED)]
+            .map(|(name, status)| Member { name: name.to_owned(), status });
+        for listed in [&members[..], &members[..3]] {
+            let violation = check_members(&world, 0, listed).unwrap_err();
+            assert_eq!(violation.property, Property::MembersAreAlive);
+        }
+
+        world.state().impaired = Some(3);
+        check_members(&world, 0, &members).unwrap();
+    }
+
+    #[tokio::test]
+    async fn agent_that_does_not_run_is_a_violation() {
+        let world = World::example();
+        let client = Client::new(&world, 0);
+        let result = client.delete("/v1/kv/probe").await.map_err(cannot_write(&client));
+        assert_eq!(result.unwrap_err().property, Property::AgentsRun);
+    }
 }

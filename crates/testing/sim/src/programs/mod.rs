@@ -114,3 +114,19 @@ async fn prepare(world: &World, shell: &Shell) -> Result<(), Violation> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn cluster_whose_agents_never_start_is_a_violation() {
+        let world = World::example();
+        world.tasks.spawn(run(world.clone(), Shell::default()));
+        while world.phase() != Phase::Finished {
+            sleep(POLL_INTERVAL).await;
+            world.advance(POLL_INTERVAL);
+        }
+        assert_eq!(world.report().violation.unwrap().property, Property::ClusterForms);
+    }
+}

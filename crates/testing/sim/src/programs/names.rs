@@ -48,19 +48,44 @@ pub(super) async fn run(world: World) {
 
 async fn look_up(world: &World) -> Result<(), Violation> {
     let client = Client::of_any_agent(world);
-    let is_remote = world.cluster.datacenter(client.agent) != client.datacenter;
     match resolves(&client).await {
         Ok(true) => world.count("lookup succeeds"),
-        // Until the snapshot was restored, the name did not exist.
-        Ok(false) if world.state().has_been_rebuilt => {}
-        // A datacenter whose servers have all left the WAN pool has no names.
-        Ok(false) if is_remote && world.state().has_server_left => {}
-        Ok(false) => {
-            let details = format!("{} has no instance of {SERVICE}", client.name());
-            return Err(Property::NamesAreNotDenied.violated(details));
-        }
+        Ok(false) => return check_denial(world, &client),
         // An agent that does not know may say so.
         Err(_) => world.count("lookup fails"),
     }
     Ok(())
+}
+
+/// Checks that an agent which has denied the name had a reason.
+fn check_denial(world: &World, client: &Client<'_>) -> Result<(), Violation> {
+    // Until the snapshot was restored, the name did not exist.
+    if world.state().has_been_rebuilt {
+        return Ok(());
+    }
+    // A datacenter whose servers have all left the WAN pool has no names.
+    let is_remote = world.cluster.datacenter(client.agent) != client.datacenter;
+    if is_remote && world.state().has_server_left {
+        return Ok(());
+    }
+    let details = format!("{} has no instance of {SERVICE}", client.name());
+    Err(Property::NamesAreNotDenied.violated(details))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leave_of_a_server_excuses_a_denial_only_in_another_datacenter() {
+        let world = World::example();
+        let local = Client::new(&world, 0);
+        let remote = Client::new(&world, world.cluster.primary_agents());
+        assert!(check_denial(&world, &remote).is_err());
+
+        world.state().has_server_left = true;
+
+        check_denial(&world, &remote).unwrap();
+        assert_eq!(check_denial(&world, &local).unwrap_err().property, Property::NamesAreNotDenied);
+    }
 }

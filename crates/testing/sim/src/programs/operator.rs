@@ -233,3 +233,24 @@ fn write_peers(host: &AgentHost, peers: &Value) {
     });
     written.expect("a server that has run has a Raft directory");
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::Plan;
+
+    #[tokio::test(start_paused = true)]
+    async fn step_that_never_succeeds_is_a_violation() {
+        let world = World::example();
+        let fault = Plan::new(0).faults[0];
+        let operator = Operator { fault, agent: 0, world: world.clone(), shell: Shell::default() };
+        let step = || async {
+            world.advance(STEP_LIMIT / 3);
+            Err::<(), _>(StepError::Voters)
+        };
+
+        operator.repeat(step).await.unwrap_err();
+
+        assert_eq!(world.report().violation.unwrap().property, Property::ProceduresSucceed);
+    }
+}

@@ -193,15 +193,20 @@ impl Owner<'_> {
         }
 
         let port = services.get(self.service).map(|service| service.port);
-        if !self.possible_ports.contains(&port) {
-            let details = format!(
-                "{} has {} at port {port:?}, instead of one of {:?}",
-                self.client.name(),
-                self.service,
-                self.possible_ports
-            );
-            self.world.check(Err(Property::RegistrationsLast.violated(details)));
+        self.world.check(self.check_port(port));
+    }
+
+    fn check_port(&self, port: Option<u16>) -> Result<(), Violation> {
+        if self.possible_ports.contains(&port) {
+            return Ok(());
         }
+        let details = format!(
+            "{} has {} at port {port:?}, instead of one of {:?}",
+            self.client.name(),
+            self.service,
+            self.possible_ports
+        );
+        Err(Property::RegistrationsLast.violated(details))
     }
 }
 
@@ -347,5 +352,22 @@ mod tests {
         assert!(check_answer("web", &Ok(vec![80]), &one_instance(false)).is_err());
         assert!(check_answer("web", &Ok(vec![]), &one_instance(true)).is_err());
         assert!(check_answer("web", &Err(CallError::NotRunning), &one_instance(false)).is_err());
+    }
+
+    #[test]
+    fn agent_must_have_a_port_that_it_may_have_acknowledged() {
+        let world = World::example();
+        let owner = Owner {
+            world: &world,
+            client: Client::new(&world, 0),
+            service: "web",
+            possible_ports: [Some(80), Some(81)].into(),
+            replacements: 0,
+            next_port: 82,
+        };
+        owner.check_port(Some(81)).unwrap();
+        for port in [None, Some(79)] {
+            assert_eq!(owner.check_port(port).unwrap_err().property, Property::RegistrationsLast);
+        }
     }
 }

@@ -178,11 +178,7 @@ async fn accepts_read(world: &World, agent: usize, secret: &str) -> Option<bool>
 
 async fn write_with_revoked(world: World, token: RevokedToken) {
     match write(&world, &token.secret).await {
-        Ok(agent) if world.is_current(token.history) => {
-            let details = format!("{agent} has accepted a write with {}", token.secret);
-            world.check(Err(Property::RevokedTokensCannotWrite.violated(details)));
-        }
-        Ok(_) => {}
+        Ok(agent) => world.check(token.check_accepted_write(&world, &agent)),
         Err(_) => world.count("a write with a revoked token fails"),
     }
 }
@@ -195,19 +191,66 @@ async fn read_with_deleted(world: World, token: RevokedToken) {
     };
     let agent = cluster.servers + position;
     let process = world.state().agents[agent].starts;
-    let mut has_rejected = false;
+    let mut reads = Vec::new();
     for _ in 0..world.random(2..=8) {
-        let accepts = accepts_read(&world, agent, &token.secret).await;
-        let is_same_process = world.state().agents[agent].starts == process;
-        if accepts == Some(true)
-            && has_rejected
-            && is_same_process
-            && world.is_current(token.history)
-        {
-            let details = format!("{} accepts {} again", cluster.name(agent), token.secret);
-            return world.check(Err(Property::DeletedTokensStayRejected.violated(details)));
+        reads.extend(accepts_read(&world, agent, &token.secret).await);
+        let has_restarted = world.state().agents[agent].starts != process;
+        if has_restarted || !world.is_current(token.history) {
+            return;
         }
-        has_rejected |= accepts == Some(false);
+        world.check(token.check_reads(&cluster.name(agent), &reads));
         world.pause(MAX_PAUSE_MS).await;
+    }
+}
+
+impl RevokedToken {
+    /// Fails unless a restore may have brought the token back.
+    fn check_accepted_write(&self, world: &World, agent: &str) -> Result<(), Violation> {
+        if !world.is_current(self.history) {
+            return Ok(());
+        }
+        let details = format!("{agent} has accepted a write with {}", self.secret);
+        Err(Property::RevokedTokensCannotWrite.violated(details))
+    }
+
+    /// Checks a series of reads at one agent, given whether each was `accepted`.
+    fn check_reads(&self, agent: &str, accepted: &[bool]) -> Result<(), Violation> {
+        if accepted.windows(2).any(|pair| pair == [false, true]) {
+            let details = format!("{agent} accepts {} again", self.secret);
+            return Err(Property::DeletedTokensStayRejected.violated(details));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token() -> RevokedToken {
+        RevokedToken { secret: "secret".to_owned(), history: 0 }
+    }
+
+    #[test]
+    fn revoked_token_may_write_only_after_a_restore() {
+        let world = World::example();
+        let violation = token().check_accepted_write(&world, "s1").unwrap_err();
+        assert_eq!(violation.property, Property::RevokedTokensCannotWrite);
+
+        world.state().history += 1;
+        token().check_accepted_write(&world, "s1").unwrap();
+    }
+
+    #[test]
+    fn deleted_token_may_read_only_until_it_is_first_rejected() {
+        token().check_reads("c1", &[true, true, false]).unwrap();
+        let violation = token().check_reads("c1", &[true, false, true]).unwrap_err();
+        assert_eq!(violation.property, Property::DeletedTokensStayRejected);
+    }
+
+    #[tokio::test]
+    async fn agent_that_does_not_reject_the_expired_token_is_a_violation() {
+        let violation = Tokens::default().check_rejected(&World::example()).await.unwrap_err();
+        assert_eq!(violation.property, Property::RevokedTokensAreRejected);
     }
 }
