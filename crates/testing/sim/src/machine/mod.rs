@@ -301,6 +301,11 @@ impl Host for Hardware {
 
 #[cfg(test)]
 mod tests {
+    use herald_gossip::admission::AdmitAll;
+    use herald_gossip::pool::{GossipPoolConfig, Pool};
+    use herald_runtime::metrics::Metrics;
+    use herald_runtime::task::Tasks;
+
     use super::*;
 
     const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
@@ -357,6 +362,28 @@ mod tests {
             machine.power_cycle();
 
             assert!(machine.enter(|| fs::is_present("/data/raft")), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn new_gossip_snapshot_survives_a_power_failure() {
+        let path = "/data/serf/local.snapshot";
+        // A name that was never synced survives with about half of the seeds.
+        for seed in 0..20 {
+            let mut net = turmoil_net::Net::new();
+            let id = net.add_host(IP);
+            let _entered = net.enter();
+            let mut machine = Machine::new(IP, id, seed);
+            let mut config = GossipPoolConfig::lan("n1", (IP, 8301).into());
+            config.snapshot = Some(path.into());
+            let pool = machine.start_process(|| {
+                Pool::start(config, Arc::new(AdmitAll), &Metrics::new(), &Tasks::new()).unwrap()
+            });
+
+            machine.kill(|| drop(pool));
+            machine.power_cycle();
+
+            assert!(machine.enter(|| fs::is_present(path)), "seed {seed}");
         }
     }
 
