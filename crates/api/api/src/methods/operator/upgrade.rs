@@ -220,3 +220,38 @@ pub(super) async fn initialize_format_as_leader(server: Server) {
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use herald_raft::{MembershipChange, Peer, ServerId};
+
+    use super::*;
+    use crate::methods::fixture::Fixture;
+
+    /// Makes `change`, and waits until Raft's status lists `count` servers.
+    async fn change_servers(server: &Server, change: MembershipChange, count: usize) {
+        server.raft.change_membership(change).await.unwrap();
+        let mut status = server.raft.subscribe_status();
+        let listed = status.wait_for(|status| status.servers.len() == count);
+        tokio::time::timeout(Duration::from_secs(20), listed).await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn first_format_waits_for_a_server_that_gossip_does_not_list() {
+        let fixture = Fixture::new().await;
+        let server = fixture.api().server().unwrap();
+        // The membership can change only once the bootstrap is committed.
+        fixture.api().catch_up().await.unwrap();
+        // Like a leader that has just restarted, this one knows its peer only from the log.
+        let id = ServerId(2);
+        let peer = Peer { name: "unlisted".to_owned(), address: ([127, 0, 0, 1], 1).into() };
+        change_servers(server, MembershipChange::AddLearner(id, peer), 2).await;
+
+        assert_eq!(server.initialize_format().await, Err(MethodError::FormatPending(BASE_FORMAT)));
+        assert!(!server.has_stored_format());
+
+        change_servers(server, MembershipChange::Remove([id].into()), 1).await;
+        server.initialize_format().await.unwrap();
+        assert_eq!(server.reader.state().cluster.format_kind(), LATEST_KIND);
+    }
+}
