@@ -323,6 +323,51 @@ async fn full_sync_does_not_send_deferred_output() {
 }
 
 #[tokio::test]
+async fn full_sync_does_not_compare_with_a_catalog_that_may_be_outdated() {
+    let raft_tasks = Tasks::new();
+    let metrics = Metrics::new();
+    let (writer, reader) = store::open_server();
+    let proposer = raft::start_single_node(writer, &metrics, &raft_tasks).await;
+    let api = Api::new(api_config(), reader, proposer.clone());
+    let written =
+        api.apply(&RequestContext::default(), vec![registration("n1", "web")]).await.unwrap();
+    eventually(|| proposer.status().applied >= written).await;
+
+    // Without Raft, the server still has a catalog, but cannot know whether it is current.
+    assert!(raft_tasks.stop(NEVER).await);
+    eventually(|| proposer.leased_read_index().is_none()).await;
+    let stale = RequestContext { consistency: Consistency::Stale, ..RequestContext::default() };
+    api.fetch_own_node(&stale, &name("n1")).await.unwrap();
+
+    let config = Config {
+        node: node("n1"),
+        server: true,
+        limits: Limits::default(),
+        sync: SyncConfig::default(),
+        data_dir: None,
+    };
+    // No files are loaded, so the agent's own sync task stays idle.
+    let tasks = Tasks::new();
+    let storage = local::Storage::open(None).unwrap();
+    let local = local::start_with_storage(storage, config, api.clone(), &metrics, &tasks).unwrap();
+    let syncer = Syncer {
+        shared: Arc::clone(&local.shared),
+        local,
+        api,
+        config: SyncConfig::default(),
+        metrics: SyncMetrics::new(&Metrics::new()),
+    };
+
+    let is_full_sync = true;
+    let Err(error) = syncer.collect_work(is_full_sync).await else {
+        panic!("the full sync has used a stale read");
+    };
+
+    assert!(error.is_no_leader(), "{error}");
+    tasks.stopping().cancel();
+}
+
+#[tokio::test]
 async fn overridden_tags_are_adopted() {
     let agent = start(SOON, Vec::new()).await;
     let mut overridable = service("web", "web");
