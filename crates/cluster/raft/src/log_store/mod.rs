@@ -205,6 +205,12 @@ impl LogStore {
         self.shared().request_close();
     }
 
+    /// Makes the next write fail, as a broken disk would.
+    #[cfg(test)]
+    pub(super) fn fail_next_write(&self) {
+        self.shared().fail_next_write();
+    }
+
     /// Returns the current term and the index of the last entry.
     pub(super) fn position(&self) -> LogPosition {
         self.shared().with_window(|log| {

@@ -287,6 +287,12 @@ impl Shared {
         }
     }
 
+    /// Closes the files without notifying the writer, so that its next write fails.
+    #[cfg(test)]
+    pub(super) fn fail_next_write(&self) {
+        self.disk.as_ref().expect("the log is on a disk").close();
+    }
+
     /// Closes the log: queued changes are written, then the file is closed.
     pub(super) fn request_close(&self) {
         self.state.lock().closing = true;

@@ -290,3 +290,25 @@ async fn unreadable_entry_stops_writes_but_not_reads() {
     assert_eq!(server.reader.applied(), last_index);
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn failed_log_write_before_the_bootstrap_stops_raft() {
+    let directory = TempDir::new();
+    let cluster = Cluster::without_bootstrap(directory.configs(1)).await;
+    let server = &cluster.servers[0];
+    let node = &server.raft.node;
+    // Let openraft finish its start, and the log write all that is queued. Otherwise a write of
+    // openraft's own could fail, after which it stops by itself.
+    assert!(!node.core.openraft.is_initialized().await.unwrap());
+    node.log.set_owner(server.id()).await.unwrap();
+
+    // A bootstrap first writes the cluster id, which openraft knows nothing about.
+    node.log.fail_next_write();
+    let peers = [(server.id(), server.config.peer.clone())].into();
+    server.raft.bootstrap(peers).await.unwrap_err();
+
+    eventually("Raft stops", async || server.status().role == Role::Stopped).await;
+    let problems = server.raft.problems();
+    assert!(problems.iter().any(|problem| matches!(problem, Problem::Stopped(_))), "{problems:?}");
+    cluster.stop().await;
+}
