@@ -284,16 +284,29 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
 #[tokio::test]
 async fn follower_reports_the_backlog_of_the_leader_as_such() {
     // Filling the backlog can take many seconds on a busy machine. Meanwhile the leader must
-    // neither count as stuck nor lose an election.
-    let with_long_timeouts = |number| Config {
+    // not count as stuck, and the follower's write must not time out.
+    let with_long_timeouts = |base: Config| Config {
         monitor_interval: Duration::from_secs(60),
         multiplier: 10,
-        ..config(number, None)
+        hold_timeout: TIMEOUT,
+        queue_limits: QueueLimits { deadline: TIMEOUT, ..QueueLimits::default() },
+        ..base
     };
-    let mut cluster = Cluster::from_configs((1..=3).map(with_long_timeouts).collect()).await;
+    let mut cluster = Cluster::from_configs(vec![with_long_timeouts(config(1, None))]).await;
     cluster.leader().await.write().await;
-    let [leader, follower, _] = cluster.roles().await;
-    let leader = cluster.server(leader);
+
+    // The follower has no vote. The large entries can delay heartbeats beyond any election timeout,
+    // and voters would then elect a leader whose backlog is empty.
+    let joining = with_long_timeouts(cluster.new_config(2).await);
+    let follower = joining.id;
+    let change = MembershipChange::AddLearner(follower, joining.peer.clone());
+    cluster.start_server(joining).await;
+    let leader = cluster.server(ServerId(1));
+    leader.raft.change_membership(change).await.unwrap();
+    eventually("the follower has caught up", async || {
+        cluster.server(follower).status().has_state(follower)
+    })
+    .await;
 
     // As with a slow disk, the leader's writes stay in its backlog.
     let blocker = leader.block_writer().await;
