@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::task::TaskTracker;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
 use herald_runtime::log::in_span;
@@ -222,9 +221,16 @@ impl CallServer {
             let receiving = self.receive(reader);
             let Request { header, body } =
                 tokio::time::timeout(REQUEST_TIMEOUT, receiving).await??;
-            let _in_flight = body.as_ref().ok().and_then(|body| self.track(&header, body, context));
+            let is_blocking = body
+                .as_ref()
+                .is_ok_and(|body| self.service.is_blocking(context.call(&header.method, body)));
+            // A drain waits until this token is dropped. A blocking query gets none: it may last
+            // for minutes, and the agent can retry it at another server.
+            let _in_flight = (body.is_ok() && !is_blocking).then(|| self.in_flight.token());
             let outcome = match body {
-                Ok(body) => self.handle(reader, &header, &body, context, transport).await?,
+                Ok(body) => {
+                    self.handle(reader, &header, &body, is_blocking, context, transport).await?
+                }
                 // The header was valid, so the error can still be sent to the caller.
                 Err(error) => Err(ServiceError::BadRequest(error.to_string())),
             };
@@ -240,20 +246,6 @@ impl CallServer {
             }
         }
         Ok(())
-    }
-
-    /// Makes a drain wait until the returned token is dropped. A blocking query gets none: it may
-    /// last for minutes, and the agent can retry it at another server.
-    fn track(
-        &self,
-        header: &RequestHeader,
-        body: &[u8],
-        context: &PeerContext,
-    ) -> Option<TaskTrackerToken> {
-        if self.service.is_blocking(context.call(&header.method, body)) {
-            return None;
-        }
-        Some(self.in_flight.token())
     }
 
     /// Reads one request. An invalid body does not make this function fail: its error is returned
@@ -282,6 +274,7 @@ impl CallServer {
         reader: &mut ValueReader<impl IoStream>,
         header: &RequestHeader,
         body: &[u8],
+        is_blocking: bool,
         context: &PeerContext,
         transport: &mut CallTransport,
     ) -> Result<CallResult, ServeError> {
@@ -292,7 +285,7 @@ impl CallServer {
         if let CallTransport::Stream(permit) = transport
             && permit.is_reserved
             && !header.is_own_query
-            && self.service.is_blocking(call)
+            && is_blocking
         {
             // Try to swap the reserved permit for an ordinary one. Streams are reused, so an
             // ordinary permit may have become free since this stream was opened.
@@ -303,7 +296,7 @@ impl CallServer {
         }
 
         // The guard keeps the request charged until the call ends.
-        let _memory = match self.charge_request(call, reader.take_reservation(), context) {
+        let _memory = match Self::charge_request(is_blocking, reader.take_reservation(), context) {
             Ok(memory) => memory,
             Err(refused) => return Ok(Err(self.refuse(&refused))),
         };
@@ -317,15 +310,14 @@ impl CallServer {
     /// small to be charged. `reserved` is the memory that was reserved for reading the request. A
     /// blocking query releases that memory, and takes the same amount from the quota for queries.
     fn charge_request(
-        &self,
-        call: Call<'_>,
+        is_blocking: bool,
         reserved: Option<Reservation>,
         context: &PeerContext,
     ) -> Result<Option<Reservation>, QueryRefused> {
         let Some(reserved) = reserved else {
             return Ok(None);
         };
-        if !self.service.is_blocking(call) {
+        if !is_blocking {
             return Ok(Some(reserved));
         }
         let query_memory =
