@@ -7,7 +7,8 @@
 //! equal blocking queries.
 //!
 //! **Invariant**: a read is retried on another server when its connection breaks. A write is
-//! retried only if nothing was sent or no leader accepted it.
+//! retried only if nothing was sent, no leader accepted it, or a server rejected it for lack of
+//! disk space.
 //!
 //! **Invariant**: the Raft index of a forwarded response is the one that the server reported.
 //!

@@ -264,7 +264,7 @@ impl Caller {
         let mut leader_wait_start = if self.is_blocking { None } else { Some(started) };
         // Remember which servers have failed. Other calls also advance the rotation, so merely
         // counting attempts could skip the only live server.
-        let mut unreachable = Vec::new();
+        let mut failed_servers = Vec::new();
         let mut server = self.rotation.first().ok_or(CallerError::NoServers)?;
 
         loop {
@@ -306,9 +306,9 @@ impl Caller {
                     let wait_start = *leader_wait_start.get_or_insert(now);
                     let wait_deadline = retry_cutoff.min(wait_start + LEADER_WAIT);
 
-                    // Try the unreachable servers again. Otherwise a dead leader, which refuses the
+                    // Try the failed servers again. Otherwise a dead leader, which refuses the
                     // connection in every round, could end the wait early.
-                    unreachable.clear();
+                    failed_servers.clear();
                     let fraction: f64 = rand::rng().random();
                     let Some(delay) = retry_delay(now, wait_deadline, fraction) else {
                         return Err(error.into());
@@ -316,17 +316,17 @@ impl Caller {
                     tokio::time::sleep(delay).await;
                 }
                 // Nothing was sent, so even a write is safe to retry on another server.
-                CallError::Connect { .. } if now < deadline => unreachable.push(server),
+                CallError::Connect { .. } if now < deadline => failed_servers.push(server),
                 CallError::Remote(message)
                     if remote_error::is_disk_low(message) && now < deadline =>
                 {
-                    unreachable.push(server);
+                    failed_servers.push(server);
                 }
                 // The call was rejected, is out of time, or may have been executed.
                 _ => return Err(error.into()),
             }
-            // If every server is unreachable, return the last error.
-            server = self.rotation.first_except(&unreachable).ok_or(error)?;
+            // If every server has failed, return the last error.
+            server = self.rotation.first_except(&failed_servers).ok_or(error)?;
         }
     }
 
