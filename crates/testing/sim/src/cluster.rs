@@ -35,8 +35,11 @@ pub struct Cluster {
     pub(crate) kv_max_bytes: Option<u64>,
     /// The number of keys that the last agent watches. The others watch one.
     pub(crate) watched_keys: u64,
-    /// The latency of a healthy link is up to this many ms.
-    pub(crate) max_latency_ms: u64,
+    /// The least latency of a link, in ms. No machine can affect another sooner, so each runs for
+    /// this long at a time.
+    pub(crate) tick_ms: u32,
+    /// A healthy link delays a packet by up to this many ms more.
+    pub(crate) jitter_ms: u64,
 }
 
 impl Cluster {
@@ -55,7 +58,8 @@ impl Cluster {
             stabilization_time: pick(random, &["1s", "10s"]),
             kv_max_bytes: random.random_bool(0.1).then_some(32 << 10),
             watched_keys: if random.random_bool(0.06) { 500 } else { 2 },
-            max_latency_ms: pick(random, &[0, 1, 5]),
+            tick_ms: pick(random, &[1, 2, 4, 4, 5]),
+            jitter_ms: pick(random, &[0, 1, 5]),
         }
     }
 

@@ -51,8 +51,7 @@ impl Datacenter {
     /// Boots the machines. Also returns the machine for the programs.
     pub(crate) fn new(world: &World, random: &mut StdRng) -> (Self, Machine) {
         let ips: Vec<_> = (0..world.cluster.agents()).map(ip_of).collect();
-        let latency_ms = world.cluster.max_latency_ms;
-        let (network, ids) = Network::new(PROGRAMS_IP, &ips, latency_ms, random.random());
+        let (network, ids) = Network::new(PROGRAMS_IP, &ips, &world.cluster, random.random());
         let mut boot = |ip| Machine::new(ip, ids[&ip], random.random());
 
         let mut hosts = Vec::new();
@@ -99,7 +98,7 @@ impl Datacenter {
             }
         });
         for host in &mut self.hosts {
-            host.machine.tick();
+            host.machine.tick(world.cluster.tick_ms);
         }
         self.observe_servers();
     }

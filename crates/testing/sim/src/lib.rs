@@ -7,7 +7,7 @@
 //! - `faults` injects the faults.
 //! - `programs` uses the cluster meanwhile, and `checks` judges what they observe.
 //!
-//! **Invariant**: one thread runs all machines, one after another, a millisecond at a time.
+//! **Invariant**: one thread runs all machines, one after another, a tick at a time.
 
 mod agent;
 mod checks;
@@ -26,13 +26,14 @@ mod world;
 
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::datacenter::Datacenter;
 use self::faults::Faults;
-use self::machine::{Machine, TICK};
+use self::machine::Machine;
 use self::plan::{Fault, Plan};
 use self::shell::Shell;
 use self::world::{Phase, World};
@@ -90,7 +91,7 @@ fn drive(world: &World, datacenter: &mut Datacenter, programs: &mut Machine, fau
         }
         shell.tick(datacenter);
         datacenter.tick();
-        programs.tick();
-        world.advance(TICK);
+        programs.tick(world.cluster.tick_ms);
+        world.advance(Duration::from_millis(world.cluster.tick_ms.into()));
     }
 }

@@ -15,9 +15,11 @@ use turmoil_net::{
     EnterGuard, HostId, KernelConfig, Net, NetstatState, Packet, TcpFlags, TcpSegment, Transport,
 };
 
-/// A segment is sent again after this many ticks without an acknowledgement. Linux waits as long
+use crate::cluster::Cluster;
+
+/// A segment is sent again after this many ms without an acknowledgement. Linux waits as long
 /// the first time.
-const RETRANSMIT_TICKS: u32 = 200;
+const RETRANSMIT_MS: u32 = 200;
 /// Jumbo frames, so that a large message does not take long to simulate.
 const MTU_BYTES: u32 = 9_000;
 /// turmoil-net does not probe a window that has closed, so a receive buffer must never fill up.
@@ -51,8 +53,8 @@ pub(crate) enum Filter {
 pub(crate) struct Network {
     kernels: EnterGuard,
     random: SmallRng,
-    /// The latency of a healthy link is up to this many ms.
-    max_latency_ms: u64,
+    /// See [`Cluster::jitter_ms`].
+    jitter_ms: u64,
     /// The machine that runs the programs. No filter applies to its packets.
     programs: IpAddr,
     /// The active filters, by the number of their fault.
@@ -77,21 +79,21 @@ impl Network {
     pub(crate) fn new(
         programs: IpAddr,
         agents: &[IpAddr],
-        max_latency_ms: u64,
+        cluster: &Cluster,
         seed: u64,
     ) -> (Self, BTreeMap<IpAddr, HostId>) {
         // Linux gives up on a connection after 15 minutes, which is longer than any run.
         let config = KernelConfig::default()
             .mtu(MTU_BYTES)
             .recv_buf_cap(RECEIVE_BUFFER_BYTES)
-            .retx_threshold(RETRANSMIT_TICKS)
+            .retx_threshold(RETRANSMIT_MS / cluster.tick_ms)
             .retx_max(u32::MAX);
         let mut net = Net::with_config(config);
         let ids = agents.iter().chain([&programs]).map(|ip| (*ip, net.add_host(*ip))).collect();
         let network = Self {
             kernels: net.enter(),
             random: SmallRng::seed_from_u64(seed),
-            max_latency_ms,
+            jitter_ms: cluster.jitter_ms,
             programs,
             filters: BTreeMap::new(),
             offline: BTreeSet::new(),
@@ -196,7 +198,7 @@ impl Network {
             return;
         }
 
-        let mut delay_ms = self.random.random_range(0..=self.max_latency_ms);
+        let mut delay_ms = self.random.random_range(0..=self.jitter_ms);
         let link = Link { from: packet.src, to: packet.dst };
         if packet.src != self.programs && packet.dst != self.programs {
             let opens_connection = flags.is_some_and(|flags| flags.syn && !flags.ack);

@@ -1,7 +1,7 @@
 //! A simulated machine: its clocks, its disk, its sockets, and the one process that it runs.
 //!
 //! A process is a Tokio runtime whose clock is paused. [`Machine::tick`] runs its tasks until all of
-//! them wait, and advances that clock by [`TICK`]. Computation therefore takes no time. Dropping the
+//! them wait, and advances that clock by one tick. Computation therefore takes no time. Dropping the
 //! runtime kills the process.
 
 mod disk;
@@ -29,8 +29,6 @@ use self::disk::Disk;
 pub(crate) use self::rare::RareBranches;
 use self::sockets::Sockets;
 
-/// The step in which time advances. Tokio's timers have the same resolution.
-pub(crate) const TICK: Duration = Duration::from_millis(1);
 /// How long blocking work takes on a healthy machine, in ms.
 pub(crate) const NORMAL_BLOCKING_MS: RangeInclusive<u64> = 0..=3;
 /// The wall clock at the start of a run: 2027-01-15 08:00 UTC.
@@ -66,7 +64,7 @@ pub(crate) struct Machine {
     id: HostId,
     hardware: Arc<Hardware>,
     process: Option<Runtime>,
-    /// The drift that has not yet added up to a tick, in hundredths of a tick.
+    /// The drift that has not yet added up to a millisecond, in hundredths of one.
     drift_remainder: u32,
     /// The time by which the process's clock is behind, because the process has been paused.
     paused_for: Duration,
@@ -191,10 +189,11 @@ impl Machine {
         std::mem::replace(&mut self.hardware.rare_branches.lock(), branches)
     }
 
-    /// Lets one [`TICK`] of true time pass.
-    pub(crate) fn tick(&mut self) {
-        self.drift_remainder += self.clock_drift_percent;
-        let elapsed = TICK * (1 + self.drift_remainder / 100);
+    /// Lets `tick_ms` of true time pass. The process's timers fire at their own times within that.
+    pub(crate) fn tick(&mut self, tick_ms: u32) {
+        // Tokio's timers have a resolution of one millisecond.
+        self.drift_remainder += tick_ms * self.clock_drift_percent;
+        let elapsed = Duration::from_millis(u64::from(tick_ms + self.drift_remainder / 100));
         self.drift_remainder %= 100;
 
         let Some(process) = &self.process else {
@@ -317,7 +316,7 @@ mod tests {
         since_boot: u128,
     }
 
-    /// Runs 100 ticks after `prepare`, and one more with the process running.
+    /// Runs 100 ms after `prepare`, and one more with the process running.
     fn advance_after(prepare: impl FnOnce(&mut Machine)) -> Advance {
         let mut net = turmoil_net::Net::new();
         let id = net.add_host(IP);
@@ -326,11 +325,11 @@ mod tests {
         let start = machine.start_process(clock::now);
 
         prepare(&mut machine);
-        for _ in 0..100 {
-            machine.tick();
+        for _ in 0..25 {
+            machine.tick(4);
         }
         machine.run_state = RunState::Running;
-        machine.tick();
+        machine.tick(1);
 
         machine.enter(|| Advance {
             monotonic: (clock::now() - start).as_millis(),
