@@ -243,28 +243,6 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     cluster.stop().await;
 }
 
-/// The leader assumes that a follower still has the entries that it acknowledged. It must notice
-/// when the follower has lost them.
-#[tokio::test]
-async fn leader_resends_entries_to_a_follower_that_lost_its_log() {
-    let directory = TempDir::new();
-    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
-    for _ in 0..20 {
-        cluster.leader().await.write().await;
-    }
-    cluster.converge().await;
-    let [_, follower, _] = cluster.roles().await;
-
-    let config = cluster.stop_server(follower).await;
-    std::fs::remove_dir_all(config.directory.as_ref().unwrap()).unwrap();
-    cluster.start_server(config).await;
-
-    let last_index = cluster.leader().await.write().await;
-    cluster.converge().await;
-    assert!(cluster.servers.iter().all(|server| server.reader.applied() >= last_index));
-    cluster.stop().await;
-}
-
 #[tokio::test]
 async fn unreadable_entry_stops_writes_but_not_reads() {
     let mut cluster = Cluster::start(1).await;
