@@ -57,7 +57,7 @@ impl Cluster {
             trailing_logs: pick(random, &[1, 16, 128, 10_240]),
             stabilization_time: pick(random, &["1s", "10s"]),
             kv_max_bytes: random.random_bool(0.1).then_some(32 << 10),
-            watched_keys: if random.random_bool(0.06) { 500 } else { 2 },
+            watched_keys: if random.random_bool(0.05) { 800 } else { 2 },
             tick_ms: pick(random, &[1, 2, 4, 4, 5]),
             jitter_ms: pick(random, &[0, 1, 5]),
         }

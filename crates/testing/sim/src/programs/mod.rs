@@ -81,6 +81,8 @@ async fn run_phases(world: &World, shell: &Shell) -> Result<(), Violation> {
         watches.check_woken(world).await
     };
     world.eventually(CONVERGED_LIMIT, check_converged).await?;
+    watches::change_undisturbed(world).await;
+    world.eventually(CONVERGED_LIMIT, || watches.check_woken(world)).await?;
 
     world.note("the programs end");
     programs.tasks.stopping().cancel();

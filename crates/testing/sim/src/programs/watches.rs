@@ -25,6 +25,9 @@ const RETRY_PAUSE_MS: u64 = 500;
 /// Each further key lengthens that pause, so that many watchers do not flood an agent.
 const RETRY_STAGGER_MS: u64 = 30;
 
+/// At most this many keys are changed once more after the faults.
+const FINAL_CHANGES: u64 = 20;
+
 /// The watchers at all agents.
 pub(super) struct Watches(Vec<Arc<Watch>>);
 
@@ -86,7 +89,7 @@ impl Watch {
         loop {
             let query = format!("index={index}&wait={}s&{}", WAIT.as_secs(), self.mode);
             let Ok((version, new_index)) = read(&client, self.key, &query).await else {
-                world.pause(RETRY_PAUSE_MS + self.key * RETRY_STAGGER_MS).await;
+                world.pause(retry_pause_ms(self.key)).await;
                 continue;
             };
             world.count("a blocking query returns");
@@ -131,15 +134,31 @@ async fn write(world: World) {
     while world.phase() == Phase::Faults && world.now() < last_change {
         value += 1;
         for key in [0, world.random(1..=world.cluster.watched_keys - 1)] {
-            // Whether this succeeds makes no difference to the check.
-            drop(
-                Client::of_any_agent(&world)
-                    .put(&format!("/v1/kv/{PREFIX}{key}"), &json!(value))
-                    .await,
-            );
+            change(&Client::of_any_agent(&world), key, value).await;
         }
         world.pause(MAX_PAUSE_MS).await;
     }
+}
+
+/// Changes some keys once all watchers are waiting. During the faults, a watcher may see a change
+/// only because an error has made it read again.
+pub(super) async fn change_undisturbed(world: &World) {
+    let keys = world.cluster.watched_keys;
+    tokio::time::sleep(Duration::from_millis(retry_pause_ms(keys))).await;
+    let count = keys.min(FINAL_CHANGES);
+    for number in 0..count {
+        change(&Client::of_live_agent(world), number * keys / count, u64::MAX).await;
+    }
+}
+
+async fn change(client: &Client<'_>, key: u64, value: u64) {
+    // Whether this succeeds makes no difference to the check.
+    drop(client.put(&format!("/v1/kv/{PREFIX}{key}"), &json!(value)).await);
+}
+
+/// Returns the longest pause of a key's watcher after an error.
+fn retry_pause_ms(key: u64) -> u64 {
+    RETRY_PAUSE_MS + key * RETRY_STAGGER_MS
 }
 
 /// Reads a key, and returns it with the index for the next blocking query.
