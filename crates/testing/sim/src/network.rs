@@ -39,6 +39,8 @@ pub(crate) enum Filter {
     Cut(BTreeSet<Link>),
     /// Cuts half of the links in both directions, and other ones after each `period_ms`.
     Flap { period_ms: u32, seed: u64 },
+    /// Isolates each of these machines for `period_ms`, from `start` on, and then starts over.
+    InTurn { machines: Vec<IpAddr>, start: Duration, period_ms: u32 },
     /// Drops the packets to this address.
     DropPort(SocketAddr),
     /// Refuses new connections to this address.
@@ -209,6 +211,13 @@ impl Network {
                         if is_down(link, *seed, now.as_millis() / u128::from(*period_ms)) =>
                     {
                         return;
+                    }
+                    Filter::InTurn { machines, start, period_ms } => {
+                        let turn = now.saturating_sub(*start).as_millis() / u128::from(*period_ms);
+                        let turn = usize::try_from(turn).expect("a run is short");
+                        if [link.from, link.to].contains(&machines[turn % machines.len()]) {
+                            return;
+                        }
                     }
                     Filter::DropPort(address) if *address == destination => return,
                     Filter::Loss(percent) if self.random.random_ratio(*percent, 100) => return,

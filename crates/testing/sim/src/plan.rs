@@ -71,6 +71,8 @@ pub(crate) enum Target {
 pub(crate) enum FaultKind {
     /// The target reaches no other agent.
     Isolate,
+    /// One server after another is isolated, beginning with the target.
+    IsolateInTurn,
     /// The target and some others cannot reach the rest.
     Split,
     /// Any subset of the links is cut, each direction by itself.
@@ -144,7 +146,10 @@ const GROUPS: [Group; 8] = {
     #[allow(clippy::enum_glob_use, reason = "the table names every variant")]
     use FaultKind::*;
     [
-        Group { kinds: &[Isolate, Split, CutLinks, OneWay, Flap], counts: &[0, 1, 1, 2] },
+        Group {
+            kinds: &[Isolate, IsolateInTurn, Split, CutLinks, OneWay, Flap],
+            counts: &[0, 1, 1, 2],
+        },
         Group { kinds: &[DropPort, RefusePort, Loss, Delay, ResetConnections], counts: &[0, 0, 1] },
         Group {
             kinds: &[Kill, PowerFailure, Blackout, Restart, Stop, Pause, Suspend],
@@ -202,8 +207,13 @@ fn draw_faults(cluster: &Cluster, random: &mut StdRng) -> Vec<Fault> {
 
     let mut faults = Vec::new();
     for start in draw_starts(random) {
-        // These lie around the timeouts of the lease, of an election and of gossip.
-        let max_duration_ms = pick(random, &[100, 1_000, 5_000, 20_000]);
+        let kind = pick(random, &kinds);
+        let max_duration_ms = match kind {
+            // These need several periods.
+            FaultKind::Flap | FaultKind::IsolateInTurn => 15_000,
+            // These lie around the timeouts of the lease, of an election and of gossip.
+            _ => pick(random, &[100, 1_000, 5_000, 20_000]),
+        };
         let target = match random.random_range(0..3) {
             0 => Target::Leader,
             1 => Target::Follower(random.random_range(0..cluster.servers)),
@@ -211,7 +221,7 @@ fn draw_faults(cluster: &Cluster, random: &mut StdRng) -> Vec<Fault> {
         };
         faults.push(Fault {
             number: faults.len(),
-            kind: pick(random, &kinds),
+            kind,
             target,
             start,
             duration: Duration::from_millis(random.random_range(10..=max_duration_ms)),
@@ -220,7 +230,9 @@ fn draw_faults(cluster: &Cluster, random: &mut StdRng) -> Vec<Fault> {
     }
 
     if has_permanent_fault && let Some(last) = faults.last_mut() {
-        let group = pick(random, &PERMANENT_KINDS);
+        // To the others, all silent agents look alike.
+        let [silent, half_working] = PERMANENT_KINDS;
+        let group = pick(random, &[silent, half_working, half_working]);
         last.kind = pick(random, group);
         // A cluster can ignore any agent but its leader.
         last.target = pick(random, &[Target::Leader, last.target]);

@@ -85,6 +85,13 @@ impl Injection<'_> {
         let agents = self.world.cluster.agents();
         let filter = match self.fault.kind {
             FaultKind::Isolate => self.cut(|from, to| from == target || to == target),
+            FaultKind::IsolateInTurn => {
+                let mut machines: Vec<_> = (0..self.world.cluster.servers).map(ip_of).collect();
+                machines.rotate_left(target % self.world.cluster.servers);
+                let period_ms = pick(&mut self.random, &[1_000, 2_000, 3_000]);
+                self.details.push(format!("every {period_ms} ms"));
+                Filter::InTurn { machines, start: self.world.now(), period_ms }
+            }
             FaultKind::OneWay if self.random.random() => {
                 self.details.push("cannot send".to_owned());
                 self.cut(|from, _| from == target)

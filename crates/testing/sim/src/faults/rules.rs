@@ -28,6 +28,11 @@ impl Situation<'_> {
         {
             return false;
         }
+        // Two of these would only leave the cluster without a quorum.
+        if matches!(kind, FaultKind::Flap | FaultKind::IsolateInTurn) && self.active.contains(&kind)
+        {
+            return false;
+        }
         let is_server = self.cluster.is_server(agent);
         let is_only_server = is_server && self.cluster.servers_of(agent).len() == 1;
         if fault.duration == FOREVER {
