@@ -22,6 +22,7 @@
 use std::io;
 
 use crc32c::crc32c;
+use memchr::memmem;
 
 use herald_store::stored::{Decoder, Encoder, Stored as _, StoredError};
 
@@ -154,7 +155,10 @@ impl Header {
     /// Returns whether the file `content` has the head of a batch after `offset`. If so, the batch
     /// at `offset` was once durable, because a batch is written only once all earlier ones are.
     pub(super) fn has_batch_after(self, content: &[u8], offset: usize) -> bool {
-        (offset + 1..content.len()).any(|start| self.batch_head(content, start).is_some())
+        let start = offset + 1;
+        let rest = content.get(start..).unwrap_or_default();
+        memmem::find_iter(rest, BATCH_MAGIC)
+            .any(|position| self.batch_head(content, start + position).is_some())
     }
 
     /// Returns the fields after the magic number, if an intact head of a batch is at `offset`.
