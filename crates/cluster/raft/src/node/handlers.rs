@@ -191,7 +191,12 @@ impl PeerService for Node {
         match self.log.cluster_id() {
             Some(ours) if ours == cluster => Ok(()),
             Some(_) => Err(NodeFailure::OtherCluster),
-            None => self.set_cluster_id(cluster).await.map_err(node_failure),
+            None => {
+                // Publish first. This call is cancelled if the leader closes its connection during
+                // the write, and is then not repeated, because the log has the id.
+                self.cluster.send_replace(Some(cluster));
+                self.log.set_cluster_id(cluster).await.map_err(node_failure)
+            }
         }
     }
 
@@ -217,14 +222,6 @@ impl PeerService for Node {
 }
 
 impl Node {
-    /// Persists the cluster id, and sends it in handshakes with other servers from then on.
-    pub(super) async fn set_cluster_id(&self, cluster: u128) -> io::Result<()> {
-        // Persist first, so that other servers never see an id that a crash could lose.
-        self.log.set_cluster_id(cluster).await?;
-        self.cluster.send_replace(Some(cluster));
-        Ok(())
-    }
-
     /// Marks the log as complete if it has caught up. The caller has verified that the log is
     /// durable and equal to that of `leader` up to `matched`.
     async fn check_caught_up(&self, leader: &Vote, matched: Option<LogId>) -> io::Result<()> {

@@ -74,7 +74,10 @@ impl Node {
         // The cluster id must exist before any vote is requested, or other servers reject the
         // connection.
         if self.log.cluster_id().is_none() {
-            self.set_cluster_id(rand::random()).await.map_err(change_failed)?;
+            let cluster = rand::random();
+            // Persist first, so that other servers never see an id that a crash could lose.
+            self.log.set_cluster_id(cluster).await.map_err(change_failed)?;
+            self.cluster.send_replace(Some(cluster));
         }
         // A server that starts without a log does not stand for election, in case it has lost
         // entries. A bootstrapping server has lost nothing, so lift that restriction.

@@ -1,6 +1,7 @@
 //! Tests of server restarts. In these tests, `server.write()` commits a command and returns its
 //! Raft index, and `cluster.converge()` waits until all servers have applied the same index.
 
+use futures_util::FutureExt as _;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogReader as _;
 
@@ -288,5 +289,26 @@ async fn failed_log_write_before_the_bootstrap_stops_raft() {
     eventually("Raft stops", async || server.status().role == Role::Stopped).await;
     let problems = server.raft.problems();
     assert!(problems.iter().any(|problem| matches!(problem, Problem::Stopped(_))), "{problems:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn server_can_call_the_leader_after_its_join_was_cancelled() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::start(1).await;
+    let config = Config { directory: Some(directory.0.join("2")), ..cluster.new_config(2).await };
+    let change = MembershipChange::AddLearner(config.id, config.peer.clone());
+    cluster.start_server(config).await;
+    let leader = cluster.server(ServerId(1));
+    let follower = cluster.server(ServerId(2));
+
+    // This happens if the leader's connection closes while the cluster id is being written.
+    let cluster_id = leader.raft.node.cluster_id().unwrap();
+    drop(follower.raft.node.join_cluster(cluster_id).now_or_never());
+    leader.raft.change_membership(change).await.unwrap();
+
+    eventually("the follower has caught up", async || follower.status().has_state(follower.id()))
+        .await;
+    follower.write().await;
     cluster.stop().await;
 }
