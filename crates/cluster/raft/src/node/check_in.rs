@@ -5,6 +5,10 @@
 //! start an election. So each follower checks in with the leader once a second, with a request on a
 //! connection that the follower has opened. If a majority cannot call the leader, the leader hands
 //! over its leadership.
+//!
+//! If only a minority cannot, the fault may be theirs. It may also be the leader's, if it refuses new
+//! connections and the others still have old ones. So the leader hands over then too, but only once in
+//! a long time, because its successor may find the same.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,8 +16,9 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::{Instant, MissedTickBehavior, timeout};
 
+use herald_runtime::clock;
 use herald_runtime::task::named;
 use herald_types::Index;
 
@@ -23,6 +28,26 @@ use crate::types::ServerId;
 
 /// The interval between check-ins, and their timeout.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// How long a minority must have been blocked before the leader hands over.
+const MINORITY_DELAY: Duration = Duration::from_secs(5);
+/// The least time between two handovers of this server for a minority.
+const MINORITY_BACKOFF: Duration = Duration::from_secs(3_600);
+
+/// Decides when to hand over for a minority of blocked servers.
+#[derive(Default)]
+struct MinorityTimer {
+    blocked_since: Option<Instant>,
+    handed_over_at: Option<Instant>,
+}
+
+impl MinorityTimer {
+    /// Records that a minority is blocked at `now`, and returns whether to hand over.
+    fn is_due(&mut self, now: Instant) -> bool {
+        let blocked_since = *self.blocked_since.get_or_insert(now);
+        let is_backing_off = self.handed_over_at.is_some_and(|then| now < then + MINORITY_BACKOFF);
+        now >= blocked_since + MINORITY_DELAY && !is_backing_off
+    }
+}
 
 /// Spawns the task. It runs on openraft's thread and ends with it.
 pub(super) fn start(core: &Core) {
@@ -33,13 +58,15 @@ async fn run(core: Core) {
     let mut ticks = tokio::time::interval(INTERVAL);
     // After a pause of this process, a burst of ticks would count as missed check-ins.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut minority = MinorityTimer::default();
     loop {
         ticks.tick().await;
         let blocked = core.callers.count_interval(&expected_callers(&core));
         if blocked.is_empty() {
             core.problems.resolve(ProblemKind::CannotBeCalled);
+            minority.blocked_since = None;
         } else {
-            handle_blocked(&core, &blocked).await;
+            handle_blocked(&core, &blocked, &mut minority).await;
         }
         check_in(&core).await;
     }
@@ -57,8 +84,8 @@ fn expected_callers(core: &Core) -> BTreeSet<ServerId> {
         .collect()
 }
 
-/// Reports the servers that cannot call this one, and hands over if they are a majority.
-async fn handle_blocked(core: &Core, blocked: &BTreeSet<ServerId>) {
+/// Reports the servers that cannot call this one, and hands over if that may help.
+async fn handle_blocked(core: &Core, blocked: &BTreeSet<ServerId>, minority: &mut MinorityTimer) {
     let servers = core.status.borrow().servers.clone();
     let blocked_servers: Vec<_> =
         servers.iter().filter(|server| blocked.contains(&server.id)).collect();
@@ -74,7 +101,25 @@ async fn handle_blocked(core: &Core, blocked: &BTreeSet<ServerId>) {
             "a majority of the servers cannot call this one: handing over the leadership"
         );
         core.try_handover().await;
+        return;
     }
+
+    if minority.is_due(clock::now())
+        && let Some(successor) = voter_that_can_call(core)
+    {
+        tracing::warn!("not all servers can call this one: handing over the leadership");
+        minority.handed_over_at = Some(clock::now());
+        core.transfer_leadership(Some(successor)).await;
+    }
+}
+
+/// Returns the most up-to-date voter that checks in. Unlike a blocked one, it can request votes.
+fn voter_that_can_call(core: &Core) -> Option<ServerId> {
+    core.contacts()
+        .into_iter()
+        .filter(|(id, contact)| core.is_voter(*id) && contact.responsive && !contact.cannot_call)
+        .max_by_key(|(_, contact)| contact.matched)
+        .map(|(id, _)| id)
 }
 
 /// Calls the leader, if this server follows one.
@@ -96,4 +141,23 @@ fn remote_leader(core: &Core) -> Option<(ServerId, SocketAddr)> {
     }
     let peer = metrics.membership_config.get_node(&leader)?;
     Some((leader, peer.address))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocked_minority_causes_one_handover_in_each_backoff() {
+        let mut timer = MinorityTimer::default();
+        let start = clock::now();
+        assert!(!timer.is_due(start));
+        let due = start + MINORITY_DELAY;
+        assert!(timer.is_due(due));
+
+        timer.handed_over_at = Some(due);
+
+        assert!(!timer.is_due(due + MINORITY_BACKOFF / 2));
+        assert!(timer.is_due(due + MINORITY_BACKOFF));
+    }
 }

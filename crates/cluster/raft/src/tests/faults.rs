@@ -223,6 +223,19 @@ async fn one_follower_that_cannot_call_the_leader_is_reported() {
     cluster.stop().await;
 }
 
+#[tokio::test]
+async fn leader_that_one_follower_cannot_call_hands_over_to_the_other() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.leader().await.write().await;
+    let [leader, blocked, _] = cluster.roles().await;
+
+    cluster.network.block_calls(blocked, leader);
+
+    cluster.successor_of(leader).await;
+    cluster.server(blocked).write().await;
+    cluster.stop().await;
+}
+
 /// The state of a transfer must not outlast the term in which the transfer began.
 #[tokio::test]
 async fn leader_accepts_writes_after_an_interrupted_transfer_and_a_new_election() {
