@@ -77,6 +77,8 @@ pub(crate) fn settings(cluster: &Cluster, agent: usize, secrets: Option<&JoinSec
         settings["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
     }
     if cluster.is_closed {
+        // The default is P-384, whose arithmetic would take a large part of the run.
+        settings["tls"] = json!({"internal_rpc": {"tls_ecdh_curves": "X25519"}});
         match secrets {
             Some(secrets) if is_server => settings["join_secret"] = json!(secrets.server),
             Some(secrets) => settings["join_secret"] = json!(secrets.client),
