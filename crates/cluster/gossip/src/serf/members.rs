@@ -25,6 +25,8 @@ pub(super) struct MemberRecord {
     pub(super) status: MemberStatus,
     /// Lamport time of the latest intent applied to the status, or 0 if there was none.
     pub(super) status_time: LamportTime,
+    /// Lamport time of the latest leave. A later join raises only `status_time`.
+    leave_time: LamportTime,
     /// When the member failed or left; zero while it is alive.
     pub(super) gone_at: Time,
     /// For a member restored from the snapshot file, how long it had already been failed when this
@@ -55,6 +57,7 @@ impl MemberRecord {
             versions: node.versions,
             status: MemberStatus::Alive,
             status_time: 0,
+            leave_time: 0,
             gone_at: Time::ZERO,
             failed_before: Duration::ZERO,
         }
@@ -64,6 +67,13 @@ impl MemberRecord {
     fn id(&self) -> Option<&str> {
         let id = self.tags.get("id").map(String::as_str);
         id.filter(|id| !id.is_empty())
+    }
+
+    /// Returns the time that a push/pull reports together with the status.
+    pub(super) fn reported_time(&self) -> LamportTime {
+        // A member stays `Left` from its join intent until its alive message. With the time of that
+        // intent, peers would conclude that it has left again.
+        if self.status == MemberStatus::Left { self.leave_time } else { self.status_time }
     }
 
     /// Applies a leave intent with the Lamport time `time`.
@@ -86,6 +96,7 @@ impl MemberRecord {
             return LeaveEffect::Stale;
         }
         self.status_time = time;
+        self.leave_time = time;
         match self.status {
             // The status changes to `Left` only once SWIM reports the member as gone.
             MemberStatus::Alive => self.status = MemberStatus::Leaving,

@@ -130,7 +130,7 @@ pub(super) fn write(
     writer.key("StatusLTimes").map(status_count);
     for record in members.iter() {
         if record.status != MemberStatus::Leaving {
-            writer.key(&record.name).unsigned(record.status_time);
+            writer.key(&record.name).unsigned(record.reported_time());
         }
     }
 }

@@ -520,3 +520,20 @@ fn next_run_is_newer_than_a_leave_even_without_its_join_intent() {
     // Peers may have recorded the leave one later.
     assert!(started_at > left_at + 1);
 }
+
+#[test]
+fn push_pull_does_not_report_an_old_leave_at_the_time_of_a_new_join() {
+    // The sender has received the member's join intent, but not its alive message.
+    let mut sender = harness_with(Left);
+    sender.join_intent("m", 20);
+    let mut bytes = Vec::new();
+    sender.layer.write_state(AS_PERIODIC, &mut bytes);
+    let mut receiver = Harness::new();
+    receiver.join("m", 2);
+    receiver.join_intent("m", 20);
+
+    let state = PushPullState::decode(&bytes).unwrap();
+    receiver.layer.merge(receiver.now, AS_PERIODIC, &state, &mut receiver.actions);
+
+    assert_eq!(receiver.status("m"), Some((MemberStatus::Alive, 20)));
+}
