@@ -221,7 +221,8 @@ impl Datacenter {
             return Ok(());
         }
         self.replicas.record_serial(&host.name, state.zone.version().map(|zone| zone.serial))?;
-        resources::check_kv_bytes(&world.cluster, state.kv.bytes())?;
+        // A full store still grants locks, so they are not counted.
+        resources::check_kv_bytes(&world.cluster, state.kv.entries.bytes())?;
         // The first server to reach an index sets the digest, and the others are compared when
         // they reach the same index.
         if takes_digests || self.replicas.has_digest(index) {
