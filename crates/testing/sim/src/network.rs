@@ -128,6 +128,8 @@ impl Network {
     /// Makes a machine's kernel forget its connections, without a packet to their peers. Those get
     /// a reset when they send the next segment.
     pub(crate) fn reset_connections(&mut self, ip: IpAddr) {
+        // A machine's packets to itself bypass `deliver`, so let their handshakes finish first.
+        self.collect_sent();
         for entry in turmoil_net::netstat(ip).entries {
             if let Some(peer) = entry.peer
                 && entry.state.is_some_and(|state| state != NetstatState::Listen)
@@ -296,4 +298,33 @@ fn reset(from: SocketAddr, to: SocketAddr) -> Packet {
         payload: Bytes::new(),
     };
     Packet { src: from.ip(), dst: to.ip(), ttl: 64, payload: Transport::Tcp(segment) }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use turmoil_net::shim::tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::world::ip_of;
+
+    #[test]
+    fn reset_while_a_machine_connects_to_itself_leaves_the_port_free() {
+        let ip = ip_of(0);
+        let programs = ip_of(1);
+        let (mut network, ids) = Network::new(programs, &[ip], &Cluster::example(), 0);
+        turmoil_net::set_current(ids[&ip]);
+        let address = SocketAddr::new(ip, 8301);
+        let listen = || TcpListener::bind(address).now_or_never().unwrap();
+        let listener = listen().unwrap();
+        let mut connect = Box::pin(TcpStream::connect(address));
+        assert!(connect.as_mut().now_or_never().is_none());
+
+        network.reset_connections(ip);
+        drop(connect);
+        network.collect_sent();
+        drop(listener);
+
+        listen().unwrap();
+    }
 }
