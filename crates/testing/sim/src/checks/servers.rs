@@ -49,9 +49,11 @@ pub(crate) fn check(servers: &[LiveServer], impaired: Option<&str>) -> Result<()
             );
         }
         // The leader rightly reports a server that cannot call it.
-        if impaired.is_none()
-            && let Some(problem) = problems.first()
-        {
+        let is_expected = |problem: &Problem| match problem {
+            Problem::CannotBeCalled(names) => Some(names.as_str()) == impaired,
+            _ => false,
+        };
+        if let Some(problem) = problems.iter().find(|problem| !is_expected(problem)) {
             return Err(Property::ServersAreHealthy.violated(format!("{name} reports: {problem}")));
         }
         if *format != LATEST_KIND {
@@ -116,5 +118,18 @@ mod tests {
             Property::ServersAreHealthy
         );
         assert_eq!(violated_by(|server| server.format = 0), Property::ServersAreHealthy);
+    }
+
+    #[test]
+    fn only_a_problem_that_names_the_impaired_server_is_allowed() {
+        for (problem, is_allowed) in [
+            (Problem::CannotBeCalled("s3".to_owned()), true),
+            (Problem::CannotBeCalled("s2, s3".to_owned()), false),
+            (Problem::Restoring, false),
+        ] {
+            let [mut leader, follower, _] = healthy();
+            leader.problems.push(problem);
+            assert_eq!(check(&[leader, follower], Some("s3")).is_ok(), is_allowed);
+        }
     }
 }
