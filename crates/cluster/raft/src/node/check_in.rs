@@ -104,22 +104,15 @@ async fn handle_blocked(core: &Core, blocked: &BTreeSet<ServerId>, minority: &mu
         return;
     }
 
+    // Unlike a blocked voter, one that checks in can request votes.
     if minority.is_due(clock::now())
-        && let Some(successor) = voter_that_can_call(core)
+        && let Some(successor) = core.choose_successor(|id| !blocked.contains(&id))
     {
         tracing::warn!("not all servers can call this one: handing over the leadership");
+        // A failed attempt counts too, because it also interrupts writes.
         minority.handed_over_at = Some(clock::now());
-        core.transfer_leadership(Some(successor)).await;
+        core.hand_over(Some(successor)).await;
     }
-}
-
-/// Returns the most up-to-date voter that checks in. Unlike a blocked one, it can request votes.
-fn voter_that_can_call(core: &Core) -> Option<ServerId> {
-    core.contacts()
-        .into_iter()
-        .filter(|(id, contact)| core.is_voter(*id) && contact.responsive && !contact.cannot_call)
-        .max_by_key(|(_, contact)| contact.matched)
-        .map(|(id, _)| id)
 }
 
 /// Calls the leader, if this server follows one.

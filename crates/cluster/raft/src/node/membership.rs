@@ -295,7 +295,8 @@ impl Core {
     /// Like [`Core::transfer_leadership`], but also acts if the published status does not show this
     /// server as the leader, as when its lease has lapsed or it is stuck.
     pub(super) async fn hand_over(&self, target: Option<ServerId>) -> bool {
-        let Some(successor) = self.choose_successor(target) else {
+        let is_eligible = |id| target.is_none_or(|target| target == id);
+        let Some(successor) = self.choose_successor(is_eligible) else {
             return false;
         };
         let requested = self.openraft.trigger().transfer_leader(successor).await;
@@ -312,16 +313,18 @@ impl Core {
         matches!(timeout(STEP_DOWN_TIMEOUT, transferred).await, Ok(Ok(_)))
     }
 
-    /// Returns the most up-to-date voter that is responding. If `target` is given, only that server
-    /// is considered.
-    fn choose_successor(&self, target: Option<ServerId>) -> Option<ServerId> {
+    /// Returns the most up-to-date voter that is responding, and that `is_eligible`.
+    pub(super) fn choose_successor(
+        &self,
+        is_eligible: impl Fn(ServerId) -> bool,
+    ) -> Option<ServerId> {
         let contacts = self.contacts();
         let status = Arc::clone(&self.status.borrow());
 
         let mut candidates = Vec::new();
         for server in &status.servers {
-            let is_eligible = server.voter && target.is_none_or(|target| target == server.id);
-            if is_eligible
+            if server.voter
+                && is_eligible(server.id)
                 && let Some(contact) = contacts.get(&server.id)
                 && contact.responsive
                 && let Some(matched) = contact.matched

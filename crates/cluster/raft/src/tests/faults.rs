@@ -227,11 +227,11 @@ async fn one_follower_that_cannot_call_the_leader_is_reported() {
 async fn leader_that_one_follower_cannot_call_hands_over_to_the_other() {
     let mut cluster = Cluster::start(3).await;
     cluster.leader().await.write().await;
-    let [leader, blocked, _] = cluster.roles().await;
+    let [leader, blocked, other] = cluster.roles().await;
 
     cluster.network.block_calls(blocked, leader);
 
-    cluster.successor_of(leader).await;
+    assert_eq!(cluster.successor_of(leader).await.id(), other);
     cluster.server(blocked).write().await;
     cluster.stop().await;
 }
