@@ -248,3 +248,23 @@ fn next_record<'a>(fields: &mut Decoder<'a>, batch_end: u64) -> Result<Record<'a
         _ => Err(fields.malformed("the kind of a record is unknown")),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_batch_is_found_behind_data_that_resembles_one() {
+        let header = Header { number: 1, salt: 7, previous_end: 0, next_index: 0 };
+        let mut content = BATCH_MAGIC.repeat(10);
+        assert!(!header.has_batch_after(&content, 0));
+
+        let offset = content.len();
+        content.extend(header.encode_batch(offset as u64, &[]).unwrap());
+
+        assert!(header.has_batch_after(&content, 0));
+        assert!(header.has_batch_after(&content, offset - 1));
+        assert!(!header.has_batch_after(&content, offset));
+        assert!(!header.has_batch_after(&content, content.len()));
+    }
+}
